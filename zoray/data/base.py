@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 import torch
-from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
 
 from zoray.config.schema import CORE
@@ -134,10 +133,8 @@ class Task(ABC):
         }
 
     def pad(self, rows: Sequence[torch.Tensor], value: int) -> torch.Tensor:
-        """Rows of equal width: the longest row's, rounded up to a multiple of 8 within max_length."""
-        ids = pad_sequence(list(rows), batch_first=True, padding_value=value).long()
-        width = min(-(-ids.shape[1] // 8) * 8, self.settings.max_length)
-        return functional.pad(ids, (0, max(0, width - ids.shape[1])), value=value)
+        """Rows as wide as the longest one."""
+        return pad_sequence(list(rows), batch_first=True, padding_value=value).long()
 
     def _open(self, path: str, count: int | None, seed: int = 0) -> Examples:
         """The examples of all rows, or of at most `count`, taken at random because files are often sorted."""
