@@ -98,7 +98,7 @@ def make_layout(parameters: Mapping[str, torch.Tensor]) -> Layout:
             )
         shape = shape_of(tensor)
         rows, cols = matrix_view(shape)
-        factored = rows + cols < rows * cols
+        factored = rows + cols <= rows * cols
         if not factored:
             rows, cols = 1, math.prod(shape)
         row_bytes = _aligned_bytes(rows) if factored else 0
