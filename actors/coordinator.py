@@ -148,14 +148,14 @@ class Coordinator:
             self._write_state("starting", metrics_url=url)
             if resume:  # what is wrong with the files is said before the model is loaded
                 self.ledger = Ledger.open(self.folder.ledger, writable=True)
-                self.folder.read_scale(self.ledger)
+                self.fleet.core_file = self.folder.read_core(self.ledger)
             first = await self.fleet.start()
             if self.ledger is not None:
                 check_header(self.ledger.header, first.identity, self.config, str(self.folder.config_path))
                 if isinstance(self.config.task, RewardTask) and (lost := self._last_commits(self.ledger)[0]):
                     self.ledger.cut(self.ledger.next_step - lost)  # steps without any reward are made again
             else:
-                self.folder.write_scale(first.scale)
+                self.folder.write_core(self.fleet.core_file)
                 self.ledger = Ledger.create(self.folder.ledger, first.header)
             # With a core, only the first step reads text, and no rate can be given.
             examples = 0 if self.config.trainable == CORE else self.config.per_direction_batch_size

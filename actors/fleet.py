@@ -76,6 +76,7 @@ class Fleet:
     Attributes:
         members: what is known of the replicas and their machines.
         introductions: by name, of the replicas that have loaded the model.
+        core_file: the run's core.safetensors. In a new run, the first replica makes it.
     """
 
     def __init__(self, config: RunConfig, snapshots: str, journal: Journal, events: Events, pool: ReplicaPool) -> None:
@@ -85,6 +86,7 @@ class Fleet:
         self._events, self._pool = events, pool
         self._replicas: dict[str, ReplicaProcesses] = {}
         self._tasks: set[asyncio.Task[None]] = set()
+        self.core_file, self._making_core = b"", asyncio.Lock()
         self._requested, self._overtaken = False, 0
 
     @property
@@ -226,7 +228,10 @@ class Fleet:
         replica, config = self._replicas[name], self._config
         await replica.reach(Stage.STARTING, replica.call("__ray_ready__"))
         await replica.reach(Stage.LOADING, replica.load(name, config, self._snapshots))
-        introductions = await replica.reach(Stage.CHECKING, replica.call("introduce"))
+        async with self._making_core:  # if this replica dies meanwhile, the next one makes the file
+            if config.has_core and not self.core_file:
+                (self.core_file,) = await replica.reach(Stage.CORE, replica.call("make_core_file"))
+        introductions = await replica.reach(Stage.CHECKING, replica.call("introduce", self.core_file))
         pids = tuple(pid for each in introductions for pid in each.pids)
         introduction: Introduction = replace(introductions[0], pids=pids)
         check_newcomer(introduction.identity, config, f"replica {name}")
@@ -238,7 +243,7 @@ class Fleet:
 
         ledger = await asyncio.shield(self._ledger)
         agreed = self._journal.folder.agreed_digests(ledger)
-        joining = replica.call("join", ledger.genesis, agreed, self._journal.folder.read_scale(ledger))
+        joining = replica.call("join", ledger.genesis, agreed)
         step, warnings = (await replica.reach(Stage.REPLAYING, joining))[0]
         self._journal.warn(*warnings)
         if step:

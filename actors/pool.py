@@ -31,6 +31,7 @@ class Stage(Enum):
 
     STARTING = "starting processes"
     LOADING = "loading the model"
+    CORE = "preparing the core on the first examples"
     CHECKING = "checking the fast paths"
     REPLAYING = "replaying commits"
 

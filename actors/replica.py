@@ -13,13 +13,12 @@ import resource
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import psutil
 
 from actors.status import Introduction
 from zoray.config import RunConfig
-from zoray.config.schema import CORE
 from zoray.errors import ResourceError, RunError
 from zoray.evaluation import AnswerReport
 from zoray.ledger.identity import identify, ledger_header
@@ -45,6 +44,7 @@ class ReplicaActor:
     def __init__(self) -> None:
         self.replica: Replica | None = None
         self._batches: Batches | None = None
+        self._model: Any = None
         self._warnings = _Warnings()
         logging.getLogger("zoray").addHandler(self._warnings)
 
@@ -71,14 +71,12 @@ class ReplicaActor:
         """
         import torch
 
-        from zoray.data.load import Batches, load_task
+        from zoray.data.load import load_task
         from zoray.memory.world import form
         from zoray.models.checks import check_lengths, check_tokens
-        from zoray.models.core import Core, measure
         from zoray.models.load import device_of, load_placed, load_tokenizer
-        from zoray.replica import Replica
 
-        self.replica = self._batches = None
+        self.replica = self._batches = self._model = None
         gc.collect()  # frees the model of the run before
         self.name, self.config, self._snapshots = name, config, snapshots
         shards = config.memory.shards
@@ -92,55 +90,56 @@ class ReplicaActor:
             model, memory = load_placed(config, num_labels=self.task.num_labels, id2label=self.task.id2label)
             check_lengths(config, model)
             check_tokens(self.task, model)
-            if config.trainable == CORE:
-                model = Core(model, measure(model, self.task))
-            self._batches = Batches(config, self.task, model, self._device)
-            self.replica = Replica(model, config.seed, objective=self.task.objective, memory=memory)
+            self._model, self._make_memory = model, memory
 
-    def introduce(self) -> Introduction:
-        """Find the fast paths that are right for the model, on the run's first batch, and describe the replica.
+    def make_core_file(self) -> bytes:
+        """See `zoray.models.core_file`."""
+        from zoray.models.core_file import make_core_file
+
+        with self._explained("preparing the core"):
+            return make_core_file(self.config, self._model, self.task)
+
+    def introduce(self, core_file: bytes) -> Introduction:
+        """Add the run's core if it has one, find the model's fast paths on the first batch, and describe the replica.
 
         Raises:
             ZorayError: the model cannot run, or there is too little memory.
         """
+        from zoray.data.load import Batches
         from zoray.memory.partitioned import shape_of
+        from zoray.models.core_file import with_core
+        from zoray.replica import Replica
 
-        assert self.replica is not None and self._batches is not None
+        with self._explained("loading the model"):
+            model = with_core(self.config, self._model, core_file)
+            self._batches = Batches(self.config, self.task, model, self._device)
+            self.replica = Replica(model, self.config.seed, objective=self.task.objective, memory=self._make_memory)
         with self._explained("its first forwards"):
             proof = self.replica.prove(self._batches.first(), self.config.compiled)
         identity = identify(self.replica, self.task.digest, self.config)
-        scale = getattr(self.replica.model, "scale", b"")
         weights = sum(math.prod(shape_of(parameter)) for parameter in self.replica.model.parameters())
         return Introduction(
             identity=identity,
-            header=ledger_header(self.config, identity, self.task, scale),
+            header=ledger_header(self.config, identity, self.task, core_file),
             weights=weights,
             trainable=self.replica.layout.numel,
             eval_batches=self.task.eval_batches,
             tokens_per_example=self.task.tokens_per_example,
-            scale=scale,
             warnings=(*self.task.warnings, *proof.reasons, *self._warnings.take()),
             host=os.uname().nodename,
             pids=(os.getpid(),),
         )
 
-    def join(self, genesis: bytes, agreed: Agreed, scale: bytes) -> tuple[int, tuple[str, ...]]:
+    def join(self, genesis: bytes, agreed: Agreed) -> tuple[int, tuple[str, ...]]:
         """Load the newest snapshot that is right, if there is one; returns the step of the weights and warnings.
 
         Args:
             genesis: hash of the ledger's header, 32 bytes.
             agreed: digests of the run's steps, which tell the snapshots that are right.
-            scale: of the run's core; empty without one.
         """
-        from zoray.data.load import Batches
         from zoray.ledger.snapshot import load_newest
-        from zoray.models.core import Core
 
         assert self.replica is not None
-        model = self.replica.model
-        if isinstance(model, Core) and model.scale != scale:
-            model.use(scale)
-            self._batches = Batches(self.config, self.task, model, self._device)
         self._head = load_newest(self._snapshots, self.replica, agreed) or genesis
         return self.replica.step, self._warnings.take()
 

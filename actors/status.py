@@ -134,7 +134,6 @@ class Introduction:
         header: of the ledger, if this is a new run.
         weights, trainable: number of weights of the model, and of those that are trained.
         eval_batches, tokens_per_example: of the task.
-        scale: of the core, which the other replicas take over; empty without one.
         warnings: what the user should know about the model and the data.
         host, pids: of the replica's processes.
     """
@@ -145,7 +144,6 @@ class Introduction:
     trainable: int
     eval_batches: int
     tokens_per_example: float
-    scale: bytes
     warnings: tuple[str, ...]
     host: str
     pids: tuple[int, ...]

@@ -17,7 +17,7 @@ from safetensors import SafetensorError
 from launch.log import open_ledger
 from launch.view import plain_console
 from zoray import stores
-from zoray.config import LabelWordsTask, RewardTask, RunConfig, TrainableLora, fixed_keys
+from zoray.config import LabelWordsTask, RewardTask, RunConfig, TrainableCore, TrainableLora, fixed_keys
 from zoray.config.schema import CORE
 from zoray.data.base import Task
 from zoray.data.choices import prompt_with_examples
@@ -27,11 +27,14 @@ from zoray.errors import ConfigError, LedgerError, NumericsError, RunError, shor
 from zoray.evaluation import Evaluation
 from zoray.forward.loss import Batch
 from zoray.forward.objective import Candidates
+from zoray.forward.vllm import save_adapter
 from zoray.ledger.identity import check_base
 from zoray.ledger.log import Ledger
 from zoray.ledger.snapshot import replay
 from zoray.memory.disk import loading_to_disk
 from zoray.models.core import Core, without_core
+from zoray.models.core_file import with_core
+from zoray.models.layer_cores import merge_cores
 from zoray.models.load import device_of, load_model, load_tokenizer
 from zoray.models.source import find, quiet
 from zoray.replica import Replica
@@ -72,9 +75,7 @@ def base_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replic
         model = load_model(config, num_labels=labels["num_labels"], id2label=names)
     if _fits_on_gpu(config, model):
         model.to(device_of(config))
-    if config.trainable == CORE:
-        model = Core(model, folder.read_scale(ledger))
-    return Replica(model, ledger.header["run_seed"])
+    return Replica(with_core(config, model, folder.read_core(ledger)), ledger.header["run_seed"])
 
 
 def _fits_on_gpu(config: RunConfig, model: torch.nn.Module) -> bool:
@@ -260,8 +261,8 @@ def export(run: str, to: str, step: int | None, adapter: bool, output_dir: str) 
     os.environ.setdefault("DS_ACCELERATOR", "cpu")
     to = to if stores.is_uri(to) else str(Path(to).expanduser())
     folder, config, ledger = open_run(run, output_dir)
-    lora = isinstance(config.trainable, TrainableLora)
-    if adapter and not lora and config.trainable != CORE:
+    lora, cores = isinstance(config.trainable, TrainableLora), isinstance(config.trainable, TrainableCore)
+    if adapter and not config.has_adapter:
         raise RunError(f"{folder.name} has no adapter.", where="--adapter", advice="leave --adapter out")
     if adapter and config.layers is not None:
         what = f"{folder.name} has only the first layers of its base model, so its adapter fits no other."
@@ -278,12 +279,16 @@ def export(run: str, to: str, step: int | None, adapter: bool, output_dir: str) 
             model = model.cpu()
         if lora and not adapter:
             model = model.merge_and_unload()
+        elif cores and not adapter:
+            model = merge_cores(model)
         elif isinstance(model, Core):
             model = without_core(model, adapter=adapter)
         _restore_cache(model, config)
         with stores.new_files(to, last="adapter_config.json" if adapter else "config.json") as new, quiet():
-            # peft would add the base model's head to an adapter of it.
-            model.save_pretrained(new, **({"save_embedding_layers": False} if adapter else {}))
+            if cores and adapter:
+                save_adapter(model, new)
+            else:  # peft would add the base model's head to an adapter of it
+                model.save_pretrained(new, **({"save_embedding_layers": False} if adapter else {}))
             tokenizer.save_pretrained(new)
             if prompt is not None:
                 (new / "prompt.txt").write_text(prompt)

@@ -2,7 +2,7 @@
 
 config.yaml      the configuration as resolved
 ledger/          the commits: the run itself
-core.safetensors the scale of its core, with `trainable: core`
+core.safetensors the scale or the bases of its core, with `trainable: core`
 metrics/         steps.jsonl, evaluations.jsonl, digests.jsonl: one JSON object a line
 snapshots/       step-N/: weights at a step, to shorten replay; `snapshot_dir` puts them elsewhere
 log.txt          what happened, in words
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     # Importing it takes longer than `zoray status` does otherwise.
     from zoray.config import RunConfig
 
-_SCALE = "core.safetensors"
+_CORE = "core.safetensors"
 _TAIL = 1 << 20
 """Bytes at the end of a table that are read for its latest rows: it may have a million."""
 
@@ -128,26 +128,26 @@ class RunFolder:
             what = "The run has no ledger: it ended before its first step."
             raise RunError(what, where=str(self.path), advice=advice)
 
-    def write_scale(self, scale: bytes) -> None:
-        """Keep the scale of the run's core, if it has one."""
-        if scale:
+    def write_core(self, file: bytes) -> None:
+        """Write core.safetensors, if the run has a core."""
+        if file:
             with new_files(str(self.path)) as new:
-                (new / _SCALE).write_bytes(scale)
+                (new / _CORE).write_bytes(file)
 
-    def read_scale(self, ledger: Ledger) -> bytes:
-        """The scale of the run's core; empty if it has none.
+    def read_core(self, ledger: Ledger) -> bytes:
+        """The bytes of core.safetensors; empty if the run has no core.
 
         Raises:
             RunError: the file is missing, or is not the one that the ledger was made with.
         """
-        if ledger.header["mathematics"].get("trainable") != "core":  # adapters have keys of their own
+        if "scale" not in ledger.header:
             return b""
-        path = self.path / _SCALE
-        scale = path.read_bytes() if path.exists() else b""
-        if sha256(scale).hexdigest() != ledger.header.get("scale"):
+        path = self.path / _CORE
+        file = path.read_bytes() if path.exists() else b""
+        if sha256(file).hexdigest() != ledger.header.get("scale"):
             advice = "copy the file from where the run was made"
-            raise RunError("The scale of the run's core is missing, or was changed.", where=str(path), advice=advice)
-        return scale
+            raise RunError("The file of the run's core is missing, or was changed.", where=str(path), advice=advice)
+        return file
 
     def write_config(self, config: RunConfig) -> None:
         """Write the configuration as resolved."""

@@ -29,12 +29,16 @@ def task(inputs: Inputs, function: str) -> dict[str, Any]:
             "max_length": 32}  # fmt: skip
 
 
-@pytest.mark.parametrize("drawn", [pytest.param({}, marks=pytest.mark.slow), {"temperature": 1.0, "samples": 2}])
+@pytest.mark.parametrize(
+    ("drawn", "trainable"),
+    [pytest.param({}, "full", marks=pytest.mark.slow), ({"temperature": 1.0, "samples": 2}, "core")],
+)
 def test_neither_replicas_nor_kills_nor_a_stop_change_what_is_learnt(
-    drawn: dict[str, Any], inputs: Inputs, launch: Launch
+    drawn: dict[str, Any], trainable: str, inputs: Inputs, launch: Launch
 ) -> None:
     rewarded = {**task(inputs, "variety"), **drawn}
-    keys = {"task": rewarded, "directions": 8, "directions_per_pass": 2, "epsilon": 1e-2}
+    keys = {"task": rewarded, "directions": 8, "directions_per_pass": 2, "trainable": trainable}
+    keys["epsilon"] = 1e-2 if trainable == "full" else None
     alone = launch(inputs.config(replicas=1, **keys))
 
     async def wait_and_kill(coordinator: Any) -> None:
@@ -86,11 +90,11 @@ def test_a_run_goes_on_when_its_reward_is_mended(inputs: Inputs, launch: Launch)
 
 @pytest.mark.slow
 @pytest.mark.skipif(not VLLM.exists(), reason="there is no vLLM here: `make vllm` installs it")
+@pytest.mark.parametrize("adapters", [{"lora": {"r": 1, "target_modules": "all-linear"}}, "core"])
 def test_vllm_finds_the_same_as_transformers_and_is_replaced_when_it_dies(
-    inputs: Inputs, launch: Launch, tmp_path: Path
+    adapters: Any, inputs: Inputs, launch: Launch, tmp_path: Path
 ) -> None:
     sizes = {"hidden_size": 64, "num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 32}
-    adapters = {"lora": {"r": 1, "target_modules": "all-linear"}}
     keys = {"epsilon": 0.1, "learning_rate": 0.1, "max_steps": 3, "replicas": 1, "trainable": adapters}
     keys["model"] = str(make_model("llama", tmp_path, **sizes))
 

@@ -12,6 +12,10 @@ def variety(answers: Sequence[str]) -> list[float]:
     return [len(set(answer)) / max(1, len(answer)) for answer in answers]
 
 
+def same(answers: Sequence[str]) -> list[float]:
+    return [0.1] * len(answers)
+
+
 def text(answers: Sequence[str]) -> Any:
     return "x" * len(answers)
 

@@ -13,7 +13,6 @@ from torch import nn
 
 from tests.conftest import SENTENCES, make_model
 from zoray.config import RunConfig, load
-from zoray.config.schema import CORE
 from zoray.config.yaml12 import dump_yaml
 from zoray.data.base import Task
 from zoray.data.load import Batches, load_task
@@ -23,7 +22,7 @@ from zoray.ledger.log import Ledger
 from zoray.ledger.snapshot import save
 from zoray.methods.base import State
 from zoray.methods.step import decide_commit
-from zoray.models.core import Core, measure
+from zoray.models.core_file import make_core_file, with_core
 from zoray.models.load import load_model, load_tokenizer
 from zoray.replica import Replica
 from zoray.runs import RunFolder
@@ -125,12 +124,12 @@ def build_run(
     run.log.write_text("done: all steps are committed\n")
     task = load_task(config, load_tokenizer(config))
     loaded = load_model(config, num_labels=task.num_labels, id2label=task.id2label)
-    if config.trainable == CORE:
-        loaded = Core(loaded, measure(loaded, task))
-        run.write_scale(loaded.scale)
+    core_file = make_core_file(config, loaded, task)
+    run.write_core(core_file)
+    loaded = with_core(config, loaded, core_file)
     replica, batches = Replica(loaded, config.seed, objective=task.objective), Batches(config, task, loaded)
     replica.prove(batches.first())
-    header = ledger_header(config, identify(replica, task.digest, config), task, getattr(loaded, "scale", b""))
+    header = ledger_header(config, identify(replica, task.digest, config), task, core_file)
     digests, evaluations = {0: replica.digest()}, {0: _evaluate(run, replica, task, batches)}
     state: State = ()
     with Ledger.create(run.ledger, header) as ledger:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 import torch
 from pydantic import ValidationError
-from safetensors.torch import load, load_file, save
+from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
 from launch.restore import export, show_answers, verify
@@ -20,9 +20,8 @@ from zoray.data.choices import prompt_with_examples
 from zoray.data.load import Batches, load_task
 from zoray.errors import ConfigError, DataError, ModelError, RunError
 from zoray.ledger.log import Ledger
-from zoray.models.core import Core, measure
+from zoray.models.core import measure
 from zoray.models.load import load_model, load_tokenizer
-from zoray.replica import Replica
 
 WORDS = {"kind": "classification", "prompt": "{text}", "label_words": {"bad": "bad", "good": "good", "dull": "the"}}
 KINDS = ["gpt2", "llama", "qwen3"]
@@ -192,8 +191,8 @@ def test_what_it_cannot_do_is_refused() -> None:
     words = {**WORDS, "train": "t"}
     with pytest.raises(ValidationError, match="needs all weights in one process"):
         RunConfig.model_validate({**keys, "task": words, "memory": {"kind": "streamed"}})
-    with pytest.raises(ValidationError, match="choose between label words"):
-        RunConfig.model_validate({**keys, "task": {"kind": "causal_lm", "train": "t"}})
+    with pytest.raises(ValidationError, match="cannot train a new head"):
+        RunConfig.model_validate({**keys, "task": {"kind": "classification", "train": "t"}})
     with pytest.raises(ValidationError, match="learns from the loss alone"):
         RunConfig.model_validate({**keys, "task": words, "objective": "accuracy"})
     with pytest.raises(ValidationError, match="steps with the same examples"):
@@ -216,20 +215,6 @@ def test_a_model_that_changes_its_logits_is_refused(tmp_path: Path, tiny_model: 
         measure(model, load_task(run.config, load_tokenizer(run.config)))
 
 
-def test_a_replica_takes_over_the_scale_that_another_has_measured(tmp_path: Path) -> None:
-    run = core_run(tmp_path)
-    task, mine = load_task(run.config, load_tokenizer(run.config)), cast("Core", run.model)
-    other = {name: each + 1 for name, each in load(mine.scale).items()}
-    theirs = Core(mine.model, save(other))
-    batch = task.batch(task.first(0, 4))
-    before, wanted = mine.read(batch), theirs.read(batch)
-    mine.use(theirs.scale)
-    after = mine.read(batch)
-    for name in ("hidden", "logits"):
-        assert torch.equal(after[name], wanted[name])
-        assert not torch.equal(after[name], before[name])
-
-
 @pytest.mark.parametrize("change", [Path.unlink, lambda path: path.write_bytes(path.read_bytes() + b" ")])
 def test_a_scale_that_is_not_the_runs_own_is_refused(change: Callable[[Path], Any], tmp_path: Path) -> None:
     run = core_run(tmp_path)
@@ -242,12 +227,4 @@ def test_only_a_core_has_a_scale(tmp_path: Path) -> None:
     for name, trainable in (("adapter", {"lora": {"r": 1}}), ("full", "full")):
         folder = build_run(tmp_path / name, trainable=trainable, max_steps=1).folder
         with Ledger.open(folder.ledger) as ledger:
-            assert folder.read_scale(ledger) == b""
-
-
-def test_the_scale_is_no_weight(tmp_path: Path) -> None:
-    """Machines may find other last bits of it, and must still agree on the model."""
-    run = core_run(tmp_path)
-    before = run.replica.base_digest()
-    run.model.mean.mul_(1 + 1e-6)  # type: ignore[union-attr,operator]
-    assert Replica(run.model).base_digest() == before
+            assert folder.read_core(ledger) == b""

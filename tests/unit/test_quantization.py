@@ -21,7 +21,9 @@ SIZES = {
 LORA = {"lora": {"r": 1, "target_modules": "all-linear"}}
 
 
-@pytest.mark.parametrize(("bits", "trainable"), [(4, LORA), (8, "core")])
+@pytest.mark.parametrize(
+    ("bits", "trainable"), [(4, LORA), (8, "core"), (4, {"core": {}}), (4, {"core": {"bases": "weights"}})]
+)
 def test_a_run_on_quantized_weights(
     tmp_path: Path, bits: int, trainable: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:

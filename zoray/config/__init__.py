@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from zoray.config.load import changed, dump, fixed_keys, load, with_memory
 from zoray.config.schema import RunConfig, TrackerName
-from zoray.config.section import LoraConfig, MemoryConfig, TrainableLora
+from zoray.config.section import CoreConfig, LoraConfig, MemoryConfig, TrainableCore, TrainableLora
 from zoray.config.tasks import (
     CausalLMTask,
     ClassificationTask,
@@ -18,6 +18,7 @@ from zoray.config.tasks import (
 __all__ = [
     "CausalLMTask",
     "ClassificationTask",
+    "CoreConfig",
     "GenerationTask",
     "LabelWordsTask",
     "LoraConfig",
@@ -27,6 +28,7 @@ __all__ = [
     "RunConfig",
     "TaskConfig",
     "TrackerName",
+    "TrainableCore",
     "TrainableLora",
     "changed",
     "dump",

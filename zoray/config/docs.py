@@ -11,7 +11,7 @@ from pydantic import BaseModel
 from pydantic_core import PydanticUndefined
 
 from zoray.config.schema import RunConfig
-from zoray.config.section import LoraConfig, MemoryConfig, QuantizationConfig
+from zoray.config.section import CoreConfig, LoraConfig, MemoryConfig, QuantizationConfig
 from zoray.config.tasks import TASKS, PromptTask, TaskSection
 
 _HEAD = """# Configuration
@@ -49,6 +49,7 @@ _SECTIONS: dict[str, tuple[str, type[BaseModel]]] = {
     "`task` with `kind: multiple_choice`": ("task.", TASKS["multiple_choice"]),
     "`task` with `kind: generation`": ("task.", TASKS["generation"]),
     "`task` with `kind: reward`": ("task.", TASKS["reward"]),
+    "`trainable: {core: {...}}`": ("trainable.core.", CoreConfig),
     "`trainable: {lora: {...}}`": ("trainable.lora.", LoraConfig),
     "`quantization`": ("quantization.", QuantizationConfig),
     "`memory`": ("memory.", MemoryConfig),

@@ -11,12 +11,12 @@ from pydantic_core import ErrorDetails
 
 from zoray.config.prompt import TEMPLATES
 from zoray.config.schema import RunConfig
-from zoray.config.section import LoraConfig, MemoryConfig, TrainableLora
+from zoray.config.section import CoreConfig, LoraConfig, MemoryConfig, TrainableLora
 from zoray.config.tasks import TASKS, task_tag
 from zoray.config.yaml12 import Document, Keys
 from zoray.errors import ConfigError
 
-_UNION_TAGS = (*TASKS, "name", "adapters", "list", "str", "list[str]")
+_UNION_TAGS = (*TASKS, "name", "adapters", "cores", "list", "str", "list[str]")
 """Elements that pydantic adds to an error's location for members of a union. They are not keys of the file."""
 
 _KINDS = ", ".join(repr(kind) for kind in TASKS if kind != "prompted")
@@ -150,8 +150,10 @@ def _nearest_key(keys: Keys, data: dict[str, Any]) -> str:
     task = TASKS.get(str(task_tag(data.get("task"))), TASKS["causal_lm"])
     models: dict[str, type[BaseModel]] = {
         "": RunConfig, "task": task, "memory": MemoryConfig, "trainable": TrainableLora, "trainable.lora": LoraConfig,
+        "trainable.core": CoreConfig,
     }  # fmt: skip
     sections = {name: list(model.model_fields) for name, model in models.items()}
+    sections["trainable"].append("core")
     here = sections.get(".".join(section), [])
     if wrong == "text_column" and "prompt" in here:
         return "Write the column in braces in task.prompt, as in '{text} It was'."

@@ -15,7 +15,13 @@ from zoray.config.schema import RunConfig
 from zoray.config.yaml12 import Document, Keys, dump_yaml, parse, read_document
 from zoray.errors import ConfigError
 
-_PATHS: tuple[Keys, ...] = (("model",), ("task", "train"), ("task", "prompts"), ("task", "eval"))
+_PATHS: tuple[Keys, ...] = (
+    ("model",),
+    ("task", "train"),
+    ("task", "prompts"),
+    ("task", "eval"),
+    ("trainable", "core", "file"),
+)
 
 
 def load(path: str | os.PathLike[str], overrides: Sequence[str] = ()) -> RunConfig:

@@ -5,18 +5,21 @@ from __future__ import annotations
 import re
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import BaseModel, Discriminator, Tag, field_validator, model_validator
+from pydantic import Discriminator, Tag, field_validator, model_validator
 
+from zoray.config.defaults import with_defaults
 from zoray.config.section import (
     MemoryConfig,
     QuantizationConfig,
     Section,
+    TrainableCore,
     TrainableLora,
     invalid,
     key,
     refuse_credentials,
+    trainable_tag,
 )
-from zoray.config.tasks import FUNCTION, CausalLMTask, GenerationTask, LabelWordsTask, RewardTask, TaskConfig
+from zoray.config.tasks import FUNCTION, CausalLMTask, GenerationTask, RewardTask, TaskConfig
 from zoray.ledger.commits import MAX_DIRECTIONS
 from zoray.methods import METHODS
 from zoray.methods.base import Method, Schedule, learning_rate
@@ -25,30 +28,11 @@ from zoray.stores import is_uri
 TrackerName = Literal["tensorboard", "wandb", "mlflow", "comet_ml", "aim", "clearml", "dvclive", "swanlab", "trackio"]
 """An experiment tracker, by its name in Hugging Face's `report_to`: those that `accelerate.tracking` knows."""
 
-_PASS_ON_GPU, _PASS_ON_PROCESSOR = 8, 2
-"""Default of `directions_per_pass`."""
-
-_EPSILON_IN_16_BITS = 3e-3
-"""Default of `epsilon` in bfloat16 and float16, whose rounding hides smaller changes."""
-
 _COMPILED_FROM = 2000
 """Steps of a run from which on its passes are compiled on GPUs."""
 
 CORE = "core"
 """The value of `trainable` for a small matrix before the head (`zoray.models.core`)."""
-
-
-_CORE_STEP = {
-    "method": "bold_driver", "directions": 256, "directions_per_pass": 32, "per_direction_batch_size": 256,
-    "epsilon": 1e-2, "max_steps": 100,
-}  # fmt: skip
-"""Defaults with `trainable: core`, where a step has the same 2,048 examples each time, and takes milliseconds."""
-
-_REWARD_STEP = {"method": "evolution", "directions": 32, "directions_per_pass": 8}
-"""Defaults with `task.kind: reward`: an answer is written for many rows at a time."""
-
-_REWARD_ADAPTER = {**_REWARD_STEP, "epsilon": 2e-2, "learning_rate": 4e-2}
-"""The same with `trainable: {lora: ...}`, which has fewer numbers to change."""
 
 BIAS_AND_NORM = "bias_and_norm"
 """The value of `trainable` for all biases and norms."""
@@ -76,12 +60,15 @@ class RunConfig(Section):
     )
     trust_remote_code: bool = key(False, "Run Python code that comes with the model.")
     trainable: Annotated[
-        Annotated[str, Tag("name")] | Annotated[TrainableLora, Tag("adapters")],
-        Discriminator(lambda value: "adapters" if isinstance(value, dict | BaseModel) else "name"),
+        Annotated[str, Tag("name")]
+        | Annotated[TrainableLora, Tag("adapters")]
+        | Annotated[TrainableCore, Tag("cores")],
+        Discriminator(trainable_tag),
     ] = key(
         "full",
-        "What is trained: `full`; `core`, a small matrix before the head, which learns most tasks soonest; "
-        "`bias_and_norm`; a regular expression for names of parameters; or adapters: `{lora: {r: 8}}`.",
+        "What is trained: `core`, a few hundred numbers, which learn soonest; `full`; `bias_and_norm`; a regular "
+        "expression for names of parameters; or adapters: `{lora: {r: 8}}`. With label words, `core` is one matrix "
+        "before the head. With other tasks it means `{core: {}}`, small matrices in the layers.",
         fixed=True,
     )
     task: TaskConfig = key(..., "What is learnt, from which data.", fixed=True)
@@ -169,6 +156,16 @@ class RunConfig(Section):
         return {"CPU": float(self.threads_per_replica * shards), "GPU": self.gpus_per_replica * shards}
 
     @property
+    def has_core(self) -> bool:
+        """Whether the run trains a core before the head, or cores in the layers."""
+        return self.trainable == CORE or isinstance(self.trainable, TrainableCore)
+
+    @property
+    def has_adapter(self) -> bool:
+        """Whether the base weights are frozen, and the outcome is a LoRA adapter."""
+        return self.has_core or isinstance(self.trainable, TrainableLora)
+
+    @property
     def in_vllm(self) -> bool:
         """Whether vLLM has the base model, and a replica only the adapter."""
         return isinstance(self.task, RewardTask) and self.task.engine == "vllm"
@@ -176,7 +173,7 @@ class RunConfig(Section):
     @property
     def compiled(self) -> bool:
         """Whether passes are compiled. It takes minutes, which only long runs on GPUs make up for."""
-        short = self.max_steps < _COMPILED_FROM or self.trainable == CORE or isinstance(self.task, RewardTask)
+        short = self.max_steps < _COMPILED_FROM or self.has_core or isinstance(self.task, RewardTask)
         return self.gpus_per_replica > 0 and not short
 
     def rate_at(self, step: int) -> float:
@@ -188,20 +185,7 @@ class RunConfig(Section):
     @model_validator(mode="before")
     @classmethod
     def _fill_in_defaults(cls, value: Any) -> Any:
-        """Defaults that depend on the task, `trainable`, `dtype` and the device. The run's config.yaml keeps them."""
-        if not isinstance(value, dict):
-            return value
-        task, size = value.get("task"), _PASS_ON_GPU if value.get("gpus_per_replica") else _PASS_ON_PROCESSOR
-        defaults: dict[str, Any] = {"directions_per_pass": size}
-        if value.get("dtype", "float32") != "float32":
-            defaults["epsilon"] = _EPSILON_IN_16_BITS
-        if isinstance(task, RewardTask) or (isinstance(task, dict) and task.get("kind") == "reward"):
-            defaults |= _REWARD_STEP if isinstance(value.get("trainable", ""), str) else _REWARD_ADAPTER
-        elif value.get("trainable") == CORE:
-            defaults |= _CORE_STEP
-        if value.get("method") not in (None, defaults.get("method")):
-            defaults.pop("learning_rate", None)  # it belongs to the default method
-        return defaults | {name: each for name, each in value.items() if each is not None or name not in defaults}
+        return with_defaults(value) if isinstance(value, dict) else value
 
     @field_validator("run_name")
     @classmethod
@@ -290,9 +274,9 @@ class RunConfig(Section):
             what = f"f1 compares generated text with answers, and task.kind is {self.task.kind}."
             raise invalid("objective", what, "Use accuracy, or task.kind generation.")
         if self.in_vllm:
-            if not isinstance(self.trainable, TrainableLora) or self.trainable.lora.r > 512:
+            if not self.has_adapter or (isinstance(self.trainable, TrainableLora) and self.trainable.lora.r > 512):
                 what = "vLLM runs directions as LoRA adapters of rank 512 at most, and trainable is something else."
-                raise invalid("trainable", what, "Set trainable to {lora: {r: 1}}.")
+                raise invalid("trainable", what, "Set trainable to core, or to {lora: {r: 1}}.")
             if self.memory.kind != "resident":
                 raise invalid("memory.kind", "vLLM places the weights itself.", "Leave memory out.")
             if self.gpus_per_replica and self.dtype == "float32":
@@ -311,21 +295,21 @@ class RunConfig(Section):
         return self
 
     @model_validator(mode="after")
-    def _core_classifies(self) -> Self:
-        if self.trainable == CORE and not isinstance(self.task, LabelWordsTask):
-            what = "trainable: core learns to choose between label words, and the task has none."
+    def _core_fits_the_task(self) -> Self:
+        if self.has_core and self.task.architecture == "classifier":
+            what = "trainable: core cannot train a new head, and this classification has no label words."
             raise invalid("trainable", what, "Give the task a prompt and label_words, or use trainable: full or lora.")
         if self.trainable == CORE and self.objective != "loss":
             what = f"trainable: core learns from the loss alone, and objective is {self.objective}."
             raise invalid("objective", what, "Leave objective out, or use trainable: full or lora.")
         if self.method_rule.repeats_batches and self.trainable != CORE:
-            what = f"Method {self.method} needs steps with the same examples, as trainable: core has them."
+            what = f"Method {self.method} needs steps with the same examples, as a core before the head has them."
             raise invalid("method", what, "Leave method out.")
         return self
 
     @model_validator(mode="after")
     def _quantized_weights_are_frozen(self) -> Self:
-        if self.quantization and not (self.trainable == CORE or isinstance(self.trainable, TrainableLora)):
+        if self.quantization and not self.has_adapter:
             what = "Quantized weights cannot be trained."
             raise invalid("quantization", what, "Set trainable to {lora: {r: 8}}, or leave quantization out.")
         if self.quantization and self.in_vllm:
@@ -337,7 +321,7 @@ class RunConfig(Section):
 
     @model_validator(mode="after")
     def _core_is_resident(self) -> Self:
-        if self.trainable == CORE and self.memory.kind != "resident":
+        if self.has_core and self.memory.kind != "resident":
             what = f"trainable: core needs all weights in one process, and memory.kind is {self.memory.kind}."
             raise invalid("memory.kind", what, "Leave memory out, or use trainable: full.")
         return self

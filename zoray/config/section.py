@@ -64,6 +64,34 @@ class TrainableLora(Section):
     lora: LoraConfig = key(..., "Low-rank adapters; a new classification head is trained too.", fixed=True)
 
 
+class CoreConfig(Section):
+    """Small trained matrices R in the model's layers: a weight W becomes W + U R V, with fixed bases U and V."""
+
+    bases: Literal["gradient", "weights", "inputs"] = key(
+        "gradient",
+        "Where U and V come from. `gradient` learns most: one replica runs 64 examples backwards, once. With the "
+        "others nothing runs backwards.",
+        fixed=True,
+    )
+    numbers: int = key(256, "Most trained numbers of all layers together. A layer has at most 64.", fixed=True, ge=1)
+    file: str | None = key(
+        None, "Take the bases from another run's `core.safetensors`, on a path that replicas can read.", fixed="content"
+    )
+
+
+class TrainableCore(Section):
+    """`trainable: {core: {...}}`."""
+
+    core: CoreConfig = key(..., "Cores in the model's layers.", fixed=True)
+
+
+def trainable_tag(value: Any) -> str:
+    """Which form `trainable` has: a `name`, `adapters` or `cores`."""
+    if not isinstance(value, dict | BaseModel):
+        return "name"
+    return "cores" if "core" in dict(value) else "adapters"
+
+
 class QuantizationConfig(Section):
     """Frozen weights in few bits, by `bitsandbytes`. Models that come quantized need no key."""
 

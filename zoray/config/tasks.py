@@ -310,7 +310,7 @@ def task_tag(value: Any) -> str | None:
     return None if kind is None or kind == "prompted" else str(kind)
 
 
-def _with_template(value: Any) -> Any:
+def with_template(value: Any) -> Any:
     """The task with the keys of its template filled in; a reward's `prompts` are its training data."""
     if isinstance(value, dict) and value.get("kind") == "reward" and "prompts" in value and "train" not in value:
         return {"train" if name == "prompts" else name: given for name, given in value.items()}
@@ -336,5 +336,5 @@ TaskConfig = Annotated[
     | Annotated[GenerationTask, Tag("generation")]
     | Annotated[RewardTask, Tag("reward")],
     Discriminator(task_tag),
-    BeforeValidator(_with_template),
+    BeforeValidator(with_template),
 ]

@@ -107,20 +107,25 @@ class Generator:
 
     def __call__(self, model: nn.Module, batch: Batch) -> list[str]:
         """What the model writes after each prompt, up to the first stop, without white space around it."""
+        return self.answers(model, batch, self.temperature)[0]
+
+    def answers(self, model: nn.Module, batch: Batch, temperature: float) -> tuple[list[str], list[list[int]]]:
+        """The same texts at any temperature, and the tokens of each with the one that ends it."""
         ids, settings = batch["prompt_ids"], dict(self._settings)
         own = model.generation_config.eos_token_id  # type: ignore[union-attr]
         ends = {*self._ends, *(own if isinstance(own, list) else [own]), self.tokenizer.eos_token_id} - {None}
-        if self.temperature:
-            settings["logits_processor"] = [partial(_draw, self.temperature, batch["draws"].tolist(), ids.shape[1])]
+        if temperature:
+            settings["logits_processor"] = [partial(_draw, temperature, batch["draws"].tolist(), ids.shape[1])]
         written = model.generate(  # type: ignore[operator]
             input_ids=ids, attention_mask=batch["prompt_mask"], eos_token_id=sorted(ends) or None, **settings
         )[:, ids.shape[1] :]
         ended = torch.isin(written, torch.tensor([*ends], dtype=torch.int64, device=written.device)).cumsum(1)
-        self.tokens += int((ended == 0).sum())
-        texts = self.tokenizer.batch_decode(written.tolist(), skip_special_tokens=True)
+        lengths, rows = (ended == 0).sum(1).tolist(), written.tolist()
+        self.tokens += sum(lengths)
+        texts = self.tokenizer.batch_decode(rows, skip_special_tokens=True)
         for stop in self.stops:
             texts = [text.split(stop, 1)[0] for text in texts]
-        return [text.strip() for text in texts]
+        return [text.strip() for text in texts], [row[: size + 1] for row, size in zip(rows, lengths, strict=True)]
 
 
 def _draw(

@@ -35,6 +35,9 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
+_SAMPLES = 4
+"""Answers to a prompt that are compared for a policy gradient."""
+
 
 class Reward(Task):
     """An example is a prompt, in the model's chat template if it has one.
@@ -47,7 +50,7 @@ class Reward(Task):
 
     def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
         self._chat = bool(getattr(config.task, "chat", False) and tokenizer.chat_template)
-        self._seed = config.seed
+        self._seed, self._pass_rows = config.seed, 2 * config.directions_per_pass * config.per_direction_batch_size
         super().__init__(config, tokenizer)
         task = self.settings
         write = Generator(tokenizer, self.pad_id, task.max_new_tokens, task.stop, task.temperature)
@@ -88,6 +91,30 @@ class Reward(Task):
             "examples": number,
             "draws": (number * self.settings.samples + sample) + self._seed % (1 << 32),
         }
+
+    def sampled_answers(self, model: Any, ids: Sequence[int], rows: int) -> Iterator[tuple[Batch, torch.Tensor]]:
+        """As many answers as there are `ids`, four to each of the first prompts, drawn at temperature 1.
+
+        Yields:
+            Batches of `rows` answers as labels, and their advantages: the reward less the prompt's mean reward, at
+            most 1 in size. Losses weighted by them give the policy gradient (REINFORCE).
+        """
+        assert isinstance(self.objective, Rewarded)
+        batch = super().batch(each for each in ids[: len(ids) // _SAMPLES] for _ in range(_SAMPLES))
+        batch = {**batch, "draws": batch["draws"] * len(ids) + torch.arange(len(ids))}
+        texts, answers = [], []
+        for first in range(0, len(ids), self._pass_rows):
+            some = {name: each[first : first + self._pass_rows].to(model.device) for name, each in batch.items()}
+            found = self.objective.write.answers(model, some, 1.0)
+            texts += found[0]
+            answers += found[1]
+        rewards = -self.objective.rated(texts, batch).sums.view(-1, _SAMPLES)
+        advantages = (rewards - rewards.mean(1, keepdim=True)).flatten()
+        advantages /= advantages.abs().max().clamp(1e-9)
+        prompts = zip(batch["prompt_ids"], batch["prompt_mask"].bool(), answers, strict=True)
+        tokens = [torch.cat([prompt[mask], torch.tensor(answer)]) for prompt, mask, answer in prompts]
+        for part in (slice(first, first + rows) for first in range(0, len(ids), rows)):
+            yield self.padded(tokens[part], batch["prompt_mask"][part].sum(1)), advantages[part]
 
     def _in_vllm(self, config: RunConfig, model: nn.Module, directions: Directions) -> VllmProber:
         server = VllmServer(config, 2 * config.directions_per_pass, self.settings.max_length)

@@ -29,12 +29,13 @@ import torch
 from safetensors.torch import save_file
 from torch import nn
 
-from zoray.config import RunConfig
+from zoray.config import RunConfig, TrainableLora
 from zoray.directions.random_signs import Directions
 from zoray.errors import ModelError, ResourceError
 from zoray.forward.loss import Batch, RowLosses, count_rows, joined, parted
 from zoray.forward.slots import Point, Slots
 from zoray.methods.step import MeanLoss
+from zoray.models.layer_cores import MAX_RANK, adapter_of
 from zoray.models.source import find
 
 PYTHON = "ZORAY_VLLM_PYTHON"
@@ -190,7 +191,7 @@ class VllmProber:
     """Does the same as `zoray.forward.prober.Prober`, with answers from vLLM.
 
     Args:
-        model: with LoRA adapters, the only trained parameters.
+        model: with LoRA adapters or cores, the only trained parameters.
         directions: of the run.
         objective: writes no answers itself; it rates them.
         server: of the base model.
@@ -233,21 +234,24 @@ class VllmProber:
 
 
 def save_adapter(model: Any, folder: Path) -> Path:
-    """Write a model's adapter alone, and return its folder."""
+    """Write a model's adapter or cores as a LoRA adapter, and return its folder."""
     from peft import get_peft_model_state_dict
 
     folder.mkdir(exist_ok=True)
-    found = get_peft_model_state_dict(model, save_embedding_layers=False)  # otherwise it asks the hub each time
-    state = {name: tensor.contiguous() for name, tensor in found.items()}
-    save_file(state, folder / "adapter_model.safetensors")
-    model.peft_config["default"].save_pretrained(folder)
+    if hasattr(model, "peft_config"):
+        # Without the second argument peft asks the hub each time.
+        settings, weights = model.peft_config["default"], get_peft_model_state_dict(model, save_embedding_layers=False)
+    else:
+        settings, weights = adapter_of(model)
+    save_file({name: each.contiguous() for name, each in weights.items()}, folder / "adapter_model.safetensors")
+    settings.save_pretrained(folder)
     return folder
 
 
 def _rank(config: RunConfig) -> int:
     """The smallest rank that vLLM allows and that is enough."""
-    trainable: Any = config.trainable
-    return next(rank for rank in (1, 8, 16, 32, 64, 128, 256, 320, 512) if rank >= trainable.lora.r)
+    needed = config.trainable.lora.r if isinstance(config.trainable, TrainableLora) else MAX_RANK
+    return next(rank for rank in (1, 8, 16, 32, 64, 128, 256, 320, 512) if rank >= needed)
 
 
 def _command() -> list[str]:

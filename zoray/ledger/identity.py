@@ -106,10 +106,10 @@ def _config_digest(config: RunConfig) -> str:
     return hashlib.sha256(json.dumps(fixed_keys(config), sort_keys=True).encode()).hexdigest()[:16]
 
 
-def ledger_header(config: RunConfig, identity: Identity, task: Task, scale: bytes = b"") -> dict[str, Any]:
-    """The header of a new ledger; `scale` is that of a core."""
+def ledger_header(config: RunConfig, identity: Identity, task: Task, core: bytes = b"") -> dict[str, Any]:
+    """The header of a new ledger; `core` is the run's core.safetensors."""
     return {
-        **({"scale": hashlib.sha256(scale).hexdigest()} if scale else {}),
+        **({"scale": hashlib.sha256(core).hexdigest()} if core else {}),
         "run_seed": config.seed,
         "identity": _recorded(identity),
         "labels": {"num_labels": task.num_labels, "id2label": task.id2label},

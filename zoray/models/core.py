@@ -44,7 +44,6 @@ class Core(nn.Module):
         scale: what `measure` has found.
 
     Attributes:
-        scale: as given.
         words: token of each label word, int64 (words,).
         mean: direction of the mean of h, (width,), of length 1.
         along, across: typical size of h along the mean, and of each of its elements across it, (width,).
@@ -63,20 +62,14 @@ class Core(nn.Module):
     def __init__(self, model: nn.Module, scale: bytes) -> None:
         super().__init__()
         self.model = model.requires_grad_(False)
-        self.use(scale)
-        weight, rank = _head(model).weight, self.contrasts.shape[1]
-        self.core = nn.Linear(weight.shape[1], rank, bias=False, device=weight.device, dtype=torch.float32)
-        nn.init.zeros_(self.core.weight)
-
-    def use(self, scale: bytes) -> None:
-        """Take another scale, which another machine has measured. What was read before does not fit it."""
-        device, found = _head(self.model).weight.device, load(scale)
+        weight, found = _head(model).weight, load(scale)
+        device = weight.device
         beginning = found.pop("beginning", None)
         for name, tensor in (found | {"contrasts": _contrasts(len(found["words"]))}).items():
-            # They are no weights: another machine may find other last bits.
             self.register_buffer(name, tensor.to(device), persistent=False)
         self._beginning = None if beginning is None else _Beginning(self.model, beginning.to(device))
-        self.scale = scale
+        self.core = nn.Linear(weight.shape[1], len(self.words) - 1, bias=False, device=device, dtype=torch.float32)
+        nn.init.zeros_(self.core.weight)
 
     def forward(self, hidden: torch.Tensor, logits: torch.Tensor) -> torch.Tensor:
         """Logits of the words (rows, words), from what `read` has found."""

@@ -71,8 +71,10 @@ def load_model(
         model, new = (_hollow(config), []) if config.in_vllm else _from_pretrained(config, num_labels, id2label)
         if isinstance(config.trainable, TrainableLora):
             model = add_adapters(model, config.trainable.lora, config.task.architecture, new)
+        elif config.has_core:
+            model.requires_grad_(False)  # the core comes later, when there are data
         else:
-            select(model, config.trainable, new)
+            select(model, str(config.trainable), new)
     if config.in_vllm:
         _replace_frozen(model, lambda parameter: parameter.to("meta"))
     _align(model)

@@ -9,7 +9,7 @@ from typing import Any
 from torch import nn
 
 from zoray.config import LoraConfig
-from zoray.config.schema import BIAS_AND_NORM, CORE
+from zoray.config.schema import BIAS_AND_NORM
 from zoray.errors import ConfigError, ModelError, reason, shorten
 
 _NORMS: tuple[type[nn.Module], ...] = (nn.LayerNorm, nn.RMSNorm, nn.GroupNorm, nn.modules.batchnorm._NormBase)
@@ -27,9 +27,6 @@ def select(model: nn.Module, trainable: str, new: Sequence[str] = ()) -> None:
     Raises:
         ConfigError: nothing matches.
     """
-    if trainable == CORE:
-        model.requires_grad_(False)  # `Core` comes later, when there are data
-        return
     named = list(model.named_parameters(remove_duplicate=False))
     if trainable in ("full", BIAS_AND_NORM):
         for name, parameter in named:

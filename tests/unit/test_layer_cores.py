@@ -1,0 +1,119 @@
+"""Cores in the layers: their bases, what they learn, and the adapter that they leave."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM
+
+from launch.restore import export, verify
+from tests.unit.run_builder import BuiltRun, build_run, write_config
+from tests.unit.test_architectures import MODELS, MORE_MODELS
+from zoray.config import CoreConfig, RunConfig, TrainableCore, load
+from zoray.data.load import load_task
+from zoray.errors import ConfigError, DataError
+from zoray.models.bases import find_bases, spread_ranks
+from zoray.models.layer_cores import add_cores, cores_of
+from zoray.models.load import load_model, load_tokenizer
+from zoray.replica import Replica
+
+
+def run_with_cores(folder: Path, model: str = "llama", **core: Any) -> BuiltRun:
+    """A run with the default method."""
+    keys = {"method": None, "learning_rate": 0.5, "directions": 16, "directions_per_pass": 16, "max_steps": 4}
+    return build_run(folder, model, trainable={"core": {"numbers": 20, **core}}, **keys)
+
+
+@pytest.mark.parametrize(("model", "bases"), [("llama", "gradient"), ("gpt2", "weights"), ("opt", "inputs")])
+def test_a_run_is_verified_and_exported(model: str, bases: str, tmp_path: Path) -> None:
+    from peft import PeftModel
+
+    run = run_with_cores(tmp_path, model, bases=bases)
+    assert 15 < run.replica.layout.numel <= 20 and run.replica.proof.by_row
+    verify("tiny", run.output_dir)
+    for name in ("adapter", "merged"):
+        export("tiny", str(tmp_path / name), None, name == "adapter", run.output_dir)
+    tokens, base = torch.arange(4, 12)[None], AutoModelForCausalLM.from_pretrained(run.config.model)
+    expected = run.model(tokens).logits
+    assert (base(tokens).logits - expected).abs().max() > 0.01
+    merged = AutoModelForCausalLM.from_pretrained(tmp_path / "merged")
+    for exported in (PeftModel.from_pretrained(base, tmp_path / "adapter"), merged):
+        torch.testing.assert_close(exported(tokens).logits, expected, atol=1e-4, rtol=1e-4)
+
+
+def test_bases_from_a_gradient_learn_most_and_others_never_run_backwards(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def gain(bases: str) -> float:
+        before, after = run_with_cores(tmp_path / bases, bases=bases).evaluations.values()
+        return before.loss - after.loss
+
+    most = gain("gradient")
+    monkeypatch.delattr(torch.autograd, "backward")
+    assert most > max(0.05, gain("weights"), gain("inputs"))
+
+
+def test_bases_from_the_weights_are_their_singular_vectors(tmp_path: Path) -> None:
+    model = run_with_cores(tmp_path, bases="weights").model
+    assert {name.rpartition(".")[2] for name in cores_of(model)} == {"o_proj", "down_proj"}
+    for name, core in cores_of(model).items():
+        u, _, v = torch.linalg.svd(model.get_submodule(name).weight)
+        for found, exact in ((core.U[:, 0], u[:, 0]), (core.V[0], v[0])):
+            assert torch.cosine_similarity(found, exact, dim=0).abs() > 0.99
+
+
+def test_ranks_go_where_the_gradient_is() -> None:
+    worth = {"much": torch.tensor([9.0, 8, 7, 1]), "little": torch.tensor([1.0, 0.1]), "none": torch.zeros(2)}
+    assert spread_ranks(worth, 11) == {"much": 3, "little": 1}
+    assert spread_ranks(worth, 1000) == {"much": 4, "little": 2}
+
+
+def test_the_gradient_keeps_the_activations_of_one_block_at_a_time(tmp_path: Path) -> None:
+    config = load(write_config(tmp_path, "llama", trainable="core"))
+    model, kept = load_model(config), list[int]()
+    for number, block in enumerate(model.model.layers):
+        block.mlp.register_forward_hook(lambda *call, n=number: kept.append(n) if call[-1].requires_grad else None)
+    find_bases(model, load_task(config, load_tokenizer(config)), CoreConfig(), 0)
+    assert kept[:4] == [1, 0, 1, 0], "each block is recomputed just before its turn in the backward pass"
+    assert not cores_of(model) and all(each.grad is None for each in model.parameters())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("name", ["gpt2", "opt", "qwen3", "mixtral", "mamba", "gemma2", "bloom", "falcon", "gpt-oss"])
+def test_slopes_have_the_same_size_in_any_model(name: str, dtype: torch.dtype, tmp_path: Path) -> None:
+    config = load(write_config(tmp_path, trainable="core"))
+    torch.manual_seed(0)
+    task, model = load_task(config, load_tokenizer(config)), (MODELS | MORE_MODELS)[name][0]()
+    model.resize_token_embeddings(task.largest_token + 1, mean_resizing=False)
+    add_cores(model, find_bases(model.to(dtype).eval().requires_grad_(False), task, CoreConfig(), 0))
+    probes = Replica(model).run_pass(0, range(16), [task.batch([row, row]) for row in range(16)], config.epsilon)
+    of_a_token = torch.tensor([each.slope for each in probes]).square().mean().sqrt() * 7**0.5
+    assert 0.3 < of_a_token < 3
+
+
+def test_bases_come_from_the_file_of_another_run(tmp_path: Path) -> None:
+    first = run_with_cores(tmp_path / "first", bases="inputs")
+    file = str(first.folder.path / "core.safetensors")
+    assert run_with_cores(tmp_path / "second", file=file).digests == first.digests
+    with pytest.raises(ConfigError, match="do not fit this model"):
+        run_with_cores(tmp_path / "other", "gpt2", file=file)
+    for name in ("missing", "config.yaml"):
+        with pytest.raises(ConfigError, match="cannot be read"):
+            run_with_cores(tmp_path / name, file=str(first.folder.path / name))
+
+
+def test_rewards_that_are_all_the_same_are_refused(tmp_path: Path) -> None:
+    task = {"prompt": "{text}", "reward": "tests.unit.reward_functions:same", "max_new_tokens": 2, "max_length": 32}
+    with pytest.raises(DataError, match="all got the same reward"):
+        build_run(tmp_path, kind="reward", task=task, trainable="core")
+
+
+@pytest.mark.parametrize(("task", "in_layers"), [({"template": "sst2"}, False), ({"kind": "causal_lm"}, True)])
+def test_core_lies_before_the_head_only_with_label_words(task: dict[str, str], in_layers: bool) -> None:
+    config = RunConfig.model_validate({"model": "m", "trainable": "core", "task": {"train": "t", **task}})
+    assert isinstance(config.trainable, TrainableCore) == in_layers
+    assert RunConfig.model_validate(config.model_dump(mode="json")) == config

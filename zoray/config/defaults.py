@@ -1,0 +1,52 @@
+"""The defaults that depend on the task, `trainable`, `dtype` and the device. A run's config.yaml keeps them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from zoray.config.section import trainable_tag
+from zoray.config.tasks import task_tag, with_template
+
+_PASS_ON_GPU, _PASS_ON_PROCESSOR = 8, 2
+"""Default of `directions_per_pass`."""
+
+_EPSILON_IN_16_BITS = 3e-3
+"""The rounding of bfloat16 and float16 hides smaller changes."""
+
+_HEAD_CORE = {
+    "method": "bold_driver", "directions": 256, "directions_per_pass": 32, "per_direction_batch_size": 256,
+    "epsilon": 1e-2, "max_steps": 100,
+}  # fmt: skip
+"""A step has the same 2,048 examples each time, and takes milliseconds."""
+
+_LAYER_CORES = {"method": "evolution", "epsilon": 0.1, "learning_rate": 2.0, "max_steps": 100}
+"""The bases are scaled so that these are changes of an example's loss, in any model."""
+
+_REWARD = {"method": "evolution", "directions": 32, "directions_per_pass": 8}
+"""Answers are written for many rows at a time."""
+
+_REWARD_BY_TRAINABLE: dict[str, dict[str, float]] = {
+    "adapters": {"epsilon": 2e-2, "learning_rate": 4e-2},
+    "cores": {"epsilon": 2.0, "learning_rate": 4.0},
+}
+
+
+def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
+    """The keys of a run file with their defaults. Without label words, `trainable: core` means `{core: {}}`."""
+    task = task_tag(with_template(given.get("task")))
+    if given.get("trainable") == "core" and task != "prompted":
+        given = given | {"trainable": {"core": {}}}
+    trainable = trainable_tag(given.get("trainable"))
+    size = _PASS_ON_GPU if given.get("gpus_per_replica") else _PASS_ON_PROCESSOR
+    defaults: dict[str, Any] = {"directions_per_pass": size}
+    if given.get("dtype", "float32") != "float32":
+        defaults["epsilon"] = _EPSILON_IN_16_BITS
+    if given.get("trainable") == "core":
+        defaults |= _HEAD_CORE
+    if trainable == "cores":
+        defaults |= _LAYER_CORES
+    if task == "reward":
+        defaults |= _REWARD | _REWARD_BY_TRAINABLE.get(trainable, {})
+    if given.get("method") not in (None, defaults.get("method")):
+        defaults.pop("learning_rate", None)  # it belongs to the default method
+    return defaults | {name: each for name, each in given.items() if each is not None or name not in defaults}

@@ -1,0 +1,245 @@
+"""Finds the bases U and V of the cores in a model's layers (`zoray.models.layer_cores`).
+
+One replica does this before the first step, on 96 examples. It records a few tokens of each example in each layer,
+computes candidates for U and V from them, shares the trained numbers among the layers, and scales U.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import nn
+from torch.nn import functional
+from torch.utils.checkpoint import checkpoint
+
+from zoray.config import CoreConfig
+from zoray.data.base import Task
+from zoray.data.reward import Reward
+from zoray.errors import DataError, ModelError
+from zoray.forward.loss import IGNORED, Batch
+from zoray.forward.model_loss import ModelLoss
+from zoray.forward.perturbed_model import replaced_forwards
+from zoray.forward.proof import find_loss
+from zoray.models.layer_cores import MAX_RANK, Bases, add_cores, cores_of, linear_shape, remove_cores
+
+BASIS_EXAMPLES, SCALE_EXAMPLES = 64, 32
+"""Examples from which the bases are computed, and other ones on which their scale is measured."""
+
+_ROWS, _TOKENS = 2, 8
+"""Examples that run together, and tokens that are recorded of each."""
+
+_RIDGE = float(os.environ.get("L", 1e-3))
+"""Whitening shrinks the directions that have more than this share of the inputs' variance."""
+
+_DISTANCE = 0.1
+"""Size of the perturbations that measure the scale."""
+
+Weighted = tuple[Batch, torch.Tensor]
+"""A batch, and the weight of each example's loss in the gradient."""
+
+
+class _Candidates(NamedTuple):
+    """Columns for U (out, n) and rows for V (n, in), the best first, and how much each pair is worth (n,)."""
+
+    u: torch.Tensor
+    v: torch.Tensor
+    worth: torch.Tensor
+
+
+@torch.no_grad()
+def find_bases(model: Any, task: Task, settings: CoreConfig, seed: int) -> Bases:
+    """The bases for a frozen model. With them, a direction of random signs changes an example's loss by about 1.
+
+    Raises:
+        ModelError: no layer can have a core.
+        DataError: the examples give no gradient.
+    """
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(seed)
+        order = np.resize(torch.randperm(task.train_size).numpy(), BASIS_EXAMPLES + SCALE_EXAMPLES)
+        examples, others = (_batches(model, task, ids) for ids in np.split(order, [BASIS_EXAMPLES]))
+        run, layers = find_loss(model, examples[-1][0]), _output_layers(model, examples[-1][0])
+        recorded = _record(run, task, layers, examples, backward=settings.bases == "gradient")
+        found = {}
+        for name, pairs in recorded.items():
+            x, y = (torch.cat(each).float() for each in zip(*pairs, strict=True))
+            if settings.bases == "gradient":
+                found[name] = _from_gradient(x, y, settings.numbers)
+            else:
+                found[name] = _from_forward(x, y, _weight(layers[name], model) if settings.bases == "weights" else None)
+        bases = {}
+        for name, rank in spread_ranks({name: each.worth for name, each in found.items()}, settings.numbers).items():
+            bases |= {f"{name}.U": found[name].u[:, :rank], f"{name}.V": found[name].v[:rank]}
+        slope = _typical_slope(run, task, bases, others)
+    print("slope", slope, "".join(str(len(bases.get(n + ".V", ()))) for n in layers))
+    if not 0 < slope < torch.inf:
+        raise _no_gradient(task)
+    return {key: (each / slope if key.endswith(".U") else each).contiguous() for key, each in bases.items()}
+
+
+def spread_ranks(worth: Mapping[str, torch.Tensor], numbers: int) -> Counter[str]:
+    """The rank of each layer's core, within a budget of trained numbers. From rank r to r + 1 costs 2 r + 1."""
+    offers = [(value / (2 * rank + 1), name) for name in worth for rank, value in enumerate(worth[name].tolist())]
+    ranks = Counter[str]()
+    for value, name in sorted(offers, reverse=True):
+        if value > 0 and (cost := 2 * ranks[name] + 1) <= numbers:
+            numbers -= cost
+            ranks[name] += 1
+    return ranks
+
+
+def _batches(model: Any, task: Task, ids: Any) -> list[Weighted]:
+    """Examples on the model's device. Those of a reward task are the model's own answers."""
+    if isinstance(task, Reward):
+        found = list(task.sampled_answers(model, ids, _ROWS))
+    else:
+        found = [(task.batch(some), torch.ones(_ROWS)) for some in task.longest_first(ids).reshape(-1, _ROWS)]
+    return [({key: each.to(model.device) for key, each in batch.items()}, weights) for batch, weights in found]
+
+
+def _output_layers(model: Any, batch: Batch) -> dict[str, nn.Module]:
+    """The last linear layer of each attention and each MLP: `o_proj` and `down_proj` in a Llama."""
+    last, width = {}, model.config.get_text_config().hidden_size
+
+    def note(name: str, layer: nn.Module, _: Any, output: torch.Tensor) -> None:
+        if output.shape[:-1].numel() == batch["input_ids"].numel():  # an expert gets only some of the tokens
+            last[name.rpartition(".")[0]] = name, layer
+
+    with ExitStack() as hooks:
+        for name, layer in model.named_modules():
+            if (shape := linear_shape(layer)) and shape[0] == width and layer is not model.get_output_embeddings():
+                hooks.enter_context(layer.register_forward_hook(partial(note, name)))
+        ModelLoss(model).run(batch)
+    if not last:
+        what = f"{type(model).__name__} has no linear layer that can have a core."
+        raise ModelError(what, where="trainable", advice="Use trainable: full or lora.")
+    return dict(last.values())
+
+
+def _record(
+    run: ModelLoss, task: Task, layers: Mapping[str, nn.Module], examples: Sequence[Weighted], *, backward: bool
+) -> dict[str, list[tuple[torch.Tensor, torch.Tensor]]]:
+    """Each layer's inputs (tokens, in) and outputs (tokens, out) at the tokens that predict a label.
+
+    With `backward`: the gradients of the outputs in their place, at the tokens that add most to the weight's gradient.
+    """
+    recorded: dict[str, list[tuple[torch.Tensor, torch.Tensor]]] = {}
+
+    def keep(name: str, x: torch.Tensor, y: torch.Tensor) -> None:
+        x, y = (each.reshape(*batch["labels"].shape, -1).float() for each in (x, y))
+        importance = x.norm(dim=2) * y.norm(dim=2) if backward else (batch["labels"][:, 1:] != IGNORED).float()
+        values, places = importance.topk(min(_TOKENS, importance.shape[1]))
+        x, y = (each.take_along_dim(places[..., None], 1)[values > 0].to("cpu", torch.bfloat16) for each in (x, y))
+        if len(x) and y.isfinite().all():
+            recorded.setdefault(name, []).append((x, y))
+
+    def watch(name: str, _: nn.Module, inputs: tuple[torch.Tensor, ...], output: Any) -> None:
+        if not backward:
+            keep(name, inputs[0], output)
+        elif output.requires_grad:
+            output.register_hook(partial(keep, name, inputs[0].detach()))
+
+    with ExitStack() as hooks:
+        for name, layer in layers.items():
+            hooks.enter_context(layer.register_forward_hook(partial(watch, name)))
+        for batch, weights in examples:
+            if not backward:
+                run(batch)
+            elif weights.any():
+                with _gradients_block_by_block(run.model):
+                    losses: Any = task.objective.by_example(run(batch), batch).sums
+                    losses.backward(weights.to(losses))
+    return recorded
+
+
+@contextmanager
+def _gradients_block_by_block(model: Any) -> Iterator[None]:
+    """Let a frozen model run backwards. Only one block has its activations in memory at a time."""
+    from transformers.modeling_layers import GradientCheckpointingLayer
+
+    def recomputed(forward: Any, *args: Any, **kwargs: Any) -> Any:
+        # transformers' own checkpointing needs training mode, and so dropout.
+        return checkpoint(partial(forward, **kwargs), *args, use_reentrant=True)
+
+    blocks: list[nn.Module] = [each for each in model.modules() if isinstance(each, GradientCheckpointingLayer)]
+    with (
+        torch.enable_grad(),
+        model.get_input_embeddings().register_forward_hook(lambda *call: call[-1].requires_grad_().clone()),
+        replaced_forwards({block: partial(recomputed, block.forward) for block in blocks}),
+    ):
+        yield
+
+
+def _from_gradient(x: torch.Tensor, d: torch.Tensor, numbers: int) -> _Candidates:
+    """The singular vectors of the gradient d^T x, with whitened inputs x (tokens, in). d is (tokens, out).
+
+    The plain gradient lies mostly along what all inputs have in common, so its singular vectors move all answers alike.
+    Whitening brings out what tells examples apart. It works on a tokens x tokens matrix, however wide the layer is.
+    """
+    size = d.norm(dim=1, keepdim=True)
+    x, d = x * size, d / size  # the same gradient; tokens count in the whitening as they count in it
+    variances, axes = (each.float() for each in torch.linalg.eigh((x @ x.t()).double()))
+    variances = variances.clamp(0)
+    damped = variances + _RIDGE * variances.sum()
+    u, values, _ = _leading(d.t() @ axes * (variances / damped).sqrt())
+    v = functional.normalize((d @ u).t() @ (axes / damped) @ axes.t() @ x, eps=1e-30)
+    v *= (reach := (x @ v.t()).norm(dim=0)).min() / reach[:, None]  # all rows of V give outputs of one size
+    # Each trained number changes the loss about as much as any other.
+    effect = ((d @ u).square().t() @ (x @ v.t()).square()).mean(1)
+    return _Candidates(u / (effect * numbers / BASIS_EXAMPLES).sqrt(), v, values.square())
+
+
+def _from_forward(x: torch.Tensor, y: torch.Tensor, weight: torch.Tensor | None) -> _Candidates:
+    """The singular vectors of the weight; without one, those of the inputs x (tokens, in) and the outputs y."""
+    u, _, v = _leading(y.t() @ x if weight is None else weight)
+    # A trained number of 1 changes the output by a tenth. Without a gradient, all layers are worth the same.
+    return _Candidates(
+        0.1 * u * y.norm() / len(y) ** 0.5, (v / (x @ v).square().mean(0).sqrt()).t(), torch.ones(len(v.t()))
+    )
+
+
+def _leading(matrix: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+    """Left vectors (rows, n), singular values (n,) and right vectors (columns, n), without those from rounding."""
+    u, values, v = torch.svd_lowrank(matrix, min(2 * MAX_RANK, *matrix.shape), niter=4)
+    count = min(MAX_RANK, int((values > 1e-4 * values[0]).sum()))
+    return u[:, :count], values[:count], v[:, :count]
+
+
+def _weight(layer: nn.Module, model: Any) -> torch.Tensor:
+    """A layer's matrix (out, in), from its outputs for unit vectors. So it may be stored in any format."""
+    _, width = linear_shape(layer) or (0, 0)
+    places = torch.arange(width, device=model.device)
+    units = ((some[:, None] == places).to(model.dtype) for some in places.split(1024))
+    return torch.cat([(layer(each) - layer(0 * each[:1])).float().cpu() for each in units]).t()
+
+
+def _typical_slope(run: ModelLoss, task: Task, bases: Bases, examples: Sequence[Weighted]) -> float:
+    """Root mean square slope of a token's loss along random signs; with rewards, of a whole answer's loss."""
+    add_cores(run.model, bases)
+    matrices, squares = [core.R.weight for core in cores_of(run.model).values()], []
+    for batch, _ in examples:
+        signs, sides = [torch.randn(each.shape).sign() for each in matrices], []
+        for distance in (_DISTANCE, -_DISTANCE):
+            for matrix, direction in zip(matrices, signs, strict=True):
+                matrix.copy_(distance * direction)
+            sides.append(task.objective.by_example(run(batch), batch))
+        tokens = 1 if isinstance(task, Reward) else sides[0].counts.clamp(1)
+        squares.append(((sides[0].sums - sides[1].sums) / (2 * _DISTANCE)).square() / tokens)
+    remove_cores(run.model)
+    return float(torch.cat(squares).mean().sqrt())
+
+
+def _no_gradient(task: Task) -> DataError:
+    if isinstance(task, Reward):
+        what = "The model's answers to a prompt all got the same reward, or none, so they give no bases for a core."
+        advice = "Reward answers that are partly right, or use trainable: {lora: {r: 1, target_modules: all-linear}}."
+        return DataError(what, where="task.reward", advice=advice)
+    what = "The first examples give no bases for a core: their loss does not change, or is not finite."
+    return DataError(what, where="task.train", advice="Check the data. With float16, try dtype: bfloat16.")

@@ -1,0 +1,107 @@
+"""`trainable: {core: {...}}`: a layer's weight W becomes W + U R V, and only the r x r matrix R is trained.
+
+As in LoRA-XS (arXiv 2405.17604) and LoRA-SB (arXiv 2411.19557). `zoray.models.bases` finds U and V. The outcome is an
+ordinary LoRA adapter, with the factors U R and V.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn import functional
+
+from zoray.errors import ConfigError
+from zoray.forward.layers import is_conv1d
+
+MAX_RANK = 8
+
+Bases = Mapping[str, torch.Tensor]
+"""`LAYER.U` (out, r) and `LAYER.V` (r, in) for each layer that has a core."""
+
+
+class LayerCore(nn.Module):
+    """Adds U R V x to the output of a linear layer. R starts at 0, and is float32 in any model."""
+
+    U: torch.Tensor
+    V: torch.Tensor
+
+    def __init__(self, layer: nn.Module, u: torch.Tensor, v: torch.Tensor) -> None:
+        super().__init__()
+        self.register_buffer("U", u)
+        self.register_buffer("V", v)
+        self.R = nn.Linear(len(v), len(v), bias=False, device=v.device, dtype=torch.float32)
+        nn.init.zeros_(self.R.weight)
+        self.hook = layer.register_forward_hook(self._add)
+
+    def _add(self, layer: nn.Module, inputs: tuple[torch.Tensor, ...], output: torch.Tensor) -> torch.Tensor:
+        inner = self.R(functional.linear(inputs[0].to(self.V.dtype), self.V).float())
+        return output + functional.linear(inner.to(self.U.dtype), self.U).to(output.dtype)
+
+
+def add_cores(model: Any, bases: Bases) -> None:
+    """Give each layer that `bases` names a core.
+
+    Raises:
+        ConfigError: the bases do not fit the model.
+    """
+    layers, empty = dict(model.named_modules()), torch.empty(0)
+    device = "cpu" if model.device.type == "meta" else model.device  # with vLLM the model has no weights here
+    for name in sorted({key.rpartition(".")[0] for key in bases}):
+        layer, u, v = layers.get(name), bases.get(f"{name}.U", empty), bases.get(f"{name}.V", empty)
+        matrices = u.dim() == v.dim() == 2 and u.shape[1] == len(v) <= MAX_RANK
+        if layer is None or not matrices or linear_shape(layer) != (len(u), v.shape[1]):
+            what = f"The bases of layer {name!r} do not fit this model."
+            advice = "Name core.safetensors of a run with `trainable: {core: {}}` on the same model."
+            raise ConfigError(what, where="trainable.core.file", advice=advice)
+        # A copy is aligned in memory. The last bits of a product depend on that.
+        layer.core = LayerCore(layer, *(each.to(device, model.dtype, copy=True) for each in (u, v)))
+
+
+def cores_of(model: nn.Module) -> dict[str, LayerCore]:
+    """The model's cores, by the name of their layer."""
+    return {name.removesuffix(".core"): each for name, each in model.named_modules() if isinstance(each, LayerCore)}
+
+
+def remove_cores(model: nn.Module) -> None:
+    """Make the model its base model again."""
+    for name, core in cores_of(model).items():
+        core.hook.remove()
+        del model.get_submodule(name).core
+
+
+def linear_shape(module: Any) -> tuple[int, int] | None:
+    """(out, in) of a linear layer, quantised or not; None for other modules."""
+    if is_conv1d(module):
+        return module.nf, module.nx
+    return (module.out_features, module.in_features) if hasattr(module, "in_features") else None
+
+
+def adapter_of(model: Any) -> tuple[Any, dict[str, torch.Tensor]]:
+    """The `peft.LoraConfig` and the weights of the adapter that equals the cores. Zeros fill all layers to one rank."""
+    import peft
+
+    cores, weights = cores_of(model), {}
+    rank = max(len(core.V) for core in cores.values())
+    for name, core in cores.items():
+        missing, outer = rank - len(core.V), core.U.float() @ core.R.weight.detach()
+        weights[f"base_model.model.{name}.lora_A.weight"] = functional.pad(core.V, (0, 0, 0, missing))
+        weights[f"base_model.model.{name}.lora_B.weight"] = functional.pad(outer.to(core.U.dtype), (0, missing))
+    settings = peft.LoraConfig(
+        r=rank, lora_alpha=rank, target_modules=list(cores), task_type="CAUSAL_LM",
+        base_model_name_or_path=model.name_or_path, fan_in_fan_out=is_conv1d(model.get_submodule(min(cores))),
+    )  # fmt: skip
+    return settings, weights
+
+
+def merge_cores(model: Any) -> Any:
+    """The model with its cores added to its weights."""
+    import peft
+
+    settings, weights = adapter_of(model)
+    remove_cores(model)
+    wrapped: Any = peft.get_peft_model(model, settings)
+    peft.set_peft_model_state_dict(wrapped, weights)
+    return wrapped.merge_and_unload()
