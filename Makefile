@@ -73,7 +73,7 @@ bench: .venv/.stamp ## measure the figures of benchmarks/RESULTS.md
 	for name in core memory cluster elastic; do $(BIN)/python -m benchmarks.$$name || exit 1; done
 
 docs: .venv/.stamp ## write docs/configuration.md from the configuration's own descriptions
-	$(BIN)/python -m zoray.config.docs > docs/.configuration.md
+	$(BIN)/python -m docs.configuration > docs/.configuration.md
 	mv docs/.configuration.md docs/configuration.md
 
 clean: ## remove what was built; runs/ stays

@@ -27,8 +27,8 @@ from benchmarks.mezo import descend, normals
 from zoray.config import RunConfig, load
 from zoray.config.schema import CORE
 from zoray.data.base import Task
+from zoray.data.examples import sample_ids
 from zoray.data.load import Batches, load_task
-from zoray.data.sampler import sample_ids
 from zoray.evaluation import Evaluation
 from zoray.forward.model_loss import ModelLoss
 from zoray.models.core import Core, measure

@@ -25,7 +25,7 @@ from zoray.forward.model_loss import ModelLoss
 from zoray.forward.perturbed_model import PerturbedModel, replaced_forwards
 from zoray.forward.prober import Prober
 from zoray.forward.rows import FEW, MORE, find_rows, recorded_calls
-from zoray.update.rounding import stochastic_round
+from zoray.update.reference import stochastic_round
 
 ROWS, TOKENS = 8, 512
 

@@ -43,7 +43,7 @@ def check_inputs(config: RunConfig) -> None:
     if isinstance(config.task, RewardTask):
         RewardProcess(config.task.reward, config.task.reward_timeout).close()
     if ":" in config.objective:
-        from zoray.forward.scores import load_function
+        from zoray.forward.objective import load_function
 
         load_function(config.objective)
 

@@ -118,7 +118,7 @@ class RewardProcess:
 
 
 def _identity_of(name: str) -> str:
-    from zoray.forward.scores import load_function  # imports torch, which the new process does without
+    from zoray.forward.objective import load_function  # imports torch, which the new process does without
 
     return load_function(name, "task.reward").identity
 

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from docs.configuration import markdown
 from zoray.config import CausalLMTask, LabelWordsTask, RunConfig, changed, dump, fixed_keys, load, with_memory
-from zoray.config.docs import markdown
 from zoray.config.explain import _REMOVED
 from zoray.config.tasks import label_text
 from zoray.errors import ConfigError

@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from zoray.config import RunConfig
 from zoray.config.prompt import label_text
-from zoray.data import sampler
+from zoray.data import examples as sampler
 from zoray.data.examples import open_examples
 from zoray.data.load import batch_for, load_task
 from zoray.data.source import find_files, read_rows

@@ -13,13 +13,11 @@ import torch
 from torch.nn.utils.rnn import pad_sequence
 
 from zoray.config.schema import CORE
-from zoray.data.examples import Example, Examples, fingerprint, open_examples
-from zoray.data.sampler import fixed_sample, permutation
+from zoray.data.examples import Example, Examples, fingerprint, fixed_sample, open_examples, permutation
 from zoray.data.source import Row, find_files, read_rows
 from zoray.errors import DataError
 from zoray.forward.loss import IGNORED, Batch
-from zoray.forward.objective import Objective
-from zoray.forward.scores import ACCURACY, F1, Score, load_function
+from zoray.forward.objective import ACCURACY, F1, Objective, Score, load_function
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -1,4 +1,8 @@
-"""Tokenised examples in one memory-mapped file: made once, shared by all replicas of a machine."""
+"""Tokenised examples in one memory-mapped file: made once, shared by all replicas of a machine.
+
+Training examples are read epoch after epoch, each epoch in an order of its own, so every example is seen once per
+epoch, whichever machine runs a batch.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +11,7 @@ import json
 import os
 from array import array
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -25,6 +30,9 @@ if TYPE_CHECKING:
 
 Example = Mapping[str, Sequence[int]]
 """A list of integers (int32) for each column, such as `tokens`. All examples of a file have the same columns."""
+
+_KEY = 0x5A6F_7261_7902
+"""Second half of the Philox key. It separates these bits from those of the directions."""
 
 
 class Examples:
@@ -117,3 +125,32 @@ def _write(path: Path, examples: Iterable[Example]) -> None:
     temporary = path.with_suffix(".tmp")
     save_file(tensors, temporary, {"digest": digest.hexdigest()})
     os.replace(temporary, path)
+
+
+def sample_ids(run_seed: int, n_examples: int, batch: int, batch_size: int) -> npt.NDArray[np.int64]:
+    """Indices of the examples in batch number `batch` of the run, shape (batch_size,), each in [0, n_examples).
+
+    A batch may cross the border between two epochs; only then can it hold an example twice.
+    """
+    epochs, places = np.divmod(batch * batch_size + np.arange(batch_size), n_examples)
+    parts = [permutation(run_seed, n_examples, int(epoch))[places[epochs == epoch]] for epoch in np.unique(epochs)]
+    return np.concatenate(parts)
+
+
+def fixed_sample(n_examples: int, limit: int | None) -> npt.NDArray[np.int64]:
+    """Indices of at most `limit` examples: random, because files are often sorted, but the same in every run."""
+    return np.sort(permutation(0, n_examples, 0)[:limit])
+
+
+@lru_cache(maxsize=2)
+def permutation(run_seed: int, n_examples: int, epoch: int) -> npt.NDArray[np.int64]:
+    """The order of one epoch, shape (n_examples,), read-only.
+
+    It is the stable order of raw Philox words, because NumPy guarantees only the raw stream never to change.
+    """
+    counter = np.array([0, 0, epoch, 0], dtype=np.uint64)
+    key = np.array([run_seed, _KEY], dtype=np.uint64)
+    words = np.random.Philox(counter=counter, key=key).random_raw(n_examples)
+    order = np.argsort(words, kind="stable").astype(np.int64, copy=False)
+    order.setflags(write=False)
+    return order

@@ -12,9 +12,9 @@ from zoray.config import CausalLMTask, ClassificationTask, GenerationTask, Rewar
 from zoray.data.base import Task
 from zoray.data.choices import Choices
 from zoray.data.classification import Classification
+from zoray.data.examples import sample_ids
 from zoray.data.generation import CausalLM, Generation
 from zoray.data.reward import Reward
-from zoray.data.sampler import sample_ids
 from zoray.forward.loss import Batch, joined
 from zoray.models.core import Core
 

@@ -25,8 +25,7 @@ from zoray.directions.random_signs import Directions
 from zoray.errors import ConfigError, DataError
 from zoray.evaluation import AnswerReport
 from zoray.forward.loss import Batch, RowLosses
-from zoray.forward.objective import Losses, Objective, references
-from zoray.forward.scores import load_function
+from zoray.forward.objective import Losses, Objective, load_function, references
 from zoray.forward.vllm import VllmProber, VllmServer
 from zoray.reward_process import RewardProcess
 

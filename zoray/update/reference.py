@@ -6,14 +6,21 @@ is exact in any order. A processor's int8 product is exact too if it does not sa
 faster. The faster one is used; the choice changes no bit.
 
 Then delta = round32(eta * S) and W = round(round(decay * W) - delta): separately rounded IEEE
-operations, never a fused multiply-add. bfloat16 and float16 weights are rounded stochastically
-(`zoray.update.rounding`).
+operations, never a fused multiply-add. bfloat16 and float16 weights are rounded stochastically.
+
+A value between two representable neighbours goes up with the probability of its distance to the
+lower one, so updates far below the spacing of the format survive on average. The random bits are an
+integer hash of (run seed, step, parameter, flat index): every machine, thread and shard rounds the
+same element the same way.
 """
 
 from __future__ import annotations
 
+import hashlib
+import struct
 import timeit
 from collections.abc import Callable, Iterator, Sequence
+from ctypes import c_int32
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import pairwise
@@ -24,13 +31,14 @@ import torch
 from zoray.directions.layout import ParamSpec
 from zoray.directions.random_signs import Directions, unpack_signs
 from zoray.ledger.commits import Commit
-from zoray.update.rounding import rounding_key, stochastic_round
 
 _CPU_BLOCK, _GPU_BLOCK = 1 << 19, 1 << 24
 """Weights updated at a time. A processor keeps a block and its sum in cache for several commits."""
 
 _SIGN_BYTES = 64 << 20
 """Most bytes of unpacked signs for a block of a vector."""
+
+MULTIPLIERS = (0x9E3779B1, 0x7FEB352D, 0x846CA68B)
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,3 +184,44 @@ def int8_product_is_exact() -> bool:
 def _seconds(work: Callable[[], object]) -> float:
     """The fastest of four calls: other processes can only make a call slower."""
     return min(timeit.repeat(work, number=1, repeat=4))
+
+
+def rounding_key(run_seed: int, step: int, name: str) -> int:
+    """32-bit key of one parameter at one step."""
+    text = struct.pack("<QQ", run_seed, step) + name.encode()
+    return int.from_bytes(hashlib.blake2s(text, digest_size=4).digest(), "little")
+
+
+def random_words(key: int, start: int, count: int, device: torch.device | str = "cpu") -> torch.Tensor:
+    """int32 tensor (count,): a hash of `key` and each flat index start..start+count-1.
+
+    A multiply-xorshift mixer in wrapping 32-bit arithmetic, which every device computes alike.
+    """
+    index = torch.arange(count, dtype=torch.int32, device=device)
+    words = index.mul_(c_int32(MULTIPLIERS[0]).value).add_(c_int32(start * MULTIPLIERS[0] + key).value)
+    for shift, multiplier in zip((15, 13), MULTIPLIERS[1:], strict=True):
+        words = words.bitwise_xor_(words >> shift).mul_(c_int32(multiplier).value)
+    return words.bitwise_xor_(words >> 16)
+
+
+def stochastic_round(values: torch.Tensor, dtype: torch.dtype, key: int, start: int) -> torch.Tensor:
+    """Round contiguous float32 values to `dtype`; element i uses the bits of index start + i.
+
+    Unbiased for finite values in range: E[round(v)] = v. Infinities and NaNs pass through.
+    """
+    words = random_words(key, start, values.numel(), values.device).view(values.shape)
+    if dtype == torch.bfloat16:
+        return _truncate(values, words, 16).to(dtype)
+    normal = _truncate(values, words, 13)
+    # Below 2^-14 the spacing of float16 stays at 2^-24, and the cut does not follow the exponent.
+    uniform = words.bitwise_and(0x1FFF).float().mul_(2.0**-13)
+    magnitude = values.abs().mul_(2.0**24).add_(uniform).floor_().mul_(2.0**-24)
+    small = torch.copysign(magnitude, values)
+    return torch.where(values.abs() < 2.0**-14, small, normal).to(dtype)
+
+
+def _truncate(values: torch.Tensor, words: torch.Tensor, bits: int) -> torch.Tensor:
+    """Add `bits` random low bits to the float's magnitude, then clear them."""
+    mask = (1 << bits) - 1
+    raised = (values.view(torch.int32) + words.bitwise_and(mask)).bitwise_and_(~mask).view(torch.float32)
+    return torch.where(torch.isfinite(values), raised, values)

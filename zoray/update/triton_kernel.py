@@ -19,8 +19,7 @@ import triton.language as tl
 from zoray.directions.layout import make_layout
 from zoray.directions.random_signs import Directions
 from zoray.ledger.commits import float32, make_commit
-from zoray.update.reference import Shard, Terms, apply_with_torch
-from zoray.update.rounding import MULTIPLIERS
+from zoray.update.reference import MULTIPLIERS, Shard, Terms, apply_with_torch
 
 _TILE = 64
 """Rows and columns of a tile. Larger ones need so many registers that a GPU computes too few at a time."""
@@ -205,7 +204,7 @@ def with_signs(numbers, signs, term, last, stride, first, stop, SIZE: tl.constex
 
 @triton.jit  # type: ignore[untyped-decorator]
 def stochastic_round(exact, words, HALF: tl.constexpr):  # type: ignore[no-untyped-def]
-    """`zoray.update.rounding.stochastic_round` to float16 if HALF, else to bfloat16; the result is float32."""
+    """`zoray.update.reference.stochastic_round` to float16 if HALF, else to bfloat16; the result is float32."""
     mask: tl.constexpr = 0x1FFF if HALF else 0xFFFF
     raw, random = exact.to(tl.int32, bitcast=True), words & mask
     rounded = ((raw + random) & ~mask).to(tl.float32, bitcast=True)
