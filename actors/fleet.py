@@ -243,8 +243,7 @@ class Fleet:
 
         ledger = await asyncio.shield(self._ledger)
         agreed = self._journal.folder.agreed_digests(ledger)
-        joining = replica.call("join", ledger.genesis, agreed)
-        step, warnings = (await replica.reach(Stage.REPLAYING, joining))[0]
+        step, warnings = (await replica.reach(Stage.REPLAYING, replica.call("join", ledger.genesis, agreed)))[0]
         self._journal.warn(*warnings)
         if step:
             self._journal.say(f"replica {name} has loaded the snapshot of step {step}")

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from actors.status import Introduction
+from actors.yielding import Yielding
 from zoray.config import RunConfig
 from zoray.errors import ResourceError, RunError
 from zoray.evaluation import AnswerReport
@@ -137,9 +138,13 @@ class ReplicaActor:
             genesis: hash of the ledger's header, 32 bytes.
             agreed: digests of the run's steps, which tell the snapshots that are right.
         """
+        from zoray.forward.vllm import engine_processes
         from zoray.ledger.snapshot import load_newest
+        from zoray.models.load import blocks_of
 
         assert self.replica is not None
+        blocks = [] if self.config.compiled else blocks_of(self._model)  # compiled code cannot pause halfway
+        self._yielding = Yielding(genesis, blocks or [self._model], engine_processes())
         self._head = load_newest(self._snapshots, self.replica, agreed) or genesis
         return self.replica.step, self._warnings.take()
 
@@ -169,7 +174,7 @@ class ReplicaActor:
         item, commits = decode_request(request)
         assert self.replica is not None
         try:
-            with self._explained(str(item)):
+            with self._explained(str(item)), self._yielding.during(item.kind):
                 started = time.perf_counter()
                 step = self.catch_up(commits)
                 applied = time.perf_counter() - started

@@ -24,14 +24,15 @@ import torch
 import zoray
 from benchmarks.common import Row, processor, write_section
 from benchmarks.mezo import descend, normals
-from zoray.config import RunConfig, load
+from zoray.config import RunConfig, TrainableCore, load
 from zoray.config.schema import CORE
 from zoray.data.base import Task
 from zoray.data.examples import sample_ids
 from zoray.data.load import Batches, load_task
 from zoray.evaluation import Evaluation
 from zoray.forward.model_loss import ModelLoss
-from zoray.models.core import Core, measure
+from zoray.models.bases import BASIS_EXAMPLES, SCALE_EXAMPLES
+from zoray.models.core_file import make_core_file, with_core
 from zoray.models.load import load_model, load_tokenizer
 from zoray.protocol.messages import PassResult
 
@@ -49,6 +50,13 @@ METHODS: dict[str, tuple[str, float | None, list[str]]] = {
     CORE_METHOD: ("forward passes", None, ["trainable=core"]),
     f"{CORE_METHOD}, 256 examples": ("forward passes", None, ["trainable=core", "per_direction_batch_size=32"]),
     f"{CORE_METHOD}, 20 of 30 layers": ("forward passes", None, ["trainable=core", "layers=20"]),
+    **{
+        f"cores in the layers, `bases: {bases}`": (how, None, [f"trainable.core.bases={bases}", "max_steps=40"])
+        for bases, how in (
+            ("gradient", "one gradient, then forward passes"), ("inputs", "forward passes"),
+            ("weights", "forward passes"),
+        )
+    },
     "`trainable: full`": ("forward passes", None, ["max_steps=40"]),
     MEZO: (
         "forward passes", None,
@@ -78,6 +86,8 @@ def evaluate(replica: zoray.Replica, task: Task, batches: Batches) -> Evaluation
 def forward_only(config: RunConfig, replica: zoray.Replica, batches: Batches) -> Iterator[int]:
     """Train with the configuration's method; yields after each step how many forward passes of one example it took."""
     method, last, passes = config.method_rule, None, 0
+    if isinstance(config.trainable, TrainableCore):
+        passes = BASIS_EXAMPLES * (BACKWARD if config.trainable.core.bases == "gradient" else 1) + 2 * SCALE_EXAMPLES
     for step in range(config.max_steps):
         probes = []
         for number, directions in enumerate(config.passes):
@@ -140,12 +150,13 @@ def train(model: Path, data: Path, method: str, seed: int) -> dict[str, Any]:
     config = load(Path(__file__).with_name("real.yaml"), given)
     torch.set_num_threads(config.threads_per_replica)
     task, network = load_task(config, load_tokenizer(config)), load_model(config)
-    if config.trainable == CORE:
-        network = Core(network, measure(network, task))
+    began = time.process_time()
+    network = with_core(config, network, make_core_file(config, network, task))
+    used = time.process_time() - began
     replica, batches = zoray.Replica(network, config.seed, objective=task.objective), Batches(config, task, network)
     replica.prove(batches.first())
     before = evaluate(replica, task, batches)
-    curve, used, began = [(0, 0.0, before.accuracy, before.loss)], 0.0, time.process_time()
+    curve, began = [(0, 0.0, before.accuracy, before.loss)], time.process_time()
     if rate is None:
         steps = forward_only(config, replica, batches)
     else:

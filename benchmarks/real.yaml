@@ -2,5 +2,4 @@
 model: MODEL
 task: {template: sst2, train: DATA}
 max_steps: 100
-threads_per_replica: 2
 max_eval_samples: 400

@@ -184,7 +184,7 @@ def main() -> None:
     measures = [partial(outcome, RunFolder(path.absolute())) for path in asked.runs]
     measures += [partial(traffic, RunFolder(path.absolute())) for path in asked.traffic]
     if asked.speed:
-        measures += [partial(speed, asked.model), partial(memory, asked.model, "all weights trained")]
+        measures += [partial(speed, asked.model), partial(memory, asked.model, "all weights trained", "trainable=full")]
         measures += [partial(memory, asked.model, "LoRA on 4-bit weights", lora, "quantization={bits: 4}")]
         measures += [partial(vllm_speed, asked.model), partial(wide_vllm_speed, asked.model)]
     command = "python -m benchmarks.reward MODEL --runs RUN ... --traffic RUN --speed"

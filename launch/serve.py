@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from jinja2 import TemplateError
 
+from actors.yielding import answering
 from launch.log import open_ledger
 from launch.preflight import check_port
 from launch.restore import open_run, restore
@@ -51,7 +52,7 @@ class Served:
         if config.task.architecture != "causal" or config.trainable == CORE:
             advice = "`zoray export` writes it as a model for other servers"
             raise RunError("This run's model chooses between labels, and writes no text.", where=run, advice=advice)
-        self.name = self._folder.name
+        self.name, self.genesis = self._folder.name, ledger.genesis
         self.model: Any = self._replica.model
         self._one_at_a_time, self._head = threading.Lock(), ledger.head
         self._start(config)
@@ -220,6 +221,10 @@ def handler_for(served: Served) -> type[BaseHTTPRequestHandler]:
             if self.path not in ("/v1/completions", "/v1/chat/completions"):
                 self._answer(404, _error(f"there is no {self.path}"))
                 return
+            with answering(served.genesis):
+                self._complete(content)
+
+        def _complete(self, content: bytes) -> None:
             try:
                 kind, pieces = served.answer(json.loads(content))
             except (ValueError, KeyError, TypeError, AttributeError, TemplateError, ZorayError) as error:

@@ -6,12 +6,14 @@ import asyncio
 import json
 import os
 import signal
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 from psutil import Process
 
+from actors.yielding import answering
 from launch.view import facts
 from tests.conftest import make_model
 from tests.integration.conftest import Inputs, Launch, after, until_active
@@ -50,6 +52,20 @@ def test_neither_replicas_nor_kills_nor_a_stop_change_what_is_learnt(
     assert stopped.finish.reason == "stopped" and alone.ledger.startswith(stopped.ledger)
     check(launch(inputs.config(replicas=1, **keys), stopped.folder), (alone.ledger, alone.finish.digest))
     assert any(row["gradient_rms"] for row in alone.folder.rows("steps"))
+
+
+def test_endless_requests_pause_a_run_and_change_nothing(inputs: Inputs, launch: Launch) -> None:
+    config, paused = inputs.config(replicas=1), list[float]()
+    alone = launch(config)
+
+    async def note(coordinator: Any) -> None:
+        (replica,) = coordinator.fleet._replicas.values()
+        paused.extend(await replica.call("__ray_call__", lambda actor: actor._yielding._paused))
+
+    with ExitStack() as requests:
+        acts = {1: note, 2: lambda run: requests.enter_context(answering(run.ledger.genesis)), 4: note}
+        check(launch(config, at=after(acts)), (alone.ledger, alone.finish.digest))
+    assert paused[0] == 0 < paused[1]
 
 
 def test_rewards_that_fail_are_left_out_and_logged(inputs: Inputs, launch: Launch) -> None:

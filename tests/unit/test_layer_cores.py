@@ -10,6 +10,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from launch.restore import export, verify
+from tests.conftest import make_model
 from tests.unit.run_builder import BuiltRun, build_run, write_config
 from tests.unit.test_architectures import MODELS, MORE_MODELS
 from zoray.config import CoreConfig, RunConfig, TrainableCore, load
@@ -24,7 +25,7 @@ from zoray.replica import Replica
 def run_with_cores(folder: Path, model: str = "llama", **core: Any) -> BuiltRun:
     """A run with the default method."""
     keys = {"method": None, "learning_rate": 0.5, "directions": 16, "directions_per_pass": 16, "max_steps": 4}
-    return build_run(folder, model, trainable={"core": {"numbers": 20, **core}}, **keys)
+    return build_run(folder, model, trainable={"core": {"numbers": 14, **core}}, **keys)
 
 
 @pytest.mark.parametrize(("model", "bases"), [("llama", "gradient"), ("gpt2", "weights"), ("opt", "inputs")])
@@ -32,7 +33,7 @@ def test_a_run_is_verified_and_exported(model: str, bases: str, tmp_path: Path) 
     from peft import PeftModel
 
     run = run_with_cores(tmp_path, model, bases=bases)
-    assert 15 < run.replica.layout.numel <= 20 and run.replica.proof.by_row
+    assert 9 < run.replica.layout.numel <= 14 and run.replica.proof.by_row
     verify("tiny", run.output_dir)
     for name in ("adapter", "merged"):
         export("tiny", str(tmp_path / name), None, name == "adapter", run.output_dir)
@@ -72,12 +73,14 @@ def test_ranks_go_where_the_gradient_is() -> None:
 
 
 def test_the_gradient_keeps_the_activations_of_one_block_at_a_time(tmp_path: Path) -> None:
-    config = load(write_config(tmp_path, "llama", trainable="core"))
+    config = load(
+        write_config(tmp_path, base=str(make_model("llama", tmp_path, num_hidden_layers=4)), trainable="core")
+    )
     model, kept = load_model(config), list[int]()
     for number, block in enumerate(model.model.layers):
         block.mlp.register_forward_hook(lambda *call, n=number: kept.append(n) if call[-1].requires_grad else None)
     find_bases(model, load_task(config, load_tokenizer(config)), CoreConfig(), 0)
-    assert kept[:4] == [1, 0, 1, 0], "each block is recomputed just before its turn in the backward pass"
+    assert kept[:4] == [3, 2, 3, 2], "each block is recomputed just before its turn in the backward pass"
     assert not cores_of(model) and all(each.grad is None for each in model.parameters())
 
 

@@ -21,6 +21,7 @@ from urllib.request import Request, urlopen
 import pytest
 import torch
 
+from actors.yielding import is_answering
 from launch.restore import export
 from launch.serve import Served, ServedByVllm, handler_for
 from tests.conftest import make_model
@@ -111,6 +112,15 @@ def test_bad_requests_are_refused_with_a_reason(tmp_path: Path) -> None:
             with pytest.raises(HTTPError) as found:
                 urlopen(Request(f"{url}/{path}", json.dumps(body).encode()), timeout=60)
             assert found.value.code == status and json.load(found.value)["error"]["message"]
+
+
+def test_replicas_can_see_that_a_request_is_being_answered(tmp_path: Path) -> None:
+    served = Served("tiny", build_run(tmp_path, max_steps=1, trainable="core").output_dir)
+    seen = [is_answering(served.genesis)]
+    served.model.register_forward_hook(lambda *_: seen.append(is_answering(served.genesis)))
+    with address_of(served) as url:
+        ask(f"{url}/completions", **ASKED)
+    assert seen[:2] == [False, True]
 
 
 def test_a_classifier_is_not_served(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ _HEAD_CORE = {
 }  # fmt: skip
 """A step has the same 2,048 examples each time, and takes milliseconds."""
 
-_LAYER_CORES = {"method": "evolution", "epsilon": 0.1, "learning_rate": 2.0, "max_steps": 100}
+_LAYER_CORES = {"method": "evolution", "epsilon": 0.1, "learning_rate": 0.7, "max_steps": 100}
 """The bases are scaled so that these are changes of an example's loss, in any model."""
 
 _REWARD = {"method": "evolution", "directions": 32, "directions_per_pass": 8}
@@ -27,7 +27,7 @@ _REWARD = {"method": "evolution", "directions": 32, "directions_per_pass": 8}
 
 _REWARD_BY_TRAINABLE: dict[str, dict[str, float]] = {
     "adapters": {"epsilon": 2e-2, "learning_rate": 4e-2},
-    "cores": {"epsilon": 2.0, "learning_rate": 4.0},
+    "cores": {"epsilon": 1.0, "learning_rate": 2.0},
 }
 
 

@@ -25,6 +25,7 @@ from typing import Any
 from urllib.error import HTTPError, URLError
 from urllib.request import ProxyHandler, Request, build_opener
 
+import psutil
 import torch
 from safetensors.torch import save_file
 from torch import nn
@@ -246,6 +247,16 @@ def save_adapter(model: Any, folder: Path) -> Path:
     save_file({name: each.contiguous() for name, each in weights.items()}, folder / "adapter_model.safetensors")
     settings.save_pretrained(folder)
     return folder
+
+
+def engine_processes() -> list[psutil.Process]:
+    """The processes that compute for this process's vLLM server. vLLM names them `VLLM::EngineCore` and the like."""
+    found = []
+    for process in psutil.Process().children(recursive=True):
+        with suppress(psutil.NoSuchProcess):
+            if process.name().startswith("VLLM::"):
+                found.append(process)
+    return found
 
 
 def _rank(config: RunConfig) -> int:

@@ -6,7 +6,6 @@ computes candidates for U and V from them, shares the trained numbers among the 
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -28,6 +27,7 @@ from zoray.forward.model_loss import ModelLoss
 from zoray.forward.perturbed_model import replaced_forwards
 from zoray.forward.proof import find_loss
 from zoray.models.layer_cores import MAX_RANK, Bases, add_cores, cores_of, linear_shape, remove_cores
+from zoray.models.load import blocks_of
 
 BASIS_EXAMPLES, SCALE_EXAMPLES = 64, 32
 """Examples from which the bases are computed, and other ones on which their scale is measured."""
@@ -35,7 +35,7 @@ BASIS_EXAMPLES, SCALE_EXAMPLES = 64, 32
 _ROWS, _TOKENS = 2, 8
 """Examples that run together, and tokens that are recorded of each."""
 
-_RIDGE = float(os.environ.get("L", 1e-3))
+_RIDGE = 1e-3
 """Whitening shrinks the directions that have more than this share of the inputs' variance."""
 
 _DISTANCE = 0.1
@@ -74,11 +74,10 @@ def find_bases(model: Any, task: Task, settings: CoreConfig, seed: int) -> Bases
                 found[name] = _from_gradient(x, y, settings.numbers)
             else:
                 found[name] = _from_forward(x, y, _weight(layers[name], model) if settings.bases == "weights" else None)
-        bases = {}
+        bases: dict[str, torch.Tensor] = {}
         for name, rank in spread_ranks({name: each.worth for name, each in found.items()}, settings.numbers).items():
             bases |= {f"{name}.U": found[name].u[:, :rank], f"{name}.V": found[name].v[:rank]}
         slope = _typical_slope(run, task, bases, others)
-    print("slope", slope, "".join(str(len(bases.get(n + ".V", ()))) for n in layers))
     if not 0 < slope < torch.inf:
         raise _no_gradient(task)
     return {key: (each / slope if key.endswith(".U") else each).contiguous() for key, each in bases.items()}
@@ -104,9 +103,16 @@ def _batches(model: Any, task: Task, ids: Any) -> list[Weighted]:
     return [({key: each.to(model.device) for key, each in batch.items()}, weights) for batch, weights in found]
 
 
+def _upper_blocks(model: nn.Module) -> list[nn.Module]:
+    """The blocks that get cores: the upper half. Lower ones learnt no more, and need no backward pass this way."""
+    blocks = blocks_of(model.get_decoder())  # type: ignore[operator]
+    return blocks[len(blocks) // 2 :]
+
+
 def _output_layers(model: Any, batch: Batch) -> dict[str, nn.Module]:
-    """The last linear layer of each attention and each MLP: `o_proj` and `down_proj` in a Llama."""
+    """The last linear layer of each attention and each MLP in the upper blocks: `o_proj` and `down_proj` in a Llama."""
     last, width = {}, model.config.get_text_config().hidden_size
+    upper = {module for block in _upper_blocks(model) for module in block.modules()}
 
     def note(name: str, layer: nn.Module, _: Any, output: torch.Tensor) -> None:
         if output.shape[:-1].numel() == batch["input_ids"].numel():  # an expert gets only some of the tokens
@@ -114,7 +120,7 @@ def _output_layers(model: Any, batch: Batch) -> dict[str, nn.Module]:
 
     with ExitStack() as hooks:
         for name, layer in model.named_modules():
-            if (shape := linear_shape(layer)) and shape[0] == width and layer is not model.get_output_embeddings():
+            if (shape := linear_shape(layer)) and shape[0] == width and layer in upper:
                 hooks.enter_context(layer.register_forward_hook(partial(note, name)))
         ModelLoss(model).run(batch)
     if not last:
@@ -162,18 +168,13 @@ def _record(
 @contextmanager
 def _gradients_block_by_block(model: Any) -> Iterator[None]:
     """Let a frozen model run backwards. Only one block has its activations in memory at a time."""
-    from transformers.modeling_layers import GradientCheckpointingLayer
 
-    def recomputed(forward: Any, *args: Any, **kwargs: Any) -> Any:
+    def recomputed(forward: Any, hidden: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
         # transformers' own checkpointing needs training mode, and so dropout.
-        return checkpoint(partial(forward, **kwargs), *args, use_reentrant=True)
+        return checkpoint(partial(forward, **kwargs), hidden.requires_grad_(), *args, use_reentrant=True)
 
-    blocks: list[nn.Module] = [each for each in model.modules() if isinstance(each, GradientCheckpointingLayer)]
-    with (
-        torch.enable_grad(),
-        model.get_input_embeddings().register_forward_hook(lambda *call: call[-1].requires_grad_().clone()),
-        replaced_forwards({block: partial(recomputed, block.forward) for block in blocks}),
-    ):
+    forwards = {block: partial(recomputed, block.forward) for block in _upper_blocks(model)}
+    with torch.enable_grad(), replaced_forwards(forwards):
         yield
 
 
@@ -197,12 +198,11 @@ def _from_gradient(x: torch.Tensor, d: torch.Tensor, numbers: int) -> _Candidate
 
 
 def _from_forward(x: torch.Tensor, y: torch.Tensor, weight: torch.Tensor | None) -> _Candidates:
-    """The singular vectors of the weight; without one, those of the inputs x (tokens, in) and the outputs y."""
+    """The singular vectors of the weight; without one, those of y^T x, with inputs x and outputs y of tokens."""
     u, _, v = _leading(y.t() @ x if weight is None else weight)
     # A trained number of 1 changes the output by a tenth. Without a gradient, all layers are worth the same.
-    return _Candidates(
-        0.1 * u * y.norm() / len(y) ** 0.5, (v / (x @ v).square().mean(0).sqrt()).t(), torch.ones(len(v.t()))
-    )
+    u, v = 0.1 * u * y.norm() / len(y) ** 0.5, v / (x @ v).square().mean(0).sqrt()
+    return _Candidates(u, v.t(), torch.ones(u.shape[1]))
 
 
 def _leading(matrix: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
@@ -216,7 +216,7 @@ def _weight(layer: nn.Module, model: Any) -> torch.Tensor:
     """A layer's matrix (out, in), from its outputs for unit vectors. So it may be stored in any format."""
     _, width = linear_shape(layer) or (0, 0)
     places = torch.arange(width, device=model.device)
-    units = ((some[:, None] == places).to(model.dtype) for some in places.split(1024))
+    units = ((some[:, None] == places).to(model.dtype) for some in torch.split(places, 1024))
     return torch.cat([(layer(each) - layer(0 * each[:1])).float().cpu() for each in units]).t()
 
 

@@ -1,0 +1,98 @@
+"""Training yields to requests: while `zoray serve` answers, the run's replicas on the same machine pause.
+
+The server holds a file lock for the time of a request. The lock ends with its process, so a killed server holds nobody
+up. Process priorities would not do: GPUs ignore them, and Linux compares them only within one terminal's session.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
+
+import psutil
+
+from zoray.protocol.messages import Kind
+
+_POLL_SECONDS = 0.02
+
+_PAUSE_FACTOR = 4.0
+"""A pass pauses at most so many times as long as the last one computed. At 5, the coordinator would give it up."""
+
+
+@contextmanager
+def answering(genesis: bytes) -> Iterator[None]:
+    """Pause this machine's replicas of a run during the block. `genesis` is the hash of its ledger's header."""
+    file = os.open(_lock_path(genesis), os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+    try:
+        fcntl.flock(file, fcntl.LOCK_SH)
+        yield
+    finally:
+        os.close(file)
+
+
+def is_answering(genesis: bytes) -> bool:
+    """Whether a server of this run answers a request on this machine."""
+    try:
+        with open(_lock_path(genesis), "rb") as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
+
+
+def _lock_path(genesis: bytes) -> str:
+    # Not TMPDIR: Ray's workers may have another one than the server.
+    return f"/tmp/zoray-serve-{os.getuid()}-{genesis.hex()[:16]}.lock"
+
+
+class Yielding:
+    """Pauses one replica for requests. If they never end, it still computes a fifth of the time.
+
+    Args:
+        genesis: see `answering`.
+        modules: the replica can pause before each of them runs.
+        engine: vLLM's processes, if they compute for the replica. They are suspended.
+    """
+
+    def __init__(self, genesis: bytes, modules: Sequence[Any], engine: Sequence[psutil.Process]) -> None:
+        self._genesis, self._engine = genesis, engine
+        self._computed: dict[Kind, float] = {}
+        self._allowed = self._paused = 0.0
+        for module in modules:
+            module.register_forward_pre_hook(self._pause)
+
+    @contextmanager
+    def during(self, kind: Kind) -> Iterator[None]:
+        """Allow pauses in the block, which runs one item. The first item of a kind is only timed."""
+        self._allowed, self._paused = _PAUSE_FACTOR * self._computed.get(kind, 0.0), 0.0
+        started, done = time.monotonic(), threading.Event()
+
+        def watch() -> None:
+            while not done.wait(_POLL_SECONDS):
+                self._pause()
+
+        with ExitStack() as end:
+            if self._engine:
+                watcher = threading.Thread(target=watch, daemon=True)
+                watcher.start()
+                end.callback(watcher.join)
+                end.callback(done.set)
+            yield
+        self._computed[kind] = time.monotonic() - started - self._paused
+
+    def _pause(self, *_: Any) -> None:
+        if self._paused >= self._allowed or not is_answering(self._genesis):
+            return
+        started = time.monotonic()
+        with suppress(psutil.NoSuchProcess), ExitStack() as end:  # the pass reports an engine that has died
+            for process in self._engine:
+                process.suspend()
+                end.callback(process.resume)
+            while time.monotonic() - started < self._allowed - self._paused and is_answering(self._genesis):
+                time.sleep(_POLL_SECONDS)
+        self._paused += time.monotonic() - started
