@@ -21,7 +21,7 @@ from zoray.protocol.messages import Kind
 _POLL_SECONDS = 0.02
 
 _PAUSE_FACTOR = 4.0
-"""A pass pauses at most so many times as long as the last one computed. At 5, the coordinator would give it up."""
+"""A pass pauses for at most 4 times the previous pass's compute time. At 5 it would time out."""
 
 
 @contextmanager
@@ -51,7 +51,7 @@ def _lock_path(genesis: bytes) -> str:
 
 
 class Yielding:
-    """Pauses one replica for requests. If they never end, it still computes a fifth of the time.
+    """Pauses one replica for requests. Under constant requests, it still computes a fifth of the time.
 
     Args:
         genesis: see `answering`.
@@ -82,8 +82,11 @@ class Yielding:
                 watcher.start()
                 end.callback(watcher.join)
                 end.callback(done.set)
+                end.callback(setattr, self, "_allowed", 0.0)  # a finished item does not wait for a pause to end
             yield
-        self._computed[kind] = time.monotonic() - started - self._paused
+        # A reward function goes on during a pause, so the difference alone may be near 0.
+        seconds = time.monotonic() - started
+        self._computed[kind] = max(seconds - self._paused, seconds / (1 + _PAUSE_FACTOR))
 
     def _pause(self, *_: Any) -> None:
         if self._paused >= self._allowed or not is_answering(self._genesis):

@@ -11,7 +11,7 @@ from typing import Any
 
 import yaml
 
-from zoray.config import RunConfig, dump, load
+from zoray.config import RunConfig, TrainableCore, dump, load
 from zoray.config.load import exists
 from zoray.errors import ConfigError, ModelError
 from zoray.runs import new_name
@@ -92,8 +92,8 @@ def render(
     functions = (config.objective, getattr(config.task, "reward", ""))
     modules = [f"{each.partition(':')[0].replace('.', '/')}.py" for each in functions if ":" in each]
     own = [module for module in modules if not module.startswith("zoray/")]
-    for path in (config.model, config.task.train, config.task.eval, *own):
-        if path and any(exists(place / path) for place in (Path(config_path).parent, Path.cwd())):
+    for path in (*config.files, *own):
+        if any(exists(place / path) for place in (Path(config_path).parent, Path.cwd())):
             where = f"must be on the cluster's volume, as {Path('/zoray', path)}"
             if Path(path).is_absolute() and not Path(path).is_relative_to("/zoray"):
                 where = "is only on this machine: move it beside the configuration, and render again"
@@ -123,6 +123,9 @@ def paths_relative_to(folder: Path, config: RunConfig) -> RunConfig:
         return str(Path(path).relative_to(folder)) if path and Path(path).is_relative_to(folder) else path
 
     task = config.task.model_copy(update={"train": moved(config.task.train), "eval": moved(config.task.eval)})
+    if isinstance(config.trainable, TrainableCore):
+        core = config.trainable.core.model_copy(update={"file": moved(config.trainable.core.file)})
+        config = config.model_copy(update={"trainable": TrainableCore(core=core)})
     return config.model_copy(update={"model": moved(config.model), "task": task})
 
 

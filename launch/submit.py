@@ -46,8 +46,8 @@ def submit(
     config = config.model_copy(update={"run_name": name})
     if working_dir is not None:
         config = paths_relative_to(working_dir.resolve(), config)
-    for path in (config.model, config.task.train, config.task.eval):
-        if path and os.path.isabs(path) and exists(path):
+    for path in config.files:
+        if os.path.isabs(path) and exists(path):
             advice = "; `--working-dir` uploads a folder with small files" if working_dir is None else ""
             print(f"note: {path} is not uploaded. The cluster must have it at this path{advice}", file=sys.stderr)
     command = train_command(config, "" if working_dir is None else "$ZORAY_START")

@@ -22,7 +22,7 @@ from actors.pool import ReplicaPool
 from launch.cluster import connect
 from launch.preflight import check_inputs, check_machine
 from zoray.config import RewardTask, RunConfig, changed, load
-from zoray.config.yaml12 import read_document
+from zoray.config.schema import NO_LEARNING_RATE
 from zoray.errors import ConfigError, RunError, ZorayError
 from zoray.ledger.log import Ledger
 from zoray.runs import RunFolder
@@ -141,12 +141,7 @@ class Search:
         resume = (folder.ledger / "commits.bin").exists()
         if resume:
             before = folder.config()
-            same = (before.model, before.task.train, before.task.eval) == (
-                config.model,
-                config.task.train,
-                config.task.eval,
-            )
-            if (differences := changed(before, config)) or not same:
+            if (differences := changed(before, config)) or before.files != config.files:
                 what = differences[0][0] if differences else "The model or the data"
                 raise RunError(
                     f"{what} was another one when this search began.",
@@ -180,13 +175,17 @@ class Search:
 
 def _load(path: str, overrides: Sequence[str]) -> tuple[RunConfig, float | None]:
     """The configuration, and the learning rate to search around if there is one."""
-    given = "learning_rate" in read_document(Path(path)).data or any(o.startswith("learning_rate=") for o in overrides)
-    config = load(path, overrides if given else [*overrides, "learning_rate=0"])
+    try:
+        config = load(path, overrides)
+    except ConfigError as error:
+        if NO_LEARNING_RATE not in error.what:
+            raise
+        config = load(path, [*overrides, "learning_rate=0"])
     if config.task.eval is None:
         raise ConfigError(
             "Trials are compared by their held-out loss.", where="task.eval", advice="Name held-out data."
         )
-    return config, config.learning_rate if given else config.method_rule.default_learning_rate
+    return config, config.rate_at(0) or None
 
 
 def _numbers(text: str | None, option: str) -> list[float]:

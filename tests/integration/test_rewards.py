@@ -39,8 +39,7 @@ def test_neither_replicas_nor_kills_nor_a_stop_change_what_is_learnt(
     drawn: dict[str, Any], trainable: str, inputs: Inputs, launch: Launch
 ) -> None:
     rewarded = {**task(inputs, "variety"), **drawn}
-    keys = {"task": rewarded, "directions": 8, "directions_per_pass": 2, "trainable": trainable}
-    keys["epsilon"] = 1e-2 if trainable == "full" else None
+    keys = {"task": rewarded, "directions": 8, "directions_per_pass": 2, "epsilon": 1e-2, "trainable": trainable}
     alone = launch(inputs.config(replicas=1, **keys))
 
     async def wait_and_kill(coordinator: Any) -> None:
@@ -112,6 +111,8 @@ def test_vllm_finds_the_same_as_transformers_and_is_replaced_when_it_dies(
 ) -> None:
     sizes = {"hidden_size": 64, "num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 32}
     keys = {"epsilon": 0.1, "learning_rate": 0.1, "max_steps": 3, "replicas": 1, "trainable": adapters}
+    if adapters == "core":
+        del keys["epsilon"], keys["learning_rate"]
     keys["model"] = str(make_model("llama", tmp_path, **sizes))
 
     def kill_vllm(coordinator: Any) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,14 @@ def variety(answers: Sequence[str]) -> list[float]:
 
 def same(answers: Sequence[str]) -> list[float]:
     return [0.1] * len(answers)
+
+
+_calls = count()
+
+
+def late(answers: Sequence[str]) -> list[float]:
+    """Tells answers apart from its fourth call on."""
+    return same(answers) if next(_calls) < 3 else variety(answers)
 
 
 def text(answers: Sequence[str]) -> Any:

@@ -9,6 +9,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
+from launch.render import paths_relative_to
 from launch.restore import export, verify
 from tests.conftest import make_model
 from tests.unit.run_builder import BuiltRun, build_run, write_config
@@ -16,7 +17,7 @@ from tests.unit.test_architectures import MODELS, MORE_MODELS
 from zoray.config import CoreConfig, RunConfig, TrainableCore, load
 from zoray.data.load import load_task
 from zoray.errors import ConfigError, DataError
-from zoray.models.bases import find_bases, spread_ranks
+from zoray.models.bases import allocate_ranks, find_bases
 from zoray.models.layer_cores import add_cores, cores_of
 from zoray.models.load import load_model, load_tokenizer
 from zoray.replica import Replica
@@ -24,7 +25,7 @@ from zoray.replica import Replica
 
 def run_with_cores(folder: Path, model: str = "llama", **core: Any) -> BuiltRun:
     """A run with the default method."""
-    keys = {"method": None, "learning_rate": 0.5, "directions": 16, "directions_per_pass": 16, "max_steps": 4}
+    keys = {"method": None, "learning_rate": None, "directions": 16, "directions_per_pass": 16, "max_steps": 4}
     return build_run(folder, model, trainable={"core": {"numbers": 14, **core}}, **keys)
 
 
@@ -68,8 +69,8 @@ def test_bases_from_the_weights_are_their_singular_vectors(tmp_path: Path) -> No
 
 def test_ranks_go_where_the_gradient_is() -> None:
     worth = {"much": torch.tensor([9.0, 8, 7, 1]), "little": torch.tensor([1.0, 0.1]), "none": torch.zeros(2)}
-    assert spread_ranks(worth, 11) == {"much": 3, "little": 1}
-    assert spread_ranks(worth, 1000) == {"much": 4, "little": 2}
+    assert allocate_ranks(worth, 11) == {"much": 3, "little": 1}
+    assert allocate_ranks(worth, 1000) == {"much": 4, "little": 2}
 
 
 def test_the_gradient_keeps_the_activations_of_one_block_at_a_time(tmp_path: Path) -> None:
@@ -95,7 +96,7 @@ def test_slopes_have_the_same_size_in_any_model(name: str, dtype: torch.dtype, t
     add_cores(model, find_bases(model.to(dtype).eval().requires_grad_(False), task, CoreConfig(), 0))
     probes = Replica(model).run_pass(0, range(16), [task.batch([row, row]) for row in range(16)], config.epsilon)
     of_a_token = torch.tensor([each.slope for each in probes]).square().mean().sqrt() * 7**0.5
-    assert 0.3 < of_a_token < 3
+    assert 30 < of_a_token < 300
 
 
 def test_bases_come_from_the_file_of_another_run(tmp_path: Path) -> None:
@@ -107,6 +108,17 @@ def test_bases_come_from_the_file_of_another_run(tmp_path: Path) -> None:
     for name in ("missing", "config.yaml"):
         with pytest.raises(ConfigError, match="cannot be read"):
             run_with_cores(tmp_path / name, file=str(first.folder.path / name))
+
+
+def test_a_file_of_bases_is_found_beside_the_run_file_and_travels_with_it(tmp_path: Path) -> None:
+    (tmp_path / "bases").touch()
+    config = load(write_config(tmp_path, trainable="core"), ["trainable.core.file=bases"])
+    assert (config.files[-1], paths_relative_to(tmp_path, config).files[-1]) == (str(tmp_path / "bases"), "bases")
+
+
+def test_more_answers_are_sampled_until_some_have_a_reward(tmp_path: Path) -> None:
+    task = {"prompt": "{text}", "reward": "tests.unit.reward_functions:late", "max_new_tokens": 2, "max_length": 32}
+    assert cores_of(build_run(tmp_path, kind="reward", task=task, trainable="core", max_steps=1).model)
 
 
 def test_rewards_that_are_all_the_same_are_refused(tmp_path: Path) -> None:

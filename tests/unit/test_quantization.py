@@ -35,7 +35,7 @@ def test_a_run_on_quantized_weights(
     label_words = {"task": {"prompt": "{text}", "label_words": {"bad": " dull", "good": " warm"}}}
     kind = {"kind": "classification", **label_words} if trainable == "core" else {}
     run = build_run(
-        tmp_path, base=base, trainable=trainable, quantization={"bits": bits}, learning_rate=1.0, max_steps=3, **kind
+        tmp_path, base=base, trainable=trainable, quantization={"bits": bits}, learning_rate=1e-2, max_steps=3, **kind
     )
     narrow = [p for p in run.model.parameters() if p.dtype in (torch.uint8, torch.int8)]
     assert sum(p.numel() for p in narrow) and len(set(run.digests.values())) == 4

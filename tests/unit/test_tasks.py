@@ -282,7 +282,7 @@ def test_the_loss_is_on_the_completion_alone(tmp_path: Path, tiny_tokenizer: Any
     task = load_task(config({"kind": "causal_lm", "train": path, "prompt": "{q} brown"}), tokenizer)
     batch = task.batch([0, 1])
     whole = [*tokenizer("the quick brown fox jumps")["input_ids"], tokenizer.eos_token_id]
-    assert batch["input_ids"].shape == (2, 8)
+    assert batch["attention_mask"][:, -1].any(), "no column is all padding"
     assert batch["input_ids"][0][batch["attention_mask"][0] == 1].tolist() == whole
     assert batch["labels"][0].tolist() == [IGNORED] * (len(whole) - 3) + whole[-3:] + [IGNORED] * (8 - len(whole))
 
@@ -379,7 +379,7 @@ def test_texts_and_pairs_are_tokenised_as_by_the_tokenizer(
     batch = classified(tokenizer, [0, 1, 0], tmp_path, text_pair_column=pair).batch([2, 1])
     tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
     texts = [TEXTS[2], TEXTS[1]], ["the run"] * 2 if pair else None
-    expected = tokenizer(*texts, padding=True, pad_to_multiple_of=8, return_tensors="pt")
+    expected = tokenizer(*texts, padding=True, return_tensors="pt")
     for name, tensor in batch.items():
         assert name == "labels" or torch.equal(tensor, expected[name]), name
     assert ("token_type_ids" in batch) == (style == "bert" and pair is not None)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from pathlib import Path
 from random import Random
 
 import pytest
 
-from launch.tune import Losses, Result, Trial, compare, halve
+from launch.tune import Losses, Result, Trial, _load, compare, halve
 
 
 def losses(trial: Trial, steps: int) -> Losses:
@@ -32,6 +33,14 @@ def test_the_better_half_goes_on_for_twice_as_long() -> None:
     assert rounds == [(10, 6), (20, 3), (40, 2)]
     assert [result.trial.learning_rate for result in results] == [0.1, 0.03]
     assert halve([Trial(10.0, 1e-3)], 40, run)[0].loss == math.inf and rounds[-1] == (40, 1)
+
+
+@pytest.mark.parametrize(
+    ("keys", "rate"), [([], 0.1), (["trainable=core"], 7e-3), (["learning_rate=2"], 2), (["method=mezo"], None)]
+)
+def test_the_search_begins_at_the_rate_that_the_run_would_use(keys: list[str], rate: float, tmp_path: Path) -> None:
+    (tmp_path / "run.yaml").write_text("{model: m, max_steps: 1, task: {kind: causal_lm, train: t, eval: e}}")
+    assert _load(str(tmp_path / "run.yaml"), keys)[1] == rate
 
 
 def test_differences_are_taken_batch_by_batch() -> None:

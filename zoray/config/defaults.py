@@ -19,15 +19,15 @@ _HEAD_CORE = {
 }  # fmt: skip
 """A step has the same 2,048 examples each time, and takes milliseconds."""
 
-_LAYER_CORES = {"method": "evolution", "epsilon": 0.1, "learning_rate": 0.7, "max_steps": 100}
-"""The bases are scaled so that these are changes of an example's loss, in any model."""
+_LAYER_CORES = {"method": "evolution", "learning_rate": 7e-3, "max_steps": 100}
+"""The bases are scaled so that an epsilon of 0.001 changes a token's loss by about 0.1, in any model."""
 
 _REWARD = {"method": "evolution", "directions": 32, "directions_per_pass": 8}
 """Answers are written for many rows at a time."""
 
 _REWARD_BY_TRAINABLE: dict[str, dict[str, float]] = {
     "adapters": {"epsilon": 2e-2, "learning_rate": 4e-2},
-    "cores": {"epsilon": 1.0, "learning_rate": 2.0},
+    "layer_cores": {"epsilon": 1e-2, "learning_rate": 2e-2},
 }
 
 
@@ -43,7 +43,7 @@ def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
         defaults["epsilon"] = _EPSILON_IN_16_BITS
     if given.get("trainable") == "core":
         defaults |= _HEAD_CORE
-    if trainable == "cores":
+    if trainable == "layer_cores":
         defaults |= _LAYER_CORES
     if task == "reward":
         defaults |= _REWARD | _REWARD_BY_TRAINABLE.get(trainable, {})

@@ -16,7 +16,7 @@ from zoray.config.tasks import TASKS, task_tag
 from zoray.config.yaml12 import Document, Keys
 from zoray.errors import ConfigError
 
-_UNION_TAGS = (*TASKS, "name", "adapters", "cores", "list", "str", "list[str]")
+_UNION_TAGS = (*TASKS, "name", "adapters", "layer_cores", "list", "str", "list[str]")
 """Elements that pydantic adds to an error's location for members of a union. They are not keys of the file."""
 
 _KINDS = ", ".join(repr(kind) for kind in TASKS if kind != "prompted")
@@ -67,6 +67,7 @@ _REMOVED = {
     "task.sample_seed": "Choose the rows in the data file.",
     "task.train_samples": "Choose the rows in the data file.",
     "trainable.blocks": "Use full, bias_and_norm, a regular expression for names, or lora.",
+    "trainable.core.r": "Give trainable.core.numbers: each layer gets a rank of its own.",
     "trainable.prefix": "Use lora.",
     "trainable.sparse": "Use full, bias_and_norm, a regular expression for names, or lora.",
     "trainable.lora.bias": "Leave it out: only the adapters are trained.",
@@ -135,6 +136,8 @@ def _keys(location: tuple[int | str, ...], data: Any) -> Keys:
 
 
 def _type_advice(kind: str, value: Any) -> str | None:
+    if kind == "model_type" and value is None:
+        return "Write its keys, or {} for their defaults."
     if kind == "string_type" and isinstance(value, int | float):
         return f"YAML reads this as a {type(value).__name__}; put it in quotes if the text is meant."
     if kind == "int_type" and isinstance(value, float) and value.is_integer():
@@ -157,6 +160,8 @@ def _nearest_key(keys: Keys, data: dict[str, Any]) -> str:
     here = sections.get(".".join(section), [])
     if wrong == "text_column" and "prompt" in here:
         return "Write the column in braces in task.prompt, as in '{text} It was'."
+    if keys == ("trainable", "lora"):
+        return "Give either core or lora."
     if wrong in _OTHER_NAMES:
         return f"Did you mean {_OTHER_NAMES[wrong]}?"
     if elsewhere := [f"{name}.{wrong}".lstrip(".") for name, known in sections.items() if wrong in known]:

@@ -80,6 +80,8 @@ def _override(document: Document, text: str) -> None:
         raise ConfigError(f"{text!r} is not an override.", where="the command line", advice=advice)
     section = document.data
     for depth, key in enumerate(keys[:-1], start=1):
+        if section.get(key) == keys[depth] == "core":  # trainable.core.bases=inputs, where the file has `core`
+            section[key] = {}
         inner = section.setdefault(key, {})
         if not isinstance(inner, dict):
             outer = ".".join(keys[:depth])
@@ -110,7 +112,7 @@ def _resolve(data: dict[str, Any], keys: Keys, folders: Sequence[Path]) -> None:
     if not isinstance(value, str) or not value:
         return
     for folder in folders:
-        path = folder / Path(value).expanduser()
+        path = folder / os.path.expanduser(value)
         if exists(path):  # `path` itself raises an error in another user's closed folder
             # A link to a file keeps its own name, whose suffix tells the format.
             data[name] = str(path.parent.resolve() / path.name)

@@ -34,6 +34,8 @@ _COMPILED_FROM = 2000
 CORE = "core"
 """The value of `trainable` for a small matrix before the head (`zoray.models.core`)."""
 
+NO_LEARNING_RATE = "depends on the model, and none is given"
+
 BIAS_AND_NORM = "bias_and_norm"
 """The value of `trainable` for all biases and norms."""
 
@@ -62,7 +64,7 @@ class RunConfig(Section):
     trainable: Annotated[
         Annotated[str, Tag("name")]
         | Annotated[TrainableLora, Tag("adapters")]
-        | Annotated[TrainableCore, Tag("cores")],
+        | Annotated[TrainableCore, Tag("layer_cores")],
         Discriminator(trainable_tag),
     ] = key(
         "full",
@@ -156,6 +158,12 @@ class RunConfig(Section):
         return {"CPU": float(self.threads_per_replica * shards), "GPU": self.gpus_per_replica * shards}
 
     @property
+    def files(self) -> list[str]:
+        """What replicas read: the model, the data, and bases from another run."""
+        bases = self.trainable.core.file if isinstance(self.trainable, TrainableCore) else None
+        return [path for path in (self.model, self.task.train, self.task.eval, bases) if path]
+
+    @property
     def has_core(self) -> bool:
         """Whether the run trains a core before the head, or cores in the layers."""
         return self.trainable == CORE or isinstance(self.trainable, TrainableCore)
@@ -242,7 +250,7 @@ class RunConfig(Section):
         if self.learning_rate is None and rule.default_learning_rate is None:
             raise invalid(
                 "learning_rate",
-                f"The best learning rate of method {self.method} depends on the model, and none is given.",
+                f"The best learning rate of method {self.method} {NO_LEARNING_RATE}.",
                 "Give one; `zoray tune` finds it. Or leave method out, which then needs none.",
             )
         if self.method == "fzoo" and self.directions < 2:
@@ -303,7 +311,7 @@ class RunConfig(Section):
             what = f"trainable: core learns from the loss alone, and objective is {self.objective}."
             raise invalid("objective", what, "Leave objective out, or use trainable: full or lora.")
         if self.method_rule.repeats_batches and self.trainable != CORE:
-            what = f"Method {self.method} needs steps with the same examples, as a core before the head has them."
+            what = f"Method {self.method} needs steps with the same examples, which only `core` on label words has."
             raise invalid("method", what, "Leave method out.")
         return self
 
@@ -321,6 +329,10 @@ class RunConfig(Section):
 
     @model_validator(mode="after")
     def _core_is_resident(self) -> Self:
+        finds_bases = isinstance(self.trainable, TrainableCore) and self.trainable.core.file is None
+        if finds_bases and self.in_vllm and self.gpus_per_replica > 1:
+            what = "The bases of a core are found on one GPU, and vLLM spreads this model over several."
+            raise invalid("trainable", what, "Give trainable.core.file, or use trainable: {lora: {r: 1}}.")
         if self.has_core and self.memory.kind != "resident":
             what = f"trainable: core needs all weights in one process, and memory.kind is {self.memory.kind}."
             raise invalid("memory.kind", what, "Leave memory out, or use trainable: full.")

@@ -69,11 +69,11 @@ class CoreConfig(Section):
 
     bases: Literal["gradient", "weights", "inputs"] = key(
         "gradient",
-        "Where U and V come from. `gradient` learns most: one replica runs 64 examples backwards, once. With the "
-        "others nothing runs backwards.",
+        "Where U and V come from. `gradient` learns most: one replica backpropagates 64 examples, once. "
+        "`weights` and `inputs` need no backward pass.",
         fixed=True,
     )
-    numbers: int = key(256, "Most trained numbers of all layers together. A layer has at most 64.", fixed=True, ge=1)
+    numbers: int = key(256, "Limit on trained numbers across all layers. A layer has at most 64.", fixed=True, ge=1)
     file: str | None = key(
         None, "Take the bases from another run's `core.safetensors`, on a path that replicas can read.", fixed="content"
     )
@@ -86,10 +86,10 @@ class TrainableCore(Section):
 
 
 def trainable_tag(value: Any) -> str:
-    """Which form `trainable` has: a `name`, `adapters` or `cores`."""
+    """Which form `trainable` has: a `name`, `adapters` or `layer_cores`."""
     if not isinstance(value, dict | BaseModel):
         return "name"
-    return "cores" if "core" in dict(value) else "adapters"
+    return "layer_cores" if "core" in dict(value) else "adapters"
 
 
 class QuantizationConfig(Section):

@@ -110,7 +110,7 @@ class Generator:
         return self.answers(model, batch, self.temperature)[0]
 
     def answers(self, model: nn.Module, batch: Batch, temperature: float) -> tuple[list[str], list[list[int]]]:
-        """The same texts at any temperature, and the tokens of each with the one that ends it."""
+        """The same texts at any temperature, and each answer's tokens, including the end token."""
         ids, settings = batch["prompt_ids"], dict(self._settings)
         own = model.generation_config.eos_token_id  # type: ignore[union-attr]
         ends = {*self._ends, *(own if isinstance(own, list) else [own]), self.tokenizer.eos_token_id} - {None}

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-_SAMPLES = 4
+ANSWERS_PER_PROMPT = 4
 """Answers to a prompt that are compared for a policy gradient."""
 
 
@@ -92,14 +92,15 @@ class Reward(Task):
         }
 
     def sampled_answers(self, model: Any, ids: Sequence[int], rows: int) -> Iterator[tuple[Batch, torch.Tensor]]:
-        """As many answers as there are `ids`, four to each of the first prompts, drawn at temperature 1.
+        """Sample four answers to each of some prompts, at temperature 1.
 
         Yields:
             Batches of `rows` answers as labels, and their advantages: the reward less the prompt's mean reward, at
             most 1 in size. Losses weighted by them give the policy gradient (REINFORCE).
         """
         assert isinstance(self.objective, Rewarded)
-        batch = super().batch(each for each in ids[: len(ids) // _SAMPLES] for _ in range(_SAMPLES))
+        ids = [each for each in ids for _ in range(ANSWERS_PER_PROMPT)]
+        batch = super().batch(ids)
         batch = {**batch, "draws": batch["draws"] * len(ids) + torch.arange(len(ids))}
         texts, answers = [], []
         for first in range(0, len(ids), self._pass_rows):
@@ -107,7 +108,7 @@ class Reward(Task):
             found = self.objective.write.answers(model, some, 1.0)
             texts += found[0]
             answers += found[1]
-        rewards = -self.objective.rated(texts, batch).sums.view(-1, _SAMPLES)
+        rewards = -self.objective.rated(texts, batch).sums.view(-1, ANSWERS_PER_PROMPT)
         advantages = (rewards - rewards.mean(1, keepdim=True)).flatten()
         advantages /= advantages.abs().max().clamp(1e-9)
         prompts = zip(batch["prompt_ids"], batch["prompt_mask"].bool(), answers, strict=True)

@@ -20,7 +20,7 @@ from torch.utils.checkpoint import checkpoint
 
 from zoray.config import CoreConfig
 from zoray.data.base import Task
-from zoray.data.reward import Reward
+from zoray.data.reward import ANSWERS_PER_PROMPT, Reward
 from zoray.errors import DataError, ModelError
 from zoray.forward.loss import IGNORED, Batch
 from zoray.forward.model_loss import ModelLoss
@@ -35,11 +35,17 @@ BASIS_EXAMPLES, SCALE_EXAMPLES = 64, 32
 _ROWS, _TOKENS = 2, 8
 """Examples that run together, and tokens that are recorded of each."""
 
+_MORE_DRAWS = 7
+"""How often more answers are sampled if too few of them differ in their rewards."""
+
 _RIDGE = 1e-3
 """Whitening shrinks the directions that have more than this share of the inputs' variance."""
 
-_DISTANCE = 0.1
+_EPSILON = 0.1
 """Size of the perturbations that measure the scale."""
+
+_SLOPE = 100.0
+"""What `_typical_slope` gives after scaling. It makes epsilon and learning rates as small as those of all weights."""
 
 Weighted = tuple[Batch, torch.Tensor]
 """A batch, and the weight of each example's loss in the gradient."""
@@ -55,7 +61,7 @@ class _Candidates(NamedTuple):
 
 @torch.no_grad()
 def find_bases(model: Any, task: Task, settings: CoreConfig, seed: int) -> Bases:
-    """The bases for a frozen model. With them, a direction of random signs changes an example's loss by about 1.
+    """The bases for a frozen model. They are scaled so that the same learning rate suits any model.
 
     Raises:
         ModelError: no layer can have a core.
@@ -64,7 +70,11 @@ def find_bases(model: Any, task: Task, settings: CoreConfig, seed: int) -> Bases
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         order = np.resize(torch.randperm(task.train_size).numpy(), BASIS_EXAMPLES + SCALE_EXAMPLES)
-        examples, others = (_batches(model, task, ids) for ids in np.split(order, [BASIS_EXAMPLES]))
+        examples, for_scale = (_batches(model, task, ids) for ids in np.split(order, [BASIS_EXAMPLES]))
+        for _ in range(_MORE_DRAWS if settings.bases == "gradient" else 0):
+            # Where rewards are rare, most answers have a weight of 0.
+            if sum(len(weights) for _, weights in examples if weights.any()) < BASIS_EXAMPLES // 4:
+                examples += _batches(model, task, torch.randint(task.train_size, (BASIS_EXAMPLES,)).numpy())
         run, layers = find_loss(model, examples[-1][0]), _output_layers(model, examples[-1][0])
         recorded = _record(run, task, layers, examples, backward=settings.bases == "gradient")
         found = {}
@@ -75,15 +85,15 @@ def find_bases(model: Any, task: Task, settings: CoreConfig, seed: int) -> Bases
             else:
                 found[name] = _from_forward(x, y, _weight(layers[name], model) if settings.bases == "weights" else None)
         bases: dict[str, torch.Tensor] = {}
-        for name, rank in spread_ranks({name: each.worth for name, each in found.items()}, settings.numbers).items():
+        for name, rank in allocate_ranks({name: each.worth for name, each in found.items()}, settings.numbers).items():
             bases |= {f"{name}.U": found[name].u[:, :rank], f"{name}.V": found[name].v[:rank]}
-        slope = _typical_slope(run, task, bases, others)
+        slope = _typical_slope(run, task, bases, for_scale)
     if not 0 < slope < torch.inf:
         raise _no_gradient(task)
-    return {key: (each / slope if key.endswith(".U") else each).contiguous() for key, each in bases.items()}
+    return {key: (each * (_SLOPE / slope) if key.endswith(".U") else each).contiguous() for key, each in bases.items()}
 
 
-def spread_ranks(worth: Mapping[str, torch.Tensor], numbers: int) -> Counter[str]:
+def allocate_ranks(worth: Mapping[str, torch.Tensor], numbers: int) -> Counter[str]:
     """The rank of each layer's core, within a budget of trained numbers. From rank r to r + 1 costs 2 r + 1."""
     offers = [(value / (2 * rank + 1), name) for name in worth for rank, value in enumerate(worth[name].tolist())]
     ranks = Counter[str]()
@@ -97,14 +107,14 @@ def spread_ranks(worth: Mapping[str, torch.Tensor], numbers: int) -> Counter[str
 def _batches(model: Any, task: Task, ids: Any) -> list[Weighted]:
     """Examples on the model's device. Those of a reward task are the model's own answers."""
     if isinstance(task, Reward):
-        found = list(task.sampled_answers(model, ids, _ROWS))
+        found = list(task.sampled_answers(model, ids[: len(ids) // ANSWERS_PER_PROMPT], _ROWS))
     else:
         found = [(task.batch(some), torch.ones(_ROWS)) for some in task.longest_first(ids).reshape(-1, _ROWS)]
     return [({key: each.to(model.device) for key, each in batch.items()}, weights) for batch, weights in found]
 
 
 def _upper_blocks(model: nn.Module) -> list[nn.Module]:
-    """The blocks that get cores: the upper half. Lower ones learnt no more, and need no backward pass this way."""
+    """The blocks that get cores: the upper half. Lower cores did not help, and would double the backward pass."""
     blocks = blocks_of(model.get_decoder())  # type: ignore[operator]
     return blocks[len(blocks) // 2 :]
 
@@ -124,7 +134,7 @@ def _output_layers(model: Any, batch: Batch) -> dict[str, nn.Module]:
                 hooks.enter_context(layer.register_forward_hook(partial(note, name)))
         ModelLoss(model).run(batch)
     if not last:
-        what = f"{type(model).__name__} has no linear layer that can have a core."
+        what = f"{type(model).__name__} has none of transformers' blocks with a linear layer, as cores need."
         raise ModelError(what, where="trainable", advice="Use trainable: full or lora.")
     return dict(last.values())
 
@@ -134,7 +144,7 @@ def _record(
 ) -> dict[str, list[tuple[torch.Tensor, torch.Tensor]]]:
     """Each layer's inputs (tokens, in) and outputs (tokens, out) at the tokens that predict a label.
 
-    With `backward`: the gradients of the outputs in their place, at the tokens that add most to the weight's gradient.
+    With `backward`, it records output gradients instead of outputs, at the tokens that add most to the gradient.
     """
     recorded: dict[str, list[tuple[torch.Tensor, torch.Tensor]]] = {}
 
@@ -185,11 +195,11 @@ def _from_gradient(x: torch.Tensor, d: torch.Tensor, numbers: int) -> _Candidate
     Whitening brings out what tells examples apart. It works on a tokens x tokens matrix, however wide the layer is.
     """
     size = d.norm(dim=1, keepdim=True)
-    x, d = x * size, d / size  # the same gradient; tokens count in the whitening as they count in it
+    x, d = x * size, d / size  # weights each token by its gradient norm; d^T x is unchanged
     variances, axes = (each.float() for each in torch.linalg.eigh((x @ x.t()).double()))
     variances = variances.clamp(0)
     damped = variances + _RIDGE * variances.sum()
-    u, values, _ = _leading(d.t() @ axes * (variances / damped).sqrt())
+    u, values, _ = _truncated_svd(d.t() @ axes * (variances / damped).sqrt())
     v = functional.normalize((d @ u).t() @ (axes / damped) @ axes.t() @ x, eps=1e-30)
     v *= (reach := (x @ v.t()).norm(dim=0)).min() / reach[:, None]  # all rows of V give outputs of one size
     # Each trained number changes the loss about as much as any other.
@@ -199,14 +209,14 @@ def _from_gradient(x: torch.Tensor, d: torch.Tensor, numbers: int) -> _Candidate
 
 def _from_forward(x: torch.Tensor, y: torch.Tensor, weight: torch.Tensor | None) -> _Candidates:
     """The singular vectors of the weight; without one, those of y^T x, with inputs x and outputs y of tokens."""
-    u, _, v = _leading(y.t() @ x if weight is None else weight)
+    u, _, v = _truncated_svd(y.t() @ x if weight is None else weight)
     # A trained number of 1 changes the output by a tenth. Without a gradient, all layers are worth the same.
     u, v = 0.1 * u * y.norm() / len(y) ** 0.5, v / (x @ v).square().mean(0).sqrt()
     return _Candidates(u, v.t(), torch.ones(u.shape[1]))
 
 
-def _leading(matrix: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-    """Left vectors (rows, n), singular values (n,) and right vectors (columns, n), without those from rounding."""
+def _truncated_svd(matrix: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+    """Left vectors (rows, n), singular values (n,) and right vectors (columns, n), without negligible ones."""
     u, values, v = torch.svd_lowrank(matrix, min(2 * MAX_RANK, *matrix.shape), niter=4)
     count = min(MAX_RANK, int((values > 1e-4 * values[0]).sum()))
     return u[:, :count], values[:count], v[:, :count]
@@ -226,12 +236,12 @@ def _typical_slope(run: ModelLoss, task: Task, bases: Bases, examples: Sequence[
     matrices, squares = [core.R.weight for core in cores_of(run.model).values()], []
     for batch, _ in examples:
         signs, sides = [torch.randn(each.shape).sign() for each in matrices], []
-        for distance in (_DISTANCE, -_DISTANCE):
+        for distance in (_EPSILON, -_EPSILON):
             for matrix, direction in zip(matrices, signs, strict=True):
                 matrix.copy_(distance * direction)
             sides.append(task.objective.by_example(run(batch), batch))
         tokens = 1 if isinstance(task, Reward) else sides[0].counts.clamp(1)
-        squares.append(((sides[0].sums - sides[1].sums) / (2 * _DISTANCE)).square() / tokens)
+        squares.append(((sides[0].sums - sides[1].sums) / (2 * _EPSILON)).square() / tokens)
     remove_cores(run.model)
     return float(torch.cat(squares).mean().sqrt())
 

@@ -1,4 +1,4 @@
-"""A run's core.safetensors: what is fixed about its core. One replica makes it, and all replicas use that one."""
+"""A run's core.safetensors: the bases of its cores, or the head core's scale. One replica makes it for all."""
 
 from __future__ import annotations
 
@@ -49,12 +49,11 @@ def with_core(config: RunConfig, model: nn.Module, file: bytes) -> nn.Module:
 
 
 def _with_weights(config: RunConfig) -> nn.Module:
-    """The model of a run with vLLM, loaded by transformers. If it needs several GPUs, it stays on the processor."""
+    """The model of a run with vLLM, loaded by transformers."""
     task = config.task.model_copy(update={"engine": "transformers"})
-    gpus = config.gpus_per_replica if config.gpus_per_replica <= 1 else 0
     try:
-        return load_placed(config.model_copy(update={"task": task, "gpus_per_replica": gpus}))[0]
-    except ModelError as error:
-        what = f"To find the bases of a core, transformers must load the model once. {error.what}"
+        return load_placed(config.model_copy(update={"task": task}))[0]
+    except (ModelError, torch.OutOfMemoryError) as error:
+        what = f"To find the bases of a core, transformers must load the model once: {reason(error)}."
         advice = "Give trainable.core.file from a run on the unquantised model, or use trainable: {lora: {r: 1}}."
         raise ModelError(what, where="trainable", advice=advice) from error

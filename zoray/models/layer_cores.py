@@ -80,7 +80,7 @@ def linear_shape(module: Any) -> tuple[int, int] | None:
 
 
 def adapter_of(model: Any) -> tuple[Any, dict[str, torch.Tensor]]:
-    """The `peft.LoraConfig` and the weights of the adapter that equals the cores. Zeros fill all layers to one rank."""
+    """The `peft.LoraConfig` and the weights of the adapter that equals the cores, zero-padded to one rank."""
     import peft
 
     cores, weights = cores_of(model), {}
