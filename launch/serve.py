@@ -25,6 +25,7 @@ from zoray.config.schema import CORE
 from zoray.data.base import padding_id
 from zoray.errors import LedgerError, ResourceError, RunError, ZorayError
 from zoray.forward.vllm import VllmServer, save_adapter
+from zoray.models.layer_cores import cores_of
 from zoray.models.load import load_tokenizer
 from zoray.runs import RunFolder
 
@@ -142,7 +143,8 @@ class ServedByVllm(Served):
     """A run whose answers come from vLLM. Its server gets each new adapter, and the requests."""
 
     def _start(self, config: RunConfig) -> None:
-        self._server, self._names = VllmServer(config, adapters=4, length="auto"), deque[str]()
+        self._names = deque[str]()
+        self._server = VllmServer(config, adapters=4, length="auto", layers=cores_of(self.model))
         self._load()
 
     def follow(self) -> None:

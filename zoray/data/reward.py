@@ -27,6 +27,7 @@ from zoray.evaluation import AnswerReport
 from zoray.forward.loss import Batch, RowLosses
 from zoray.forward.objective import Losses, Objective, load_function, references
 from zoray.forward.vllm import VllmProber, VllmServer
+from zoray.models.layer_cores import cores_of
 from zoray.reward_process import RewardProcess
 
 if TYPE_CHECKING:
@@ -117,7 +118,7 @@ class Reward(Task):
             yield self.padded(tokens[part], batch["prompt_mask"][part].sum(1)), advantages[part]
 
     def _in_vllm(self, config: RunConfig, model: nn.Module, directions: Directions) -> VllmProber:
-        server = VllmServer(config, 2 * config.directions_per_pass, self.settings.max_length)
+        server = VllmServer(config, 2 * config.directions_per_pass, self.settings.max_length, cores_of(model))
         return VllmProber(model, directions, self.objective, server)
 
     def _check_columns(self) -> None:

@@ -15,7 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from http.client import HTTPResponse
@@ -64,6 +64,7 @@ class VllmServer:
         config: of the run.
         adapters: how many run at a time.
         length: longest prompt with its answer, in tokens; "auto": what the model and the memory allow.
+        layers: names of the layers that have adapters, so that vLLM skips other kinds. Default: all.
 
     Attributes:
         address: of its OpenAI-compatible API.
@@ -74,7 +75,7 @@ class VllmServer:
         ModelError: vLLM is missing, or does not start.
     """
 
-    def __init__(self, config: RunConfig, adapters: int, length: int | str) -> None:
+    def __init__(self, config: RunConfig, adapters: int, length: int | str, layers: Iterable[str] = ()) -> None:
         task: Any = config.task
         with socket.socket() as free:
             free.bind(("127.0.0.1", 0))
@@ -90,6 +91,8 @@ class VllmServer:
             f"--max-model-len={length}", "--enable-lora", f"--max-loras={adapters}",
             f"--max-lora-rank={_rank(config)}", *task.engine_args,
         ]  # fmt: skip
+        if kinds := sorted({name.rpartition(".")[2] for name in layers}):
+            command += ["--lora-target-modules", *kinds]
         # On processors vLLM would take all cores and half of the memory, and several servers may share a machine.
         environment = {"VLLM_CPU_OMP_THREADS_BIND": "nobind", "VLLM_CPU_KVCACHE_SPACE": "2", **os.environ}
         environment |= {"VLLM_ALLOW_RUNTIME_LORA_UPDATING": "True", "VLLM_NO_USAGE_STATS": "1"}
