@@ -284,7 +284,8 @@ def test_the_loss_is_on_the_completion_alone(tmp_path: Path, tiny_tokenizer: Any
     whole = [*tokenizer("the quick brown fox jumps")["input_ids"], tokenizer.eos_token_id]
     assert batch["attention_mask"][:, -1].any(), "no column is all padding"
     assert batch["input_ids"][0][batch["attention_mask"][0] == 1].tolist() == whole
-    assert batch["labels"][0].tolist() == [IGNORED] * (len(whole) - 3) + whole[-3:] + [IGNORED] * (8 - len(whole))
+    assert batch["labels"][0].tolist() == [IGNORED] * (len(whole) - 3) + whole[-3:]
+    assert batch["labels"][1, -1] == IGNORED, "the shorter row ends in padding"
 
 
 TEMPLATE = (

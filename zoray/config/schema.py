@@ -68,7 +68,7 @@ class RunConfig(Section):
         Discriminator(trainable_tag),
     ] = key(
         "full",
-        "What is trained: `core`, few numbers, which learn soonest from labelled data; `full`; `bias_and_norm`; a regular "
+        "What is trained: `core`, which learns soonest from labelled data; `full`; `bias_and_norm`; a regular "
         "expression for names of parameters; or adapters: `{lora: {r: 8}}`. With label words, `core` is one matrix "
         "before the head. With other tasks it means `{core: {}}`, small matrices in the layers.",
         fixed=True,
