@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -132,3 +133,16 @@ def test_core_lies_before_the_head_only_with_label_words(task: dict[str, str], i
     config = RunConfig.model_validate({"model": "m", "trainable": "core", "task": {"train": "t", **task}})
     assert isinstance(config.trainable, TrainableCore) == in_layers
     assert RunConfig.model_validate(config.model_dump(mode="json")) == config
+
+
+@pytest.mark.parametrize("kind", ["causal_lm", "multiple_choice"])
+def test_cores_learn_chats_and_choices(kind: str, tmp_path: Path) -> None:
+    base, data = make_model("llama", tmp_path), tmp_path / "rows.jsonl"
+    (base / "chat_template.jinja").write_text("{% for each in messages %}{{ each.content }} {% endfor %}")
+    chat = [{"role": "user", "content": "the film is"}, {"role": "assistant", "content": "good"}]
+    data.write_text((json.dumps({"text": chat, "start": "the film is", "a": "good", "b": "bad"}) + "\n") * 8)
+    task = {} if kind == "causal_lm" else {"prompt": "{start}", "choices": ["a", "b"], "answer": "a"}
+    task |= {"train": str(data), "eval": str(data), "max_length": 16}
+    run = build_run(tmp_path, kind=kind, base=str(base), task=task, trainable="core", method=None, learning_rate=None)
+    before, after = run.evaluations.values()
+    assert after.loss < before.loss - 0.05
