@@ -53,7 +53,7 @@ class ReplicaActor:
         """Open the address at which the processes of a sharded replica find each other; asked of the first of them."""
         import ray
 
-        from zoray.memory.world import Meeting
+        from zoray.memory.partitioned import Meeting
 
         self._meeting = Meeting(str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
         return self._meeting.place
@@ -73,7 +73,7 @@ class ReplicaActor:
         import torch
 
         from zoray.data.load import load_task
-        from zoray.memory.world import form
+        from zoray.memory.partitioned import form
         from zoray.models.checks import check_lengths, check_tokens
         from zoray.models.load import device_of, load_placed, load_tokenizer
 
@@ -169,7 +169,7 @@ class ReplicaActor:
         Raises:
             ResourceError: this replica cannot go on.
         """
-        from zoray.memory.world import lost_touch
+        from zoray.memory.partitioned import lost_touch
 
         item, commits = decode_request(request)
         assert self.replica is not None
@@ -230,7 +230,7 @@ class ReplicaActor:
     def _explained(self, doing: str) -> Iterator[None]:
         """Say in the user's terms that memory is short, or that another process of this replica has died."""
         from zoray.memory.base import explain, out_of_memory
-        from zoray.memory.world import lost_touch
+        from zoray.memory.partitioned import lost_touch
 
         try:
             yield

@@ -180,8 +180,8 @@ def load_placed(
 ) -> tuple[nn.Module, MakeMemory]:
     """Load a model to the place that `memory` names: a device, a disk, or several processes.
 
-    With `memory.kind: zero3`, all processes of the replica must call this, after `zoray.memory.world` has connected
-    them.
+    With `memory.kind: zero3`, all processes of the replica must call this, after `zoray.memory.partitioned` has
+    connected them.
 
     Args:
         config: of the run.
