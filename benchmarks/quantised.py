@@ -1,4 +1,4 @@
-r"""Models in AWQ's and GPTQ's formats for vLLM: python -m benchmarks.quantised MODEL OUT [--format gptq].
+r"""Models in AWQ, GPTQ and FP8 for vLLM: python -m benchmarks.quantised MODEL OUT [--format gptq].
 
     python -m benchmarks.quantised configs/quickstart/model /tmp/awq
     ZORAY_VLLM_PYTHON=/tmp/awq/python zoray train configs/reward/one-word.yaml model=/tmp/awq/model task.engine=vllm \
@@ -7,6 +7,7 @@ r"""Models in AWQ's and GPTQ's formats for vLLM: python -m benchmarks.quantised 
 
 Weights are rounded as GPTQ does (Frantar et al. 2022, arXiv 2210.17323), on prompts of `one-word`. vLLM multiplies them
 only on GPUs and on processors with AVX-512. OUT/python is vLLM's Python with that one operation written in torch.
+FP8 is rounded to the nearest value, and runs in vLLM's own Python.
 """
 
 from __future__ import annotations
@@ -20,10 +21,21 @@ import torch
 
 ROOT, GROUP = Path(__file__).parents[1], 32
 ORDER = {"awq": [0, 2, 4, 6, 1, 3, 5, 7], "gptq": list(range(8))}
-SETTINGS = {
-    "awq": {"zero_point": True, "version": "gemm", "modules_to_not_convert": ["lm_head"]},
-    "gptq": {"desc_act": False, "sym": True, "lm_head": False},
-}
+FP8 = {"num_bits": 8, "type": "float", "strategy": "channel", "symmetric": True, "dynamic": False}
+SETTINGS: dict[str, dict[str, Any]] = {
+    "awq": {
+        "quant_method": "awq", "bits": 4, "group_size": GROUP, "zero_point": True, "version": "gemm",
+        "modules_to_not_convert": ["lm_head"],
+    },
+    "gptq": {"quant_method": "gptq", "bits": 4, "group_size": GROUP, "desc_act": False, "sym": True, "lm_head": False},
+    "fp8": {
+        "quant_method": "compressed-tensors", "format": "float-quantized", "ignore": ["lm_head"],
+        "quantization_status": "compressed",
+        "config_groups": {"group_0": {
+            "targets": ["Linear"], "weights": FP8, "input_activations": FP8 | {"strategy": "token", "dynamic": True},
+        }},
+    },
+}  # fmt: skip
 _unpacked: dict[int, torch.Tensor] = {}
 
 
@@ -83,8 +95,30 @@ def quantise(weight: torch.Tensor, inputs: torch.Tensor, symmetric: bool) -> tup
     return numbers, torch.stack(scales, 1), torch.stack(zeros, 1)
 
 
-def write_model(source: Path, target: Path, kind: str) -> None:
-    """A copy of a model whose layers have 4 bits."""
+def stored(weight: torch.Tensor, inputs: torch.Tensor, kind: str) -> dict[str, torch.Tensor]:
+    """The tensors that a checkpoint of a format has in place of a weight."""
+    if kind == "fp8":
+        scale = weight.abs().amax(1, keepdim=True) / torch.finfo(torch.float8_e4m3fn).max
+        return {"weight": (weight / scale).to(torch.float8_e4m3fn), "weight_scale": scale}
+    numbers, scales, zeros = quantise(weight, inputs, kind == "gptq")
+    parts = {"scales": scales.t().half(), "qzeros": packed(zeros.t() - int(kind == "gptq"), ORDER[kind])}
+    if kind == "awq":
+        return parts | {"qweight": packed(numbers.t(), ORDER[kind])}
+    return parts | {"qweight": packed(numbers, ORDER[kind]).t(), "g_idx": torch.arange(weight.shape[1]).int() // GROUP}
+
+
+def prompts(model: Path) -> list[str]:
+    """The first prompts of `one-word`, as chats."""
+    from transformers import AutoTokenizer
+
+    rows = (ROOT / "configs/reward/data/one_word.jsonl").read_text().splitlines()[:96]
+    texts = [f"Review: {json.loads(row)['review']}\nIs it positive or negative? Answer in one word." for row in rows]
+    tokenizer = AutoTokenizer.from_pretrained(model)
+    return [str(tokenizer.apply_chat_template([{"role": "user", "content": text}], tokenize=False)) for text in texts]
+
+
+def write_model(source: Path, target: Path, kind: str, texts: list[str]) -> None:
+    """A quantised copy of a model, calibrated on some texts."""
     from safetensors.torch import save_file
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
@@ -99,29 +133,19 @@ def write_model(source: Path, target: Path, kind: str) -> None:
             total.addmm_(x.t(), x)
 
         module.register_forward_pre_hook(add)
-    rows = (ROOT / "configs/reward/data/one_word.jsonl").read_text().splitlines()[:96]
-    for review in (json.loads(row)["review"] for row in rows):
-        text = f"Review: {review}\nIs it positive or negative? Answer in one word."
-        chat = tokenizer.apply_chat_template([{"role": "user", "content": text}], tokenize=False)
+    for text in texts:
         with torch.no_grad():
-            model(**tokenizer(chat, return_tensors="pt", add_special_tokens=False))
+            model(**tokenizer(text, return_tensors="pt", add_special_tokens=False))
     tensors = {name: each.bfloat16() for name, each in model.state_dict().items()}
     if model.config.tie_word_embeddings:
         del tensors["lm_head.weight"]
     for name, module in linears.items():
-        numbers, scales, zeros = quantise(module.weight.detach(), inputs[name], kind == "gptq")
         del tensors[f"{name}.weight"]
-        tensors[f"{name}.scales"] = scales.t().half()
-        tensors[f"{name}.qzeros"] = packed(zeros.t() - int(kind == "gptq"), ORDER[kind])
-        if kind == "awq":
-            tensors[f"{name}.qweight"] = packed(numbers.t(), ORDER[kind])
-        else:
-            tensors[f"{name}.qweight"] = packed(numbers, ORDER[kind]).t()
-            tensors[f"{name}.g_idx"] = (torch.arange(module.in_features) // GROUP).int()
+        tensors |= {f"{name}.{part}": each for part, each in stored(module.weight.detach(), inputs[name], kind).items()}
     for each in (model.config, model.generation_config, tokenizer):
         each.save_pretrained(target)
     settings = json.loads((target / "config.json").read_text())
-    settings["quantization_config"] = {"quant_method": kind, "bits": 4, "group_size": GROUP, **SETTINGS[kind]}
+    settings["quantization_config"] = SETTINGS[kind]
     (target / "config.json").write_text(json.dumps(settings, indent=2))
     save_file(
         {name: each.contiguous() for name, each in tensors.items()}, target / "model.safetensors", {"format": "pt"}
@@ -177,9 +201,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("model", type=Path)
     parser.add_argument("out", type=Path)
-    parser.add_argument("--format", choices=list(ORDER), default="awq")
+    parser.add_argument("--format", choices=list(SETTINGS), default="awq")
     asked = parser.parse_args()
-    write_model(asked.model, asked.out / "model", asked.format)
+    write_model(asked.model, asked.out / "model", asked.format, [] if asked.format == "fp8" else prompts(asked.model))
     write_python(asked.out.resolve())
 
 
