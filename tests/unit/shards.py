@@ -22,7 +22,7 @@ from tests.unit.test_memory import batch_of, load
 from zoray.errors import ModelError
 from zoray.forward.loss import RowLosses
 from zoray.ledger.snapshot import load_newest, save
-from zoray.memory.world import form
+from zoray.memory.partitioned import form
 from zoray.memory.zero3 import Zero3, partitioned_loading
 from zoray.replica import Replica
 

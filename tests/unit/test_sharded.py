@@ -14,14 +14,14 @@ from actors.replica import ReplicaActor
 from tests.conftest import TinyModel
 from zoray.config import RunConfig
 from zoray.errors import ModelError, ResourceError
-from zoray.memory.world import Meeting, lost_touch
+from zoray.memory.partitioned import Meeting, lost_touch
 
 ROOT = Path(__file__).resolve().parents[2]
 
 TWO_PROCESSES = """
 import os, signal, sys, torch
 from torch import distributed
-from zoray.memory.world import form, lost_touch
+from zoray.memory.partitioned import form, lost_touch
 form(sys.argv[1], int(sys.argv[2]), 2, accelerator=False)
 total = torch.ones(4)
 distributed.all_reduce(total)

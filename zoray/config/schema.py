@@ -329,10 +329,6 @@ class RunConfig(Section):
 
     @model_validator(mode="after")
     def _core_is_resident(self) -> Self:
-        finds_bases = isinstance(self.trainable, TrainableCore) and self.trainable.core.file is None
-        if finds_bases and self.in_vllm and self.gpus_per_replica > 1:
-            what = "The bases of a core are found on one GPU, and vLLM spreads this model over several."
-            raise invalid("trainable", what, "Give trainable.core.file, or use trainable: {lora: {r: 1}}.")
         if self.has_core and self.memory.kind != "resident":
             what = f"trainable: core needs all weights in one process, and memory.kind is {self.memory.kind}."
             raise invalid("memory.kind", what, "Leave memory out, or use trainable: full.")

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import gc
+import math
+from collections.abc import Sequence
+from functools import cache
 from pathlib import Path
+from typing import Any
 
 import torch
 from safetensors import SafetensorError
@@ -16,8 +20,9 @@ from zoray.data.base import Task
 from zoray.errors import ConfigError, ModelError, reason
 from zoray.models.bases import find_bases
 from zoray.models.core import Core, measure
-from zoray.models.layer_cores import add_cores
-from zoray.models.load import load_placed
+from zoray.models.layer_cores import add_cores, linear_shape
+from zoray.models.load import blocks_of, load_model
+from zoray.models.quantised import can_dequantise, load_quantised
 
 
 def make_core_file(config: RunConfig, model: nn.Module, task: Task) -> bytes:
@@ -35,7 +40,7 @@ def make_core_file(config: RunConfig, model: nn.Module, task: Task) -> bytes:
         except (OSError, SafetensorError) as error:
             what, advice = f"The bases cannot be read: {reason(error)}.", "Name core.safetensors of another run."
             raise ConfigError(what, where="trainable.core.file", advice=advice) from error
-    bases = find_bases(_with_weights(config) if config.in_vllm else model, task, settings, config.seed)
+    bases = find_bases(_with_weights(config, model) if config.in_vllm else model, task, settings, config.seed)
     gc.collect()
     torch.cuda.empty_cache()  # vLLM starts next, and needs the memory
     return save(dict(bases))
@@ -48,12 +53,40 @@ def with_core(config: RunConfig, model: nn.Module, file: bytes) -> nn.Module:
     return Core(model, file) if config.trainable == CORE else model
 
 
-def _with_weights(config: RunConfig) -> nn.Module:
-    """The model of a run with vLLM, loaded by transformers."""
-    task = config.task.model_copy(update={"engine": "transformers"})
+def spread(model: nn.Module, devices: Sequence[str]) -> None:
+    """Divide the blocks' linear layers and experts among devices, and move all else to the first device.
+
+    A layer returns its output to the first device, so other code sees a model on one device.
+    """
+    from accelerate.hooks import AlignDevicesHook, add_hook_to_module
+
+    @cache  # tied weights stay tied
+    def moved(tensor: torch.Tensor, device: str) -> torch.Tensor:
+        return nn.Parameter(tensor.to(device), False) if type(tensor) is nn.Parameter else tensor.to(device)
+
+    blocks, places = blocks_of(model), dict[nn.Module, str]()
+    for number, block in enumerate(blocks):
+        for module in block.modules():
+            if linear_shape(module) or type(module).__name__.endswith("Experts"):
+                places |= dict.fromkeys(module.modules(), devices[number * len(devices) // len(blocks)])
+    for module in model.modules():
+        device = places.get(module, devices[0])
+        for name, tensor in [*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)]:
+            setattr(module, name, moved(tensor, device))
+        if device != devices[0]:
+            add_hook_to_module(module, AlignDevicesHook(torch.device(device), io_same_device=True))
+
+
+def _with_weights(config: RunConfig, hollow: Any) -> Any:
+    """The model of a run with vLLM, on the devices that vLLM will use. The replica's own model has no weights."""
+    config = config.model_copy(update={"task": config.task.model_copy(update={"engine": "transformers"})})
+    scheme = getattr(hollow.config, "quantization_config", None) or {}
     try:
-        return load_placed(config.model_copy(update={"task": task}))[0]
-    except (ModelError, torch.OutOfMemoryError) as error:
-        what = f"To find the bases of a core, transformers must load the model once: {reason(error)}."
+        model: Any = load_quantised(config) if can_dequantise(scheme) else load_model(config)
+        spread(model, [f"cuda:{number}" for number in range(math.ceil(config.gpus_per_replica))] or ["cpu"])
+        model(torch.zeros(1, 1, dtype=torch.long, device=model.device))  # damaged layers fail only when they run
+    except Exception as error:
+        what = f"To find the bases of a core, Zoray must run the model once without vLLM: {reason(error)}."
         advice = "Give trainable.core.file from a run on the unquantised model, or use trainable: {lora: {r: 1}}."
         raise ModelError(what, where="trainable", advice=advice) from error
+    return model
