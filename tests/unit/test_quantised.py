@@ -21,7 +21,7 @@ from tests.unit.run_builder import build_run, write_config
 from zoray.config import RunConfig, load
 from zoray.data.load import load_task
 from zoray.errors import ModelError
-from zoray.models.core_file import make_core_file, spread
+from zoray.models.core_file import make_core_file, split_across_devices
 from zoray.models.layer_cores import add_cores, cores_of
 from zoray.models.load import load_model, load_tokenizer
 from zoray.models.quantised import QuantisedLinear, dequantise, load_quantised
@@ -116,6 +116,24 @@ def test_fp8_in_blocks_is_read_as_transformers_reads_it(architecture: str, tmp_p
     torch.testing.assert_close(load_quantised(in_vllm(model))(TOKENS).logits, expected)
 
 
+def test_layers_that_transformers_renames_stay_quantised(tmp_path: Path) -> None:
+    model, _ = quantised_and_plain(tmp_path, "awq")
+    expected, file = load_quantised(in_vllm(model))(TOKENS).logits, model / "model.safetensors"
+    save_file({name.removeprefix("model."): each for name, each in load_bytes(file.read_bytes()).items()}, file)
+    renamed = load_quantised(in_vllm(model))
+    assert isinstance(renamed.model.layers[0].mlp.up_proj, QuantisedLinear)
+    torch.testing.assert_close(renamed(TOKENS).logits, expected)
+
+
+def test_compressed_tensors_with_and_without_zero_points() -> None:
+    scheme = {"quant_method": "compressed-tensors", "config_groups": {"all": {"weights": {"num_bits": 4}}}}
+    counting = torch.tensor([[0x76543210]], dtype=torch.int32)
+    parts = {"weight_packed": counting.expand(8, 1), "weight_scale": torch.tensor([[1.0, 10]] * 8)}
+    assert dequantise(parts, scheme)[2].tolist() == [-8, -7, -6, -5, -40, -30, -20, -10]
+    parts["weight_zero_point"] = counting.expand(1, 2)
+    assert dequantise(parts, scheme)[2].tolist() == [-2, -1, 0, 1, 20, 30, 40, 50]
+
+
 def test_fp8_has_one_scale_or_smaller_last_blocks() -> None:
     weight, scales = torch.ones(4, 4).to(torch.float8_e4m3fn), torch.tensor([[1.0, 2], [3, 4]])
     assert dequantise({"weight": weight, "weight_scale": torch.tensor(2.0)}, {}).tolist() == [[2] * 4] * 4
@@ -163,7 +181,7 @@ def run_on_two_fake_gpus(folder: Path) -> None:
     model = AutoModelForCausalLM.from_pretrained(folder)
     name = "model.layers.1.mlp.down_proj"
     with FakeGPU(), torch.no_grad():
-        spread(model, ["cuda:0", "cuda:1"])
+        split_across_devices(model, ["cuda:0", "cuda:1"])
         add_cores(model, {f"{name}.U": torch.ones(128, 1), f"{name}.V": torch.ones(1, 256)})
         assert [block.mlp.down_proj.weight.device.index for block in model.model.layers] == [0, 1]
         assert model(torch.ones(1, 4, dtype=torch.long, device="cuda:0")).logits.device.index == 0

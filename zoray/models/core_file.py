@@ -1,4 +1,4 @@
-"""A run's core.safetensors: the bases of its cores, or the head core's scale. One replica makes it for all."""
+"""A run's core.safetensors: the bases of its cores, or the head core's scale. The first replica makes it."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def make_core_file(config: RunConfig, model: nn.Module, task: Task) -> bytes:
         except (OSError, SafetensorError) as error:
             what, advice = f"The bases cannot be read: {reason(error)}.", "Name core.safetensors of another run."
             raise ConfigError(what, where="trainable.core.file", advice=advice) from error
-    bases = find_bases(_with_weights(config, model) if config.in_vllm else model, task, settings, config.seed)
+    bases = find_bases(_load_for_bases(config, model) if config.in_vllm else model, task, settings, config.seed)
     gc.collect()
     torch.cuda.empty_cache()  # vLLM starts next, and needs the memory
     return save(dict(bases))
@@ -53,7 +53,7 @@ def with_core(config: RunConfig, model: nn.Module, file: bytes) -> nn.Module:
     return Core(model, file) if config.trainable == CORE else model
 
 
-def spread(model: nn.Module, devices: Sequence[str]) -> None:
+def split_across_devices(model: nn.Module, devices: Sequence[str]) -> None:
     """Divide the blocks' linear layers and experts among devices, and move all else to the first device.
 
     A layer returns its output to the first device, so other code sees a model on one device.
@@ -64,27 +64,30 @@ def spread(model: nn.Module, devices: Sequence[str]) -> None:
     def moved(tensor: torch.Tensor, device: str) -> torch.Tensor:
         return nn.Parameter(tensor.to(device), False) if type(tensor) is nn.Parameter else tensor.to(device)
 
-    blocks, places = blocks_of(model), dict[nn.Module, str]()
+    blocks, device_map = blocks_of(model), dict[nn.Module, str]()
     for number, block in enumerate(blocks):
         for module in block.modules():
             if linear_shape(module) or type(module).__name__.endswith("Experts"):
-                places |= dict.fromkeys(module.modules(), devices[number * len(devices) // len(blocks)])
+                device_map |= dict.fromkeys(module.modules(), devices[number * len(devices) // len(blocks)])
     for module in model.modules():
-        device = places.get(module, devices[0])
+        device = device_map.get(module, devices[0])
         for name, tensor in [*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)]:
             setattr(module, name, moved(tensor, device))
         if device != devices[0]:
             add_hook_to_module(module, AlignDevicesHook(torch.device(device), io_same_device=True))
 
 
-def _with_weights(config: RunConfig, hollow: Any) -> Any:
+def _load_for_bases(config: RunConfig, meta_model: Any) -> Any:
     """The model of a run with vLLM, on the devices that vLLM will use. The replica's own model has no weights."""
     config = config.model_copy(update={"task": config.task.model_copy(update={"engine": "transformers"})})
-    scheme = getattr(hollow.config, "quantization_config", None) or {}
+    scheme = getattr(meta_model.config, "quantization_config", None) or {}
     try:
         model: Any = load_quantised(config) if can_dequantise(scheme) else load_model(config)
-        spread(model, [f"cuda:{number}" for number in range(math.ceil(config.gpus_per_replica))] or ["cpu"])
-        model(torch.zeros(1, 1, dtype=torch.long, device=model.device))  # damaged layers fail only when they run
+        if hasattr(model, "set_experts_implementation"):
+            model.set_experts_implementation("eager")  # on GPUs, generate would copy an expert's weights for each token
+        split_across_devices(model, [f"cuda:{each}" for each in range(math.ceil(config.gpus_per_replica))] or ["cpu"])
+        if model(torch.zeros(1, 1, dtype=torch.long, device=model.device)).logits.isnan().any():
+            raise ModelError("Its output is NaN.")
     except Exception as error:
         what = f"To find the bases of a core, Zoray must run the model once without vLLM: {reason(error)}."
         advice = "Give trainable.core.file from a run on the unquantised model, or use trainable: {lora: {r: 1}}."

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
+from safetensors.torch import load_file
 from torch import nn
 
 from zoray.config import RunConfig, TrainableLora
@@ -231,6 +234,14 @@ def blank_model(config: RunConfig) -> nn.Module:
             raise
         raise explain(config, error) from error
     return model
+
+
+def read_checkpoint(folder: Path) -> dict[str, torch.Tensor]:
+    """All tensors of a model's safetensors files, as they are stored."""
+    files, index = set(folder.glob("*.safetensors")), folder / "model.safetensors.index.json"
+    if index.exists():
+        files = {folder / file for file in json.loads(index.read_text())["weight_map"].values()}
+    return {key: tensor for file in sorted(files) for key, tensor in load_file(file).items()}
 
 
 def _settings(config: RunConfig, source: Mapping[str, Any], labels: Mapping[str, Any]) -> PreTrainedConfig:

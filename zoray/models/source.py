@@ -46,6 +46,16 @@ def find(config: RunConfig, *, weights: bool = True) -> dict[str, Any]:
     return {**code, "pretrained_model_name_or_path": name, "local_files_only": _is_only_in_cache(name)}
 
 
+def local_folder(config: RunConfig) -> Path:
+    """The folder with the model's safetensors files. A model of the hub is downloaded into the hub's cache first."""
+    from huggingface_hub import snapshot_download
+
+    source, files = find(config), ["*.safetensors", "*.json"]
+    if Path(name := source["pretrained_model_name_or_path"]).is_dir():
+        return Path(name)
+    return Path(snapshot_download(name, allow_patterns=files, local_files_only=source["local_files_only"]))
+
+
 def must_be_downloaded(config: RunConfig) -> bool:
     """Whether the weights are on the Hugging Face hub, and not yet on this machine."""
     from huggingface_hub import try_to_load_from_cache
