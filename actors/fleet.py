@@ -231,9 +231,9 @@ class Fleet:
         async with self._making_core:  # if this replica dies meanwhile, the next one makes the file
             if config.has_core and not self.core_file:
                 (self.core_file,) = await replica.reach(Stage.CORE, replica.call("make_core_file"))
-        introductions = await replica.reach(Stage.CHECKING, replica.call("introduce", self.core_file))
-        pids = tuple(pid for each in introductions for pid in each.pids)
-        introduction: Introduction = replace(introductions[0], pids=pids)
+        stage = Stage.VLLM if config.in_vllm else Stage.CHECKING
+        introductions = await replica.reach(stage, replica.call("introduce", self.core_file))
+        introduction = replace(introductions[0], pids=tuple(pid for each in introductions for pid in each.pids))
         check_newcomer(introduction.identity, config, f"replica {name}")
         if not self._first.done():
             self._first.set_result(introduction)

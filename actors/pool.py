@@ -33,6 +33,7 @@ class Stage(Enum):
     LOADING = "loading the model"
     CORE = "preparing the core on the first examples"
     CHECKING = "checking the fast paths"
+    VLLM = "starting vLLM, which can take minutes"
     REPLAYING = "replaying commits"
 
 

@@ -139,7 +139,7 @@ def test_progress_says_what_a_run_is_doing(inputs: Inputs, pool: Any, monkeypatc
         await coordinator.run()
 
     asyncio.run(follow())
-    assert seen[:4] == [stage.value for stage in Stage if stage is not Stage.CORE]
+    assert seen[:4] == [stage.value for stage in Stage if stage not in (Stage.CORE, Stage.VLLM)]
     assert any(re.fullmatch(r"evaluating 0/\d+ batches", text) for text in seen) and "training" in seen
     assert "all directions of a pass can share one forward" in coordinator.folder.log.read_text()
 
