@@ -77,7 +77,7 @@ def next_commands(summary: Summary) -> list[str]:
     if summary.state == "damaged":
         return []
     name = summary.reference
-    export = f"zoray export {name} --to DIR"
+    export = f"zoray export {name} --to DIR" + (" --adapter" if summary.adapter_only else "")
     resume = [] if summary.state == "done" else [f"zoray resume {name}"]
     return resume + [export] * bool(summary.step)
 

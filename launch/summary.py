@@ -32,6 +32,7 @@ class Summary:
         held_out_loss, held_out_accuracy: of the last evaluation.
         text: how it ended, or what is damaged.
         rewards: the loss is the negative of a reward.
+        adapter_only: only an adapter can be exported, because vLLM has the base model.
     """
 
     name: str
@@ -45,6 +46,7 @@ class Summary:
     rewards: bool = False
     held_out_loss: float | None = None
     held_out_accuracy: float | None = None
+    adapter_only: bool = False
 
 
 def in_progress(folder: RunFolder) -> bool:
@@ -57,7 +59,8 @@ def in_progress(folder: RunFolder) -> bool:
 def summarize(folder: RunFolder) -> Summary:
     """The state of a run. Unless the run is in progress, its ledger is checked too."""
     said, alive = folder.read_state(), in_progress(folder)
-    state, text, max_steps, rewards = said.get("state", _IN_PROGRESS[0]), said.get("text"), None, False
+    state, text = said.get("state", _IN_PROGRESS[0]), said.get("text")
+    max_steps, rewards, in_vllm = None, False, False
     if state in _IN_PROGRESS and not alive:
         state, text = "lost", "its coordinator died"
         if not (folder.ledger / "commits.bin").exists():
@@ -66,7 +69,7 @@ def summarize(folder: RunFolder) -> Summary:
     step, loss = (last["step"] + 1, last["loss"]) if last else (0, None)
     try:
         config = folder.config()
-        max_steps, rewards = config.max_steps, isinstance(config.task, RewardTask)
+        max_steps, rewards, in_vllm = config.max_steps, isinstance(config.task, RewardTask), config.in_vllm
         if not alive and (folder.ledger / "commits.bin").exists():
             with Ledger.open(folder.ledger) as ledger:
                 step = ledger.next_step
@@ -75,7 +78,7 @@ def summarize(folder: RunFolder) -> Summary:
     found = folder.last("evaluations") or {}
     held_out = found.get("loss"), found.get("accuracy")
     return Summary(
-        folder.name, str(folder.path), folder.reference, state, step, max_steps, loss, text, rewards, *held_out
+        folder.name, str(folder.path), folder.reference, state, step, max_steps, loss, text, rewards, *held_out, in_vllm
     )
 
 

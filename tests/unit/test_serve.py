@@ -24,6 +24,8 @@ import torch
 from actors.yielding import is_answering
 from launch.restore import export
 from launch.serve import Served, ServedByVllm, handler_for
+from launch.status import next_commands
+from launch.summary import summarize
 from tests.conftest import make_model
 from tests.unit.run_builder import BuiltRun, build_run
 from zoray.errors import RunError
@@ -161,5 +163,6 @@ def test_vllm_trains_and_serves_an_adapter_that_others_can_read(tmp_path: Path) 
                 served.follow()
         assert texts[0] != texts[1]
         assert ask(f"{url}/completions", stream=True, **ASKED).count("data: ") > 2
+    assert next_commands(summarize(run.built.folder))[-1].endswith("--to DIR --adapter")
     with pytest.raises(RunError, match="Only vLLM has this run's base model"):
         export("tiny", str(tmp_path / "merged"), None, False, run.built.output_dir)
