@@ -245,13 +245,13 @@ def main() -> None:
     parser.add_argument("data", type=Path)
     parser.add_argument("--tasks", nargs="*", default=["sst2", "trec", "cb", "rte"])
     parser.add_argument(
-        "--methods", nargs="*", default=list(METHODS), help="parts of their names: `core` starts its variants too"
+        "--methods", nargs="*", default=list(METHODS), help="whole names, or parts: `core` starts its variants too"
     )
     parser.add_argument("--seeds", nargs="*", type=int, default=[0])
     asked = parser.parse_args()
     LINES.touch()
     for method in METHODS:
-        if not any(part in method for part in asked.methods):
+        if not any(part == method if part in METHODS else part in method for part in asked.methods):
             continue
         for task in asked.tasks:
             for seed in asked.seeds:
