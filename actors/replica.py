@@ -138,9 +138,9 @@ class ReplicaActor:
             genesis: hash of the ledger's header, 32 bytes.
             agreed: digests of the run's steps, which tell the snapshots that are right.
         """
+        from zoray.forward.rows import blocks_of
         from zoray.forward.vllm import engine_processes
         from zoray.ledger.snapshot import load_newest
-        from zoray.models.load import blocks_of
 
         assert self.replica is not None
         blocks = [] if self.config.compiled else blocks_of(self._model)  # compiled code cannot pause halfway

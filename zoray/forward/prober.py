@@ -10,8 +10,8 @@ from zoray.errors import ModelError
 from zoray.forward.compiled import of_few_widths
 from zoray.forward.loss import Batch, RowLosses, count_rows, joined, parted
 from zoray.forward.objective import Objective
-from zoray.forward.perturbed_model import PerturbedModel
-from zoray.forward.rows import RowsUnclear
+from zoray.forward.perturbed_model import PerturbedModel, replaced_forwards
+from zoray.forward.rows import Forward, RowsUnclear, run_repeated_rows_once
 from zoray.forward.slots import Point
 from zoray.memory.partitioned import is_partitioned
 from zoray.methods.step import MeanLoss
@@ -28,12 +28,14 @@ class Prober:
         objective: what passes minimise and evaluations measure.
         together: run all points in one forward.
         pads: rows of unequal width can be padded. It would change a loss of the user's, and inputs without a mask.
+        frozen_blocks: those before the first trained layer. They run once for all points that share a batch.
         before_passes: called once, before the first pass, with its number of points.
     """
 
     def __init__(self, model: PerturbedModel, losses: Losses) -> None:
         self.model, self.objective, self.together = model, Objective(), False
         self.run, self.pads = losses, True
+        self.frozen_blocks: list[torch.nn.Module] = []
         self.before_passes: Callable[[int], None] | None = None
         settings = getattr(model.model, "config", None)
         self._padding = getattr(settings, "pad_token_id", None) or 0
@@ -53,14 +55,14 @@ class Prober:
         shapes = [{name: tensor.shape[1:] for name, tensor in batch.items()} for batch in batches]
         if self.together and len(points) > 1 and (self.pads or all(each == shapes[0] for each in shapes)):
             try:
-                return self._means(points, batches, epsilon)
+                return self.joined_losses(points, batches, epsilon)
             except RowsUnclear as fault:
                 if any(map(is_partitioned, self.model.specs)):
                     # The other processes of the replica wait for the rest of this forward.
                     what = f"A batch needs a forward for each sign, unlike the first one: {fault.what}."
                     advice = "use resident or streamed replicas"
                     raise ModelError(what, where="memory.kind", advice=advice) from fault
-        return [self._means([point], [batch], epsilon)[0] for point, batch in zip(points, batches, strict=True)]
+        return [self.joined_losses([point], [batch], epsilon)[0] for point, batch in zip(points, batches, strict=True)]
 
     def forward(self, points: Sequence[Point], batch: Batch, sizes: Sequence[int], epsilon: float) -> list[RowLosses]:
         """The losses of a batch's rows, from one forward.
@@ -86,10 +88,22 @@ class Prober:
         with torch.no_grad():
             return self.objective.evaluate(self.model.model, batch, lambda: self.run(batch))
 
-    def _means(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
+    def joined_losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
+        """The same as `losses`, always in one forward."""
         batch, sizes = joined(batches, self._padding), [count_rows(batch) for batch in batches]
         if self.model.compiled:
             batch = of_few_widths(batch, self._padding, self._longest)
-        found = self.forward(points, batch, sizes, epsilon)
+        with replaced_forwards(self._shared_forwards(batches, sizes)):
+            found = self.forward(points, batch, sizes, epsilon)
         minimised = [self.objective.minimised(*each) for each in zip(found, parted(batch, sizes), strict=True)]
         return [MeanLoss(each.mean(), each.noise()) for each in minimised]
+
+    def _shared_forwards(self, batches: Sequence[Batch], sizes: Sequence[int]) -> dict[torch.nn.Module, Forward]:
+        """Forwards with which the frozen blocks read each batch once. Compiled code keeps the forwards that it has."""
+        if self.model.compiled or not self.frozen_blocks:
+            return {}
+        starts, originals = dict[int, int](), list[int]()
+        for batch, size in zip(batches, sizes, strict=True):
+            start = starts.setdefault(id(batch), len(originals))
+            originals += range(start, start + size)
+        return run_repeated_rows_once(self.frozen_blocks, torch.tensor(originals, device=batches[0]["labels"].device))

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
+from itertools import takewhile
 from typing import Any
 
 import torch
@@ -28,7 +29,7 @@ from zoray.forward.model_loss import OWN_LOSS, ModelLoss
 from zoray.forward.objective import Objective
 from zoray.forward.perturbed_model import IndirectUses, PerturbedModel
 from zoray.forward.prober import Prober
-from zoray.forward.rows import FEW, MORE, RowsUnclear, find_rows, recorded_calls
+from zoray.forward.rows import FEW, MORE, RowsUnclear, blocks_of, find_rows, recorded_calls
 from zoray.forward.slots import Point
 from zoray.memory.base import out_of_memory
 from zoray.memory.partitioned import is_partitioned
@@ -84,8 +85,10 @@ def prove(
         )
         prober = Prober(PerturbedModel(model, directions, indirect), losses)
         why = prober.model.shared_by_rows or _why_not_by_row(prober, batch)
-    prober.objective, prober.together = objective, why is None
-    prober.pads = loss is None and "attention_mask" in batch
+    prober.together, prober.pads = why is None, loss is None and "attention_mask" in batch
+    if why is None and loss is None and not objective.writes:
+        prober.frozen_blocks = _shareable_blocks(prober, batch)
+    prober.objective = objective
     if objective.score is not None and objective.score.function is not None:
         prober.evaluate(batch)  # a function that does not fit the task fails here, and not in the middle of a step
     prober.model.slots.free()
@@ -137,6 +140,33 @@ def _why_not_by_row(prober: Prober, batch: Batch) -> str | None:
             raise
         return f"the model refuses another number of rows ({str(error).partition(chr(10))[0] or type(error).__name__})"
     return None
+
+
+def _shareable_blocks(prober: Prober, batch: Batch) -> list[nn.Module]:
+    """The blocks before the first trained layer, if running them once for both signs gives the same losses."""
+    model, trained = prober.model.model, prober.model.layers.keys()
+    # Only models of transformers have blocks. In a sharded replica, a failed trial would leave other processes waiting.
+    if not hasattr(model, "config") or any(map(is_partitioned, prober.model.specs)):
+        return []
+    if not (frozen := [block for block in blocks_of(model) if trained.isdisjoint(block.modules())]):
+        return []
+    blocks, calls = {f"block {number}": block for number, block in enumerate(frozen)}, []
+    names = {block: name for name, block in blocks.items()} | dict.fromkeys(trained, "trained")
+    few, more = resized(batch, FEW), resized(batch, MORE)
+    for count in (FEW, MORE):
+        with recorded_calls(names) as recorded:
+            prober.evaluate(joined([more] * count))  # the same rows, because only padded batches get a mask
+        calls.append(list(takewhile(lambda call: call[0] != "trained", recorded)))
+    trial = partial(prober.joined_losses, _POINTS, [more, more, few, more], _EPSILON)
+    try:
+        expected = [each.loss for each in trial()]
+        prober.frozen_blocks = [blocks[name] for name in find_rows(calls[0], calls[1])]
+        error = max(abs(each.loss - loss) for each, loss in zip(trial(), expected, strict=True))
+    except Exception as fault:  # a block may hand tensors to later blocks in other ways than by its output
+        if out_of_memory(fault):
+            raise
+        return []
+    return prober.frozen_blocks if error < _tolerance(model) * abs(expected[0] - expected[1]) else []
 
 
 def compiles(model: nn.Module, batch: Batch) -> bool:

@@ -8,14 +8,15 @@ rows. Anything else rules out several signs in one forward.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from itertools import zip_longest
 from typing import Any
 
 import torch
 from torch import nn
-from torch.utils._pytree import tree_leaves
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from zoray.errors import ModelError
 
@@ -24,6 +25,8 @@ FEW, MORE = 2, 3
 
 Call = tuple[str, list[torch.Size]]
 """The name of a module that was called, and the shapes of the tensors it was given."""
+
+Forward = Callable[..., Any]
 
 RowsInFront = tuple[bool, ...]
 """For each tensor that a module is given: whether it has the rows in front, or they share it."""
@@ -62,6 +65,36 @@ def find_rows(few: Sequence[Call], more: Sequence[Call]) -> dict[str, RowsInFron
         if found.setdefault(name, rows) != rows:
             raise RowsUnclear(f"{name} is called with the rows and without")
     return found
+
+
+def blocks_of(model: nn.Module) -> list[nn.Module]:
+    """The transformer blocks of a model."""
+    from transformers.modeling_layers import GradientCheckpointingLayer
+
+    return [each for each in model.modules() if isinstance(each, GradientCheckpointingLayer)]
+
+
+def run_repeated_rows_once(blocks: Sequence[nn.Module], originals: torch.Tensor) -> dict[nn.Module, Forward]:
+    """A forward for each block that computes only the distinct rows, and copies the outputs to their repeats.
+
+    Args:
+        blocks: `find_rows` must have accepted their calls.
+        originals: for each row, the index of the first row with the same inputs.
+    """
+    distinct, copies = torch.unique(originals, return_inverse=True)
+
+    def select(index: torch.Tensor, rows: int, tensor: torch.Tensor) -> torch.Tensor:
+        if len(tensor) % rows == 0:
+            return torch.unflatten(tensor, 0, (rows, -1))[index].flatten(0, 1)
+        if len(tensor) > 1:
+            raise RowsUnclear(f"a frozen block has a tensor of shape {tuple(tensor.shape)} for {rows} rows")
+        return tensor
+
+    def run(forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
+        args, kwargs = tree_map_only(torch.Tensor, partial(select, distinct, len(copies)), (args, kwargs))
+        return tree_map_only(torch.Tensor, partial(select, copies, len(distinct)), forward(*args, **kwargs))
+
+    return {block: partial(run, block.forward) for block in blocks if len(distinct) < len(copies)}
 
 
 def _has_rows(name: str, few: torch.Size, more: torch.Size) -> bool:

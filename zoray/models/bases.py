@@ -26,8 +26,8 @@ from zoray.forward.loss import IGNORED, Batch
 from zoray.forward.model_loss import ModelLoss
 from zoray.forward.perturbed_model import replaced_forwards
 from zoray.forward.proof import find_loss
+from zoray.forward.rows import blocks_of
 from zoray.models.layer_cores import MAX_RANK, Bases, add_cores, cores_of, linear_shape, remove_cores
-from zoray.models.load import blocks_of
 
 BASIS_EXAMPLES, SCALE_EXAMPLES = 64, 32
 """Examples from which the bases are computed, and other ones on which their scale is measured."""

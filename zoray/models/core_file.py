@@ -18,10 +18,11 @@ from zoray.config import RunConfig, TrainableCore
 from zoray.config.schema import CORE
 from zoray.data.base import Task
 from zoray.errors import ConfigError, ModelError, reason
+from zoray.forward.rows import blocks_of
 from zoray.models.bases import find_bases
 from zoray.models.core import Core, measure
 from zoray.models.layer_cores import add_cores, linear_shape
-from zoray.models.load import blocks_of, load_model
+from zoray.models.load import load_model
 from zoray.models.quantised import can_dequantise, load_quantised
 
 

@@ -89,13 +89,6 @@ def device_of(config: RunConfig) -> str:
     return "cuda" if config.gpus_per_replica > 0 and not config.in_vllm else "cpu"
 
 
-def blocks_of(model: nn.Module) -> list[nn.Module]:
-    """The transformer blocks of a model."""
-    from transformers.modeling_layers import GradientCheckpointingLayer
-
-    return [each for each in model.modules() if isinstance(each, GradientCheckpointingLayer)]
-
-
 def _from_pretrained(
     config: RunConfig, num_labels: int | None, id2label: Mapping[int, str] | None
 ) -> tuple[nn.Module, list[str]]:
