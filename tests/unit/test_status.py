@@ -221,6 +221,6 @@ def test_status_and_list_as_json(folder: RunFolder, capsys: pytest.CaptureFixtur
     assert evaluated is not None
     assert listed == {
         "name": "tiny", "path": str(folder.path), "reference": str(folder.path), "state": "stopped", "step": 6,
-        "max_steps": 6, "loss": None, "text": "stopped at step 6", "rewards": False,
+        "max_steps": 6, "loss": None, "text": "stopped at step 6", "rewards": False, "adapter_only": False,
         "held_out_loss": evaluated["loss"], "held_out_accuracy": evaluated["accuracy"],
     }  # fmt: skip
