@@ -102,7 +102,7 @@ def draw(path: Path, api: Api, run: str, start: float, end: float, to: Path) -> 
 
 def _draw_panel(axis: Any, panel: Panel, api: Api, run: str, start: float, end: float) -> None:
     for legend, expression in panel.queries:
-        for labels, points in api.over(expand(expression, run, "20s"), start, end):
+        for labels, points in api.over(expand(expression, run, f"{max(20, (end - start) / 3):.0f}s"), start, end):
             name = re.sub(r"\{\{(\w+)\}\}", lambda found, labels=labels: labels.get(found[1], ""), legend)
             axis.plot([t - start for t, _ in points], [v for _, v in points], label=name, linewidth=1.5)
     if "scaleDistribution" in panel.options.get("custom", {}):
