@@ -8,7 +8,9 @@ threads_per_replica=2 directions_per_pass=16 max_steps=20`. The run for `--traff
 `directions=64 directions_per_pass=16 replicas=2`.
 
 Runs named `-core` have `trainable=core replicas=1`. `one-word-core-inputs-vllm` adds `trainable.core.bases=inputs
-trainable.core.numbers=1024 task.engine=vllm max_steps=6 max_eval_samples=100`.
+trainable.core.numbers=1024 task.engine=vllm max_steps=6 max_eval_samples=100`. Those named after a format have a model
+of `benchmarks.quantised`, and `task.engine=vllm max_steps=5 max_eval_samples=100`. The GPTQ run had 4 steps, the FP8
+run's bases as `trainable.core.file`, and `task.engine_args=[--tensor-parallel-size=3, --enforce-eager]`.
 
 Runs must have ended. Their rewards are those of held-out prompts. Speeds need an idle machine, and those of vLLM need
 `make vllm`.
