@@ -27,7 +27,7 @@ def main() -> None:
     plain, shared = (zoray.Replica(model, objective=task.objective) for _ in range(2))
     for replica in (plain, shared):
         replica.prove(batches.first())
-    plain._prober.frozen_blocks = []
+    plain._prober.shared_blocks = []
 
     def step(replica: zoray.Replica) -> None:
         for number, directions in enumerate(config.passes):

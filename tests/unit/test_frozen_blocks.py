@@ -47,6 +47,13 @@ def test_a_block_that_hands_on_tensors_besides_its_output_reads_both_signs() -> 
     assert rows_of_first_block(model) == 24
 
 
+def test_a_block_that_looks_up_rows_by_their_position_reads_both_signs() -> None:
+    model, kept = with_last_block_trained("llama"), list[torch.Tensor]()
+    model.get_input_embeddings().register_forward_hook(lambda *call: kept.append(call[-1]))
+    model.model.layers[0].mlp.register_forward_hook(lambda *call: call[-1] + kept[-1][: len(call[-1])])
+    assert rows_of_first_block(model) == 24
+
+
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name == "llama" else pytest.mark.slow) for name in MODELS | MORE_MODELS]
 )
@@ -55,8 +62,8 @@ def test_slopes_are_those_of_running_every_row(name: str) -> None:
     shared, plain = Replica(model), Replica(model)
     for replica in (shared, plain):
         replica.prove(batch_for(model))
-    assert shared._prober.frozen_blocks or not shared.proof.by_row
-    plain._prober.frozen_blocks = []
+    assert shared._prober.shared_blocks or not shared.proof.by_row
+    plain._prober.shared_blocks = []
     for shapes in ([(1, 5)], [(2, 4)], [(2, 8), (2, 6)], [(3, 6), (1, 5)]):
         batches = [batch_for(model, *shape) for shape in shapes]
         found, expected = (each.run_pass(0, range(len(shapes)), batches, 1e-2) for each in (shared, plain))

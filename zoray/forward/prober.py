@@ -11,7 +11,7 @@ from zoray.forward.compiled import of_few_widths
 from zoray.forward.loss import Batch, RowLosses, count_rows, joined, parted
 from zoray.forward.objective import Objective
 from zoray.forward.perturbed_model import PerturbedModel, replaced_forwards
-from zoray.forward.rows import Forward, RowsUnclear, run_repeated_rows_once
+from zoray.forward.rows import Forward, RowsUnclear, deduplicating_forwards
 from zoray.forward.slots import Point
 from zoray.memory.partitioned import is_partitioned
 from zoray.methods.step import MeanLoss
@@ -28,14 +28,14 @@ class Prober:
         objective: what passes minimise and evaluations measure.
         together: run all points in one forward.
         pads: rows of unequal width can be padded. It would change a loss of the user's, and inputs without a mask.
-        frozen_blocks: those before the first trained layer. They run once for all points that share a batch.
+        shared_blocks: blocks that run before any trained layer, once for all points that share a batch.
         before_passes: called once, before the first pass, with its number of points.
     """
 
     def __init__(self, model: PerturbedModel, losses: Losses) -> None:
         self.model, self.objective, self.together = model, Objective(), False
         self.run, self.pads = losses, True
-        self.frozen_blocks: list[torch.nn.Module] = []
+        self.shared_blocks: list[torch.nn.Module] = []
         self.before_passes: Callable[[int], None] | None = None
         settings = getattr(model.model, "config", None)
         self._padding = getattr(settings, "pad_token_id", None) or 0
@@ -99,11 +99,11 @@ class Prober:
         return [MeanLoss(each.mean(), each.noise()) for each in minimised]
 
     def _shared_forwards(self, batches: Sequence[Batch], sizes: Sequence[int]) -> dict[torch.nn.Module, Forward]:
-        """Forwards with which the frozen blocks read each batch once. Compiled code keeps the forwards that it has."""
-        if self.model.compiled or not self.frozen_blocks:
+        """Forwards with which the frozen blocks read each batch once. Empty for compiled models."""
+        if self.model.compiled or not self.shared_blocks:
             return {}
-        starts, originals = dict[int, int](), list[int]()
+        starts, sources = dict[int, int](), list[int]()
         for batch, size in zip(batches, sizes, strict=True):
-            start = starts.setdefault(id(batch), len(originals))
-            originals += range(start, start + size)
-        return run_repeated_rows_once(self.frozen_blocks, torch.tensor(originals, device=batches[0]["labels"].device))
+            start = starts.setdefault(id(batch), len(sources))
+            sources += range(start, start + size)
+        return deduplicating_forwards(self.shared_blocks, torch.tensor(sources, device=batches[0]["labels"].device))

@@ -24,7 +24,7 @@ from torch.utils._pytree import tree_leaves
 from zoray.directions.random_signs import Directions
 from zoray.errors import ModelError
 from zoray.forward.compiled import CompiledForward
-from zoray.forward.loss import Batch, LossFunction, count_rows, joined, resized
+from zoray.forward.loss import Batch, LossFunction, count_rows, joined, parted, resized
 from zoray.forward.model_loss import OWN_LOSS, ModelLoss
 from zoray.forward.objective import Objective
 from zoray.forward.perturbed_model import IndirectUses, PerturbedModel
@@ -87,7 +87,7 @@ def prove(
         why = prober.model.shared_by_rows or _why_not_by_row(prober, batch)
     prober.together, prober.pads = why is None, loss is None and "attention_mask" in batch
     if why is None and loss is None and not objective.writes:
-        prober.frozen_blocks = _shareable_blocks(prober, batch)
+        prober.shared_blocks = _shareable_blocks(prober, batch)
     prober.objective = objective
     if objective.score is not None and objective.score.function is not None:
         prober.evaluate(batch)  # a function that does not fit the task fails here, and not in the middle of a step
@@ -152,21 +152,22 @@ def _shareable_blocks(prober: Prober, batch: Batch) -> list[nn.Module]:
         return []
     blocks, calls = {f"block {number}": block for number, block in enumerate(frozen)}, []
     names = {block: name for name, block in blocks.items()} | dict.fromkeys(trained, "trained")
-    few, more = resized(batch, FEW), resized(batch, MORE)
+    more = resized(batch, MORE)
+    _, few = parted(more, [1, MORE - 1])  # starts with another row, so that rows which are mixed up change the loss
     for count in (FEW, MORE):
         with recorded_calls(names) as recorded:
-            prober.evaluate(joined([more] * count))  # the same rows, because only padded batches get a mask
+            prober.evaluate(joined([more] * count))  # one batch repeated, so both forwards get a mask or neither does
         calls.append(list(takewhile(lambda call: call[0] != "trained", recorded)))
     trial = partial(prober.joined_losses, _POINTS, [more, more, few, more], _EPSILON)
     try:
         expected = [each.loss for each in trial()]
-        prober.frozen_blocks = [blocks[name] for name in find_rows(calls[0], calls[1])]
+        prober.shared_blocks = [blocks[name] for name in find_rows(calls[0], calls[1])]
         error = max(abs(each.loss - loss) for each, loss in zip(trial(), expected, strict=True))
     except Exception as fault:  # a block may hand tensors to later blocks in other ways than by its output
         if out_of_memory(fault):
             raise
         return []
-    return prober.frozen_blocks if error < _tolerance(model) * abs(expected[0] - expected[1]) else []
+    return prober.shared_blocks if error < _tolerance(model) * abs(expected[0] - expected[1]) else []
 
 
 def compiles(model: nn.Module, batch: Batch) -> bool:

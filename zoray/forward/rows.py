@@ -74,14 +74,14 @@ def blocks_of(model: nn.Module) -> list[nn.Module]:
     return [each for each in model.modules() if isinstance(each, GradientCheckpointingLayer)]
 
 
-def run_repeated_rows_once(blocks: Sequence[nn.Module], originals: torch.Tensor) -> dict[nn.Module, Forward]:
+def deduplicating_forwards(blocks: Sequence[nn.Module], sources: torch.Tensor) -> dict[nn.Module, Forward]:
     """A forward for each block that computes only the distinct rows, and copies the outputs to their repeats.
 
     Args:
         blocks: `find_rows` must have accepted their calls.
-        originals: for each row, the index of the first row with the same inputs.
+        sources: for each row, the index of the first row with the same inputs.
     """
-    distinct, copies = torch.unique(originals, return_inverse=True)
+    distinct, copies = torch.unique(sources, return_inverse=True)
 
     def select(index: torch.Tensor, rows: int, tensor: torch.Tensor) -> torch.Tensor:
         if len(tensor) % rows == 0:
