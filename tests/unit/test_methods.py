@@ -6,6 +6,7 @@ import math
 import random
 import statistics
 
+import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -71,6 +72,46 @@ def test_one_learning_rate_descends_quadratics_of_any_curvature(curvature: float
         for moved, z in zip(update(last), signs, strict=True):
             theta = [weight - moved * sign for weight, sign in zip(theta, z, strict=True)]
     assert sum(a * a for a in theta) < 0.05 * 20
+
+
+def logistic_loss_after(steps: int, seed: int) -> float:
+    """Like a language model on two labels: a few of 2,000 features tell a little, and the others nothing."""
+    rng, size, state = np.random.default_rng(seed), 2000, ()
+    labels = rng.choice((-1.0, 1.0), 4000)
+    features = rng.normal(size=(len(labels), size))
+    features[:, 0] = 50  # the model's preference for one label
+    features[:, 1] = 5 * (labels / 2 + features[:, 1])
+    features *= labels[:, None]
+    theta = np.zeros(size)
+    theta[0] = 2 / 50
+    for step in range(steps):
+        signs, batches = rng.choice((-1.0, 1.0), (16, size)), features[rng.integers(len(labels), size=(16, 4))]
+        margins, changes = batches @ theta, np.einsum("kbn,kn->kb", batches, signs)
+        wrong = (1 - np.tanh(margins / 2)) / 2
+        found, noise = (-wrong * changes).mean(1), (wrong * changes * [1, 1, -1, -1]).mean(1)
+        loss, curvature = np.logaddexp(0, -margins).mean(), (wrong * (1 - wrong) * changes**2)[0].mean()
+        measured = Slopes(tuple(found), 16, loss, noise @ noise / (found @ found), curvature)
+        coefficients, state = METHODS["curvature"].coefficients(measured, state)
+        theta -= learning_rate(step, start=0.1, max_steps=steps, schedule="linear") / 16 * (coefficients @ signs)
+    return float(np.logaddexp(0, -features @ theta).mean())
+
+
+def test_a_longer_run_ends_with_a_lower_loss_where_slopes_are_mostly_noise() -> None:
+    short, long = (statistics.mean(logistic_loss_after(steps, seed) for seed in range(3)) for steps in (40, 400))
+    assert long < min(short, math.log(2))
+
+
+def test_a_first_curvature_near_zero_does_not_make_a_huge_step() -> None:
+    usual, lucky = (
+        METHODS["curvature"].coefficients(Slopes((40.0, -40.0), 2, 1.0, 0.5, sample), ())[0][0] for sample in (2e3, 1.0)
+    )
+    assert usual <= lucky < 3 * usual
+
+
+@pytest.mark.parametrize("loss", [0.0, -3.0])
+def test_a_loss_that_is_not_positive_still_descends(loss: float) -> None:
+    up, down = update(commit(0, probes([1.0, -2.0], 0, loss), learning_rate=0.1, method=METHODS["curvature"]))
+    assert up > 0 > down
 
 
 def test_steps_are_halved_when_the_loss_rises_and_not_by_chance() -> None:

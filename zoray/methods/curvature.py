@@ -3,7 +3,11 @@
 A step of eta along sum_k g_k z_k changes the loss by about -eta sum g_k^2 + eta^2/2 sum g_k^2 z'Hz, so the best eta
 is 1/z'Hz. One more forward pass per step measures z'Hz along the first direction; on average it is tr(H) (Hutchinson
 1989). Slopes on small batches are mostly noise, and the best step is shorter by the share of signal in them. Both are
-running means. If the loss rises all the same, steps are halved (`zoray.methods.loss_history`).
+running means.
+
+The share of signal falls as the model learns, and its running mean lags behind. So the second term, the cost of the
+step's noise, has a budget that shrinks with every step. If the loss rises all the same, steps are halved
+(`zoray.methods.loss_history`).
 """
 
 from __future__ import annotations
@@ -20,6 +24,9 @@ _BETA = 0.9
 
 _UNCERTAIN_STEPS = 10
 """Curvature samples after which a step is half as long as it will be. The first steps change the curvature most."""
+
+_NOISE_BUDGET = 0.1
+"""At the default rate, the noise of step t may add this fraction of the loss, divided by t + `_UNCERTAIN_STEPS`."""
 
 _USUAL_SIGNAL = 0.1
 """Share of signal in the slopes of small batches, until it has been measured."""
@@ -53,8 +60,9 @@ class Curvature(Method):
         losses = add_loss(memory.losses, slopes.loss)
         memory = _add_signal(_add_curvature(memory, slopes.curvature), slopes)._replace(losses=losses)
         share = memory.signal / memory.power if memory.power > 0 else _USUAL_SIGNAL
-        share = max(_LEAST_SIGNAL, min(1.0, share))
-        divisor = _cautious_curvature(memory) / slopes.directions * (_USUAL_SIGNAL / share) / losses.factor
+        curvature = _cautious_curvature(memory, slopes)
+        share = min(max(_LEAST_SIGNAL, share), 1.0, _share_within_budget(slopes, curvature, memory.samples))
+        divisor = curvature / slopes.directions * (_USUAL_SIGNAL / share) / losses.factor
         return [slope / divisor if divisor else 0.0 for slope in slopes.values], (*memory[:5], *losses)
 
     def step_factor(self, state: State) -> float:
@@ -73,14 +81,30 @@ def _add_curvature(memory: _Memory, sample: float | None) -> _Memory:
     return memory._replace(curvature=average, squared_curvature=square, samples=min(memory.samples + 1, 1 << 20))
 
 
-def _cautious_curvature(memory: _Memory) -> float:
+def _cautious_curvature(memory: _Memory, slopes: Slopes) -> float:
     """The mean plus its standard error, and more while there are few samples; 0 before the first."""
     if not memory.samples:
         return 0.0
     weight: float = 1 - _BETA**memory.samples
     effective = weight * (1 + _BETA) / ((1 - _BETA) * (1 + _BETA**memory.samples))
     known = max(0.0, memory.curvature / weight) + math.sqrt(memory.squared_curvature / weight / effective)
-    return known * (1 + _UNCERTAIN_STEPS / memory.samples)
+    return max(known, _least_curvature(slopes)) * (1 + _UNCERTAIN_STEPS / memory.samples)
+
+
+def _least_curvature(slopes: Slopes) -> float:
+    """A lower bound, up to a factor of 2: a loss that falls this steeply must bend before it reaches 0.
+
+    Samples can be near 0 by chance, or because the model is sure of its answers, right or wrong. There is no bound for
+    a user's loss that is not positive.
+    """
+    return mean_square(slopes.values) / slopes.loss if slopes.loss > 0 else 0.0
+
+
+def _share_within_budget(slopes: Slopes, curvature: float, step: float) -> float:
+    """The largest share s whose step keeps the budget. Its noise adds s^2 sum g_k^2 / (2 curvature) to the loss."""
+    budget = _NOISE_BUDGET * slopes.loss / (step + _UNCERTAIN_STEPS)
+    squares = slopes.directions * mean_square(slopes.values)
+    return math.sqrt(2 * curvature * budget / squares) if budget > 0 and curvature and squares else math.inf
 
 
 def _add_signal(memory: _Memory, slopes: Slopes) -> _Memory:
