@@ -106,6 +106,19 @@ def test_a_first_curvature_near_zero_does_not_make_a_huge_step() -> None:
         METHODS["curvature"].coefficients(Slopes((40.0, -40.0), 2, 1.0, 0.5, sample), ())[0][0] for sample in (2e3, 1.0)
     )
     assert usual <= lucky < 3 * usual
+    assert METHODS["curvature"].coefficients(Slopes((1e-7,), 1, 1.0, 0.5, 0.0), ())[0] == [0.0]
+
+
+def test_one_large_curvature_does_not_stall_a_run_but_a_lasting_one_counts() -> None:
+    def last_step(samples: list[float]) -> float:
+        state = ()
+        for sample in samples:
+            (coefficient,), state = METHODS["curvature"].coefficients(Slopes((20.0,), 1, 1.0, 0.9, sample), state)
+        return coefficient
+
+    usual = last_step([2e3] * 20)
+    assert last_step([2e3] * 10 + [2e5] + [2e3] * 9) > 0.7 * usual
+    assert last_step([2e3] * 10 + [2e5] * 10) < 0.05 * usual
 
 
 @pytest.mark.parametrize("loss", [0.0, -3.0])

@@ -2,12 +2,14 @@
 
 A step of eta along sum_k g_k z_k changes the loss by about -eta sum g_k^2 + eta^2/2 sum g_k^2 z'Hz, so the best eta
 is 1/z'Hz. One more forward pass per step measures z'Hz along the first direction; on average it is tr(H) (Hutchinson
-1989). Slopes on small batches are mostly noise, and the best step is shorter by the share of signal in them. Both are
-running means.
+1989). Slopes on small batches are mostly noise, and the best step is shorter by the share of signal in them. The
+curvature and the share are running means.
 
-The share of signal falls as the model learns, and its running mean lags behind. So the second term, the cost of the
-step's noise, has a budget that shrinks with every step. If the loss rises all the same, steps are halved
-(`zoray.methods.loss_history`).
+The share falls as the model learns, and its running mean lags behind. So the eta^2 term, which is
+mostly noise, is capped at a fraction of the loss. That fraction falls as 1/t. If the loss rises all
+the same, steps are halved (`zoray.methods.loss_history`).
+
+The method assumes a loss that cannot be negative. Any other loss may stall just above 0.
 """
 
 from __future__ import annotations
@@ -22,11 +24,18 @@ from zoray.methods.loss_history import LossHistory, add_loss
 _BETA = 0.9
 """Decay of the running means of the curvature."""
 
-_UNCERTAIN_STEPS = 10
-"""Curvature samples after which a step is half as long as it will be. The first steps change the curvature most."""
+_WARMUP_SAMPLES = 10
+"""After n samples the curvature is multiplied by 1 + 10/n, because the first steps change it most."""
+
+_UNCLIPPED_SAMPLES = 4
+_CLIP_FACTOR = 4.0
+"""Later samples are clipped to this many times the root mean square of the earlier ones.
+
+One batch can have 100 times the usual curvature, which would stall the run for 40 steps.
+"""
 
 _NOISE_BUDGET = 0.1
-"""At the default rate, the noise of step t may add this fraction of the loss, divided by t + `_UNCERTAIN_STEPS`."""
+"""At the default rate, step t may add `_NOISE_BUDGET * loss / (t + 10)`. This overrides `_LEAST_SIGNAL`."""
 
 _USUAL_SIGNAL = 0.1
 """Share of signal in the slopes of small batches, until it has been measured."""
@@ -38,7 +47,7 @@ _SIGNAL_START = 20
 
 
 class _Memory(NamedTuple):
-    """Running sums, float32 each; the last seven are of the loss."""
+    """Running statistics as float32, then the loss history."""
 
     curvature: float = 0.0
     squared_curvature: float = 0.0
@@ -49,7 +58,7 @@ class _Memory(NamedTuple):
 
 
 class Curvature(Method):
-    """c_k = g_k * K * share of signal / curvature, times 10 because the share is usually 0.1."""
+    """c_k = 10 K g_k * share of signal / curvature. The 10 cancels the default learning rate."""
 
     measures_curvature = True
     default_learning_rate = 0.1
@@ -71,9 +80,12 @@ class Curvature(Method):
 
 
 def _add_curvature(memory: _Memory, sample: float | None) -> _Memory:
-    """One more sample; one that is missing or too large for float32 changes nothing."""
+    """Clip the sample and update the running means. Skip a missing, non-finite or overflowing sample."""
     if sample is None:
         return memory
+    if memory.samples >= _UNCLIPPED_SAMPLES and memory.squared_curvature and math.isfinite(sample):
+        limit = _CLIP_FACTOR * math.sqrt(memory.squared_curvature / (1 - _BETA**memory.samples))
+        sample = max(-limit, min(limit, sample))
     average = float32(_BETA * memory.curvature + (1 - _BETA) * sample)
     square = float32(_BETA * memory.squared_curvature + (1 - _BETA) * sample * sample)
     if not (math.isfinite(average) and math.isfinite(square)):
@@ -82,28 +94,27 @@ def _add_curvature(memory: _Memory, sample: float | None) -> _Memory:
 
 
 def _cautious_curvature(memory: _Memory, slopes: Slopes) -> float:
-    """The mean plus its standard error, and more while there are few samples; 0 before the first."""
-    if not memory.samples:
+    """The mean plus its standard error, or the floor, times the warmup factor; 0 until a sample is nonzero."""
+    if not memory.squared_curvature:
         return 0.0
     weight: float = 1 - _BETA**memory.samples
     effective = weight * (1 + _BETA) / ((1 - _BETA) * (1 + _BETA**memory.samples))
-    known = max(0.0, memory.curvature / weight) + math.sqrt(memory.squared_curvature / weight / effective)
-    return max(known, _least_curvature(slopes)) * (1 + _UNCERTAIN_STEPS / memory.samples)
+    estimate = max(0.0, memory.curvature / weight) + math.sqrt(memory.squared_curvature / weight / effective)
+    return max(estimate, _curvature_floor(slopes)) * (1 + _WARMUP_SAMPLES / memory.samples)
 
 
-def _least_curvature(slopes: Slopes) -> float:
-    """A lower bound, up to a factor of 2: a loss that falls this steeply must bend before it reaches 0.
+def _curvature_floor(slopes: Slopes) -> float:
+    """g^2 / loss: twice the least curvature of a parabola that has this slope and stays above 0.
 
-    Samples can be near 0 by chance, or because the model is sure of its answers, right or wrong. There is no bound for
-    a user's loss that is not positive.
+    Samples can be near 0 by chance, or because the softmax is saturated.
     """
     return mean_square(slopes.values) / slopes.loss if slopes.loss > 0 else 0.0
 
 
-def _share_within_budget(slopes: Slopes, curvature: float, step: float) -> float:
-    """The largest share s whose step keeps the budget. Its noise adds s^2 sum g_k^2 / (2 curvature) to the loss."""
-    budget = _NOISE_BUDGET * slopes.loss / (step + _UNCERTAIN_STEPS)
-    squares = slopes.directions * mean_square(slopes.values)
+def _share_within_budget(slopes: Slopes, curvature: float, samples: float) -> float:
+    """The largest share s whose noise, s^2 sum g_k^2 / (2 curvature), fits the budget; inf without a budget."""
+    budget = _NOISE_BUDGET * slopes.loss / (samples + _WARMUP_SAMPLES)
+    squares = len(slopes.values) * mean_square(slopes.values)
     return math.sqrt(2 * curvature * budget / squares) if budget > 0 and curvature and squares else math.inf
 
 
