@@ -58,6 +58,7 @@ METHODS: dict[str, tuple[str, float | None, list[str]]] = {
         )
     },
     "`trainable: full`": ("forward passes", None, ["max_steps=40"]),
+    "`trainable: full`, 200 steps": ("forward passes", None, ["max_steps=200"]),
     MEZO: (
         "forward passes", None,
         ["method=mezo", "learning_rate=3e-5", "directions=1", "per_direction_batch_size=16", "max_steps=500"],
