@@ -107,6 +107,27 @@ def test_what_excel_and_pandas_write(tmp_path: Path) -> None:
     assert "orient='records'" in refused(lambda: cells(tmp_path / "a.json"))
 
 
+@pytest.mark.parametrize(
+    ("content", "texts"),
+    [
+        ('text\tlabel\n"It begins\t0\ngoes on\t1\nand ends"\t0\n', ['"It begins', "goes on", 'and ends"']),
+        ('text\tlabel\r\n"No," he said, "no"\t0\r\n', ['"No," he said, "no"']),
+        ('"text"\t"label"\n"a ""fine"" film"\t1\n', ['a "fine" film']),
+        ('label\ttext\n0\t"two\nlines"\n1\t"a\ttab"\n', ["two\nlines", "a\ttab"]),
+        ('text\n"two\nlines"\n', ["two\nlines"]),
+    ],
+)
+def test_quotation_marks_in_tsv_lose_no_rows(tmp_path: Path, content: str, texts: list[str]) -> None:
+    (tmp_path / "a.tsv").write_text(content)
+    assert cells(tmp_path / "a.tsv") == texts
+
+
+def test_blank_rows_and_spaces_make_no_new_labels(tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("text , label\na,good\n  \nb, good \n,\n")
+    rows = read_rows(find_files(str(tmp_path / "a.csv")), {"text": "text", "label": "label"})
+    assert [(row["text"], label_text(row["label"])) for row, _ in rows] == [("a", "good"), ("b", "good")]
+
+
 def test_names_of_columns_may_have_spaces(tmp_path: Path) -> None:
     assert cells(Path(jsonl(tmp_path / "a.jsonl", [{"Review Text": "a"}])), "Review_Text") == ["a"]
 
@@ -130,6 +151,7 @@ def test_missing_paths_and_formats(tmp_path: Path) -> None:
         ("a.json", b'[{"text": "x"},\n{]', ["not JSON", "line 2"]),
         ("a.csv", b"text,label\nx,1\ny, z,1\n", ["cannot be read", "line 3: it has more cells"]),
         ("a.csv", b"label,text\n1\n", ["The cell is null", "row 1, column text"]),
+        ("a.csv", b"text,text\na,b\n", ["line 1: several columns are named 'text'"]),
         ("a.parquet", b"PAR1 no", ["cannot be read"]),
         ("a.jsonl.gz", gzip.compress(b'{"text": "x"}\n' * 1000, mtime=0)[:-20], ["cannot be read"]),
     ],

@@ -74,7 +74,7 @@ def syntax_error(text: str) -> str | None:
 
 def label_text(label: Any) -> str:
     """A label as a key of `label_words`: `0`, `true`, `entailment`. In a CSV file, `True` is a text."""
-    text = str(label)
+    text = str(label).strip()
     if re.fullmatch(r"-?\d+\.0", text):
         return text[:-2]  # pandas makes numbers of a column with gaps
     return text.lower() if text in ("True", "TRUE", "False", "FALSE") else text

@@ -93,7 +93,7 @@ def open_examples(fingerprint: str, make: Callable[[], Iterable[Example]]) -> Ex
         ) from error
 
 
-_FORMAT = 6
+_FORMAT = 7
 """Raised whenever the same data give other examples, so that machines do not keep old ones."""
 
 

@@ -11,7 +11,7 @@ import io
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping
-from itertools import chain
+from itertools import chain, zip_longest
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -134,7 +134,7 @@ def _checked(row: Cells, column: str, kind: CellKind, where: str) -> Any:
         )
     cell = row[name]
     accepted, wanted = _ACCEPTED[kind]
-    no_label = kind == "label" and (cell == "" or (type(cell) is float and not cell.is_integer()))
+    no_label = kind == "label" and (not str(cell).strip() or (type(cell) is float and not cell.is_integer()))
     if type(cell) not in accepted or no_label:
         what = "null" if cell is None else f"{_short(cell)} ({type(cell).__name__})"
         raise DataError(f"The cell is {what}; it must be {wanted}.", where=f"{where}, column {column}")
@@ -160,20 +160,42 @@ def _read_parquet(file: File, columns: list[str]) -> Iterator[Cells]:
 
 
 def _read_csv(file: File, columns: list[str]) -> Iterator[Cells]:
+    """Rows of CSV or TSV, without those whose cells are all blank."""
     csv.field_size_limit(1 << 30)
     with _open(file) as stream:
         lines = io.TextIOWrapper(stream, "utf-8-sig", newline="")
         header = lines.readline()
         # Excel writes semicolons in many countries.
         delimiter = "\t" if _suffix(file.path) == ".tsv" else max(",;\t", key=header.count)
-        reader = csv.DictReader(chain([header], lines), delimiter=delimiter, strict=True)
+        by_line = delimiter == "\t" and _has_a_row_per_line(file)
+        quoting: Any = csv.QUOTE_NONE if by_line else csv.QUOTE_MINIMAL
+        reader = csv.reader(chain([header], lines), delimiter=delimiter, quoting=quoting, strict=True)
+        rows = (list(map(_unquoted, row)) if by_line else row for row in reader if any(map(str.strip, row)))
         try:
-            for row in reader:
-                if None in row:
+            names = [name if name in columns else name.strip() for name in next(rows, [])]
+            if repeated := [name for name in columns if names.count(name) > 1]:
+                raise csv.Error(f"several columns are named {repeated[0]!r}; rename all but one")
+            for row in rows:
+                if len(row) > len(names):
                     raise csv.Error(f"it has more cells than the header; cells must be separated by {delimiter!r}")
-                yield row
+                yield dict(zip_longest(names, row))
         except csv.Error as error:
             raise csv.Error(f"line {reader.line_num}: {error}") from error
+
+
+def _has_a_row_per_line(file: File) -> bool:
+    """Whether all lines have the same number of tabs, and at least one.
+
+    Such files often have unpaired quotation marks in their texts, which CSV's rules would read as one long cell.
+    """
+    with _open(file) as stream:
+        tabs = {line.count("\t") for line in io.TextIOWrapper(stream, "utf-8-sig") if line.strip()}
+    return len(tabs) == 1 and 0 not in tabs
+
+
+def _unquoted(cell: str) -> str:
+    """The text of a cell that is quoted by CSV's rules. Any other cell stays as it is."""
+    return cell[1:-1].replace('""', '"') if re.fullmatch(r'"(?:[^"]|"")*+"', cell) else cell
 
 
 def _read_json(file: File, columns: list[str]) -> Iterator[Cells]:
