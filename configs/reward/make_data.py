@@ -1,6 +1,6 @@
 """Make the prompts of the reward examples: `python configs/reward/make_data.py`.
 
-The model and the film reviews are the quickstart's. If they are missing, they are downloaded from PyPI (110 MB).
+The model and the film reviews are the quickstart's. If they are missing, they are downloaded (270 MB).
 """
 
 from __future__ import annotations
