@@ -33,7 +33,7 @@ Some defaults depend on what is trained:
 
 | | `method` | `epsilon` | `directions` | `directions_per_pass` | `per_direction_batch_size` |
 |---|---|---|---|---|---|
-| `core` on label words | `bold_driver` | 0.01 | 256 | 32 | 256 |
+| `core` in classification | `bold_driver` | 0.01 | 256 | 32 | 256 |
 | cores in the layers | `evolution` | 0.001 | 16 | 2; 8 with GPUs | 4 |
 | rewards | `evolution` | 0.001; 0.01 with cores; 0.02 with adapters | 32 | 8 | 4 |
 """

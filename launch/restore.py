@@ -105,7 +105,7 @@ def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any) -> Task:
 
 def _has_examples(config: RunConfig) -> bool:
     """Whether prompts begin with rows of the training data."""
-    return bool(getattr(config.task, "examples", None)) or config.trainable == CORE
+    return isinstance(config.task, LabelWordsTask) and (bool(config.task.examples) or config.trainable == CORE)
 
 
 def place_of(replica: Replica) -> str:
@@ -264,6 +264,9 @@ def export(run: str, to: str, step: int | None, adapter: bool, output_dir: str) 
     lora, cores = isinstance(config.trainable, TrainableLora), isinstance(config.trainable, TrainableCore)
     if adapter and not config.has_adapter:
         raise RunError(f"{folder.name} has no adapter.", where="--adapter", advice="leave --adapter out")
+    if adapter and config.has_core and config.task.architecture == "classifier":
+        what = f"{folder.name} has trained a classification head, and no adapter."
+        raise RunError(what, where="--adapter", advice="leave --adapter out")
     if adapter and config.layers is not None:
         what = f"{folder.name} has only the first layers of its base model, so its adapter fits no other."
         raise RunError(what, where="--adapter", advice="leave --adapter out to get a whole, smaller model")

@@ -11,7 +11,7 @@ import pytest
 import torch
 from pydantic import ValidationError
 from safetensors.torch import load_file
-from transformers import AutoModelForCausalLM
+from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification
 
 from launch.restore import export, show_answers, verify
 from tests.unit.run_builder import BuiltRun, build_run
@@ -88,6 +88,23 @@ def test_a_run_is_verified_and_exported(
     found = logits[torch.arange(8), answers].gather(1, batch["words"])
     torch.testing.assert_close(found, expected, atol=1e-4, rtol=1e-4)
     assert float((expected - read["logits"]).abs().max()) > 0.05
+
+
+@pytest.mark.parametrize("kind", ["bert", "roberta", "llama"])
+def test_a_classification_head_learns_and_is_exported(kind: str, tmp_path: Path) -> None:
+    run = core_run(tmp_path, kind, task={"text_pair_column": "text", "max_length": 24})
+    losses = [row["loss"] for row in run.folder.rows("steps")]
+    assert losses[-1] < losses[0] / 2
+    verify("tiny", run.output_dir)
+    with pytest.raises(RunError, match="a classification head, and no adapter"):
+        export("tiny", str(tmp_path / "out"), None, True, run.output_dir)
+    export("tiny", str(tmp_path / "out"), None, False, run.output_dir)
+    exported = AutoModelForSequenceClassification.from_pretrained(tmp_path / "out")
+    assert exported.config.id2label == {0: "bad", 1: "good"}
+    batch = load_task(run.config, load_tokenizer(run.config)).batch(range(8))
+    read = run.model.read(batch)  # type: ignore[operator]
+    expected = run.model(read["hidden"], read["logits"])
+    torch.testing.assert_close(exported(**batch).logits, expected, atol=1e-3, rtol=1e-3)
 
 
 def test_what_all_prompts_begin_with_is_read_once(tmp_path: Path) -> None:
@@ -192,7 +209,7 @@ def test_what_it_cannot_do_is_refused() -> None:
     with pytest.raises(ValidationError, match="needs all weights in one process"):
         RunConfig.model_validate({**keys, "task": words, "memory": {"kind": "streamed"}})
     with pytest.raises(ValidationError, match="cannot train a new head"):
-        RunConfig.model_validate({**keys, "task": {"kind": "classification", "train": "t"}})
+        RunConfig.model_validate({**keys, "trainable": {"core": {}}, "task": {"kind": "classification", "train": "t"}})
     with pytest.raises(ValidationError, match="learns from the loss alone"):
         RunConfig.model_validate({**keys, "task": words, "objective": "accuracy"})
     with pytest.raises(ValidationError, match="steps with the same examples"):

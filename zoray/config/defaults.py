@@ -32,9 +32,9 @@ _REWARD_BY_TRAINABLE: dict[str, dict[str, float]] = {
 
 
 def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
-    """The keys of a run file with their defaults. Without label words, `trainable: core` means `{core: {}}`."""
+    """The keys of a run file with their defaults. Outside classification, `trainable: core` means `{core: {}}`."""
     task = task_tag(with_template(given.get("task")))
-    if given.get("trainable") == "core" and task != "prompted":
+    if given.get("trainable") == "core" and task not in ("prompted", "classification"):
         given = given | {"trainable": {"core": {}}}
     trainable = trainable_tag(given.get("trainable"))
     size = _PASS_ON_GPU if given.get("gpus_per_replica") else _PASS_ON_PROCESSOR

@@ -69,7 +69,7 @@ class RunConfig(Section):
     ] = key(
         "full",
         "What is trained: `core`, which learns soonest from labelled data; `full`; `bias_and_norm`; a regular "
-        "expression for names of parameters; or adapters: `{lora: {r: 8}}`. With label words, `core` is one matrix "
+        "expression for names of parameters; or adapters: `{lora: {r: 8}}`. In classification, `core` is one matrix "
         "before the head. With other tasks it means `{core: {}}`, small matrices in the layers.",
         fixed=True,
     )
@@ -304,14 +304,14 @@ class RunConfig(Section):
 
     @model_validator(mode="after")
     def _core_fits_the_task(self) -> Self:
-        if self.has_core and self.task.architecture == "classifier":
-            what = "trainable: core cannot train a new head, and this classification has no label words."
-            raise invalid("trainable", what, "Give the task a prompt and label_words, or use trainable: full or lora.")
+        if isinstance(self.trainable, TrainableCore) and self.task.architecture == "classifier":
+            what = "Cores in the layers cannot train a new head, and this classification has no label words."
+            raise invalid("trainable", what, "Write `trainable: core` without settings, which trains the head.")
         if self.trainable == CORE and self.objective != "loss":
             what = f"trainable: core learns from the loss alone, and objective is {self.objective}."
             raise invalid("objective", what, "Leave objective out, or use trainable: full or lora.")
         if self.method_rule.repeats_batches and self.trainable != CORE:
-            what = f"Method {self.method} needs steps with the same examples, which only `core` on label words has."
+            what = f"Method {self.method} needs steps with the same examples, which only `core` in classification has."
             raise invalid("method", what, "Leave method out.")
         return self
 

@@ -1,4 +1,4 @@
-"""`trainable: core`: a small matrix R before the head, for classification by label words.
+"""`trainable: core`: a small matrix R before the head, for classification.
 
 The logits of the words become W h + B R V h. h is what the head gets at the place of the answer, V brings h to a common
 scale, and B compares the words with each other. Only R is trained: 576 numbers for SmolLM2-135M and two words.
@@ -6,6 +6,8 @@ scale, and B compares the words with each other. Only R is trained: 576 numbers 
 The rest of the model is frozen, so it runs once for each example, and once for what all prompts begin with. What it
 finds is kept, and later steps compute the line above alone. The outcome is a LoRA adapter of the head, whose rank is
 the number of words less one.
+
+A model with a classification head is treated alike: its classes are the words, and h is the pooled hidden state.
 """
 
 from __future__ import annotations
@@ -37,14 +39,14 @@ _ADVICE = "use trainable: full or lora"
 
 
 class Core(nn.Module):
-    """A language model that chooses between label words, with R as its only trained parameter.
+    """A model that chooses between label words or classes, with R as its only trained parameter.
 
     Args:
-        model: the language model; it is frozen.
+        model: a language model or a classifier; it is frozen.
         scale: what `measure` has found.
 
     Attributes:
-        words: token of each label word, int64 (words,).
+        words: the head's row for each label word or class, int64 (words,).
         mean: direction of the mean of h, (width,), of length 1.
         along, across: typical size of h along the mean, and of each of its elements across it, (width,).
         contrasts: B.
@@ -82,7 +84,7 @@ class Core(nn.Module):
         logits = functional.linear(hidden, head.weight[self.words].float())
         if head._parameters.get("bias") is not None:
             logits += head.bias[self.words]
-        return {"hidden": self.scaled(hidden), "logits": logits, "labels": batch["right"]}
+        return {"hidden": self.scaled(hidden), "logits": logits, "labels": batch.get("right", batch["labels"])}
 
     def scaled(self, hidden: torch.Tensor) -> torch.Tensor:
         """V h, for rows of h."""
@@ -126,12 +128,15 @@ def measure(model: nn.Module, task: Task) -> bytes:
     ids, device = task.longest_first(task.first(0, _EXAMPLES)), _head(model).weight.device
     parts = np.array_split(ids, min(4, len(ids)))
     batches = [{name: each.to(device) for name, each in task.batch(part).items()} for part in parts]
-    if "words" not in batches[0]:
+    if _is_classifier(model):
+        words, tokens = torch.arange(_head(model).out_features), None
+    elif "words" in batches[0]:
+        _require_plain_logits(model, batches[-1])
+        words, tokens = batches[0]["words"][0], _common_beginning(model, batches)
+    else:
         what = f"The label words {' and '.join(map(repr, alike(task)))} begin with the same token."
         advice = "Choose words that the tokenizer splits differently; in most models, English ones."
         raise ConfigError(what, where="task.label_words", advice=advice)
-    _require_plain_logits(model, batches[-1])
-    tokens = _common_beginning(model, batches)
     beginning = None if tokens is None else _Beginning(model, tokens)
     hidden = torch.cat([_before_answers(model, batch, beginning) for batch in batches]).float()
     mean = functional.normalize(hidden.mean(0), dim=0)
@@ -144,20 +149,21 @@ def measure(model: nn.Module, task: Task) -> bytes:
         raise DataError(what, where="task.train", advice=advice)
     across = (spread + 0.1 * spread.mean()).sqrt()  # few examples do not tell which elements hardly vary
     across *= torch.linalg.matrix_norm(rest / across, 2) / len(rest) ** 0.5  # V h varies by 1 where it varies most
-    found = {"words": batches[0]["words"][0], "mean": mean, "along": along.abs().mean(), "across": across}
+    found = {"words": words, "mean": mean, "along": along.abs().mean(), "across": across}
     if tokens is not None:
         found["beginning"] = tokens
     return save({name: tensor.cpu().contiguous() for name, tensor in found.items()})
 
 
 def without_core(core: Core, *, adapter: bool) -> nn.Module:
-    """The language model as others know it: with R in the weight of its head, or with a LoRA adapter for `peft`."""
+    """The model as others know it: with R in the weight of its head, or with a LoRA adapter for `peft`."""
     model: Any = core.model
     head, (inner, outer) = _head(model), core.adapter()
     if not adapter:
         # The embeddings, which many models share with the head, stay as they are.
         head.weight = nn.Parameter(head.weight + (outer @ inner).to(head.weight.dtype), requires_grad=False)
-        model.config.tie_word_embeddings = False
+        if not _is_classifier(model):
+            model.config.tie_word_embeddings = False
         return model  # type: ignore[no-any-return]
     import peft
 
@@ -196,7 +202,12 @@ def _common_beginning(model: nn.Module, batches: Sequence[Batch]) -> torch.Tenso
 
 
 def _before_answers(model: nn.Module, batch: Batch, beginning: _Beginning | None) -> torch.Tensor:
-    """What the head gets at the place before each row's answer, (rows, width)."""
+    """What the head gets at the place before each row's answer, or a classifier's pooled state; (rows, width)."""
+    if _is_classifier(model):
+        # Decoders pool after the head. Without the head, the logits of any classifier are its pooled state.
+        with torch.no_grad(), replaced_forwards({_head(model): nn.Identity()}):
+            pooled: torch.Tensor = model(**{name: each for name, each in batch.items() if name != "labels"}).logits
+        return pooled
     found = list[torch.Tensor]()
 
     def head(hidden: torch.Tensor) -> torch.Tensor:
@@ -223,8 +234,17 @@ def _require_plain_logits(model: nn.Module, batch: Batch) -> None:
         raise ModelError(what, where="trainable", advice=_ADVICE)
 
 
-def _head(model: nn.Module) -> nn.Linear:
-    head = getattr(model, "get_output_embeddings", lambda: None)()
+def _is_classifier(model: nn.Module) -> bool:
+    return type(model).__name__.endswith("ForSequenceClassification")
+
+
+def _head(model: Any) -> nn.Linear:
+    """The layer that computes the logits."""
+    if _is_classifier(model):
+        layers = reversed(list(model.modules()))
+        head = next((each for each in layers if getattr(each, "out_features", 0) == model.config.num_labels), None)
+    else:
+        head = getattr(model, "get_output_embeddings", lambda: None)()
     if not isinstance(head, nn.Linear):
         raise ModelError("`trainable: core` needs a model with a linear head.", where="trainable", advice=_ADVICE)
     return head
