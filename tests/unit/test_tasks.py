@@ -123,7 +123,7 @@ def test_quotation_marks_in_tsv_lose_no_rows(tmp_path: Path, content: str, texts
 
 
 def test_blank_rows_and_spaces_make_no_new_labels(tmp_path: Path) -> None:
-    (tmp_path / "a.csv").write_text("text , label\na,good\n  \nb, good \n,\n")
+    (tmp_path / "a.csv").write_text('\ntext ; label\na;good \n  \nb; "good"\n;\n')
     rows = read_rows(find_files(str(tmp_path / "a.csv")), {"text": "text", "label": "label"})
     assert [(row["text"], label_text(row["label"])) for row, _ in rows] == [("a", "good"), ("b", "good")]
 

@@ -160,20 +160,24 @@ def _read_parquet(file: File, columns: list[str]) -> Iterator[Cells]:
 
 
 def _read_csv(file: File, columns: list[str]) -> Iterator[Cells]:
-    """Rows of CSV or TSV, without those whose cells are all blank."""
+    """Read CSV or TSV, and skip blank rows."""
     csv.field_size_limit(1 << 30)
     with _open(file) as stream:
         lines = io.TextIOWrapper(stream, "utf-8-sig", newline="")
-        header = lines.readline()
+        header = next(filter(str.strip, lines), "")
         # Excel writes semicolons in many countries.
         delimiter = "\t" if _suffix(file.path) == ".tsv" else max(",;\t", key=header.count)
         by_line = delimiter == "\t" and _has_a_row_per_line(file)
+        spaced = f"{delimiter} " in header
         quoting: Any = csv.QUOTE_NONE if by_line else csv.QUOTE_MINIMAL
-        reader = csv.reader(chain([header], lines), delimiter=delimiter, quoting=quoting, strict=True)
-        rows = (list(map(_unquoted, row)) if by_line else row for row in reader if any(map(str.strip, row)))
+        reader = csv.reader(
+            chain([header], lines), delimiter=delimiter, quoting=quoting, skipinitialspace=spaced, strict=True
+        )
+        cells = (list(map(_unquoted, row)) if by_line else row for row in reader)
+        rows = (row for row in cells if any(map(str.strip, row)))
         try:
-            names = [name if name in columns else name.strip() for name in next(rows, [])]
-            if repeated := [name for name in columns if names.count(name) > 1]:
+            names = [name.strip() for name in next(rows, [])]
+            if repeated := [name for name in columns or names if name and names.count(name) > 1]:
                 raise csv.Error(f"several columns are named {repeated[0]!r}; rename all but one")
             for row in rows:
                 if len(row) > len(names):
