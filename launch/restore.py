@@ -265,7 +265,7 @@ def export(run: str, to: str, step: int | None, adapter: bool, output_dir: str) 
     if adapter and not config.has_adapter:
         raise RunError(f"{folder.name} has no adapter.", where="--adapter", advice="leave --adapter out")
     if adapter and config.has_core and config.task.architecture == "classifier":
-        what = f"{folder.name} has trained a classification head, and no adapter."
+        what = f"{folder.name} trained a classification head, which cannot be exported as an adapter."
         raise RunError(what, where="--adapter", advice="leave --adapter out")
     if adapter and config.layers is not None:
         what = f"{folder.name} has only the first layers of its base model, so its adapter fits no other."

@@ -96,7 +96,7 @@ def test_a_classification_head_learns_and_is_exported(kind: str, tmp_path: Path)
     losses = [row["loss"] for row in run.folder.rows("steps")]
     assert losses[-1] < losses[0] / 2
     verify("tiny", run.output_dir)
-    with pytest.raises(RunError, match="a classification head, and no adapter"):
+    with pytest.raises(RunError, match="cannot be exported as an adapter"):
         export("tiny", str(tmp_path / "out"), None, True, run.output_dir)
     export("tiny", str(tmp_path / "out"), None, False, run.output_dir)
     exported = AutoModelForSequenceClassification.from_pretrained(tmp_path / "out")
@@ -105,6 +105,13 @@ def test_a_classification_head_learns_and_is_exported(kind: str, tmp_path: Path)
     read = run.model.read(batch)  # type: ignore[operator]
     expected = run.model(read["hidden"], read["logits"])
     torch.testing.assert_close(exported(**batch).logits, expected, atol=1e-3, rtol=1e-3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["bert", "roberta"])
+def test_the_head_of_a_quantised_classifier_learns(kind: str, tmp_path: Path) -> None:
+    losses = [row["loss"] for row in core_run(tmp_path, kind, task={}, quantization={"bits": 8}).folder.rows("steps")]
+    assert losses[-1] < losses[0] / 2
 
 
 def test_what_all_prompts_begin_with_is_read_once(tmp_path: Path) -> None:

@@ -170,7 +170,7 @@ class RunConfig(Section):
 
     @property
     def has_adapter(self) -> bool:
-        """Whether the base weights are frozen, and the outcome is a LoRA adapter."""
+        """Whether the base weights are frozen, and only an adapter or a core is trained."""
         return self.has_core or isinstance(self.trainable, TrainableLora)
 
     @property

@@ -7,7 +7,7 @@ The rest of the model is frozen, so it runs once for each example, and once for 
 finds is kept, and later steps compute the line above alone. The outcome is a LoRA adapter of the head, whose rank is
 the number of words less one.
 
-A model with a classification head is treated alike: its classes are the words, and h is the pooled hidden state.
+With a classification head, classes replace label words, and h is the pooled state. Export merges R into the head.
 """
 
 from __future__ import annotations
@@ -80,10 +80,11 @@ class Core(nn.Module):
     def read(self, batch: Batch) -> dict[str, torch.Tensor]:
         """Run the frozen model: V h as `hidden`, the words' `logits` without R, and the right word as `labels`."""
         # In bfloat16, the logits of two words would often be equal.
-        head, hidden = _head(self.model), _before_answers(self.model, batch, self._beginning).float()
+        head, hidden = _head(self.model), _head_inputs(self.model, batch, self._beginning).float()
         logits = functional.linear(hidden, head.weight[self.words].float())
         if head._parameters.get("bias") is not None:
             logits += head.bias[self.words]
+        # With label words, `labels` holds tokens and `right` holds the class.
         return {"hidden": self.scaled(hidden), "logits": logits, "labels": batch.get("right", batch["labels"])}
 
     def scaled(self, hidden: torch.Tensor) -> torch.Tensor:
@@ -138,7 +139,7 @@ def measure(model: nn.Module, task: Task) -> bytes:
         advice = "Choose words that the tokenizer splits differently; in most models, English ones."
         raise ConfigError(what, where="task.label_words", advice=advice)
     beginning = None if tokens is None else _Beginning(model, tokens)
-    hidden = torch.cat([_before_answers(model, batch, beginning) for batch in batches]).float()
+    hidden = torch.cat([_head_inputs(model, batch, beginning) for batch in batches]).float()
     mean = functional.normalize(hidden.mean(0), dim=0)
     along = hidden @ mean
     rest = hidden - along[:, None] * mean
@@ -156,7 +157,7 @@ def measure(model: nn.Module, task: Task) -> bytes:
 
 
 def without_core(core: Core, *, adapter: bool) -> nn.Module:
-    """The model as others know it: with R in the weight of its head, or with a LoRA adapter for `peft`."""
+    """A plain Hugging Face model with R merged into its head, or a `peft` model with R as its adapter."""
     model: Any = core.model
     head, (inner, outer) = _head(model), core.adapter()
     if not adapter:
@@ -192,19 +193,19 @@ def _common_beginning(model: nn.Module, batches: Sequence[Batch]) -> torch.Tenso
     if len(tokens) < _SHORTEST_BEGINNING:
         return None
     some = {name: each[:4] for name, each in batches[-1].items()}
-    whole = _before_answers(model, some, None)
+    whole = _head_inputs(model, some, None)
     try:
-        found = _before_answers(model, some, _Beginning(model, tokens))
+        found = _head_inputs(model, some, _Beginning(model, tokens))
     except (AttributeError, TypeError, ValueError, RuntimeError):  # no cache, or one that cannot be repeated
         return None
     rounding = 0.01 if whole.element_size() == 4 else 0.05
     return tokens if (found - whole).norm() < rounding * whole.norm() else None
 
 
-def _before_answers(model: nn.Module, batch: Batch, beginning: _Beginning | None) -> torch.Tensor:
+def _head_inputs(model: nn.Module, batch: Batch, beginning: _Beginning | None) -> torch.Tensor:
     """What the head gets at the place before each row's answer, or a classifier's pooled state; (rows, width)."""
     if _is_classifier(model):
-        # Decoders pool after the head. Without the head, the logits of any classifier are its pooled state.
+        # With the identity as head, `.logits` is the pooled state. A hook would miss that decoders pool after the head.
         with torch.no_grad(), replaced_forwards({_head(model): nn.Identity()}):
             pooled: torch.Tensor = model(**{name: each for name, each in batch.items() if name != "labels"}).logits
         return pooled
@@ -239,12 +240,12 @@ def _is_classifier(model: nn.Module) -> bool:
 
 
 def _head(model: Any) -> nn.Linear:
-    """The layer that computes the logits."""
+    """The layer that computes the logits; in a classifier, the last one with an output per class."""
     if _is_classifier(model):
         layers = reversed(list(model.modules()))
         head = next((each for each in layers if getattr(each, "out_features", 0) == model.config.num_labels), None)
     else:
         head = getattr(model, "get_output_embeddings", lambda: None)()
-    if not isinstance(head, nn.Linear):
-        raise ModelError("`trainable: core` needs a model with a linear head.", where="trainable", advice=_ADVICE)
+    if not isinstance(head, nn.Linear) or not head.weight.is_floating_point():
+        raise ModelError("`trainable: core` needs a model with a plain linear head.", where="trainable", advice=_ADVICE)
     return head

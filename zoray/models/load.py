@@ -104,9 +104,11 @@ def _from_pretrained(
         settings = _settings(config, source, labels)
         require_kind(config, settings, auto)
         device = device_of(config) if torch.cuda.is_available() else "cpu"  # otherwise it takes any GPU that it sees
+        trains_head = config.has_core and config.task.architecture == "classifier"
         few = config.quantization and transformers.BitsAndBytesConfig(  # type: ignore[no-untyped-call]
             load_in_4bit=config.quantization.bits == 4, load_in_8bit=config.quantization.bits == 8,
             bnb_4bit_compute_dtype=getattr(torch, config.dtype),
+            llm_int8_skip_modules=["classifier", "pre_classifier", "score"] if trains_head else None,  # 4 bits too
         )  # fmt: skip
         model, report = auto.from_pretrained(
             **source, config=settings, dtype=getattr(torch, config.dtype), output_loading_info=True,
