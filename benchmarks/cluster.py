@@ -24,7 +24,8 @@ STEPS, DIRECTIONS, PAIRS = 40, 16, 3
 FORWARDS = """
 import sys, time, torch, transformers
 torch.set_num_threads(1)
-model, ids = transformers.AutoModelForCausalLM.from_pretrained(sys.argv[1]).eval(), torch.ones(16, 32, dtype=int)
+model = transformers.AutoModelForCausalLM.from_pretrained(sys.argv[1], dtype=torch.float32).eval()
+ids = torch.ones(16, 32, dtype=int)
 done, began = 0, time.time()
 with torch.no_grad():
     while time.time() < float(sys.argv[2]):

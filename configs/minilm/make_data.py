@@ -7,7 +7,7 @@ Usage, from the root of the repository::
 
     .venv/bin/python configs/minilm/make_data.py [FOLDER]
 
-writes FOLDER/data/{train,eval}.jsonl, rows ``{"text": ..., "label": library}``. FOLDER is this one by default.
+writes FOLDER/data/{train,eval}.jsonl, rows ``{"text": ..., "label": library}``. FOLDER defaults to configs/minilm.
 """
 
 from __future__ import annotations
