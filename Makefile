@@ -8,7 +8,6 @@ export OMP_NUM_THREADS ?= 1
 export TOKENIZERS_PARALLELISM ?= false
 # DeepSpeed compiles for one environment, so each has its own folder.
 export TORCH_EXTENSIONS_DIR ?= $(CURDIR)/.venv/torch_extensions
-export HF_HUB_OFFLINE ?= 1
 export RAY_USAGE_STATS_ENABLED ?= 0
 
 PYTEST := $(BIN)/python -m pytest -m "not gpu and not slow"
