@@ -64,6 +64,7 @@ METHODS: dict[str, tuple[str, float | None, list[str]]] = {
         ["method=mezo", "learning_rate=3e-5", "directions=1", "per_direction_batch_size=16", "max_steps=500"],
     ),
     PUBLISHED: ("forward passes", 3e-5, ["max_steps=500"]),
+    f"{PUBLISHED}, 165 steps": ("forward passes", 3e-5, ["max_steps=165"]),  # as many passes as `trainable: full`
     "FZOO, 8 directions on 8 examples, rate 0.01": (
         "forward passes", None,
         ["method=fzoo", "learning_rate=0.01", "directions=8", "per_direction_batch_size=8", "max_steps=70"],
@@ -108,6 +109,12 @@ def forward_only(config: RunConfig, replica: zoray.Replica, batches: Batches) ->
         yield passes
 
 
+def quarters(config: RunConfig, task: Task, step: int) -> list[Any]:
+    """The 16 examples of a step in four batches, sorted by length: the same loss, with less padding and memory."""
+    ids = task.longest_first(sample_ids(config.seed, task.train_size, step, EXAMPLES))
+    return [task.batch(some) for some in ids.reshape(4, -1)]
+
+
 def adamw(config: RunConfig, replica: zoray.Replica, task: Task, rate: float) -> Iterator[int]:
     """Train by backpropagation on 16 examples per step; a backward pass counts as two forward passes."""
     torch.set_flush_denormal(True)  # gradients of examples that are learnt would take a hundred times as long
@@ -115,9 +122,7 @@ def adamw(config: RunConfig, replica: zoray.Replica, task: Task, rate: float) ->
     assert replica.proof is not None
     run = ModelLoss(replica.model, replica.proof.shifted)
     for step in range(config.max_steps):
-        ids = task.longest_first(sample_ids(config.seed, task.train_size, step, EXAMPLES))
-        for some in ids.reshape(-1, EXAMPLES // 4):  # the same gradient, with less padding and memory
-            batch = task.batch(some)
+        for batch in quarters(config, task, step):
             losses = replica.objective.by_example(run(batch), batch)
             (losses.sums.sum() / losses.counts.sum() / 4).backward()
         optimizer.step()
@@ -132,11 +137,11 @@ def published(config: RunConfig, replica: zoray.Replica, task: Task, rate: float
     assert replica.proof is not None
     run = ModelLoss(replica.model, replica.proof.shifted)
     for step in range(config.max_steps):
-        batch = task.batch(sample_ids(config.seed, task.train_size, step, EXAMPLES))
+        batches = quarters(config, task, step)
 
-        def loss(batch: Any = batch) -> float:
-            losses = replica.objective.by_example(run(batch), batch)
-            return float(losses.sums.sum() / losses.counts.sum())
+        def loss(batches: list[Any] = batches) -> float:
+            losses = [replica.objective.by_example(run(batch), batch) for batch in batches]
+            return float(sum(each.sums.sum() for each in losses) / sum(each.counts.sum() for each in losses))
 
         direction = list(normals(replica.model, config.seed * config.max_steps + step))
         descend(lambda direction=direction: direction, loss, config.epsilon, rate)
@@ -161,7 +166,7 @@ def train(model: Path, data: Path, method: str, seed: int) -> dict[str, Any]:
     if rate is None:
         steps = forward_only(config, replica, batches)
     else:
-        steps = (published if method == PUBLISHED else adamw)(config, replica, task, rate)
+        steps = (published if method.startswith(PUBLISHED) else adamw)(config, replica, task, rate)
     for step, passes in enumerate(steps, 1):
         if step % -(-config.max_steps // POINTS) == 0 or step == config.max_steps:
             used += time.process_time() - began
