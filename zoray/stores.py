@@ -185,4 +185,4 @@ def _connected(path: str) -> Iterator[tuple[Any, str]]:
         raise StoreError(f"There is no file or folder {shown(path)}", "Check the path.") from error
     except Exception as error:
         advice = _ADVICE if is_uri(path) else "Check the path and its permissions."
-        raise StoreError(f"{shown(path)} cannot be used: {error}", advice) from error
+        raise StoreError(f"{shown(path)} cannot be used: {str(error).rstrip('.')}", advice) from error
