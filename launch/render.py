@@ -26,6 +26,12 @@ SPOT_LABELS = {
     "karpenter.sh/capacity-type": "spot",
     "kubernetes.azure.com/scalesetpriority": "spot",
 }
+OPTIONS = {
+    "--image": (r"\w([-\w./:@]*\w)?", "write an image such as registry.example/zoray:1, there or in ZORAY_IMAGE"),
+    "--storage-claim": (r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?", "write a name that `kubectl get pvc` lists"),
+    "--memory": (r"\d+(\.\d+)?[MGT]i?", "write a number and a unit, such as 16Gi or 2500Mi"),
+}
+"""The pattern that an option must match, and the advice if it does not."""
 
 
 def render(
@@ -47,8 +53,9 @@ def render(
     `zoray render --help` describes the arguments. The image must have the version of Ray that is installed here.
 
     Raises:
-        ConfigError: the configuration is wrong, or its run_name cannot name a RayJob.
+        ConfigError: an option or the configuration is wrong, or run_name cannot name a RayJob.
     """
+    check_options({"--image": image, "--storage-claim": claim, "--memory": memory})
     config = load(config_path, overrides)
     name = job_name(config, Path(config_path).stem)
     memory = memory or worker_memory(config)
@@ -56,8 +63,8 @@ def render(
         config = paths_relative_to(folder, config)
     config = config.model_copy(update={"run_name": name, "metrics_port": METRICS_PORT})
 
-    text = TEMPLATE.read_text().replace("first-run", name).replace("claimName: zoray", f"claimName: {claim}")
-    text = re.sub("image: .*", f"image: {image}", text)
+    text = TEMPLATE.read_text().replace("first-run", name).replace("claimName: zoray", f"claimName: {claim!r}")
+    text = re.sub("image: .*", f"image: {image!r}", text)
     job = yaml.safe_load(text)
     spec, cluster = job["spec"], job["spec"]["rayClusterSpec"]
     spec |= {"backoffLimit": retries, "ttlSecondsAfterFinished": ttl}
@@ -98,6 +105,14 @@ def render(
             if Path(path).is_absolute() and not Path(path).is_relative_to("/zoray"):
                 where = "is only on this machine: move it beside the configuration, and render again"
             print(f"note: {path} {where}", file=sys.stderr)
+
+
+def check_options(given: dict[str, str | None]) -> None:
+    """Raise a ConfigError for values that no pod could start with. Kubernetes accepts `16` as 16 bytes of memory."""
+    for option, value in given.items():
+        pattern, advice = OPTIONS[option]
+        if value is not None and not re.fullmatch(pattern, value):
+            raise ConfigError(f"No pod can start with {option} {value!r}.", where=option, advice=advice)
 
 
 def job_name(config: RunConfig, stem: str) -> str:
@@ -196,7 +211,9 @@ class _Dumper(yaml.SafeDumper):
 
 
 def _text(dumper: _Dumper, text: str) -> yaml.Node:
-    return dumper.represent_scalar("tag:yaml.org,2002:str", text, style="|" if "\n" in text else None)
+    # Without quotes kubectl reads `y` as a truth value and `1e3` as a number. PyYAML does not, so it would write none.
+    quote = "'" if re.fullmatch(r"[yYnN]|\d[-\d.eE]*", text) else None
+    return dumper.represent_scalar("tag:yaml.org,2002:str", text, style="|" if "\n" in text else quote)
 
 
 _Dumper.add_representer(str, _text)

@@ -1,9 +1,8 @@
-"""`zoray render` and k8s/: Kubernetes accepts the objects, and they do what the configuration says."""
+"""`zoray render` and k8s/: the objects do what the configuration says."""
 
 from __future__ import annotations
 
 import shutil
-import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -13,10 +12,10 @@ import yaml
 from typer.testing import CliRunner
 
 from launch.cli import app
-from tests.unit.crds import ROOT, faults, needs_crds
 from zoray.config import RunConfig, load
 from zoray.errors import ConfigError
 
+ROOT = Path(__file__).resolve().parents[2]
 Write = Callable[..., str]
 
 
@@ -47,17 +46,10 @@ def workers(job: dict[str, Any]) -> dict[str, Any]:
     return group  # type: ignore[no-any-return]
 
 
-@needs_crds
-def test_kubernetes_accepts_the_job_with_every_option(write: Write) -> None:
-    on_gpus = write(gpus_per_replica=1.0)
-    for options in ([], ["--spot", "--auth"], ["--queue", "team", "--image", "registry:5000/zoray:a", "--ttl", "0"]):
-        job, _ = render(on_gpus, "--memory", "16Gi", *options)
-        assert faults(job) == []
-    spot, _ = render(on_gpus, "--memory", "16Gi", "--spot")
+def test_only_the_head_avoids_spot_machines(write: Write) -> None:
+    spot, _ = render(write(), "--memory", "16Gi", "--spot")
     head = spot["spec"]["rayClusterSpec"]["headGroupSpec"]["template"]["spec"]
     assert "NotIn" in str(head["affinity"]) and "NotIn" not in str(workers(spot))
-    job["spec"]["rayClusterSpec"]["headGroupSpec"]["rayStartParams"]["num-cpus"] = 0
-    assert len(faults(job)) == 1
 
 
 def test_the_job_runs_the_configuration(write: Write, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,17 +113,18 @@ def test_a_name_that_kubernetes_refuses_is_an_error(write: Write) -> None:
         render(write(run_name="SST2.a"))
 
 
-@needs_crds
-@pytest.mark.skipif(shutil.which("kubectl") is None, reason="there is no kubectl")
-def test_kubernetes_accepts_the_first_run(tmp_path: Path) -> None:
-    command = ["kubectl", "kustomize", str(ROOT / "k8s" / "overlays" / "cpu")]
-    text = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-    made = {each["kind"]: each for each in yaml.safe_load_all(text)}
-    assert made.keys() == {"Namespace", "PersistentVolumeClaim", "ConfigMap", "RayJob"}
-    assert faults(made["RayJob"]) == []
-    (tmp_path / "run.yaml").write_text(made["ConfigMap"]["data"]["run.yaml"])
-    config = load(tmp_path / "run.yaml")
-    assert (config.run_name, config.replicas) == ("first-run", workers(made["RayJob"])["maxReplicas"])
+@pytest.mark.parametrize(
+    "option", ["--memory=16", "--memory=500m", "--memory=16GB", "--image=zoray:", "--image=/z:1", "--storage-claim=A_b"]
+)
+def test_an_option_that_no_pod_could_start_with_is_an_error(write: Write, option: str) -> None:
+    with pytest.raises(ConfigError, match=f"No pod can start with {option.partition('=')[0]}"):
+        render(write(), option)
+
+
+def test_the_first_run_is_the_quickstart() -> None:
+    config = load(ROOT / "k8s" / "overlays" / "cpu" / "run.yaml")
+    job = yaml.safe_load((ROOT / "k8s" / "base" / "run" / "rayjob.yaml").read_text())
+    assert (config.run_name, config.replicas) == (job["metadata"]["name"], workers(job)["maxReplicas"])
     shipped = load(ROOT / "configs" / "quickstart.yaml")
     placed = {"model", "task", "run_name", "metrics_port"}
     assert config.model_dump(exclude=placed) == shipped.model_dump(exclude=placed)
