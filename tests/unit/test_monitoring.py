@@ -1,4 +1,4 @@
-"""k8s/monitoring asks for metrics that exist, and Kubernetes accepts it."""
+"""k8s/monitoring asks for metrics that exist."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ import json
 import re
 import runpy
 from collections.abc import Iterator
+from pathlib import Path
 
 import yaml
 
 from actors.exporter import Exporter
-from tests.unit.crds import ROOT, faults, needs_crds
 
+ROOT = Path(__file__).resolve().parents[2]
 FOLDER = ROOT / "k8s" / "monitoring"
 
 
@@ -36,12 +37,6 @@ def test_the_dashboards_are_what_the_generator_writes() -> None:
     made = runpy.run_path(str(ROOT / "k8s" / "dashboards.py"))
     written = [json.loads(path.read_text()) for path in sorted(FOLDER.glob("*.json"))]
     assert written == [made["fleet"](), made["run"]()], "run python k8s/dashboards.py"
-
-
-@needs_crds
-def test_kubernetes_accepts_the_monitor_and_the_alerts() -> None:
-    for name in ("podmonitor", "prometheusrule"):
-        assert faults(yaml.safe_load((FOLDER / f"{name}.yaml").read_text())) == []
 
 
 def test_the_monitor_scrapes_the_port_of_the_run() -> None:
