@@ -128,7 +128,10 @@ class Exporter:
 
     def evaluated(self, found: Evaluation, rewards: bool = False) -> None:
         """An evaluation is complete; with `rewards`, losses are negative rewards."""
-        self._set(eval_accuracy_ratio=found.accuracy, eval_score=found.score)
+        for name, value in (("eval_accuracy_ratio", found.accuracy), ("eval_score", found.score)):
+            # A task without an accuracy or a score always reports 0, so a series begins with its first nonzero value.
+            if value or any(metric.samples for metric in self._gauges[name].collect()):
+                self._set(**{name: value})
         self._set(**{"eval_reward": -found.loss} if rewards else {"eval_loss": found.loss})
 
     def answered(self, report: AnswerReport) -> None:

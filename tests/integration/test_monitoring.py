@@ -25,6 +25,7 @@ from tests.integration.test_rewards import task
 
 ROOT = Path(__file__).parents[2]
 PATIENCE = 200.0
+WITHOUT_DATA = ("Held-out accuracy", "Held-out score")  # the tasks of these runs have neither
 REWARDS = re.compile("zoray_(eval_reward|reward|answer|failed_reward)")
 """What only runs on rewards export."""
 
@@ -103,25 +104,25 @@ def test_every_panel_has_data_of_a_live_run(monitored: Api, inputs: Inputs, tmp_
         prompts = task(inputs, "variety")
         config["task"] = {**prompts, "eval": prompts["prompts"]}
     (tmp_path / "run.yaml").write_text(yaml.safe_dump(config))
-    zoray, began, empty = [sys.executable, "-m", "launch.cli"], time.time(), [("nothing was asked", "")]
+    zoray, began, wrong = [sys.executable, "-m", "launch.cli"], time.time(), [("nothing was asked", "")]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     with subprocess.Popen([*zoray, "train", "run.yaml"], cwd=tmp_path, env=environment) as run:
         try:
-            while empty and time.time() < began + PATIENCE:
+            while wrong and time.time() < began + PATIENCE:
                 time.sleep(1.0)
                 if run.poll() is not None or not monitored.now('zoray_committed_steps{run="a"} > 20'):
                     continue
-                empty = [
+                wrong = [
                     (panel.title, expression)
                     for path in SHIPPED.glob("*.json")
                     for panel in panels(path)
                     for _, expression in panel.queries
                     if bool(REWARDS.search(expression)) is rewards
-                    if not _numbers(monitored, expand(expression, "a", "5s"))
+                    if bool(_numbers(monitored, expand(expression, "a", "5s"))) is (panel.title in WITHOUT_DATA)
                 ]
         finally:
             run.send_signal(signal.SIGTERM)
-    assert run.returncode == 130 and empty == []
+    assert run.returncode == 130 and wrong == []
 
 
 def _numbers(api: Api, expression: str) -> int:

@@ -76,6 +76,12 @@ def test_a_run_on_rewards_has_no_loss(exporter: Exporter) -> None:
     assert (value(exporter, "eval_loss"), value(exporter, "eval_reward")) == (None, 0.5)
 
 
+def test_an_accuracy_of_zero_shows_only_after_a_higher_one(exporter: Exporter) -> None:
+    for correct, shown in ((0, None), (2, 0.25), (0, 0.0)):
+        exporter.evaluated(Evaluation(4.0, math.nan, 8, correct))
+        assert (value(exporter, "eval_accuracy_ratio"), value(exporter, "eval_score")) == (shown, None)
+
+
 def test_bytes_and_evaluations(exporter: Exporter) -> None:
     exporter.exchanged(15, 0)
     exporter.exchanged(15, 31)
