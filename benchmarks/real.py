@@ -109,7 +109,7 @@ def forward_only(config: RunConfig, replica: zoray.Replica, batches: Batches) ->
         yield passes
 
 
-def quarters(config: RunConfig, task: Task, step: int) -> list[Any]:
+def micro_batches(config: RunConfig, task: Task, step: int) -> list[Any]:
     """The 16 examples of a step in four batches, sorted by length: the same loss, with less padding and memory."""
     ids = task.longest_first(sample_ids(config.seed, task.train_size, step, EXAMPLES))
     return [task.batch(some) for some in ids.reshape(4, -1)]
@@ -122,7 +122,7 @@ def adamw(config: RunConfig, replica: zoray.Replica, task: Task, rate: float) ->
     assert replica.proof is not None
     run = ModelLoss(replica.model, replica.proof.shifted)
     for step in range(config.max_steps):
-        for batch in quarters(config, task, step):
+        for batch in micro_batches(config, task, step):
             losses = replica.objective.by_example(run(batch), batch)
             (losses.sums.sum() / losses.counts.sum() / 4).backward()
         optimizer.step()
@@ -137,7 +137,7 @@ def published(config: RunConfig, replica: zoray.Replica, task: Task, rate: float
     assert replica.proof is not None
     run = ModelLoss(replica.model, replica.proof.shifted)
     for step in range(config.max_steps):
-        batches = quarters(config, task, step)
+        batches = micro_batches(config, task, step)
 
         def loss(batches: list[Any] = batches) -> float:
             losses = [replica.objective.by_example(run(batch), batch) for batch in batches]

@@ -26,10 +26,10 @@ SPOT_LABELS = {
     "karpenter.sh/capacity-type": "spot",
     "kubernetes.azure.com/scalesetpriority": "spot",
 }
-OPTIONS = {
-    "--image": (r"\w([-\w./:@]*\w)?", "write an image such as registry.example/zoray:1, there or in ZORAY_IMAGE"),
+OPTION_FORMATS = {
+    "--image": (r"(?![/:])[^\s\\]*[^\s\\/:]", "set --image or ZORAY_IMAGE to a name such as registry.example/zoray:1"),
     "--storage-claim": (r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?", "write a name that `kubectl get pvc` lists"),
-    "--memory": (r"\d+(\.\d+)?[MGT]i?", "write a number and a unit, such as 16Gi or 2500Mi"),
+    "--memory": (r"\d*\.?\d+(k|Ki|[MGT]i?)", "write a number and a unit, such as 16Gi or 2500Mi"),
 }
 """The pattern that an option must match, and the advice if it does not."""
 
@@ -55,7 +55,7 @@ def render(
     Raises:
         ConfigError: an option or the configuration is wrong, or run_name cannot name a RayJob.
     """
-    check_options({"--image": image, "--storage-claim": claim, "--memory": memory})
+    check_options({"--image": image, "--storage-claim": claim, "--memory": memory or None})
     config = load(config_path, overrides)
     name = job_name(config, Path(config_path).stem)
     memory = memory or worker_memory(config)
@@ -108,11 +108,11 @@ def render(
 
 
 def check_options(given: dict[str, str | None]) -> None:
-    """Raise a ConfigError for values that no pod could start with. Kubernetes accepts `16` as 16 bytes of memory."""
+    """Raise a ConfigError for a value in the wrong format. Kubernetes would accept `16` as 16 bytes of memory."""
     for option, value in given.items():
-        pattern, advice = OPTIONS[option]
+        pattern, advice = OPTION_FORMATS[option]
         if value is not None and not re.fullmatch(pattern, value):
-            raise ConfigError(f"No pod can start with {option} {value!r}.", where=option, advice=advice)
+            raise ConfigError(f"{value!r} has the wrong format.", where=option, advice=advice)
 
 
 def job_name(config: RunConfig, stem: str) -> str:
@@ -211,7 +211,7 @@ class _Dumper(yaml.SafeDumper):
 
 
 def _text(dumper: _Dumper, text: str) -> yaml.Node:
-    # Without quotes kubectl reads `y` as a truth value and `1e3` as a number. PyYAML does not, so it would write none.
+    # PyYAML leaves `y` and `1e3` unquoted, and kubectl would read them as a truth value and a number.
     quote = "'" if re.fullmatch(r"[yYnN]|\d[-\d.eE]*", text) else None
     return dumper.represent_scalar("tag:yaml.org,2002:str", text, style="|" if "\n" in text else quote)
 

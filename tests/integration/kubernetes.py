@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 VERSION = "1.34"
-START_SECONDS = 120
+PATIENCE = 120
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class Kubectl:
 
     def attempt(self, *words: str | Path, stdin: str = "") -> subprocess.CompletedProcess[str]:
         """Run a command that may fail."""
-        return subprocess.run([*self.command, *words], input=stdin, capture_output=True, text=True)
+        return subprocess.run([*self.command, *words], input=stdin, capture_output=True, text=True, timeout=PATIENCE)
 
     def __call__(self, *words: str | Path, stdin: str = "") -> str:
         """The output of a command that must succeed without a warning."""
@@ -35,16 +35,16 @@ class Kubectl:
         assert done.returncode == 0, done.stderr
         return done.stdout
 
-    def repeat(self, *words: str) -> None:
+    def retry(self, *words: str) -> None:
         """Run a command until it succeeds."""
-        deadline = time.monotonic() + START_SECONDS
+        deadline = time.monotonic() + PATIENCE
         while (done := self.attempt(*words)).returncode:
             assert time.monotonic() < deadline, done.stderr
             time.sleep(0.2)
 
 
-def find() -> Path:
-    """The folder with the programs, installed into a cache once; skips the test if they cannot be had."""
+def install() -> Path:
+    """The folder with the programs, installed into a cache once; skips the test if installation fails."""
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "zoray-tests", f"kubernetes-{VERSION}")
     if not (cache / "complete").exists():
         if shutil.which("micromamba") is None:
@@ -61,7 +61,7 @@ def find() -> Path:
 @contextmanager
 def api_server(folder: Path) -> Iterator[Kubectl]:
     """Run the API server and its database, etcd, with their files in `folder`."""
-    programs, token = find(), secrets.token_hex()
+    programs, token = install(), secrets.token_hex()
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     (folder / "tokens").write_text(f"{token},admin,1,system:masters\n")
@@ -101,5 +101,5 @@ def api_server(folder: Path) -> Iterator[Kubectl]:
         for name, words in options.items():
             server = stack.enter_context(subprocess.Popen([programs / name, *words], cwd=folder))
             stack.callback(server.kill)
-        kubectl.repeat("get", "--raw=/readyz")
+        kubectl.retry("get", "--raw=/readyz")
         yield kubectl

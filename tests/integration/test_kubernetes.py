@@ -19,7 +19,11 @@ K8S = ROOT / "k8s"
 CRDS = Path(os.environ.get("ZORAY_CRDS") or ROOT.parent / "shared" / "crds")
 """The custom resource definitions of KubeRay and of the Prometheus operator."""
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not CRDS.is_dir(), reason=f"no folder {CRDS}: set ZORAY_CRDS")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(600),
+    pytest.mark.skipif(not CRDS.is_dir(), reason=f"no folder {CRDS}: set ZORAY_CRDS"),
+]
 
 
 @pytest.fixture(scope="module")
@@ -27,29 +31,31 @@ def kubectl(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubectl]:
     """A server with the namespace `zoray`, which warns of every pod that is below the strictest security level."""
     with api_server(tmp_path_factory.mktemp("kubernetes")) as kubectl:
         kubectl("create", "-f", CRDS)
-        kubectl.repeat("get", "rayjobs,podmonitors,prometheusrules")
+        kubectl.retry("get", "rayjobs,podmonitors,prometheusrules")
         kubectl("apply", "-f", K8S / "base" / "cluster" / "namespace.yaml")
         yield kubectl
 
 
 def render(*options: str) -> str:
     words = ["render", str(K8S / "overlays" / "cpu" / "run.yaml"), "--memory=16Gi", *options]
-    return CliRunner().invoke(app, words, catch_exceptions=False).stdout
+    done = CliRunner().invoke(app, words, catch_exceptions=False)
+    assert done.exit_code == 0, done.stderr
+    return done.stdout
 
 
-def check(kubectl: Kubectl, manifest: str) -> Any:
+def dry_run(kubectl: Kubectl, manifest: str) -> Any:
     """The objects as the server would store them."""
     return json.loads(kubectl("apply", "-n", "zoray", "--dry-run=server", "-o", "json", "-f", "-", stdin=manifest))
 
 
-def accepted(kubectl: Kubectl, manifest: str) -> list[str]:
-    """The sorted kinds of the objects, and of their pods: the server checks little of a pod inside a RayJob."""
-    objects = check(kubectl, manifest)["items"]
+def accepted_kinds(kubectl: Kubectl, manifest: str) -> list[str]:
+    """The sorted kinds of the objects. Pod templates are also submitted as pods, to be checked in full."""
+    objects = dry_run(kubectl, manifest)["items"]
     for spec in [each["spec"] for each in objects if each["kind"] == "RayJob"]:
         groups = [spec["rayClusterSpec"]["headGroupSpec"], *spec["rayClusterSpec"]["workerGroupSpecs"]]
         for template in (spec["submitterPodTemplate"], *(group["template"] for group in groups)):
             template["metadata"]["name"] = "pod"
-            objects.append(check(kubectl, json.dumps({"apiVersion": "v1", "kind": "Pod", **template})))
+            objects.append(dry_run(kubectl, json.dumps({"apiVersion": "v1", "kind": "Pod", **template})))
     return sorted(each["kind"] for each in objects)
 
 
@@ -62,7 +68,7 @@ def accepted(kubectl: Kubectl, manifest: str) -> list[str]:
     ],
 )
 def test_a_rendered_job_is_accepted(kubectl: Kubectl, options: str) -> None:
-    assert accepted(kubectl, render(*options.split())) == ["ConfigMap", "Pod", "Pod", "Pod", "RayJob"]
+    assert accepted_kinds(kubectl, render(*options.split())) == ["ConfigMap", "Pod", "Pod", "Pod", "RayJob"]
 
 
 @pytest.mark.parametrize(
@@ -74,11 +80,11 @@ def test_a_rendered_job_is_accepted(kubectl: Kubectl, options: str) -> None:
     ],
 )
 def test_a_folder_is_accepted(kubectl: Kubectl, folder: str, kinds: str) -> None:
-    assert accepted(kubectl, kubectl("kustomize", K8S / folder)) == kinds.split()
+    assert accepted_kinds(kubectl, kubectl("kustomize", K8S / folder)) == kinds.split()
 
 
 def test_the_network_policy_is_accepted(kubectl: Kubectl) -> None:
-    assert check(kubectl, (K8S / "network-policy.yaml").read_text())["kind"] == "NetworkPolicy"
+    assert dry_run(kubectl, (K8S / "network-policy.yaml").read_text())["kind"] == "NetworkPolicy"
 
 
 @pytest.mark.parametrize(
@@ -91,4 +97,4 @@ def test_the_network_policy_is_accepted(kubectl: Kubectl) -> None:
 )
 def test_a_mistake_would_be_found(kubectl: Kubectl, right: str, wrong: str, complaint: str) -> None:
     with pytest.raises(AssertionError, match=complaint):
-        accepted(kubectl, render().replace(right, wrong))
+        accepted_kinds(kubectl, render().replace(right, wrong))

@@ -116,8 +116,8 @@ def test_a_name_that_kubernetes_refuses_is_an_error(write: Write) -> None:
 @pytest.mark.parametrize(
     "option", ["--memory=16", "--memory=500m", "--memory=16GB", "--image=zoray:", "--image=/z:1", "--storage-claim=A_b"]
 )
-def test_an_option_that_no_pod_could_start_with_is_an_error(write: Write, option: str) -> None:
-    with pytest.raises(ConfigError, match=f"No pod can start with {option.partition('=')[0]}"):
+def test_an_option_in_the_wrong_format_is_an_error(write: Write, option: str) -> None:
+    with pytest.raises(ConfigError, match=f"'{option.partition('=')[2]}' has the wrong format"):
         render(write(), option)
 
 
