@@ -59,11 +59,13 @@ class FakeGPU(TorchDispatchMode):
     Attributes:
         fake: makes fake tensors.
         kernels: what a GPU would have run so far.
+        labelled: tokens of each row that have a label; None: all. Fake tensors have no values that could tell.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.fake, self.kernels, self._patches = FakeTensorMode(allow_non_fake_inputs=True), list[Kernel](), ExitStack()
+        self.labelled: int | None = None
 
     @classmethod
     def ignore_compile_internals(cls) -> bool:
@@ -95,7 +97,8 @@ class FakeGPU(TorchDispatchMode):
         ):
             self._patches.enter_context(patch.object(owner, name, value))
         self._patches.enter_context(config.patch(joint_graph_constant_folding=False, force_disable_caches=True))
-        self._patches.enter_context(patch.dict(fake_impls.op_implementations_dict, {aten.nonzero.default: all_nonzero}))
+        nonzero = {aten.nonzero.default: self._nonzero}
+        self._patches.enter_context(patch.dict(fake_impls.op_implementations_dict, nonzero))
         super().__enter__()
         return self
 
@@ -126,6 +129,11 @@ class FakeGPU(TorchDispatchMode):
         torch._dynamo.reset()
         work()
         return self.kernels
+
+    def _nonzero(self, fake: Any, function: Any, tensor: torch.Tensor) -> torch.Tensor:
+        """Stands in for `nonzero`, which finds the tokens that have a label."""
+        count = tensor.numel() if self.labelled is None else len(tensor) * self.labelled
+        return tensor.new_empty(count, tensor.dim(), dtype=torch.int64)
 
     def _compiled(self, graph: GraphLowering) -> Any:
         """Stands in for code generation: the result records the fused kernels whenever it is called."""
@@ -167,11 +175,6 @@ def name_of(node: Any) -> str:
     """The library's kernel, or the operations that are fused."""
     origins = dict.fromkeys(str(origin) for part in node.get_nodes() for origin in part.node.get_origins())
     return getattr(node.node, "python_kernel_name", None) or " ".join(origins)
-
-
-def all_nonzero(fake: Any, function: Any, tensor: torch.Tensor) -> torch.Tensor:
-    """Stands in for `nonzero`, whose result depends on the data: every token has a label."""
-    return tensor.new_empty(tensor.numel(), tensor.dim(), dtype=torch.int64)
 
 
 def attention(query: Any, key: Any, value: Any, attn_mask: Any = None, **options: Any) -> torch.Tensor:
