@@ -313,6 +313,14 @@ def test_a_core_needs_only_model_and_data(file: Path) -> None:
     assert load(file, ["max_eval_samples=null"]).max_eval_samples is None
 
 
+def test_long_runs_of_cores_in_the_layers_have_a_lower_rate(file: Path) -> None:
+    rates = [load(file, ["trainable=core", f"max_steps={steps}"]).learning_rate for steps in (10, 40, 100, 2000)]
+    assert rates == [0.01, 0.007, 0.004, 0.001]
+    assert load(file, ["trainable=core", "max_steps=4000", "learning_rate=0.01"]).learning_rate == 0.01
+    assert load(file, ["trainable=core", "max_steps=4000", VLLM]).learning_rate == 2e-2
+    assert "max_steps" in refused(file, "trainable=core", "max_steps=many")
+
+
 def test_defaults_depend_on_the_data_type_and_the_method(file: Path) -> None:
     assert load(file, ["dtype=bfloat16"]).epsilon == 3e-3
     assert load(file, ["dtype=bfloat16", "epsilon=1e-3"]).epsilon == load(file).epsilon == 1e-3

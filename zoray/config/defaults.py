@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 from zoray.config.section import trainable_tag
@@ -19,8 +20,11 @@ _HEAD_CORE = {
 }  # fmt: skip
 """A step has the same 2,048 examples each time, and takes milliseconds."""
 
-_LAYER_CORES = {"method": "evolution", "learning_rate": 7e-3, "max_steps": 100}
+_LAYER_CORES = {"method": "evolution", "learning_rate": 1e-2, "max_steps": 100}
 """The bases are scaled so that an epsilon of 0.001 changes a token's loss by about 0.1, in any model."""
+
+_STEPS_AT_FULL_RATE = 20
+"""Longer runs of cores in the layers get a lower rate, because the noise of their steps adds up."""
 
 _REWARD = {"method": "evolution", "directions": 32, "directions_per_pass": 8}
 """Answers are written for many rows at a time."""
@@ -45,6 +49,10 @@ def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
         defaults |= _HEAD_CORE
     if trainable == "layer_cores":
         defaults |= _LAYER_CORES
+        steps = given.get("max_steps") or defaults["max_steps"]
+        if isinstance(steps, int | float) and steps > _STEPS_AT_FULL_RATE:
+            rate = defaults["learning_rate"] * math.sqrt(_STEPS_AT_FULL_RATE / steps)
+            defaults["learning_rate"] = float(f"{rate:.1g}")  # one digit
     if task == "reward":
         defaults |= _REWARD | _REWARD_BY_TRAINABLE.get(trainable, {})
     if given.get("method") not in (None, defaults.get("method")):

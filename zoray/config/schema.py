@@ -89,7 +89,8 @@ class RunConfig(Section):
     )
     learning_rate: float | None = key(
         None,
-        "`mezo` and `fzoo` need one; `zoray tune` finds it. The other methods have a default, 0.1 with `curvature`.",
+        "`mezo` and `fzoo` need one; `zoray tune` finds it. The other methods have a default, 0.1 with `curvature`. "
+        "For cores in the layers it falls with `max_steps`.",
         fixed=True,
         ge=0,
     )
