@@ -31,7 +31,7 @@ from zoray.data.examples import sample_ids
 from zoray.data.load import Batches, load_task
 from zoray.evaluation import Evaluation
 from zoray.forward.model_loss import ModelLoss
-from zoray.models.bases import BASIS_EXAMPLES, SCALE_EXAMPLES
+from zoray.models.bases import SCALE_EXAMPLES, count_basis_examples
 from zoray.models.core_file import make_core_file, with_core
 from zoray.models.load import load_model, load_tokenizer
 from zoray.protocol.messages import PassResult
@@ -85,11 +85,12 @@ def evaluate(replica: zoray.Replica, task: Task, batches: Batches) -> Evaluation
     return Evaluation.total(replica.evaluate(batches.of_evaluation(k)).summary() for k in range(task.eval_batches))
 
 
-def forward_only(config: RunConfig, replica: zoray.Replica, batches: Batches) -> Iterator[int]:
+def forward_only(config: RunConfig, replica: zoray.Replica, task: Task, batches: Batches) -> Iterator[int]:
     """Train with the configuration's method; yields after each step how many forward passes of one example it took."""
     method, last, passes = config.method_rule, None, 0
     if isinstance(config.trainable, TrainableCore):
-        passes = BASIS_EXAMPLES * (BACKWARD if config.trainable.core.bases == "gradient" else 1) + 2 * SCALE_EXAMPLES
+        core = config.trainable.core
+        passes = count_basis_examples(task, core) * (BACKWARD if core.bases == "gradient" else 1) + 2 * SCALE_EXAMPLES
     for step in range(config.max_steps):
         probes = []
         for number, directions in enumerate(config.passes):
@@ -164,7 +165,7 @@ def train(model: Path, data: Path, method: str, seed: int) -> dict[str, Any]:
     before = evaluate(replica, task, batches)
     curve, began = [(0, 0.0, before.accuracy, before.loss)], time.process_time()
     if rate is None:
-        steps = forward_only(config, replica, batches)
+        steps = forward_only(config, replica, task, batches)
     else:
         steps = (published if method.startswith(PUBLISHED) else adamw)(config, replica, task, rate)
     for step, passes in enumerate(steps, 1):

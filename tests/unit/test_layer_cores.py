@@ -18,7 +18,7 @@ from tests.unit.test_architectures import MODELS, MORE_MODELS
 from zoray.config import CoreConfig, RunConfig, TrainableCore, load
 from zoray.data.load import load_task
 from zoray.errors import ConfigError, DataError
-from zoray.models.bases import allocate_ranks, find_bases
+from zoray.models.bases import allocate_ranks, count_basis_examples, find_bases
 from zoray.models.layer_cores import add_cores, cores_of
 from zoray.models.load import load_model, load_tokenizer
 from zoray.replica import Replica
@@ -72,6 +72,42 @@ def test_ranks_go_where_the_gradient_is() -> None:
     worth = {"much": torch.tensor([9.0, 8, 7, 1]), "little": torch.tensor([1.0, 0.1]), "none": torch.zeros(2)}
     assert allocate_ranks(worth, 11) == {"much": 3, "little": 1}
     assert allocate_ranks(worth, 1000) == {"much": 4, "little": 2}
+
+
+@pytest.mark.parametrize(
+    ("rows", "prompt_words", "answer_words", "bases", "count"),
+    [
+        (600, 3, 1, "gradient", 256),  # an answer ends with one more token
+        (600, 3, 3, "gradient", 128),
+        (600, 3, 20, "gradient", 64),
+        (600, 254, 1, "gradient", 128),  # long prompts would delay the start
+        (201, 3, 1, "gradient", 168),  # 32 examples are left for the scale
+        (5, 3, 1, "gradient", 64),
+        (600, 3, 1, "inputs", 64),
+    ],
+)
+def test_short_answers_give_the_gradient_more_examples(
+    rows: int, prompt_words: int, answer_words: int, bases: Any, count: int, tmp_path: Path
+) -> None:
+    data = tmp_path / "rows.jsonl"
+    data.write_text(
+        (json.dumps({"start": "the " * prompt_words, "text": " ".join(["good"] * answer_words)}) + "\n") * rows
+    )
+    config = load(
+        write_config(tmp_path, task={"prompt": "{start}", "train": str(data), "eval": None, "max_length": 256})
+    )
+    assert count_basis_examples(load_task(config, load_tokenizer(config)), CoreConfig(bases=bases)) == count
+
+
+def test_the_bases_come_from_the_tokens_that_predict_a_label(tmp_path: Path) -> None:
+    data = tmp_path / "rows.jsonl"
+    data.write_text((json.dumps({"start": "the film is", "text": "good"}) + "\n") * 8)
+    base = str(make_model("llama", tmp_path, num_hidden_layers=4))
+    task = {"prompt": "{start}", "train": str(data), "eval": None}
+    config = load(write_config(tmp_path, base=base, task=task, trainable="core"))
+    bases = find_bases(load_model(config), load_task(config, load_tokenizer(config)), CoreConfig(), 0)
+    # Below the last block, the prompt's other tokens have gradients too, and would raise the rank.
+    assert len(bases["model.layers.2.mlp.down_proj.V"]) == 2, "one for the answer, and one for its end"
 
 
 def test_the_gradient_keeps_the_activations_of_one_block_at_a_time(tmp_path: Path) -> None:

@@ -69,7 +69,7 @@ class CoreConfig(Section):
 
     bases: Literal["gradient", "weights", "inputs"] = key(
         "gradient",
-        "Where U and V come from. `gradient` learns most: one replica backpropagates 64 examples, once. "
+        "Where U and V come from. `gradient` learns most: one replica backpropagates 64 to 512 examples, once. "
         "`weights` and `inputs` need no backward pass.",
         fixed=True,
     )

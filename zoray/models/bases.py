@@ -1,7 +1,7 @@
 """Finds the bases U and V of the cores in a model's layers (`zoray.models.layer_cores`).
 
-One replica does this before the first step, on 96 examples. It records a few tokens of each example in each layer,
-computes candidates for U and V from them, shares the trained numbers among the layers, and scales U.
+One replica does this before the first step. In each layer it records about 512 tokens that predict a label. From these
+it computes candidates for U and V, shares the trained numbers among the layers, and scales U.
 """
 
 from __future__ import annotations
@@ -29,16 +29,19 @@ from zoray.forward.proof import find_loss
 from zoray.forward.rows import blocks_of
 from zoray.models.layer_cores import MAX_RANK, Bases, add_cores, cores_of, linear_shape, remove_cores
 
-BASIS_EXAMPLES, SCALE_EXAMPLES = 64, 32
-"""Examples from which the bases are computed, and other ones on which their scale is measured."""
+_FEWEST_EXAMPLES, SCALE_EXAMPLES = 64, 32
+"""The bases come from at least 64 examples. Their scale is measured on 32 others."""
 
 _ROWS, _TOKENS = 2, 8
-"""Examples that run together, and tokens that are recorded of each."""
+"""Examples that run together, and the most tokens that are recorded of each."""
+
+_MOST_READ = 64 * 512
+"""More than 64 examples are taken only up to this many tokens, because all other replicas wait for the bases."""
 
 _MORE_DRAWS = 7
 """How often more answers are sampled if too few of them differ in their rewards."""
 
-_RIDGE = 1e-3
+_RIDGE = 1e-4
 """Whitening shrinks the directions that have more than this share of the inputs' variance."""
 
 _EPSILON = 0.1
@@ -69,19 +72,20 @@ def find_bases(model: Any, task: Task, settings: CoreConfig, seed: int) -> Bases
     """
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
-        order = np.resize(torch.randperm(task.train_size).numpy(), BASIS_EXAMPLES + SCALE_EXAMPLES)
-        examples, for_scale = (_batches(model, task, ids) for ids in np.split(order, [BASIS_EXAMPLES]))
+        count = count_basis_examples(task, settings)
+        order = np.resize(torch.randperm(task.train_size).numpy(), count + SCALE_EXAMPLES)
+        examples, for_scale = (_batches(model, task, ids) for ids in np.split(order, [count]))
         for _ in range(_MORE_DRAWS if settings.bases == "gradient" else 0):
             # Where rewards are rare, most answers have a weight of 0.
-            if sum(len(weights) for _, weights in examples if weights.any()) < BASIS_EXAMPLES // 4:
-                examples += _batches(model, task, torch.randint(task.train_size, (BASIS_EXAMPLES,)).numpy())
+            if sum(len(weights) for _, weights in examples if weights.any()) < count // 4:
+                examples += _batches(model, task, torch.randint(task.train_size, (count,)).numpy())
         run, layers = find_loss(model, examples[-1][0]), _output_layers(model, examples[-1][0])
         recorded = _record(run, task, layers, examples, backward=settings.bases == "gradient")
         found = {}
         for name, pairs in recorded.items():
             x, y = (torch.cat(each).float() for each in zip(*pairs, strict=True))
             if settings.bases == "gradient":
-                found[name] = _from_gradient(x, y, settings.numbers)
+                found[name] = _from_gradient(x, y, count / settings.numbers)
             else:
                 found[name] = _from_forward(x, y, _weight(layers[name], model) if settings.bases == "weights" else None)
         bases: dict[str, torch.Tensor] = {}
@@ -91,6 +95,20 @@ def find_bases(model: Any, task: Task, settings: CoreConfig, seed: int) -> Bases
     if not 0 < slope < torch.inf:
         raise _no_gradient(task)
     return {key: (each * (_SLOPE / slope) if key.endswith(".U") else each).contiguous() for key, each in bases.items()}
+
+
+def count_basis_examples(task: Task, settings: CoreConfig) -> int:
+    """How many examples the bases come from: 64, or up to 512 for a gradient of short answers.
+
+    Short answers leave room to record more examples in the same memory.
+    """
+    if settings.bases != "gradient" or isinstance(task, Reward):
+        return _FEWEST_EXAMPLES
+    ids = task.first(0, _FEWEST_EXAMPLES)
+    recorded = int(_predicts_label(task.batch(ids)).sum(1).clamp(1, _TOKENS).sum())
+    fitting = _FEWEST_EXAMPLES * _TOKENS * len(ids) // recorded
+    count = min(fitting, int(_MOST_READ / task.tokens_per_example), task.train_size - SCALE_EXAMPLES)
+    return max(_FEWEST_EXAMPLES, count - count % _ROWS)
 
 
 def allocate_ranks(worth: Mapping[str, torch.Tensor], numbers: int) -> Counter[str]:
@@ -111,6 +129,11 @@ def _batches(model: Any, task: Task, ids: Any) -> list[Weighted]:
     else:
         found = [(task.batch(some), torch.ones(_ROWS)) for some in task.longest_first(ids).reshape(-1, _ROWS)]
     return [({key: each.to(model.device) for key, each in batch.items()}, weights) for batch, weights in found]
+
+
+def _predicts_label(batch: Batch) -> torch.Tensor:
+    """Whether the next token is a label, bool (rows, width)."""
+    return functional.pad(batch["labels"][:, 1:] != IGNORED, (0, 1))
 
 
 def _upper_blocks(model: nn.Module) -> list[nn.Module]:
@@ -144,13 +167,14 @@ def _record(
 ) -> dict[str, list[tuple[torch.Tensor, torch.Tensor]]]:
     """Each layer's inputs (tokens, in) and outputs (tokens, out) at the tokens that predict a label.
 
-    With `backward`, it records output gradients instead of outputs, at the tokens that add most to the gradient.
+    With `backward`, it records output gradients instead of outputs. Of a long answer it then takes the tokens that add
+    most to the gradient.
     """
     recorded: dict[str, list[tuple[torch.Tensor, torch.Tensor]]] = {}
 
     def keep(name: str, x: torch.Tensor, y: torch.Tensor) -> None:
         x, y = (each.reshape(*batch["labels"].shape, -1).float() for each in (x, y))
-        importance = x.norm(dim=2) * y.norm(dim=2) if backward else (batch["labels"][:, 1:] != IGNORED).float()
+        importance = _predicts_label(batch) * (x.norm(dim=2) * y.norm(dim=2) if backward else 1.0)
         values, places = importance.topk(min(_TOKENS, importance.shape[1]))
         x, y = (each.take_along_dim(places[..., None], 1)[values > 0].to("cpu", torch.bfloat16) for each in (x, y))
         if len(x) and y.isfinite().all():
@@ -188,7 +212,7 @@ def _gradients_block_by_block(model: Any) -> Iterator[None]:
         yield
 
 
-def _from_gradient(x: torch.Tensor, d: torch.Tensor, numbers: int) -> _Candidates:
+def _from_gradient(x: torch.Tensor, d: torch.Tensor, examples_per_number: float) -> _Candidates:
     """The singular vectors of the gradient d^T x, with whitened inputs x (tokens, in). d is (tokens, out).
 
     The plain gradient lies mostly along what all inputs have in common, so its singular vectors move all answers alike.
@@ -204,7 +228,7 @@ def _from_gradient(x: torch.Tensor, d: torch.Tensor, numbers: int) -> _Candidate
     v *= (reach := (x @ v.t()).norm(dim=0)).min() / reach[:, None]  # all rows of V give outputs of one size
     # Each trained number changes the loss about as much as any other.
     effect = ((d @ u).square().t() @ (x @ v.t()).square()).mean(1)
-    return _Candidates(u / (effect * numbers / BASIS_EXAMPLES).sqrt(), v, values.square())
+    return _Candidates(u / (effect / examples_per_number).sqrt(), v, values.square())
 
 
 def _from_forward(x: torch.Tensor, y: torch.Tensor, weight: torch.Tensor | None) -> _Candidates:
