@@ -59,13 +59,13 @@ class FakeGPU(TorchDispatchMode):
     Attributes:
         fake: makes fake tensors.
         kernels: what a GPU would have run so far.
-        labelled: tokens of each row that have a label; None: all. Fake tensors have no values that could tell.
+        labels_per_row: None if all tokens have a label. Fake tensors have no values that could tell.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.fake, self.kernels, self._patches = FakeTensorMode(allow_non_fake_inputs=True), list[Kernel](), ExitStack()
-        self.labelled: int | None = None
+        self.labels_per_row: int | None = None
 
     @classmethod
     def ignore_compile_internals(cls) -> bool:
@@ -132,7 +132,7 @@ class FakeGPU(TorchDispatchMode):
 
     def _nonzero(self, fake: Any, function: Any, tensor: torch.Tensor) -> torch.Tensor:
         """Stands in for `nonzero`, which finds the tokens that have a label."""
-        count = tensor.numel() if self.labelled is None else len(tensor) * self.labelled
+        count = tensor.numel() if self.labels_per_row is None else len(tensor) * self.labels_per_row
         return tensor.new_empty(count, tensor.dim(), dtype=torch.int64)
 
     def _compiled(self, graph: GraphLowering) -> Any:

@@ -102,11 +102,11 @@ def make_prober(model: Any) -> Prober:
 
 
 def run_passes(
-    name: str, layers: int, rows: int = ROWS, tokens: int = TOKENS, labelled: int | None = None
+    name: str, layers: int, rows: int = ROWS, tokens: int = TOKENS, labels_per_row: int | None = None
 ) -> dict[str, list[Kernel]]:
     """The kernels of a pass in which each row has its own direction and sign, and of the same rows without."""
     with FakeGPU() as gpu, torch.no_grad():
-        model, gpu.labelled = make_model(name, layers, gpu), labelled
+        model, gpu.labels_per_row = make_model(name, layers, gpu), labels_per_row
         prober, batch = make_prober(model), make_batch(rows, tokens)
         points = [((0, row // 2), 1 - row % 2 * 2) for row in range(rows)]
         prober.model.compiled, compiled = CompiledForward(model), CompiledForward(model)
@@ -207,14 +207,16 @@ def estimated(name: str, verbose: bool) -> list[Row]:
     return rows
 
 
-def short_rows(what: str, labelled: int | None, verbose: bool) -> Row:
+def short_rows(what: str, labels_per_row: int | None, verbose: bool) -> Row:
     """How many more examples a second a pass of 16 directions tries than one of a single direction."""
-    run = partial(run_passes, tokens=SHORT, labelled=labelled)
+    run = partial(run_passes, tokens=SHORT, labels_per_row=labels_per_row)
     few, many = (estimate(partial(run, rows=rows), "SmolLM2-135M", verbose)["pass"] for rows in (8, 128))
     speeds = {device: 16 * few[device] / many[device] for device in BANDWIDTH}
     text = "; ".join(f"{device} {speed:.1f}" for device, speed in speeds.items())
     figure = f"estimate, SmolLM2-135M, {what}: examples a second, 16 directions of 4 examples in a pass / 1 direction"
-    return Row(figure, text, "≥ 8", min(speeds.values()) >= 8) if labelled else Row(figure, text, "reported", None)
+    if labels_per_row is None:
+        return Row(figure, text, "reported", None)
+    return Row(figure, text, "≥ 8", min(speeds.values()) >= 8)
 
 
 def main() -> None:
@@ -225,7 +227,7 @@ def main() -> None:
     warnings.simplefilter("ignore")  # torch's, of fake tensors
     rows = [row for name in ("OPT-13B", "Llama-8B") for row in estimated(name, verbose)]
     rows.append(short_rows("SST-2, one label a row", 1, verbose))
-    rows.append(short_rows("rows as short, every token a label", None, verbose))
+    rows.append(short_rows("SST-2's row length, all tokens labelled", None, verbose))
     one = {device: update(5120**2, 16).seconds(device) / 5120**2 * 1e12 for device in BANDWIDTH}
     text = "; ".join(f"{device} {time:.1f} ps" for device, time in one.items())
     rows.append(Row("estimate: update of one weight in bfloat16", text, "≤ 3 ps", max(one.values()) <= 3))

@@ -90,7 +90,7 @@ class RunConfig(Section):
     learning_rate: float | None = key(
         None,
         "`mezo` and `fzoo` need one; `zoray tune` finds it. The other methods have a default, 0.1 with `curvature`. "
-        "For cores in the layers it falls with `max_steps`.",
+        "Cores in the layers have 0.01 up to 20 steps and less in longer runs; with rewards, 0.02.",
         fixed=True,
         ge=0,
     )

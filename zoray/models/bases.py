@@ -1,7 +1,7 @@
 """Finds the bases U and V of the cores in a model's layers (`zoray.models.layer_cores`).
 
-One replica does this before the first step. In each layer it records about 512 tokens that predict a label. From these
-it computes candidates for U and V, shares the trained numbers among the layers, and scales U.
+One replica does this before the first step. In each layer it records up to about 512 tokens that predict a label. From
+these it computes candidates for U and V, shares the trained numbers among the layers, and scales U.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from zoray.forward.proof import find_loss
 from zoray.forward.rows import blocks_of
 from zoray.models.layer_cores import MAX_RANK, Bases, add_cores, cores_of, linear_shape, remove_cores
 
-_FEWEST_EXAMPLES, SCALE_EXAMPLES = 64, 32
+_MIN_EXAMPLES, SCALE_EXAMPLES = 64, 32
 """The bases come from at least 64 examples. Their scale is measured on 32 others."""
 
 _ROWS, _TOKENS = 2, 8
 """Examples that run together, and the most tokens that are recorded of each."""
 
-_MOST_READ = 64 * 512
-"""More than 64 examples are taken only up to this many tokens, because all other replicas wait for the bases."""
+_MAX_BASIS_TOKENS = 64 * 512
+"""Token budget of the examples, because other replicas wait for the bases. 64 examples are always taken."""
 
 _MORE_DRAWS = 7
 """How often more answers are sampled if too few of them differ in their rewards."""
@@ -98,17 +98,14 @@ def find_bases(model: Any, task: Task, settings: CoreConfig, seed: int) -> Bases
 
 
 def count_basis_examples(task: Task, settings: CoreConfig) -> int:
-    """How many examples the bases come from: 64, or up to 512 for a gradient of short answers.
-
-    Short answers leave room to record more examples in the same memory.
-    """
+    """How many examples the bases come from: 64, or up to 512 with `bases: gradient` and short answers."""
     if settings.bases != "gradient" or isinstance(task, Reward):
-        return _FEWEST_EXAMPLES
-    ids = task.first(0, _FEWEST_EXAMPLES)
+        return _MIN_EXAMPLES
+    ids = task.first(0, _MIN_EXAMPLES)
     recorded = int(_predicts_label(task.batch(ids)).sum(1).clamp(1, _TOKENS).sum())
-    fitting = _FEWEST_EXAMPLES * _TOKENS * len(ids) // recorded
-    count = min(fitting, int(_MOST_READ / task.tokens_per_example), task.train_size - SCALE_EXAMPLES)
-    return max(_FEWEST_EXAMPLES, count - count % _ROWS)
+    fit_in_memory = _MIN_EXAMPLES * _TOKENS * len(ids) // recorded  # the memory that 64 long answers take
+    count = min(fit_in_memory, int(_MAX_BASIS_TOKENS / task.tokens_per_example), task.train_size - SCALE_EXAMPLES)
+    return max(_MIN_EXAMPLES, count - count % _ROWS)
 
 
 def allocate_ranks(worth: Mapping[str, torch.Tensor], numbers: int) -> Counter[str]:
