@@ -114,10 +114,8 @@ def _from_pretrained(
             **source, config=settings, dtype=getattr(torch, config.dtype), output_loading_info=True,
             **({"quantization_config": few, "device_map": {"": device}} if few else {}),
         )  # fmt: skip
-    except ZorayError:
-        raise
     except Exception as error:
-        if out_of_memory(error):
+        if isinstance(error, ZorayError) or out_of_memory(error):
             raise
         raise explain(config, error) from error
     new = sorted(report["missing_keys"])
@@ -222,10 +220,8 @@ def blank_model(config: RunConfig) -> nn.Module:
             settings = _settings(config, source, {})
             require_kind(config, settings, auto)
             model: nn.Module = auto.from_config(settings, trust_remote_code=config.trust_remote_code)
-    except ZorayError:
-        raise
     except Exception as error:
-        if out_of_memory(error):
+        if isinstance(error, ZorayError) or out_of_memory(error):
             raise
         raise explain(config, error) from error
     return model
