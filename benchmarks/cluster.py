@@ -14,12 +14,19 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
+
+import psutil
 
 from benchmarks.common import Row, small_run, write_section
-from benchmarks.elastic import ROOT, rows, zoray
+from benchmarks.elastic import ROOT, rows, start, zoray
 
-STEPS, DIRECTIONS, PAIRS = 40, 16, 3
+STEPS, REAL_STEPS, DIRECTIONS, PAIRS = 40, 8, 16, 3
+
+VARIANTS = ("directions_per_pass=1", "directions=64")
+"""Both give a step more passes, so that the wait for its last pass counts less."""
 
 FORWARDS = """
 import sys, time, torch, transformers
@@ -37,9 +44,22 @@ print((done - 1) / (time.time() - began))
 """Forwards a second in one process, until a time."""
 
 
-def run(folder: Path, name: str, replicas: int, settings: list[str], steps: int = STEPS) -> Path:
+class Steps(NamedTuple):
+    """Some steps of a run.
+
+    Attributes:
+        waiting: share of their `seconds` in which a replica has no work.
+        others: share of their processor time that is not the replicas': Ray, the coordinator and the command.
+    """
+
+    seconds: float
+    waiting: float
+    others: float
+
+
+def run(folder: Path, name: str, replicas: int, settings: list[str]) -> Path:
     """One run; returns its folder."""
-    keys = [f"run_name={name}", f"max_steps={steps}", f"replicas={replicas}"]
+    keys = [f"run_name={name}", f"max_steps={STEPS}", f"replicas={replicas}"]
     done = zoray("train", *settings, *keys, folder=folder)
     assert done.returncode == 0, done.stderr
     return folder / "runs" / name
@@ -55,23 +75,62 @@ def allowed(model: str) -> float:
     return speeds[1] / speeds[0]
 
 
+def processor_seconds(command: psutil.Process) -> tuple[float, float]:
+    """Processor time that a command has used so far: in its replicas, and in all of its other processes."""
+    replicas = others = 0.0
+    for process in [command, *command.children(recursive=True)]:
+        with suppress(psutil.NoSuchProcess):
+            seconds = sum(process.cpu_times()[:2])
+            if "ReplicaActor" in " ".join(process.cmdline()):
+                replicas += seconds
+            else:
+                others += seconds
+    return replicas, others
+
+
+def watched(settings: list[str]) -> Steps:
+    """Time the steps of a run, without the first two and the last."""
+    with tempfile.TemporaryDirectory() as made:
+        path, used = Path(made) / "runs" / "watched", []
+        process = start(Path(made), "train", *settings, "run_name=watched", f"max_steps={REAL_STEPS}")
+        for step in (2, REAL_STEPS - 1):
+            while len(rows(path)) < step:
+                assert process.poll() is None, (Path(made) / "output.txt").read_text()
+                time.sleep(0.2)
+            used.append(processor_seconds(psutil.Process(process.pid)))
+        assert process.wait() == 0
+        found = rows(path)[2:-1]
+    seconds, waiting = (sum(row[key] for row in found) for key in ("seconds", "wait_seconds"))
+    replicas, others = (after - before for before, after in zip(*used, strict=True))
+    return Steps(seconds, waiting / seconds, others / (replicas + others))
+
+
 def real_model(model: str, data: str) -> None:
-    """Add the speed of two replicas of a real model to the section."""
-    path = str(Path(model).resolve())
+    """Add the speed of two replicas of a real model to the section, and where the rest of their time goes."""
+    path = Path(model).resolve()
     settings = [str(ROOT / "benchmarks" / "real.yaml"), f"model={path}", f"task.train={Path(data).resolve()}"]
     settings += ["threads_per_replica=1", "method=mezo", "learning_rate=1e-7"]
-    ratios, limits = [], []
-    with tempfile.TemporaryDirectory() as made:
-        for pair in range(2):
-            limits.append(allowed(path))
-            found = [rows(run(Path(made), f"pair{pair}-{n}", n, settings, 6))[2:] for n in (1, 2)]
-            one, two = (statistics.median(row["seconds"] for row in each) for each in found)
-            ratios.append(one / two)
-    ratio, limit = statistics.mean(ratios), statistics.mean(limits)
-    text = f"{ratio:.2f} of {limit:.2f} ({ratio / limit:.2f})"
-    figure = f"{Path(model).name}: speed of 2 replicas / 1, of what the machine allows"
-    rest = [Row(figure, text, "≥ 0.97", ratio >= 0.97 * limit)]
-    write_section("cluster", "Between coordinator and replicas", "python -m benchmarks.cluster", rest, add=True)
+    limits, ratios, runs = [], [], list[Steps]()
+    for _ in range(PAIRS):
+        limits.append(allowed(str(path)))
+        one, two = (watched([*settings, f"replicas={replicas}"]) for replicas in (1, 2))
+        ratios.append(one.seconds / two.seconds)
+        runs.append(two)
+    shares = [ratio / limit for ratio, limit in zip(ratios, limits, strict=True)]
+    text = f"{spread(shares)}; {statistics.median(ratios):.2f} of {statistics.median(limits):.2f}"
+    figure = f"{path.name}: speed of 2 replicas / 1, of what the machine allows"
+    result = [Row(figure, text, "≥ 0.97", statistics.median(shares) >= 0.97)]
+    variants = {f"one run with `{key}`": [watched([*settings, "replicas=2", key])] for key in VARIANTS}
+    for name, found in {"defaults": runs, **variants}.items():
+        waiting, others = (statistics.median(each) for each in list(zip(*found, strict=True))[1:])
+        figure = f"2 replicas, {name}: share of a step they wait; share of processor time in other processes"
+        result.append(Row(figure, f"{waiting:.1%}; {others:.1%}", "reported", None))
+    write_section("cluster", "Between coordinator and replicas", "python -m benchmarks.cluster", result, add=True)
+
+
+def spread(ratios: list[float]) -> str:
+    """Median, smallest and largest."""
+    return f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
 
 
 def main() -> None:
@@ -93,7 +152,6 @@ def main() -> None:
         ledger = (path / "ledger" / "commits.bin").read_bytes()
         header = 16 + int.from_bytes(ledger[8:12], "little") + 32
         exchanged = (found[-1]["sent"] + found[-1]["received"]) / (STEPS * DIRECTIONS)
-    spread = f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
     title, beyond = f"{DIRECTIONS} directions", f"{statistics.median(overheads):.0f} ms"
     result = [
         Row(f"ledger per step of {title}, default method", f"{(len(ledger) - header) / STEPS:.0f} B", "≤ 128 B",
@@ -101,7 +159,7 @@ def main() -> None:
         Row("sent and received per direction, commits included", f"{exchanged:.0f} B", "≤ 128 B", exchanged <= 128),
         Row(f"time of a step beyond its probes, {title}, 2 replicas", beyond, "reported", None),
         Row("of which writing the commit", f"{statistics.median(commits):.1f} ms", "reported", None),
-        Row("speed of 2 replicas / 1, a core each", spread, "≥ 1.9", statistics.median(ratios) >= 1.9),
+        Row("speed of 2 replicas / 1, a core each", spread(ratios), "≥ 1.9", statistics.median(ratios) >= 1.9),
     ]  # fmt: skip
     write_section("cluster", "Between coordinator and replicas", "python -m benchmarks.cluster", result)
 
