@@ -80,15 +80,13 @@ def find_bases(model: Any, task: Task, settings: CoreConfig, seed: int) -> Bases
             if sum(len(weights) for _, weights in examples if weights.any()) < count // 4:
                 examples += _batches(model, task, torch.randint(task.train_size, (count,)).numpy())
         run, layers = find_loss(model, examples[-1][0]), _output_layers(model, examples[-1][0])
-        recorded = _record(run, task, layers, examples, backward=settings.bases == "gradient")
-        found = {}
-        for name, pairs in recorded.items():
-            x, y = (torch.cat(each).float() for each in zip(*pairs, strict=True))
+        found, bases = {}, dict[str, torch.Tensor]()
+        for name, recorded in _record(run, task, layers, examples, backward=settings.bases == "gradient").items():
+            y, x = (each.float() for each in recorded.split(linear_shape(layers[name]), 1))
             if settings.bases == "gradient":
                 found[name] = _from_gradient(x, y, count / settings.numbers)
             else:
                 found[name] = _from_forward(x, y, _weight(layers[name], model) if settings.bases == "weights" else None)
-        bases: dict[str, torch.Tensor] = {}
         for name, rank in allocate_ranks({name: each.worth for name, each in found.items()}, settings.numbers).items():
             bases |= {f"{name}.U": found[name].u[:, :rank], f"{name}.V": found[name].v[:rank]}
         slope = _typical_slope(run, task, bases, for_scale)
@@ -102,7 +100,7 @@ def count_basis_examples(task: Task, settings: CoreConfig) -> int:
     if settings.bases != "gradient" or isinstance(task, Reward):
         return _MIN_EXAMPLES
     ids = task.first(0, _MIN_EXAMPLES)
-    recorded = int(_predicts_label(task.batch(ids)).sum(1).clamp(1, _TOKENS).sum())
+    recorded = _count_recorded(task.batch(ids))
     fit_in_memory = _MIN_EXAMPLES * _TOKENS * len(ids) // recorded  # the memory that 64 long answers take
     count = min(fit_in_memory, int(_MAX_BASIS_TOKENS / task.tokens_per_example), task.train_size - SCALE_EXAMPLES)
     return max(_MIN_EXAMPLES, count - count % _ROWS)
@@ -133,6 +131,11 @@ def _predicts_label(batch: Batch) -> torch.Tensor:
     return functional.pad(batch["labels"][:, 1:] != IGNORED, (0, 1))
 
 
+def _count_recorded(batch: Batch) -> int:
+    """The most tokens of a batch that a layer records."""
+    return int(_predicts_label(batch).sum(1).clamp(1, _TOKENS).sum())
+
+
 def _upper_blocks(model: nn.Module) -> list[nn.Module]:
     """The blocks that get cores: the upper half. Lower cores did not help, and would double the backward pass."""
     blocks = blocks_of(model.get_decoder())  # type: ignore[operator]
@@ -161,21 +164,24 @@ def _output_layers(model: Any, batch: Batch) -> dict[str, nn.Module]:
 
 def _record(
     run: ModelLoss, task: Task, layers: Mapping[str, nn.Module], examples: Sequence[Weighted], *, backward: bool
-) -> dict[str, list[tuple[torch.Tensor, torch.Tensor]]]:
-    """Each layer's inputs (tokens, in) and outputs (tokens, out) at the tokens that predict a label.
+) -> dict[str, torch.Tensor]:
+    """Each layer's outputs and inputs (tokens, out + in) at the tokens that predict a label.
 
     With `backward`, it records output gradients instead of outputs. Of a long answer it then takes the tokens that add
     most to the gradient.
     """
-    recorded: dict[str, list[tuple[torch.Tensor, torch.Tensor]]] = {}
+    # Allocated once: thousands of small tensors between the activations would fragment the heap.
+    most, counts = sum(_count_recorded(batch) for batch, _ in examples), Counter[str]()
+    buffers = {name: torch.empty(most, sum(linear_shape(layers[name]) or ()), dtype=torch.bfloat16) for name in layers}
 
     def keep(name: str, x: torch.Tensor, y: torch.Tensor) -> None:
         x, y = (each.reshape(*batch["labels"].shape, -1).float() for each in (x, y))
         importance = _predicts_label(batch) * (x.norm(dim=2) * y.norm(dim=2) if backward else 1.0)
         values, places = importance.topk(min(_TOKENS, importance.shape[1]))
-        x, y = (each.take_along_dim(places[..., None], 1)[values > 0].to("cpu", torch.bfloat16) for each in (x, y))
-        if len(x) and y.isfinite().all():
-            recorded.setdefault(name, []).append((x, y))
+        new = torch.cat([each.take_along_dim(places[..., None], 1)[values > 0] for each in (y, x)], 1)
+        if 0 < len(new) <= most - counts[name] and new.isfinite().all():  # a layer may run twice in a forward
+            buffers[name][counts[name] :][: len(new)] = new
+            counts[name] += len(new)
 
     def watch(name: str, _: nn.Module, inputs: tuple[torch.Tensor, ...], output: Any) -> None:
         if not backward:
@@ -193,7 +199,7 @@ def _record(
                 with _gradients_block_by_block(run.model):
                     losses: Any = task.objective.by_example(run(batch), batch).sums
                     losses.backward(weights.to(losses))
-    return recorded
+    return {name: buffers[name][:count] for name, count in counts.items()}
 
 
 @contextmanager
