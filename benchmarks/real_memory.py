@@ -1,0 +1,78 @@
+"""Peak memory of a replica on a real model, against inference: python -m benchmarks.real_memory MODEL DATA.
+
+DATA is SST-2's train.jsonl. Each figure is the largest resident size of a new process after it has loaded the model.
+A replica prepares its core, proves its fast path and takes two steps. Inference predicts the next token of the same
+prompts, 16 rows at a time like the replica.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import statistics
+import sys
+from pathlib import Path
+
+import torch
+
+import zoray
+from benchmarks.common import Row, write_section
+from benchmarks.memory import resident, spread
+from benchmarks.real import forward_only
+from zoray.config import load
+from zoray.data.examples import sample_ids
+from zoray.data.load import Batches, load_task
+from zoray.models.core_file import make_core_file, with_core
+from zoray.models.load import load_model, load_tokenizer
+
+ROUNDS, STEPS = 3, 2
+
+TRAINED = {
+    "all weights": [],
+    "the core before the head, 256 examples": ["trainable=core", "per_direction_batch_size=32"],
+    "cores in the layers, with the backward pass for their bases": ["trainable.core.bases=gradient"],
+}
+
+
+def peak(keys: list[str], train: bool) -> float:
+    """MiB of this process while it trains, or else while it runs inference."""
+    torch.set_num_threads(1)
+    config = load(Path(__file__).with_name("real.yaml"), [*keys, f"max_steps={STEPS}"])
+    task, model = load_task(config, load_tokenizer(config)), load_model(config)
+    Path("/proc/self/clear_refs").write_text("5")  # the peak so far counts the model's file too
+    if train:
+        model = with_core(config, model, make_core_file(config, model, task))
+        replica, batches = zoray.Replica(model, config.seed, objective=task.objective), Batches(config, task, model)
+        replica.prove(batches.first())
+        list(forward_only(config, replica, task, batches))
+    else:
+        for step in range(STEPS):
+            for ids in task.longest_first(sample_ids(config.seed, task.train_size, step, 64)).reshape(-1, 8):
+                batch = task.batch([*ids, *ids])
+                with torch.no_grad():
+                    model(batch["input_ids"], batch["attention_mask"], logits_to_keep=1)
+    return resident("VmHWM")
+
+
+def measure(keys: list[str], train: bool) -> float:
+    """`peak` in a new process."""
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        return pool.apply(peak, (keys, train))
+
+
+def main() -> None:
+    """Measure and write the section `real-memory` of RESULTS.md."""
+    if len(sys.argv) != 3:
+        sys.exit(__doc__)
+    files = [f"model={Path(sys.argv[1]).resolve()}", f"task.train={Path(sys.argv[2]).resolve()}"]
+    rows = []
+    for name, keys in TRAINED.items():
+        pairs = [(measure([*files, *keys], True), measure([*files, *keys], False)) for _ in range(ROUNDS)]
+        ratios = [training / inference for training, inference in pairs]
+        sizes = " / ".join(f"{statistics.median(each):,.0f} MiB" for each in zip(*pairs, strict=True))
+        met = statistics.median(ratios) <= 1.05
+        rows.append(Row(f"{name} / inference", f"{spread(ratios)}; {sizes}", "≤ 1.05", met))
+    write_section("real-memory", "Memory on a real model", "python -m benchmarks.real_memory", rows)
+
+
+if __name__ == "__main__":
+    main()
