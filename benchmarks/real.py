@@ -57,6 +57,9 @@ METHODS: dict[str, tuple[str, float | None, list[str]]] = {
             ("weights", "forward passes"),
         )
     },
+    "cores in the layers, `bases: gradient`, 100 steps": (
+        "one gradient, then forward passes", None, ["trainable.core.bases=gradient", "max_steps=100"]
+    ),
     "`trainable: full`": ("forward passes", None, ["max_steps=40"]),
     "`trainable: full`, 200 steps": ("forward passes", None, ["max_steps=200"]),
     MEZO: (
