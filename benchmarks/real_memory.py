@@ -8,6 +8,7 @@ prompts, 16 rows at a time like the replica.
 from __future__ import annotations
 
 import multiprocessing
+import os
 import statistics
 import sys
 from pathlib import Path
@@ -63,6 +64,7 @@ def main() -> None:
     """Measure and write the section `real-memory` of RESULTS.md."""
     if len(sys.argv) != 3:
         sys.exit(__doc__)
+    os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0")  # as `zoray train` does; for both sides
     files = [f"model={Path(sys.argv[1]).resolve()}", f"task.train={Path(sys.argv[2]).resolve()}"]
     rows = []
     for name, keys in TRAINED.items():

@@ -12,8 +12,6 @@ from zoray.config import RunConfig
 from zoray.errors import ResourceError
 from zoray.runs import RunFolder
 
-_OBJECT_STORE_BYTES = 100 << 20
-
 
 def connect() -> bool:
     """Start or join Ray; returns whether Ray was started for this run alone.
@@ -23,6 +21,8 @@ def connect() -> bool:
     """
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
+    # For the replicas of a Ray that starts here: malloc's thread cache keeps freed activations from being reused.
+    os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0")
     warnings.filterwarnings("ignore", category=FutureWarning, module="ray")
     import ray
 
@@ -36,7 +36,7 @@ def connect() -> bool:
     if ray.is_initialized():
         return not address
     # Without an address, Ray would join a cluster that `ray start` has left on this machine.
-    alone: dict[str, Any] = {"include_dashboard": False, "object_store_memory": _OBJECT_STORE_BYTES}
+    alone: dict[str, Any] = {"include_dashboard": False, "object_store_memory": 100 << 20}
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
     if not address:  # Ray's processes inherit it: a closed terminal must not end them before the run
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
