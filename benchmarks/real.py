@@ -1,11 +1,12 @@
 """What a real model learns of real tasks: python -m benchmarks.real MODEL DATA [options].
 
     python ../shared/tools/smollm2.py /tmp/SmolLM2-135M-Instruct
-    nice python -m benchmarks.real /tmp/SmolLM2-135M-Instruct ../shared/data --tasks sst2 trec --seeds 0 1 2
+    nice python -m benchmarks.real /tmp/SmolLM2-135M-Instruct ../shared/data
 
 MODEL is a Hugging Face folder. DATA has a folder for each task, with train.jsonl and validation.jsonl. Each run adds a
-line to benchmarks/real.jsonl when it ends, and is not repeated, so the command can be stopped and started again. The
-table in RESULTS.md and docs/learning.svg are made of all lines.
+line to benchmarks/real.jsonl when it ends, and is not repeated, so the command can be stopped and started again.
+Without options it makes the runs that the table of docs/learning.md lacks. That table, docs/learning.svg and the
+section of RESULTS.md are made of all lines.
 """
 
 from __future__ import annotations
@@ -13,10 +14,12 @@ from __future__ import annotations
 import argparse
 import json
 import math
+import re
 import time
 from collections.abc import Iterator
+from itertools import product
 from pathlib import Path
-from statistics import mean
+from statistics import mean, median
 from typing import Any
 
 import torch
@@ -36,7 +39,7 @@ from zoray.models.core_file import make_core_file, with_core
 from zoray.models.load import load_model, load_tokenizer
 from zoray.protocol.messages import PassResult
 
-LINES = Path(__file__).with_name("real.jsonl")
+LINES, DOCS = Path(__file__).with_name("real.jsonl"), Path(__file__).parents[1] / "docs"
 LORA = "trainable={lora: {r: 8, lora_alpha: 16, target_modules: all-linear}}"
 
 EXAMPLES, BACKWARD, POINTS = 16, 3, 5
@@ -81,6 +84,23 @@ METHODS: dict[str, tuple[str, float | None, list[str]]] = {
     "AdamW on all weights, rate 2e-5": ("backpropagation", 2e-5, ["max_steps=60"]),
 }  # fmt: skip
 """How each method learns, AdamW's rate, and keys of its configuration."""
+
+TASKS = {"sst2": "SST-2", "trec": "TREC", "cb": "CB", "rte": "RTE"}
+
+
+def compared(task: str) -> dict[str, str]:
+    """The rows of the table in docs/learning.md, each with its method for a task."""
+    return {
+        "**`trainable: core`**": CORE_METHOD,
+        "cores in the layers, bases from a gradient": "cores in the layers, `bases: gradient`",
+        "cores in the layers, bases from the weights": "cores in the layers, `bases: weights`",
+        "`trainable: full`": "`trainable: full`",
+        "`full`, one direction per example (GRZO)": "`trainable: full`, one direction per example",
+        "`full`, `method: fzoo`": "FZOO, 8 directions on 8 examples, rate 0.01",
+        "MeZO as published": f"{PUBLISHED}, 165 steps" if task in ("cb", "rte") else PUBLISHED,  # their rows are long
+        "LoRA with AdamW": LORA_METHOD,
+        "AdamW on all weights": "AdamW on all weights, rate 2e-5",
+    }
 
 
 def evaluate(replica: zoray.Replica, task: Task, batches: Batches) -> Evaluation:
@@ -213,6 +233,20 @@ def table(found: dict[str, dict[str, list[Any]]]) -> list[Row]:
     return rows
 
 
+def write_comparison(found: dict[str, dict[str, list[Any]]], path: Path) -> None:
+    """Replace the table of a page: the last accuracy of each seed, and the median of their minutes."""
+    tasks = [task for task in (*TASKS, *sorted(found.keys() - TASKS.keys())) if task in found]
+    lines = [["method", *(TASKS.get(task, task) for task in tasks)], ["---"] * (1 + len(tasks))]
+    for label in compared(""):
+        lines.append([label])
+        for task in tasks:
+            last = [curve[-1] for curve in found[task].get(compared(task)[label], [])]
+            percents = ", ".join(f"{100 * accuracy + 1e-6:.0f}" for _, _, accuracy, _ in last)  # a half rounds up
+            lines[-1].append(f"{percents} % ({median(each[1] for each in last):.0f} min)" if last else "")
+    text = "".join(f"| {' | '.join(line)} |\n" for line in lines)
+    path.write_text(re.sub(r"(?s)(?<=<!-- real -->\n).*(?=<!-- /real -->)", lambda _: f"\n{text}\n", path.read_text()))
+
+
 def ends(curves: list[Any]) -> list[tuple[float, ...]]:
     """The columns of the last rows of curves."""
     return list(zip(*(curve[-1] for curve in curves), strict=True))
@@ -253,28 +287,25 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("model", type=Path)
     parser.add_argument("data", type=Path)
-    parser.add_argument("--tasks", nargs="*", default=["sst2", "trec", "cb", "rte"])
-    parser.add_argument(
-        "--methods", nargs="*", default=list(METHODS), help="whole names, or parts: `core` starts its variants too"
-    )
-    parser.add_argument("--seeds", nargs="*", type=int, default=[0])
+    parser.add_argument("--tasks", nargs="*", default=list(TASKS))
+    parser.add_argument("--methods", nargs="*", help="whole names, or parts: `core` starts its variants too")
+    parser.add_argument("--seeds", nargs="*", type=int, default=[0, 1, 2])
     asked = parser.parse_args()
     LINES.touch()
-    for method in METHODS:
-        if not any(part == method if part in METHODS else part in method for part in asked.methods):
-            continue
-        for task in asked.tasks:
-            for seed in asked.seeds:
-                if all((row["task"], row["method"], row["seed"]) != (task, method, seed) for row in lines()):
-                    row = train(asked.model, asked.data / task, method, seed)
-                    print(row, flush=True)
-                    with LINES.open("a") as file:
-                        file.write(json.dumps(row) + "\n")
+    for seed, task, method in product(asked.seeds, asked.tasks, METHODS):
+        parts = compared(task).values() if asked.methods is None else asked.methods
+        wanted = any(part == method if part in METHODS else part in method for part in parts)
+        if wanted and all((row["task"], row["method"], row["seed"]) != (task, method, seed) for row in lines()):
+            row = train(asked.model, asked.data / task, method, seed)
+            print(row, flush=True)
+            with LINES.open("a") as file:
+                file.write(json.dumps(row) + "\n")
     found: dict[str, dict[str, list[Any]]] = {}
     for row in sorted(lines(), key=lambda row: (row["task"], list(METHODS).index(row["method"]), row["seed"])):
         found.setdefault(row["task"], {}).setdefault(row["method"], []).append(row["curve"])
     write_section("real", "Real models", "python -m benchmarks.real", table(found), processors())
-    draw(found, LINES.parents[1] / "docs" / "learning.svg")
+    write_comparison(found, DOCS / "learning.md")
+    draw(found, DOCS / "learning.svg")
 
 
 def processors() -> str:
