@@ -100,7 +100,7 @@ def count_basis_examples(task: Task, settings: CoreConfig) -> int:
     if settings.bases != "gradient" or isinstance(task, Reward):
         return _MIN_EXAMPLES
     ids = task.first(0, _MIN_EXAMPLES)
-    recorded = _count_recorded(task.batch(ids))
+    recorded = int(_predicts_label(task.batch(ids)).sum(1).clamp(1, _TOKENS).sum())
     fit_in_memory = _MIN_EXAMPLES * _TOKENS * len(ids) // recorded  # the memory that 64 long answers take
     count = min(fit_in_memory, int(_MAX_BASIS_TOKENS / task.tokens_per_example), task.train_size - SCALE_EXAMPLES)
     return max(_MIN_EXAMPLES, count - count % _ROWS)
@@ -129,11 +129,6 @@ def _batches(model: Any, task: Task, ids: Any) -> list[Weighted]:
 def _predicts_label(batch: Batch) -> torch.Tensor:
     """Whether the next token is a label, bool (rows, width)."""
     return functional.pad(batch["labels"][:, 1:] != IGNORED, (0, 1))
-
-
-def _count_recorded(batch: Batch) -> int:
-    """The most tokens of a batch that a layer records."""
-    return int(_predicts_label(batch).sum(1).clamp(1, _TOKENS).sum())
 
 
 def _upper_blocks(model: nn.Module) -> list[nn.Module]:
@@ -170,18 +165,17 @@ def _record(
     With `backward`, it records output gradients instead of outputs. Of a long answer it then takes the tokens that add
     most to the gradient.
     """
-    # Allocated once: thousands of small tensors between the activations would fragment the heap.
-    most, counts = sum(_count_recorded(batch) for batch, _ in examples), Counter[str]()
-    buffers = {name: torch.empty(most, sum(linear_shape(layers[name]) or ()), dtype=torch.bfloat16) for name in layers}
+    recorded: dict[str, torch.Tensor] = {}
 
     def keep(name: str, x: torch.Tensor, y: torch.Tensor) -> None:
         x, y = (each.reshape(*batch["labels"].shape, -1).float() for each in (x, y))
         importance = _predicts_label(batch) * (x.norm(dim=2) * y.norm(dim=2) if backward else 1.0)
         values, places = importance.topk(min(_TOKENS, importance.shape[1]))
         new = torch.cat([each.take_along_dim(places[..., None], 1)[values > 0] for each in (y, x)], 1)
-        if 0 < len(new) <= most - counts[name] and new.isfinite().all():  # a layer may run twice in a forward
-            buffers[name][counts[name] :][: len(new)] = new
-            counts[name] += len(new)
+        if len(new) and new.isfinite().all():
+            if name not in recorded:  # reserve room: thousands of small tensors would fragment the heap
+                recorded[name] = torch.empty(_MIN_EXAMPLES * _TOKENS, new.shape[1], dtype=torch.bfloat16)[:0]
+            recorded[name].resize_(len(recorded[name]) + len(new), new.shape[1])[-len(new) :] = new
 
     def watch(name: str, _: nn.Module, inputs: tuple[torch.Tensor, ...], output: Any) -> None:
         if not backward:
@@ -199,7 +193,7 @@ def _record(
                 with _gradients_block_by_block(run.model):
                     losses: Any = task.objective.by_example(run(batch), batch).sums
                     losses.backward(weights.to(losses))
-    return {name: buffers[name][:count] for name, count in counts.items()}
+    return recorded
 
 
 @contextmanager
