@@ -26,7 +26,7 @@ from benchmarks.elastic import ROOT, rows, start, zoray
 STEPS, REAL_STEPS, DIRECTIONS, PAIRS = 40, 8, 16, 3
 
 VARIANTS = ("directions_per_pass=1", "directions=64")
-"""Both give a step more passes, so that the wait for its last pass counts less."""
+"""Attempts to shorten the wait for the last pass of a step. Both give a step more passes."""
 
 FORWARDS = """
 import sys, time, torch, transformers
@@ -44,7 +44,7 @@ print((done - 1) / (time.time() - began))
 """Forwards a second in one process, until a time."""
 
 
-class Steps(NamedTuple):
+class StepTimes(NamedTuple):
     """Some steps of a run.
 
     Attributes:
@@ -88,7 +88,7 @@ def processor_seconds(command: psutil.Process) -> tuple[float, float]:
     return replicas, others
 
 
-def watched(settings: list[str]) -> Steps:
+def time_steps(settings: list[str]) -> StepTimes:
     """Time the steps of a run, without the first two and the last."""
     with tempfile.TemporaryDirectory() as made:
         path, used = Path(made) / "runs" / "watched", []
@@ -102,7 +102,7 @@ def watched(settings: list[str]) -> Steps:
         found = rows(path)[2:-1]
     seconds, waiting = (sum(row[key] for row in found) for key in ("seconds", "wait_seconds"))
     replicas, others = (after - before for before, after in zip(*used, strict=True))
-    return Steps(seconds, waiting / seconds, others / (replicas + others))
+    return StepTimes(seconds, waiting / seconds, others / (replicas + others))
 
 
 def real_model(model: str, data: str) -> None:
@@ -110,17 +110,18 @@ def real_model(model: str, data: str) -> None:
     path = Path(model).resolve()
     settings = [str(ROOT / "benchmarks" / "real.yaml"), f"model={path}", f"task.train={Path(data).resolve()}"]
     settings += ["threads_per_replica=1", "method=mezo", "learning_rate=1e-7"]
-    limits, ratios, runs = [], [], list[Steps]()
+    limits, ratios, runs = [], [], list[StepTimes]()
     for _ in range(PAIRS):
         limits.append(allowed(str(path)))
-        one, two = (watched([*settings, f"replicas={replicas}"]) for replicas in (1, 2))
+        one, two = (time_steps([*settings, f"replicas={replicas}"]) for replicas in (1, 2))
         ratios.append(one.seconds / two.seconds)
         runs.append(two)
     shares = [ratio / limit for ratio, limit in zip(ratios, limits, strict=True)]
-    text = f"{spread(shares)}; {statistics.median(ratios):.2f} of {statistics.median(limits):.2f}"
+    text = f"{spread(shares)}; median speed-up {statistics.median(ratios):.2f}, "
+    text += f"median limit {statistics.median(limits):.2f}"
     figure = f"{path.name}: speed of 2 replicas / 1, of what the machine allows"
     result = [Row(figure, text, "≥ 0.97", statistics.median(shares) >= 0.97)]
-    variants = {f"one run with `{key}`": [watched([*settings, "replicas=2", key])] for key in VARIANTS}
+    variants = {f"one run with `{key}`": [time_steps([*settings, "replicas=2", key])] for key in VARIANTS}
     for name, found in {"defaults": runs, **variants}.items():
         waiting, others = (statistics.median(each) for each in list(zip(*found, strict=True))[1:])
         figure = f"2 replicas, {name}: share of a step they wait; share of processor time in other processes"

@@ -88,7 +88,7 @@ METHODS: dict[str, tuple[str, float | None, list[str]]] = {
 TASKS = {"sst2": "SST-2", "trec": "TREC", "cb": "CB", "rte": "RTE"}
 
 
-def compared(task: str) -> dict[str, str]:
+def table_rows(task: str) -> dict[str, str]:
     """The rows of the table in docs/learning.md, each with its method for a task."""
     return {
         "**`trainable: core`**": CORE_METHOD,
@@ -97,7 +97,7 @@ def compared(task: str) -> dict[str, str]:
         "`trainable: full`": "`trainable: full`",
         "`full`, one direction per example (GRZO)": "`trainable: full`, one direction per example",
         "`full`, `method: fzoo`": "FZOO, 8 directions on 8 examples, rate 0.01",
-        "MeZO as published": f"{PUBLISHED}, 165 steps" if task in ("cb", "rte") else PUBLISHED,  # their rows are long
+        "MeZO as published": f"{PUBLISHED}, 165 steps" if task in ("cb", "rte") else PUBLISHED,  # long examples
         "LoRA with AdamW": LORA_METHOD,
         "AdamW on all weights": "AdamW on all weights, rate 2e-5",
     }
@@ -209,7 +209,7 @@ def table(found: dict[str, dict[str, list[Any]]]) -> list[Row]:
             before, (passes, minutes, accuracy, loss) = curves[0][0][2], (mean(each) for each in ends(curves))
             all_of_them = ", ".join(f"{curve[-1][2]:.1%}" for curve in curves)
             text = f"{before:.1%} to **{accuracy:.1%}** ({all_of_them}), loss {loss:.3f}; "
-            text += f"{passes:,.0f} forward passes of one example, {minutes:.1f} min of one core"
+            text += f"{passes:,.0f} forward passes of one example, {minutes:.1f} min of one core (means)"
             rows.append(Row(f"{task}: {method}, {METHODS[method][0]}", text, "", None))
         for method, less, unit, most in ((MEZO, 0.0, 1, 0.1), (LORA_METHOD, 0.03, BACKWARD, 20)):
             if CORE_METHOD not in methods or method not in methods:
@@ -237,10 +237,10 @@ def write_comparison(found: dict[str, dict[str, list[Any]]], path: Path) -> None
     """Replace the table of a page: the last accuracy of each seed, and the median of their minutes."""
     tasks = [task for task in (*TASKS, *sorted(found.keys() - TASKS.keys())) if task in found]
     lines = [["method", *(TASKS.get(task, task) for task in tasks)], ["---"] * (1 + len(tasks))]
-    for label in compared(""):
+    for label in table_rows(""):
         lines.append([label])
         for task in tasks:
-            last = [curve[-1] for curve in found[task].get(compared(task)[label], [])]
+            last = [curve[-1] for curve in found[task].get(table_rows(task)[label], [])]
             percents = ", ".join(f"{100 * accuracy + 1e-6:.0f}" for _, _, accuracy, _ in last)  # a half rounds up
             lines[-1].append(f"{percents} % ({median(each[1] for each in last):.0f} min)" if last else "")
     text = "".join(f"| {' | '.join(line)} |\n" for line in lines)
@@ -293,7 +293,7 @@ def main() -> None:
     asked = parser.parse_args()
     LINES.touch()
     for seed, task, method in product(asked.seeds, asked.tasks, METHODS):
-        parts = compared(task).values() if asked.methods is None else asked.methods
+        parts = table_rows(task).values() if asked.methods is None else asked.methods
         wanted = any(part == method if part in METHODS else part in method for part in parts)
         if wanted and all((row["task"], row["method"], row["seed"]) != (task, method, seed) for row in lines()):
             row = train(asked.model, asked.data / task, method, seed)

@@ -1,8 +1,8 @@
 """Peak memory of a replica on a real model, against inference: python -m benchmarks.real_memory MODEL DATA.
 
 DATA is SST-2's train.jsonl. Each figure is the largest resident size of a new process after it has loaded the model.
-A replica prepares its core, proves its fast path and takes two steps. Inference predicts the next token of the same
-prompts, 16 rows at a time like the replica.
+A replica prepares its core, proves its fast path and takes two steps. Inference predicts the next token of 128
+of the task's prompts, 16 rows at a time like the replica. Neither process has Ray.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def peak(keys: list[str], train: bool) -> float:
     torch.set_num_threads(1)
     config = load(Path(__file__).with_name("real.yaml"), [*keys, f"max_steps={STEPS}"])
     task, model = load_task(config, load_tokenizer(config)), load_model(config)
-    Path("/proc/self/clear_refs").write_text("5")  # the peak so far counts the model's file too
+    Path("/proc/self/clear_refs").write_text("5")  # reset VmHWM: loading also mapped the model's file
     if train:
         model = with_core(config, model, make_core_file(config, model, task))
         replica, batches = zoray.Replica(model, config.seed, objective=task.objective), Batches(config, task, model)
