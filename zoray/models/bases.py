@@ -82,7 +82,7 @@ def find_bases(model: Any, task: Task, settings: CoreConfig, seed: int) -> Bases
         run, layers = find_loss(model, examples[-1][0]), _output_layers(model, examples[-1][0])
         found, bases = {}, dict[str, torch.Tensor]()
         for name, recorded in _record(run, task, layers, examples, backward=settings.bases == "gradient").items():
-            y, x = (each.float() for each in recorded.split(linear_shape(layers[name]), 1))
+            y, x = (each.float() for each in torch.split(recorded, list(linear_shape(layers[name]) or ()), 1))
             if settings.bases == "gradient":
                 found[name] = _from_gradient(x, y, count / settings.numbers)
             else:
