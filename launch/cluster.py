@@ -12,6 +12,8 @@ from zoray.config import RunConfig
 from zoray.errors import ResourceError
 from zoray.runs import RunFolder
 
+_OBJECT_STORE_BYTES = 100 << 20
+
 
 def connect() -> bool:
     """Start or join Ray; returns whether Ray was started for this run alone.
@@ -36,7 +38,7 @@ def connect() -> bool:
     if ray.is_initialized():
         return not address
     # Without an address, Ray would join a cluster that `ray start` has left on this machine.
-    alone: dict[str, Any] = {"include_dashboard": False, "object_store_memory": 100 << 20}
+    alone: dict[str, Any] = {"include_dashboard": False, "object_store_memory": _OBJECT_STORE_BYTES}
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
     if not address:  # Ray's processes inherit it: a closed terminal must not end them before the run
         signal.signal(signal.SIGHUP, signal.SIG_IGN)

@@ -80,13 +80,14 @@ def find_bases(model: Any, task: Task, settings: CoreConfig, seed: int) -> Bases
             if sum(len(weights) for _, weights in examples if weights.any()) < count // 4:
                 examples += _batches(model, task, torch.randint(task.train_size, (count,)).numpy())
         run, layers = find_loss(model, examples[-1][0]), _output_layers(model, examples[-1][0])
-        found, bases = {}, dict[str, torch.Tensor]()
+        found = {}
         for name, recorded in _record(run, task, layers, examples, backward=settings.bases == "gradient").items():
             y, x = (each.float() for each in torch.split(recorded, list(linear_shape(layers[name]) or ()), 1))
             if settings.bases == "gradient":
                 found[name] = _from_gradient(x, y, count / settings.numbers)
             else:
                 found[name] = _from_forward(x, y, _weight(layers[name], model) if settings.bases == "weights" else None)
+        bases: dict[str, torch.Tensor] = {}
         for name, rank in allocate_ranks({name: each.worth for name, each in found.items()}, settings.numbers).items():
             bases |= {f"{name}.U": found[name].u[:, :rank], f"{name}.V": found[name].v[:rank]}
         slope = _typical_slope(run, task, bases, for_scale)
