@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 import psutil
 
-from benchmarks.common import Row, small_run, write_section
+from benchmarks.common import Row, small_run, spread, write_section
 from benchmarks.elastic import ROOT, rows, start, zoray
 
 STEPS, REAL_STEPS, DIRECTIONS, PAIRS = 40, 8, 16, 3
@@ -106,7 +106,7 @@ def time_steps(settings: list[str]) -> StepTimes:
 
 
 def real_model(model: str, data: str) -> None:
-    """Add the speed of two replicas of a real model to the section, and where the rest of their time goes."""
+    """Write the section `two-replicas`: their speed on a real model, and where the rest of their time goes."""
     path = Path(model).resolve()
     settings = [str(ROOT / "benchmarks" / "real.yaml"), f"model={path}", f"task.train={Path(data).resolve()}"]
     settings += ["threads_per_replica=1", "method=mezo", "learning_rate=1e-7"]
@@ -117,7 +117,7 @@ def real_model(model: str, data: str) -> None:
         ratios.append(one.seconds / two.seconds)
         runs.append(two)
     shares = [ratio / limit for ratio, limit in zip(ratios, limits, strict=True)]
-    text = f"{spread(shares)}; median speed-up {statistics.median(ratios):.2f}, "
+    text = f"{spread(shares, 2)}; median speed-up {statistics.median(ratios):.2f}, "
     text += f"median limit {statistics.median(limits):.2f}"
     figure = f"{path.name}: speed of 2 replicas / 1, of what the machine allows"
     result = [Row(figure, text, "≥ 0.97", statistics.median(shares) >= 0.97)]
@@ -126,12 +126,7 @@ def real_model(model: str, data: str) -> None:
         waiting, others = (statistics.median(each) for each in list(zip(*found, strict=True))[1:])
         figure = f"2 replicas, {name}: share of a step they wait; share of processor time in other processes"
         result.append(Row(figure, f"{waiting:.1%}; {others:.1%}", "reported", None))
-    write_section("cluster", "Between coordinator and replicas", "python -m benchmarks.cluster", result, add=True)
-
-
-def spread(ratios: list[float]) -> str:
-    """Median, smallest and largest."""
-    return f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+    write_section("two-replicas", "Two replicas of a real model", "python -m benchmarks.cluster", result)
 
 
 def main() -> None:
@@ -160,7 +155,7 @@ def main() -> None:
         Row("sent and received per direction, commits included", f"{exchanged:.0f} B", "≤ 128 B", exchanged <= 128),
         Row(f"time of a step beyond its probes, {title}, 2 replicas", beyond, "reported", None),
         Row("of which writing the commit", f"{statistics.median(commits):.1f} ms", "reported", None),
-        Row("speed of 2 replicas / 1, a core each", spread(ratios), "≥ 1.9", statistics.median(ratios) >= 1.9),
+        Row("speed of 2 replicas / 1, a core each", spread(ratios, 2), "≥ 1.9", statistics.median(ratios) >= 1.9),
     ]  # fmt: skip
     write_section("cluster", "Between coordinator and replicas", "python -m benchmarks.cluster", result)
 

@@ -64,6 +64,11 @@ class Ratio:
         return f"{self.median:.3g} ({min(self.each):.3g} to {max(self.each):.3g}); {times}"
 
 
+def spread(ratios: list[float], digits: int = 3) -> str:
+    """Median, smallest and largest."""
+    return f"{statistics.median(ratios):.{digits}f} ({min(ratios):.{digits}f} to {max(ratios):.{digits}f})"
+
+
 def in_turn(a: Callable[[], Any], b: Callable[[], Any], pairs: int) -> Ratio:
     """Time A and B alternately, after one warm-up each."""
     a(), b()

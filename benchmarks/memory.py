@@ -13,7 +13,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from benchmarks.common import Row, opt_125m, opt_batch, write_section
+from benchmarks.common import Row, opt_125m, opt_batch, spread, write_section
 
 CALLS, ROUNDS = 2, 3
 
@@ -56,11 +56,6 @@ def measure(kind: str) -> tuple[float, float]:
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     before, after = (float(word) for word in done.stdout.split()[-2:])
     return before, after
-
-
-def spread(ratios: list[float]) -> str:
-    """Median, smallest and largest."""
-    return f"{statistics.median(ratios):.3f} ({min(ratios):.3f} to {max(ratios):.3f})"
 
 
 def main() -> None:

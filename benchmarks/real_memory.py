@@ -16,8 +16,8 @@ from pathlib import Path
 import torch
 
 import zoray
-from benchmarks.common import Row, write_section
-from benchmarks.memory import resident, spread
+from benchmarks.common import Row, spread, write_section
+from benchmarks.memory import resident
 from benchmarks.real import forward_only
 from zoray.config import load
 from zoray.data.examples import sample_ids
