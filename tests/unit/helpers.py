@@ -7,8 +7,8 @@ import copy
 import torch
 from torch import nn
 
-from zoray.directions.layout import make_layout, trainable_parameters
-from zoray.directions.random_signs import Directions
+from zoray.directions.layout import ParamSpec, make_layout, trainable_parameters
+from zoray.directions.random_signs import Address, Bytes, Directions, unpack_signs
 from zoray.ledger.commits import Commit, make_commit
 from zoray.replica import Replica
 
@@ -21,13 +21,29 @@ def directions_for(tensors: dict[str, torch.Tensor], run_seed: int = 0) -> Direc
     return Directions(make_layout(tensors), run_seed)
 
 
+def unpack_factors(packed: Bytes, spec: ParamSpec) -> tuple[torch.Tensor, torch.Tensor]:
+    """The factors a (1, rows) and b (1, cols) of a matrix's direction, float32, from its bytes."""
+    left = unpack_signs(packed[None, : spec.row_bytes], spec.rows)
+    right = unpack_signs(packed[None, spec.row_bytes :], spec.cols)
+    return torch.from_numpy(left).float(), torch.from_numpy(right).float()
+
+
+def dense(directions: Directions, address: Address, spec: ParamSpec) -> torch.Tensor:
+    """z of one parameter as a float32 tensor of the parameter's shape."""
+    packed = directions.read([address], spec.offset, spec.end)[0]
+    if not spec.factored:
+        return torch.from_numpy(unpack_signs(packed, spec.cols)).float().view(spec.shape)
+    left, right = unpack_factors(packed, spec)
+    return (left.t() @ right).view(spec.shape)
+
+
 def really_perturbed(model: nn.Module, replica: Replica, step: int, index: int, shift: float) -> nn.Module:
     """A copy of the model whose weights are theta + shift z."""
     twin = copy.deepcopy(model)
     parameters = trainable_parameters(twin)
     with torch.no_grad():
         for spec in replica.layout.specs:
-            z = replica.directions.dense((step, index), spec)
+            z = dense(replica.directions, (step, index), spec)
             parameters[spec.name].copy_(parameters[spec.name].float() + shift * z)
     return twin
 

@@ -4,9 +4,9 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from tests.unit.helpers import directions_for
+from tests.unit.helpers import dense, directions_for, unpack_factors
 from zoray.directions.layout import ParamSpec
-from zoray.directions.random_signs import direction_bytes, unpack_factors
+from zoray.directions.random_signs import direction_bytes
 
 GOLDEN = "dc0d409210fa89d5132d9b6b9425ea18f9ba60a76799a91e52a4bae318383f2c"
 SHAPES = {"a": (300, 40), "b": (7,), "c": (40, 300), "d": (4, 9, 10), "e": (), "f": (300, 40)}
@@ -90,7 +90,7 @@ def test_each_parameter_has_its_own_signs() -> None:
         packed = direction_bytes(3, step, index, 0, directions.layout.total_bytes)
         found = {}
         for spec in directions.layout.specs:
-            found[spec.name] = directions.dense((step, index), spec)
+            found[spec.name] = dense(directions, (step, index), spec)
             np.testing.assert_array_equal(found[spec.name].numpy(), reference_direction(packed.tobytes(), spec))
             if spec.factored:
                 a, b = unpack_factors(packed[spec.offset : spec.end], spec)
@@ -101,7 +101,7 @@ def test_each_parameter_has_its_own_signs() -> None:
 def test_the_second_moment_is_the_identity() -> None:
     directions = directions_for({"w": torch.zeros(6, 5)})
     (spec,) = directions.layout.specs
-    z = torch.stack([directions.dense((0, k), spec).flatten() for k in range(4000)]).double()
+    z = torch.stack([dense(directions, (0, k), spec).flatten() for k in range(4000)]).double()
     error = z.t() @ z / len(z) - torch.eye(30, dtype=torch.float64)
     assert float(error.abs().max()) < 6 / len(z) ** 0.5
     assert float(z.mean(0).abs().max()) < 5 / len(z) ** 0.5

@@ -14,7 +14,7 @@ from transformers.modeling_outputs import BaseModelOutput
 from transformers.models.llama.modeling_llama import LlamaRMSNorm
 from transformers.pytorch_utils import Conv1D
 
-from tests.unit.helpers import bits, really_perturbed
+from tests.unit.helpers import bits, dense, really_perturbed
 from zoray.forward.layers import CopiedModule, EmbeddingLayer, LinearLayer, NormLayer
 from zoray.forward.perturbed_model import PerturbedModel
 from zoray.forward.rows import FEW, MORE, RowsUnclear, find_rows, recorded_calls
@@ -206,7 +206,7 @@ def test_inputs_and_outputs_may_have_any_structure(
     x, shared = floats(5, 8), torch.randn(1, 5, 8)
     with torch.no_grad(), model.perturbed(POINTS[:1], EPSILON, ROWS, x.device):
         found = replica.model({"x": x}, shared=shared)
-    z = EPSILON * replica.directions.dense((4, 2), replica.layout.specs[0])
+    z = EPSILON * dense(replica.directions, (4, 2), replica.layout.specs[0])
     weight = replica.model.get_parameter("weight").detach()
     assert type(found) is type(wrap(x))
     torch.testing.assert_close(unwrap(found), x * (weight + z) + shared)
@@ -303,7 +303,7 @@ def test_a_norm_of_ones_is_perturbed_in_float32(dtype: torch.dtype, kind: type[n
         with torch.no_grad(), model.perturbed([((0, 0), sign)], 2e-4, ROWS, x.device):
             outputs.append(replica.model(x))
     assert outputs[0].dtype == dtype
-    z = replica.directions.dense((0, 0), next(spec for spec in replica.layout.specs if spec.name == "weight"))
+    z = dense(replica.directions, (0, 0), next(spec for spec in replica.layout.specs if spec.name == "weight"))
     moved = ((outputs[0].double() - outputs[1].double()) * z * x.double().sign()).mean()
     # Each output is rounded, but on average they move by 2 epsilon E|x|.
     assert float(moved) == pytest.approx(4e-4 * (2 / math.pi) ** 0.5, rel=0.2)

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
-from tests.unit.helpers import commit_of
+from tests.unit.helpers import commit_of, dense
 from tests.unit.test_architectures import batch_for, make
 from zoray.forward.loss import RowLosses
 from zoray.methods.step import commit
@@ -44,7 +44,7 @@ def test_the_mean_of_probes_converges_to_the_gradient() -> None:
     size = replica.layout.numel
     estimate = torch.zeros(size, dtype=torch.float64)
     for k in range(4 * size):
-        z = torch.cat([replica.directions.dense((0, k), spec).flatten() for spec in replica.layout.specs])
+        z = torch.cat([dense(replica.directions, (0, k), spec).flatten() for spec in replica.layout.specs])
         estimate += replica.probe(0, k, batch, 1e-3).slope * z.double()
         if k + 1 in (size, 4 * size):
             cosine = float(torch.cosine_similarity(estimate, truth, dim=0))
@@ -67,7 +67,7 @@ def test_the_direction_that_perturbs_is_the_one_that_updates() -> None:
     gradient = {"weight": batch["labels"].t() @ batch["x"] / 4, "bias": batch["labels"].mean(0)}
     for step in range(4):
         for k in range(3):
-            z = {spec.name: replica.directions.dense((step, k), spec) for spec in replica.layout.specs}
+            z = {spec.name: dense(replica.directions, (step, k), spec) for spec in replica.layout.specs}
             slope = sum(float((gradient[name] * z[name]).sum()) for name in z)
             for one_sided in (False, True):
                 found = replica.probe(step, k, batch, 0.1, one_sided=one_sided).slope
@@ -75,7 +75,7 @@ def test_the_direction_that_perturbs_is_the_one_that_updates() -> None:
         before = {shard.spec.name: shard.values.clone() for shard in replica.memory.shards()}
         replica.apply(commit_of(step, [0, 5, 0], eta=2.0**-4))
         for shard in replica.memory.shards():
-            moved = 5 * 2.0**-4 * replica.directions.dense((step, 1), shard.spec).view(-1)
+            moved = 5 * 2.0**-4 * dense(replica.directions, (step, 1), shard.spec).view(-1)
             torch.testing.assert_close(before[shard.spec.name] - shard.values, moved)
 
 
@@ -85,7 +85,7 @@ def test_the_curvature_is_that_along_the_direction() -> None:
     batch = {"x": torch.randn(64, 9), "labels": torch.randn(64, 8)}
     replica = Replica(nn.Linear(9, 8), loss=squared)
     for k in range(3):
-        z = {spec.name: replica.directions.dense((0, k), spec) for spec in replica.layout.specs}
+        z = {spec.name: dense(replica.directions, (0, k), spec) for spec in replica.layout.specs}
         exact = 2 * (batch["x"] @ z["weight"].t() + z["bias"]).square().mean()
         found = replica.probe(0, k, batch, 0.1, curvature=True)
         assert found.curvature == pytest.approx(float(exact), rel=1e-3)

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from tests.unit.helpers import really_perturbed
+from tests.unit.helpers import dense, really_perturbed
 from zoray.forward.loss import RowLosses
 from zoray.replica import Replica
 
@@ -240,7 +240,7 @@ def test_a_loss_may_read_parameters_itself() -> None:
         return RowLosses(loss.expand(len(data["x"])), torch.ones(len(data["x"]), dtype=torch.int64))
 
     replica = Replica(Bare(), loss=bowl)
-    z = replica.directions.dense((0, 3), replica.layout.specs[0])
+    z = dense(replica.directions, (0, 3), replica.layout.specs[0])
     found = replica.probe(0, 3, {"x": torch.zeros(1)}, 1e-3).slope
     assert found == pytest.approx(float(-2 * (target * z).sum()), abs=1e-3)
     assert replica.proof is not None and "the loss uses weights of the model" in replica.proof.reasons[0]

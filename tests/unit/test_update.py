@@ -11,7 +11,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.unit.helpers import bits, commit_of, directions_for
+from tests.unit.helpers import bits, commit_of, dense, directions_for
 from zoray.directions.random_signs import Directions
 from zoray.ledger.commits import MAX_DIRECTIONS, Commit, float32
 from zoray.update import reference
@@ -43,7 +43,7 @@ def definition(directions: Directions, tensors: Weights, commits: list[Commit]) 
         for commit in commits:
             total = np.zeros(spec.shape, dtype=np.int64)
             for k, c in enumerate(commit.coefficients):
-                total += c * directions.dense((commit.step, k), spec).long().numpy()
+                total += c * dense(directions, (commit.step, k), spec).long().numpy()
             delta = np.float32(commit.eta) * total.astype(np.float32)
             value = np.asarray(value * np.float32(commit.decay) - delta, dtype=np.float32)
             if dtype != torch.float32:
@@ -178,6 +178,6 @@ def test_tiny_updates_survive_half_precision(dtype: torch.dtype) -> None:
     commits = [commit_of(step, [100], float32(3e-7)) for step in range(steps)]
     moved = (apply(directions, tensors, commits)["w"].float() - tensors["w"].float()).double()
     # Each step moves the weights along its own direction.
-    along = [float((moved * directions.dense((step, 0), spec)).mean()) for step in range(steps)]
+    along = [float((moved * dense(directions, (step, 0), spec)).mean()) for step in range(steps)]
     assert float(np.mean(along)) == pytest.approx(-100 * 3e-7, rel=0.25)
     assert torch.equal((tensors["w"].float() - 100 * 3e-7).to(dtype), tensors["w"]), "too little to be seen otherwise"

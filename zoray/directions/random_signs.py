@@ -14,9 +14,8 @@ from collections.abc import Sequence
 
 import numpy as np
 import numpy.typing as npt
-import torch
 
-from zoray.directions.layout import BLOCK_BYTES, Layout, ParamSpec
+from zoray.directions.layout import BLOCK_BYTES, Layout
 
 Bytes = npt.NDArray[np.uint8]
 Address = tuple[int, int]
@@ -41,21 +40,6 @@ def unpack_signs(packed: Bytes, count: int) -> npt.NDArray[np.int8]:
     return signs
 
 
-def unpack_factors(packed: Bytes, spec: ParamSpec) -> tuple[torch.Tensor, torch.Tensor]:
-    """The factors a (1, rows) and b (1, cols) of a matrix's direction, float32, from its bytes."""
-    left = unpack_signs(packed[None, : spec.row_bytes], spec.rows)
-    right = unpack_signs(packed[None, spec.row_bytes :], spec.cols)
-    return torch.from_numpy(left).float(), torch.from_numpy(right).float()
-
-
-def unpack_dense(packed: Bytes, spec: ParamSpec) -> torch.Tensor:
-    """z of one parameter, float32 and in its shape, from its bytes of a direction."""
-    if not spec.factored:
-        return torch.from_numpy(unpack_signs(packed, spec.cols)).float().view(spec.shape)
-    left, right = unpack_factors(packed, spec)
-    return (left.t() @ right).view(spec.shape)
-
-
 class Directions:
     """The directions of one run.
 
@@ -72,7 +56,3 @@ class Directions:
         """Bytes [start, stop) of several directions, shape (len(addresses), stop - start)."""
         rows = [direction_bytes(self.run_seed, step, index, start, stop) for step, index in addresses]
         return np.stack(rows) if rows else np.zeros((0, stop - start), np.uint8)
-
-    def dense(self, address: Address, spec: ParamSpec) -> torch.Tensor:
-        """z of one parameter as a float32 tensor of the parameter's shape."""
-        return unpack_dense(self.read([address], spec.offset, spec.end)[0], spec)
