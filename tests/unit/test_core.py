@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import weakref
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,7 @@ import pytest
 import torch
 from pydantic import ValidationError
 from safetensors.torch import load_file
-from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification
+from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, DynamicLayer
 
 from launch.restore import export, show_answers, verify
 from tests.unit.run_builder import BuiltRun, build_run
@@ -25,6 +26,11 @@ from zoray.models.load import load_model, load_tokenizer
 
 WORDS = {"kind": "classification", "prompt": "{text}", "label_words": {"bad": "bad", "good": "good", "dull": "the"}}
 KINDS = ["gpt2", "llama", "qwen3"]
+LONG_PROMPT = {
+    "prompt": "the film is good and the story is dull . the actors are good . {text}",
+    "label_words": WORDS["label_words"],
+    "max_length": 32,
+}
 
 
 def core_run(folder: Path, kind: str = "llama", **keys: Any) -> BuiltRun:
@@ -116,8 +122,7 @@ def test_the_head_of_a_quantised_classifier_learns(kind: str, tmp_path: Path) ->
 
 def test_what_all_prompts_begin_with_is_read_once(tmp_path: Path) -> None:
     """The findings are the same, and rows with another beginning are read as a whole."""
-    prompt = "the film is good and the story is dull . the actors are good . {text}"
-    run = core_run(tmp_path, task={"prompt": prompt, "label_words": WORDS["label_words"], "max_length": 32})
+    run = core_run(tmp_path, task=LONG_PROMPT)
     task, model = load_task(run.config, load_tokenizer(run.config)), run.model
     batch, sizes = task.batch(range(8)), list[int]()
     model.model.register_forward_pre_hook(  # type: ignore[union-attr,operator]
@@ -129,6 +134,22 @@ def test_what_all_prompts_begin_with_is_read_once(tmp_path: Path) -> None:
     whole = model.read(other)["hidden"]  # type: ignore[operator]
     torch.testing.assert_close(found[1:], whole[1:], atol=1e-3, rtol=1e-3)
     assert sizes[0] < sizes[1] - 8 and not torch.allclose(found[0], whole[0], atol=1e-3)
+
+
+def test_reading_keeps_the_keys_of_one_layer_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With long prompts, the keys and values of all layers can take as much memory as the weights."""
+    run = core_run(tmp_path, task=LONG_PROMPT, max_steps=1)
+    update, keys, alive = DynamicLayer.update, list[weakref.ref[torch.Tensor]](), list[int]()
+
+    def counted(*arguments: Any) -> Any:
+        found = update(*arguments)
+        keys.append(weakref.ref(found[0]))
+        alive.append(sum(each() is not None for each in keys))
+        return found
+
+    monkeypatch.setattr(DynamicLayer, "update", counted)
+    run.model.read(load_task(run.config, load_tokenizer(run.config)).batch(range(8)))  # type: ignore[operator]
+    assert alive == [1, 1]
 
 
 @pytest.mark.parametrize("examples", [None, 0, 6])

@@ -114,8 +114,14 @@ class _Beginning:
         if tokens.shape[1] <= size or not (tokens[:, :size] == self.tokens).all():
             return {"input_ids": tokens, "use_cache": False}
         cache = copy.deepcopy(self._cache)
-        cache.batch_repeat_interleave(len(tokens))
+        cache.update = self._after_beginning
         return {"input_ids": tokens[:, size:], "past_key_values": cache}
+
+    def _after_beginning(self, keys: torch.Tensor, values: torch.Tensor, number: int, *rest: Any) -> Any:
+        """A layer's keys and values with the beginning's in front. A cache would keep them, for all layers."""
+        layer = copy.copy(self._cache.layers[number])
+        layer.batch_repeat_interleave(len(keys))
+        return layer.update(keys, values, *rest)
 
 
 def measure(model: nn.Module, task: Task) -> bytes:
@@ -192,7 +198,7 @@ def _common_beginning(model: nn.Module, batches: Sequence[Batch]) -> torch.Tenso
     tokens = first[: int(same.cumprod(0).sum())]
     if len(tokens) < _SHORTEST_BEGINNING:
         return None
-    some = {name: each[:4] for name, each in batches[-1].items()}
+    some = {name: each[[0, -1]] for name, each in batches[-1].items()}
     whole = _head_inputs(model, some, None)
     try:
         found = _head_inputs(model, some, _Beginning(model, tokens))
@@ -216,9 +222,7 @@ def _head_inputs(model: nn.Module, batch: Batch, beginning: _Beginning | None) -
         return hidden
 
     tokens = batch["input_ids"]
-    given: dict[str, Any] = {"input_ids": tokens, "use_cache": False}
-    if beginning is not None:
-        given = beginning.skipped(tokens)
+    given: dict[str, Any] = beginning.skipped(tokens) if beginning else {"input_ids": tokens, "use_cache": False}
     with torch.no_grad(), replaced_forwards({_head(model): head}):
         model(attention_mask=batch["attention_mask"], **given)
     answers = (batch["labels"] != IGNORED).int().argmax(1) - (tokens.shape[1] - given["input_ids"].shape[1])
