@@ -29,7 +29,7 @@ ROUNDS, STEPS = 3, 2
 
 TRAINED = {
     "all weights": [],
-    "the core before the head, 256 examples": ["trainable=core", "per_direction_batch_size=32"],
+    "the core before the head": ["trainable=core"],
     "cores in the layers, with the backward pass for their bases": ["trainable.core.bases=gradient"],
 }
 
