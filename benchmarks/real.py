@@ -139,7 +139,7 @@ def micro_batches(config: RunConfig, task: Task, step: int) -> list[Any]:
     return [task.batch(some) for some in ids.reshape(4, -1)]
 
 
-def plain_loss(replica: zoray.Replica) -> ModelLoss:
+def baseline_loss(replica: zoray.Replica) -> ModelLoss:
     """The loss for AdamW and MeZO. Like Zoray's own passes, it computes the logits of answer tokens only."""
     assert replica.proof is not None
     model: Any = replica.model
@@ -150,7 +150,7 @@ def adamw(config: RunConfig, replica: zoray.Replica, task: Task, rate: float) ->
     """Train by backpropagation on 16 examples per step; a backward pass counts as two forward passes."""
     torch.set_flush_denormal(True)  # gradients of examples that are learnt would take a hundred times as long
     optimizer = torch.optim.AdamW([p for p in replica.model.parameters() if p.requires_grad], rate)
-    run = plain_loss(replica)
+    run = baseline_loss(replica)
     for step in range(config.max_steps):
         for batch in micro_batches(config, task, step):
             losses = replica.objective.by_example(run(batch), batch)
@@ -164,7 +164,7 @@ def adamw(config: RunConfig, replica: zoray.Replica, task: Task, rate: float) ->
 
 def published(config: RunConfig, replica: zoray.Replica, task: Task, rate: float) -> Iterator[int]:
     """Train with MeZO's own Gaussian directions, each on 16 examples. Each is drawn once per step, not four times."""
-    run = plain_loss(replica)
+    run = baseline_loss(replica)
     for step in range(config.max_steps):
         batches = micro_batches(config, task, step)
 

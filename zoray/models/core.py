@@ -114,12 +114,12 @@ class _Beginning:
         if tokens.shape[1] <= size or not (tokens[:, :size] == self.tokens).all():
             return {"input_ids": tokens, "use_cache": False}
         cache = copy.deepcopy(self._cache)
-        cache.update = self._after_beginning
+        cache.update = self._prepend
         return {"input_ids": tokens[:, size:], "past_key_values": cache}
 
-    def _after_beginning(self, keys: torch.Tensor, values: torch.Tensor, number: int, *rest: Any) -> Any:
-        """A layer's keys and values with the beginning's in front. A cache would keep them, for all layers."""
-        layer = copy.copy(self._cache.layers[number])
+    def _prepend(self, keys: torch.Tensor, values: torch.Tensor, layer_idx: int, *rest: Any) -> Any:
+        """Replaces `Cache.update`: returns the beginning's keys and values and then the new ones, but stores none."""
+        layer = copy.copy(self._cache.layers[layer_idx])
         layer.batch_repeat_interleave(len(keys))
         return layer.update(keys, values, *rest)
 
@@ -198,7 +198,7 @@ def _common_beginning(model: nn.Module, batches: Sequence[Batch]) -> torch.Tenso
     tokens = first[: int(same.cumprod(0).sum())]
     if len(tokens) < _SHORTEST_BEGINNING:
         return None
-    some = {name: each[[0, -1]] for name, each in batches[-1].items()}
+    some = {name: each[[0, -1]] for name, each in batches[-1].items()}  # two rows, even of a batch of one
     whole = _head_inputs(model, some, None)
     try:
         found = _head_inputs(model, some, _Beginning(model, tokens))
