@@ -71,6 +71,8 @@ class RunFolder:
                 path.mkdir(parents=True)
             folder.write_config(config)
         except FileExistsError:
+            if not config.run_name and folder.path.is_dir():  # an earlier run has drawn the same digits
+                return RunFolder.create(config, stem)
             advice = f"continue it with `zoray resume {folder.reference}`, or choose another run_name"
             raise RunError(f"The run {folder.name} exists already.", where=str(folder.path), advice=advice) from None
         except OSError as error:

@@ -30,6 +30,12 @@ def test_a_run_is_found_by_name_and_path_and_never_overwritten(tmp_path: Path, m
     assert caught.value.advice and "zoray resume a`" in caught.value.advice
 
 
+def test_a_drawn_name_that_is_taken_is_drawn_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    digits = iter(["aaaa", "aaaa", "bbbb"])
+    monkeypatch.setattr("zoray.runs.secrets.token_hex", lambda _: next(digits))
+    assert [RunFolder.create(config(tmp_path), "run").name for _ in range(2)] == ["run-aaaa", "run-bbbb"]
+
+
 def test_a_name_is_made_from_that_of_the_configuration(tmp_path: Path) -> None:
     for stem, start in (("sst2", "sst2"), ("a b/ü", "a-b"), ("...", "run")):
         assert re.fullmatch(rf"{start}-[0-9a-f]{{4}}", RunFolder.create(config(tmp_path), stem).name)
