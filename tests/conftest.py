@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import secrets
 import signal
@@ -20,6 +21,9 @@ settings.load_profile("untimed")
 # A shell has what it runs in the background ignore Ctrl-C, and every command that a test starts would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# With Python's default of 700, collecting garbage takes a tenth of the unit tests' time.
+gc.set_threshold(100_000)
 
 # Read by huggingface_hub when it is imported.
 os.environ.setdefault("HF_HUB_OFFLINE", "1")

@@ -43,6 +43,7 @@ def test_nothing_is_compiled_again_between_steps(name: str, compiling: None, mon
     assert not replica._prober.model.compiled.failed and counters["stats"]["unique_graphs"] == known
 
 
+@pytest.mark.slow
 def test_without_a_compiler_the_model_runs_as_it_is_written(
     compiling: None, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
