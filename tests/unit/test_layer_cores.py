@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import warnings
 from pathlib import Path
 from typing import Any
 
@@ -37,8 +38,9 @@ def test_a_run_is_verified_and_exported(model: str, bases: str, tmp_path: Path) 
     run = run_with_cores(tmp_path, model, bases=bases)
     assert 9 < run.replica.layout.numel <= 14 and run.replica.proof.by_row
     verify("tiny", run.output_dir)
-    for name in ("adapter", "merged"):
-        export("tiny", str(tmp_path / name), None, name == "adapter", run.output_dir)
+    with warnings.catch_warnings(action="error", category=FutureWarning):  # users would see them
+        for name in ("adapter", "merged"):
+            export("tiny", str(tmp_path / name), None, name == "adapter", run.output_dir)
     tokens, base = torch.arange(4, 12)[None], AutoModelForCausalLM.from_pretrained(run.config.model)
     expected = run.model(tokens).logits
     assert (base(tokens).logits - expected).abs().max() > 0.01

@@ -15,6 +15,7 @@ from torch.nn import functional
 
 from zoray.errors import ConfigError
 from zoray.forward.layers import is_conv1d
+from zoray.models.source import quiet
 
 MAX_RANK = 8
 
@@ -102,6 +103,7 @@ def merge_cores(model: Any) -> Any:
 
     settings, weights = adapter_of(model)
     remove_cores(model)
-    wrapped: Any = peft.get_peft_model(model, settings)
+    with quiet():
+        wrapped: Any = peft.get_peft_model(model, settings)
     peft.set_peft_model_state_dict(wrapped, weights)
     return wrapped.merge_and_unload()
