@@ -20,9 +20,11 @@ from collections.abc import Iterator
 from itertools import product
 from pathlib import Path
 from statistics import mean, median
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
+from transformers import AutoTokenizer
 
 import zoray
 from benchmarks.common import Row, processor, write_section
@@ -36,6 +38,7 @@ from zoray.evaluation import Evaluation
 from zoray.forward.model_loss import ModelLoss
 from zoray.models.bases import SCALE_EXAMPLES, count_basis_examples
 from zoray.models.core_file import make_core_file, with_core
+from zoray.models.layer_cores import merge_cores
 from zoray.models.load import load_model, load_tokenizer
 from zoray.protocol.messages import PassResult
 
@@ -48,6 +51,7 @@ EXAMPLES, BACKWARD, POINTS = 16, 3, 5
 CORE_METHOD = "`trainable: core`"
 MEZO, LORA_METHOD = "MeZO, one direction on 16 examples, rate 3e-5", "LoRA with AdamW, rate 1e-3"
 PUBLISHED = "MeZO as published, rate 3e-5"
+NEW_BASES = "cores in the layers, new bases for each of 3 runs of 20 steps"
 
 METHODS: dict[str, tuple[str, float | None, list[str]]] = {
     CORE_METHOD: ("forward passes", None, ["trainable=core"]),
@@ -63,6 +67,7 @@ METHODS: dict[str, tuple[str, float | None, list[str]]] = {
     "cores in the layers, `bases: gradient`, 100 steps": (
         "one gradient, then forward passes", None, ["trainable.core.bases=gradient", "max_steps=100"]
     ),
+    NEW_BASES: ("three gradients, and forward passes", None, ["trainable.core.bases=gradient", "max_steps=20"]),
     "`trainable: full`": ("forward passes", None, ["max_steps=40"]),
     "`trainable: full`, 200 steps": ("forward passes", None, ["max_steps=200"]),
     MEZO: (
@@ -178,7 +183,29 @@ def published(config: RunConfig, replica: zoray.Replica, task: Task, rate: float
 
 
 def train(model: Path, data: Path, method: str, seed: int) -> dict[str, Any]:
-    """One run. Its `curve` has rows of forward passes, minutes of processor time, held-out accuracy and loss."""
+    """A line of real.jsonl. Its `curve` has rows of forward passes, CPU minutes, held-out accuracy and loss."""
+    if method == NEW_BASES:
+        curve = with_new_bases(model, data, seed)
+    else:
+        curve, _ = learn(model, data, method, seed, POINTS)
+    run = {"model": model.name, "task": data.name, "method": method, "seed": seed, "curve": curve}
+    return {**run, "processor": processor()}
+
+
+def with_new_bases(model: Path, data: Path, seed: int) -> list[Any]:
+    """The curve of three runs. Each trains the exported model of the run before, with another seed."""
+    curve, network = learn(model, data, NEW_BASES, seed, 1)
+    for later_seed in (seed + 10, seed + 20):
+        with TemporaryDirectory() as exported:
+            merge_cores(network).save_pretrained(exported)
+            AutoTokenizer.from_pretrained(model).save_pretrained(exported)
+            (_, (passes, minutes, accuracy, loss)), network = learn(Path(exported), data, NEW_BASES, later_seed, 1)
+        curve.append((curve[-1][0] + passes, round(curve[-1][1] + minutes, 2), accuracy, loss))
+    return curve
+
+
+def learn(model: Path, data: Path, method: str, seed: int, points: int) -> tuple[list[Any], Any]:
+    """One run: its curve, with `points` evaluations after the first, and the trained model."""
     _, rate, keys = METHODS[method]
     given = [f"model={model.resolve()}", f"task.template={data.name}", f"seed={seed}", *keys]
     given += [f"task.train={(data / 'train.jsonl').resolve()}", f"task.eval={(data / 'validation.jsonl').resolve()}"]
@@ -197,13 +224,12 @@ def train(model: Path, data: Path, method: str, seed: int) -> dict[str, Any]:
     else:
         steps = (published if method.startswith(PUBLISHED) else adamw)(config, replica, task, rate)
     for step, passes in enumerate(steps, 1):
-        if step % -(-config.max_steps // POINTS) == 0 or step == config.max_steps:
+        if step % -(-config.max_steps // points) == 0 or step == config.max_steps:
             used += time.process_time() - began
             found = evaluate(replica, task, batches)
             curve.append((passes, round(used / 60, 2), found.accuracy, round(found.loss, 4)))
             began = time.process_time()
-    run = {"model": model.name, "task": data.name, "method": method, "seed": seed, "curve": curve}
-    return {**run, "processor": processor()}
+    return curve, network
 
 
 def table(found: dict[str, dict[str, list[Any]]]) -> list[Row]:
