@@ -182,29 +182,30 @@ def published(config: RunConfig, replica: zoray.Replica, task: Task, rate: float
         yield (step + 1) * EXAMPLES * 2
 
 
-def train(model: Path, data: Path, method: str, seed: int) -> dict[str, Any]:
+def benchmark_method(model: Path, data: Path, method: str, seed: int) -> dict[str, Any]:
     """A line of real.jsonl. Its `curve` has rows of forward passes, CPU minutes, held-out accuracy and loss."""
     if method == NEW_BASES:
-        curve = with_new_bases(model, data, seed)
+        curve = train_three_runs(model, data, seed)
     else:
-        curve, _ = learn(model, data, method, seed, POINTS)
+        curve, _ = train_once(model, data, method, seed, POINTS)
     run = {"model": model.name, "task": data.name, "method": method, "seed": seed, "curve": curve}
     return {**run, "processor": processor()}
 
 
-def with_new_bases(model: Path, data: Path, seed: int) -> list[Any]:
+def train_three_runs(model: Path, data: Path, seed: int) -> list[Any]:
     """The curve of three runs. Each trains the exported model of the run before, with another seed."""
-    curve, network = learn(model, data, NEW_BASES, seed, 1)
+    curve, network = train_once(model, data, NEW_BASES, seed, 1)
     for later_seed in (seed + 10, seed + 20):
         with TemporaryDirectory() as exported:
             merge_cores(network).save_pretrained(exported)
             AutoTokenizer.from_pretrained(model).save_pretrained(exported)
-            (_, (passes, minutes, accuracy, loss)), network = learn(Path(exported), data, NEW_BASES, later_seed, 1)
+            later, network = train_once(Path(exported), data, NEW_BASES, later_seed, 1)
+        passes, minutes, accuracy, loss = later[-1]
         curve.append((curve[-1][0] + passes, round(curve[-1][1] + minutes, 2), accuracy, loss))
     return curve
 
 
-def learn(model: Path, data: Path, method: str, seed: int, points: int) -> tuple[list[Any], Any]:
+def train_once(model: Path, data: Path, method: str, seed: int, points: int) -> tuple[list[Any], Any]:
     """One run: its curve, with `points` evaluations after the first, and the trained model."""
     _, rate, keys = METHODS[method]
     given = [f"model={model.resolve()}", f"task.template={data.name}", f"seed={seed}", *keys]
@@ -327,7 +328,7 @@ def main() -> None:
         parts = table_rows(task).values() if asked.methods is None else asked.methods
         wanted = any(part == method if part in METHODS else part in method for part in parts)
         if wanted and all((row["task"], row["method"], row["seed"]) != (task, method, seed) for row in lines()):
-            row = train(asked.model, asked.data / task, method, seed)
+            row = benchmark_method(asked.model, asked.data / task, method, seed)
             print(row, flush=True)
             with LINES.open("a") as file:
                 file.write(json.dumps(row) + "\n")
