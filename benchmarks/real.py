@@ -69,6 +69,7 @@ METHODS: dict[str, tuple[str, float | None, list[str]]] = {
     ),
     NEW_BASES: ("three gradients, and forward passes", None, ["trainable.core.bases=gradient", "max_steps=20"]),
     "`trainable: full`": ("forward passes", None, ["max_steps=40"]),
+    "`trainable: full`, rate 0.3": ("forward passes", None, ["max_steps=40", "learning_rate=0.3"]),
     "`trainable: full`, 200 steps": ("forward passes", None, ["max_steps=200"]),
     MEZO: (
         "forward passes", None,
