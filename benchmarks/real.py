@@ -16,10 +16,11 @@ import json
 import math
 import re
 import time
+from collections import Counter
 from collections.abc import Iterator
 from itertools import product
 from pathlib import Path
-from statistics import mean, median
+from statistics import mean, median, mode
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -239,11 +240,13 @@ def table(found: dict[str, dict[str, list[Any]]]) -> list[Row]:
     rows = []
     for task, methods in found.items():
         for method, curves in methods.items():
-            before, (passes, minutes, accuracy, loss) = curves[0][0][2], (mean(each) for each in ends(curves))
+            before, (passes, _, accuracy, loss) = curves[0][0][2], (mean(each) for each in ends(curves))
             all_of_them = ", ".join(f"{curve[-1][2]:.1%}" for curve in curves)
             text = f"{before:.1%} to **{accuracy:.1%}** ({all_of_them}), loss {loss:.3f}; "
-            text += f"{passes:,.0f} forward passes of one example, {minutes:.1f} min of one core (means)"
-            rows.append(Row(f"{task}: {method}, {METHODS[method][0]}", text, "", None))
+            text += f"{passes:,.0f} forward passes of one example"
+            if minutes := total_minutes(curves):
+                text += f", {mean(minutes):.1f} min of one core"
+            rows.append(Row(f"{task}: {method}, {METHODS[method][0]}", f"{text} (means)", "", None))
         for method, less, unit, most in ((MEZO, 0.0, 1, 0.1), (LORA_METHOD, 0.03, BACKWARD, 20)):
             if CORE_METHOD not in methods or method not in methods:
                 continue
@@ -273,9 +276,11 @@ def write_comparison(found: dict[str, dict[str, list[Any]]], path: Path) -> None
     for label in table_rows(""):
         lines.append([label])
         for task in tasks:
-            last = [curve[-1] for curve in found[task].get(table_rows(task)[label], [])]
-            percents = ", ".join(f"{100 * accuracy + 1e-6:.0f}" for _, _, accuracy, _ in last)  # a half rounds up
-            lines[-1].append(f"{percents} % ({median(each[1] for each in last):.0f} min)" if last else "")
+            curves = found[task].get(table_rows(task)[label], [])
+            percents = ", ".join(f"{100 * curve[-1][2] + 1e-6:.0f}" for curve in curves)  # a half rounds up
+            minutes = total_minutes(curves)
+            took = f" ({median(minutes):.0f} min)" if minutes else ""
+            lines[-1].append(f"{percents} %{took}" if curves else "")
     text = "".join(f"| {' | '.join(line)} |\n" for line in lines)
     path.write_text(re.sub(r"(?s)(?<=<!-- real -->\n).*(?=<!-- /real -->)", lambda _: f"\n{text}\n", path.read_text()))
 
@@ -283,6 +288,11 @@ def write_comparison(found: dict[str, dict[str, list[Any]]], path: Path) -> None
 def ends(curves: list[Any]) -> list[tuple[float, ...]]:
     """The columns of the last rows of curves."""
     return list(zip(*(curve[-1] for curve in curves), strict=True))
+
+
+def total_minutes(curves: list[Any]) -> list[float]:
+    """The CPU minutes of each run that has them: see `curves_by_task`."""
+    return [curve[-1][1] for curve in curves if not math.isnan(curve[-1][1])]
 
 
 def draw(found: dict[str, dict[str, list[Any]]], path: Path) -> None:
@@ -333,24 +343,28 @@ def main() -> None:
             print(row, flush=True)
             with LINES.open("a") as file:
                 file.write(json.dumps(row) + "\n")
-    found: dict[str, dict[str, list[Any]]] = {}
-    for row in sorted(lines(), key=lambda row: (row["task"], list(METHODS).index(row["method"]), row["seed"])):
-        found.setdefault(row["task"], {}).setdefault(row["method"], []).append(row["curve"])
+    found = curves_by_task()
     write_section("real", "Real models", "python -m benchmarks.real", table(found), processors())
     write_comparison(found, DOCS / "learning.md")
     draw(found, DOCS / "learning.svg")
 
 
+def curves_by_task() -> dict[str, dict[str, list[Any]]]:
+    """The curves of all seeds, by task and method. Minutes are NaN except on the processor with the most runs."""
+    found: dict[str, dict[str, list[Any]]] = {}
+    usual = mode(row["processor"] for row in lines())
+    for row in sorted(lines(), key=lambda row: (row["task"], list(METHODS).index(row["method"]), row["seed"])):
+        curve = row["curve"]
+        if row["processor"] != usual:
+            curve = [(passes, math.nan, accuracy, loss) for passes, _, accuracy, loss in curve]
+        found.setdefault(row["task"], {}).setdefault(row["method"], []).append(curve)
+    return found
+
+
 def processors() -> str:
-    """Which processor measured which runs."""
-    runs: dict[str, list[str]] = {}
-    for row in lines():
-        runs.setdefault(row["processor"], []).append(f"{row['method']} on {row['task']}")
-    usual, *others = sorted(runs, key=lambda name: -len(runs[name]))
-    text = f"{len(runs[usual])} runs on {usual}."
-    for name in others:
-        text += f"\n{len(runs[name])} on {name}, whose minutes do not compare: {'; '.join(dict.fromkeys(runs[name]))}."
-    return text
+    """A note on which runs the minutes come from."""
+    usual, count = Counter(row["processor"] for row in lines()).most_common(1)[0]
+    return f"Minutes come only from the runs on {usual}: {count} of {len(lines())}."
 
 
 def lines() -> list[dict[str, Any]]:
