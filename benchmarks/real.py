@@ -50,7 +50,7 @@ EXAMPLES, BACKWARD, POINTS = 16, 3, 5
 """Of AdamW: examples per step, and the cost of one in forward passes. Evaluations of a run."""
 
 CORE_METHOD = "`trainable: core`"
-MEZO, LORA_METHOD = "MeZO, one direction on 16 examples, rate 3e-5", "LoRA with AdamW, rate 1e-3"
+MEZO, LORA_METHOD = "MeZO, one direction on 16 examples, rate 3e-5", "LoRA with AdamW"
 PUBLISHED = "MeZO as published, rate 3e-5"
 NEW_BASES = "cores in the layers, new bases for each of 3 runs of 20 steps"
 
@@ -85,10 +85,14 @@ METHODS: dict[str, tuple[str, float | None, list[str]]] = {
     "`trainable: full`, one direction per example": (
         "forward passes", None, ["per_direction_batch_size=1", "max_steps=160"]
     ),
-    LORA_METHOD: ("backpropagation", 1e-3, [LORA, "max_steps=60"]),
-    f"{LORA_METHOD}, 4 examples in the prompt": ("backpropagation", 1e-3, [LORA, "max_steps=60", "task.examples=4"]),
-    "LoRA with AdamW, rate 3e-4": ("backpropagation", 3e-4, [LORA, "max_steps=60"]),
-    "AdamW on all weights, rate 2e-5": ("backpropagation", 2e-5, ["max_steps=60"]),
+    **{
+        f"{LORA_METHOD}, rate {rate}": ("backpropagation", float(rate), [LORA, "max_steps=60"])
+        for rate in ("3e-4", "1e-3", "3e-3", "1e-2")
+    },
+    **{
+        f"AdamW on all weights, rate {rate}": ("backpropagation", float(rate), ["max_steps=60"])
+        for rate in ("2e-5", "1e-4", "3e-4")
+    },
 }  # fmt: skip
 """How each method learns, AdamW's rate, and keys of its configuration."""
 
@@ -97,6 +101,7 @@ TASKS = {"sst2": "SST-2", "trec": "TREC", "cb": "CB", "rte": "RTE"}
 
 def table_rows(task: str) -> dict[str, str]:
     """The rows of the table in docs/learning.md, each with its method for a task."""
+    long_examples = task in ("cb", "rte")  # too slow for 500 steps of MeZO, and AdamW's rates are not yet tuned on them
     return {
         "**`trainable: core`**": CORE_METHOD,
         "cores in the layers, bases from a gradient": "cores in the layers, `bases: gradient`",
@@ -104,9 +109,9 @@ def table_rows(task: str) -> dict[str, str]:
         "`trainable: full`": "`trainable: full`",
         "`full`, one direction per example (GRZO)": "`trainable: full`, one direction per example",
         "`full`, `method: fzoo`": "FZOO, 8 directions on 8 examples, rate 0.01",
-        "MeZO as published": f"{PUBLISHED}, 165 steps" if task in ("cb", "rte") else PUBLISHED,  # long examples
-        "LoRA with AdamW": LORA_METHOD,
-        "AdamW on all weights": "AdamW on all weights, rate 2e-5",
+        "MeZO as published": f"{PUBLISHED}, 165 steps" if long_examples else PUBLISHED,
+        LORA_METHOD: f"{LORA_METHOD}, rate {'1e-3' if long_examples else '3e-3'}",
+        "AdamW on all weights": f"AdamW on all weights, rate {'2e-5' if long_examples else '1e-4'}",
     }
 
 
@@ -244,10 +249,10 @@ def table(found: dict[str, dict[str, list[Any]]]) -> list[Row]:
             all_of_them = ", ".join(f"{curve[-1][2]:.1%}" for curve in curves)
             text = f"{before:.1%} to **{accuracy:.1%}** ({all_of_them}), loss {loss:.3f}; "
             text += f"{passes:,.0f} forward passes of one example"
-            if minutes := total_minutes(curves):
+            if minutes := [curve[-1][1] for curve in curves if has_minutes(curve)]:
                 text += f", {mean(minutes):.1f} min of one core"
             rows.append(Row(f"{task}: {method}, {METHODS[method][0]}", f"{text} (means)", "", None))
-        for method, less, unit, most in ((MEZO, 0.0, 1, 0.1), (LORA_METHOD, 0.03, BACKWARD, 20)):
+        for method, less, unit, most in ((MEZO, 0.0, 1, 0.1), (table_rows(task)[LORA_METHOD], 0.03, BACKWARD, 20)):
             if CORE_METHOD not in methods or method not in methods:
                 continue
             passes, _, accuracy, _ = (mean(each) for each in ends(methods[method]))
@@ -276,10 +281,11 @@ def write_comparison(found: dict[str, dict[str, list[Any]]], path: Path) -> None
     for label in table_rows(""):
         lines.append([label])
         for task in tasks:
-            curves = found[task].get(table_rows(task)[label], [])
+            method = table_rows(task)[label]
+            curves = found[task].get(method, [])
             percents = ", ".join(f"{100 * curve[-1][2] + 1e-6:.0f}" for curve in curves)  # a half rounds up
-            minutes = total_minutes(curves)
-            took = f" ({median(minutes):.0f} min)" if minutes else ""
+            minutes = median_minutes(found[task], method)
+            took = f" ({minutes[-1]:.0f} min)" if minutes else ""
             lines[-1].append(f"{percents} %{took}" if curves else "")
     text = "".join(f"| {' | '.join(line)} |\n" for line in lines)
     path.write_text(re.sub(r"(?s)(?<=<!-- real -->\n).*(?=<!-- /real -->)", lambda _: f"\n{text}\n", path.read_text()))
@@ -290,13 +296,20 @@ def ends(curves: list[Any]) -> list[tuple[float, ...]]:
     return list(zip(*(curve[-1] for curve in curves), strict=True))
 
 
-def total_minutes(curves: list[Any]) -> list[float]:
-    """The CPU minutes of each run that has them: see `curves_by_task`."""
-    return [curve[-1][1] for curve in curves if not math.isnan(curve[-1][1])]
+def median_minutes(methods: dict[str, list[Any]], method: str) -> list[float]:
+    """A method's CPU minutes at each evaluation. Runs at any learning rate count, since they do the same work."""
+    rate = re.compile(r", rate [^,]+")
+    curves = [curve for name in methods if rate.sub("", name) == rate.sub("", method) for curve in methods[name]]
+    return [median(row[1] for row in rows) for rows in zip(*filter(has_minutes, curves), strict=True)]
+
+
+def has_minutes(curve: list[Any]) -> bool:
+    """False for a run on another processor: see `curves_by_task`."""
+    return not math.isnan(curve[-1][1])
 
 
 def draw(found: dict[str, dict[str, list[Any]]], path: Path) -> None:
-    """Accuracy over processor time, and below it over forward passes; a column for each task."""
+    """Plot the table's runs: accuracy over CPU minutes, and below it over forward passes; a column for each task."""
     import matplotlib
 
     matplotlib.use("Agg")
@@ -305,14 +318,13 @@ def draw(found: dict[str, dict[str, list[Any]]], path: Path) -> None:
     size = (3 * len(found), 5.6)
     figure, panels = plt.subplots(2, len(found), figsize=size, sharey="col", squeeze=False, layout="constrained")
     for (above, below), (task, methods) in zip(panels.T, found.items(), strict=True):
-        for method, curves in methods.items():
-            number = list(METHODS).index(method)
-            style = {"color": f"C{number}", "linestyle": "--" if number >= 10 else "-", "linewidth": 1}  # of 10 colours
-            for curve in curves:
-                passes, minutes, accuracy, _ = zip(*curve, strict=True)
-                label = method.replace("`", "") if curve is curves[0] else None
-                for axis, spent in ((above, minutes), (below, passes)):
-                    axis.plot(spent, [100 * each for each in accuracy], label=label, **style)
+        for number, (label, method) in enumerate(table_rows(task).items()):
+            style = {"label": re.sub("[`*]", "", label), "color": f"C{number}", "linewidth": 1}
+            for curve in methods.get(method, []):
+                percents = [100 * accuracy for _, _, accuracy, _ in curve]
+                below.plot([row[0] for row in curve], percents, **style)
+                if minutes := median_minutes(methods, method):
+                    above.plot(minutes, percents, **style)
         above.set_title(task, fontsize=10)
         above.set_xlabel("minutes of one core")
         below.set_xlabel("forward passes of one example")
@@ -320,8 +332,8 @@ def draw(found: dict[str, dict[str, list[Any]]], path: Path) -> None:
         for axis in (above, below):
             axis.spines[["top", "right"]].set_visible(False)
     figure.supylabel("held-out accuracy, %", fontsize=10)
-    shown = {label: line for axis in panels[0] for line, label in zip(*axis.get_legend_handles_labels(), strict=True)}
-    figure.legend(shown.values(), shown.keys(), loc="outside lower center", ncols=2, fontsize=8, frameon=False)
+    shown = {label: line for axis in panels[1] for line, label in zip(*axis.get_legend_handles_labels(), strict=True)}
+    figure.legend(shown.values(), shown.keys(), loc="outside lower center", ncols=3, fontsize=8, frameon=False)
     figure.savefig(path, format="svg", metadata={"Date": None})
 
 
