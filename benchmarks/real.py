@@ -304,7 +304,7 @@ def median_minutes(methods: dict[str, list[Any]], method: str) -> list[float]:
 
 
 def has_minutes(curve: list[Any]) -> bool:
-    """False for a run on another processor: see `curves_by_task`."""
+    """Whether the run was timed on the processor with the most runs. Other runs have NaN minutes."""
     return not math.isnan(curve[-1][1])
 
 
