@@ -100,8 +100,9 @@ TASKS = {"sst2": "SST-2", "trec": "TREC", "cb": "CB", "rte": "RTE"}
 
 
 def table_rows(task: str) -> dict[str, str]:
-    """The rows of the table in docs/learning.md, each with its method for a task."""
-    long_examples = task in ("cb", "rte")  # too slow for 500 steps of MeZO, and AdamW's rates are not yet tuned on them
+    """The rows of the table in docs/learning.md, each with its method for a task. That page explains the rates."""
+    long_examples = task in ("cb", "rte")  # too slow for 500 steps of MeZO
+    lora_rate, all_weights_rate = {"cb": ("3e-3", "2e-5"), "rte": ("1e-3", "2e-5")}.get(task, ("3e-3", "1e-4"))
     return {
         "**`trainable: core`**": CORE_METHOD,
         "cores in the layers, bases from a gradient": "cores in the layers, `bases: gradient`",
@@ -110,8 +111,8 @@ def table_rows(task: str) -> dict[str, str]:
         "`full`, one direction per example (GRZO)": "`trainable: full`, one direction per example",
         "`full`, `method: fzoo`": "FZOO, 8 directions on 8 examples, rate 0.01",
         "MeZO as published": f"{PUBLISHED}, 165 steps" if long_examples else PUBLISHED,
-        LORA_METHOD: f"{LORA_METHOD}, rate {'1e-3' if long_examples else '3e-3'}",
-        "AdamW on all weights": f"AdamW on all weights, rate {'2e-5' if long_examples else '1e-4'}",
+        LORA_METHOD: f"{LORA_METHOD}, rate {lora_rate}",
+        "AdamW on all weights": f"AdamW on all weights, rate {all_weights_rate}",
     }
 
 
