@@ -100,8 +100,9 @@ TASKS = {"sst2": "SST-2", "trec": "TREC", "cb": "CB", "rte": "RTE"}
 
 
 def table_rows(task: str) -> dict[str, str]:
-    """The rows of the table in docs/learning.md, each with its method for a task. That page explains the rates."""
+    """The rows of the table in docs/learning.md, each with its method for a task."""
     long_examples = task in ("cb", "rte")  # too slow for 500 steps of MeZO
+    # docs/learning.md shows how AdamW's rates were chosen.
     lora_rate, all_weights_rate = {"cb": ("3e-3", "2e-5"), "rte": ("1e-3", "2e-5")}.get(task, ("3e-3", "1e-4"))
     return {
         "**`trainable: core`**": CORE_METHOD,
