@@ -214,12 +214,17 @@ def train_three_runs(model: Path, data: Path, seed: int) -> list[Any]:
     return curve
 
 
+def configure(model: Path, data: Path, keys: list[str]) -> RunConfig:
+    """The configuration of real.yaml for a model and a task's folder, with some keys set."""
+    given = [f"model={model.resolve()}", f"task.template={data.name}", *keys]
+    given += [f"task.train={(data / 'train.jsonl').resolve()}", f"task.eval={(data / 'validation.jsonl').resolve()}"]
+    return load(Path(__file__).with_name("real.yaml"), given)
+
+
 def train_once(model: Path, data: Path, method: str, seed: int, points: int) -> tuple[list[Any], Any]:
     """One run: its curve, with `points` evaluations after the first, and the trained model."""
     _, rate, keys = METHODS[method]
-    given = [f"model={model.resolve()}", f"task.template={data.name}", f"seed={seed}", *keys]
-    given += [f"task.train={(data / 'train.jsonl').resolve()}", f"task.eval={(data / 'validation.jsonl').resolve()}"]
-    config = load(Path(__file__).with_name("real.yaml"), given)
+    config = configure(model, data, [f"seed={seed}", *keys])
     torch.set_num_threads(config.threads_per_replica)
     task, network = load_task(config, load_tokenizer(config)), load_model(config)
     began = time.process_time()
