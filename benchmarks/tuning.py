@@ -4,9 +4,9 @@ A real run takes up to half an hour, and its accuracy varies by several points b
 settings on the linearised model: each example's logits are its initial logits plus its Jacobian times the change of the
 weights. A run then takes under a second. The steps come from Zoray's own `commit`.
 
-The linearised model leaves out how the features change. So each task's first row also shows the real runs of
+The linearised model leaves out how the features change. So two rows of each task also show the real runs of
 benchmarks/real.jsonl. MODEL and DATA are as for benchmarks/real.py; each label must be one token. The Jacobians take
-5 to 20 minutes per task and are kept in --cache.
+4 to 20 minutes per task and are kept in --cache.
 """
 
 from __future__ import annotations
