@@ -73,7 +73,7 @@ from zoray.protocol.messages import (
 )
 from zoray.protocol.state import Phase, Settings, State, initial_state
 from zoray.protocol.tolerance import Tolerance
-from zoray.runs import RunFolder
+from zoray.runs import RunFolder, storage_error
 from zoray.stores import is_uri
 
 
@@ -348,7 +348,8 @@ class Coordinator:
     def _failure(self, error: OSError | ZorayError) -> Finish:
         step = self.state.step if self.state is not None else 0
         if isinstance(error, OSError):
-            error = LedgerError(f"the run's folder cannot be written: {error}", advice="make room, then resume")
+            error = storage_error(error, self.folder.path)
+            error.advice = f"{error.advice}; then resume"
         return Finish("storage" if isinstance(error, LedgerError) else "failed", step, error.what, error.advice)
 
     def _write_state(self, state: str, **more: object) -> None:

@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from zoray.errors import LedgerError, RunError
+from zoray.runs import storage_error
 
 STALE_AFTER = 30.0
 """Seconds without a renewal after which another machine may take a run."""
@@ -89,7 +90,8 @@ class RunLock:
                 the flock is alive for certain, and keeps the run.
 
         Raises:
-            RunError: another process has the run, or the file cannot be written.
+            RunError: another process has the run.
+            StorageError: the file cannot be written.
         """
         fd = -1
         try:
@@ -104,11 +106,7 @@ class RunLock:
             if fd >= 0:
                 os.close(fd)
             if isinstance(error, OSError):
-                raise RunError(
-                    f"The run {self.path.parent.name} cannot be locked: {error.strerror or error}.",
-                    where=str(self.path),
-                    advice="check that its folder is there, that you may write to it, and the free space",
-                ) from error
+                raise storage_error(error, self.path.parent) from error
             raise
         self._fd, self.lost, self._released = fd, False, threading.Event()
         threading.Thread(target=self._keep_renewing, args=(self._released,), daemon=True, name="lock").start()

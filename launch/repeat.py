@@ -11,7 +11,7 @@ from launch.train import Stopped, continue_run, train
 from launch.view import plain_console
 from zoray.config import changed, load, with_rules_of
 from zoray.errors import ConfigError, RunError
-from zoray.runs import RunFolder
+from zoray.runs import RunFolder, require_writable
 
 PATIENCE = 180.0
 """Seconds to wait for another process that still has the run, as a pod that is being ended."""
@@ -37,6 +37,7 @@ def train_or_resume(config_path: str, overrides: list[str]) -> None:
         what = "--or-resume cannot tell which run to continue: run_name is not given."
         raise ConfigError(what, where=f"{config_path}, run_name", advice="name the run: run_name=...")
     folder = RunFolder(Path(config.output_dir).expanduser().absolute() / config.run_name)
+    require_writable(folder.path)
     _wait_for_other(folder)
     if folder.path.exists() and not (folder.ledger / "commits.bin").exists():
         # Another process may have made it a moment ago, or be handing its lock to the coordinator.

@@ -22,7 +22,7 @@ from zoray.config import RunConfig, changed, load
 from zoray.errors import LedgerError, NumericsError, RunError, StoppedAtStart, ZorayError
 from zoray.ledger.log import Ledger
 from zoray.models.source import must_be_downloaded, pin_revision
-from zoray.runs import RunFolder
+from zoray.runs import RunFolder, require_writable
 
 if TYPE_CHECKING:
     from actors.status import Progress
@@ -51,6 +51,8 @@ def train(config_path: str, overrides: list[str]) -> None:
         Stopped: it was stopped.
     """
     config = load(config_path, overrides)
+    # First, because the cache for models is often on the same volume.
+    require_writable(Path(config.output_dir).expanduser())
     check_machine(config)
     check_inputs(config)
     config = pin_revision(config)

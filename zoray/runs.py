@@ -15,6 +15,7 @@ trackers/        the run's id in W&B and MLflow
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import re
@@ -26,7 +27,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from zoray.errors import RunError
+from zoray.errors import LedgerError, RunError
 from zoray.ledger.log import Ledger
 from zoray.stores import is_uri, new_files
 
@@ -39,6 +40,10 @@ _TAIL = 1 << 20
 """Bytes at the end of a table that are read for its latest rows: it may have a million."""
 
 Table = Literal["steps", "evaluations", "digests"]
+
+
+class StorageError(LedgerError, RunError):
+    """The folder of a run cannot be written (exit status 5)."""
 
 
 class RunFolder:
@@ -64,7 +69,8 @@ class RunFolder:
         """A new folder under `output_dir`, named `run_name`, or `stem` and four hexadecimal digits.
 
         Raises:
-            RunError: a folder of that name exists, or it cannot be made.
+            RunError: a folder of that name exists.
+            StorageError: it cannot be made.
         """
         folder = RunFolder(Path(config.output_dir).expanduser().absolute() / new_name(config, stem))
         try:
@@ -78,7 +84,7 @@ class RunFolder:
             raise RunError(f"The run {folder.name} exists already.", where=str(folder.path), advice=advice) from None
         except OSError as error:
             shutil.rmtree(folder.path, ignore_errors=True)
-            raise RunError(f"The folder of the run cannot be made: {error}.", where=str(folder.path)) from error
+            raise storage_error(error, folder.path) from error
         return folder
 
     @staticmethod
@@ -235,6 +241,38 @@ class RunFolder:
 def new_name(config: RunConfig, stem: str) -> str:
     """The name of a new run: `run_name`, or `stem` (the configuration file's) and four hexadecimal digits."""
     return config.run_name or f"{re.sub(r'[^A-Za-z0-9._-]+', '-', stem).strip('-.') or 'run'}-{secrets.token_hex(2)}"
+
+
+def require_writable(path: Path) -> None:
+    """Raise a `StorageError` unless this user can write in a folder, or can make it."""
+    existing = _nearest_existing(path)
+    if not os.access(existing, os.W_OK | os.X_OK, effective_ids=True):
+        number = errno.EROFS if os.statvfs(existing).f_flag & os.ST_RDONLY else errno.EACCES
+        raise storage_error(OSError(number, os.strerror(number)), path)
+
+
+def storage_error(error: OSError, folder: Path) -> StorageError:
+    """The error for a failed write in the folder of a run, with advice for its cause."""
+    if error.errno in (errno.EACCES, errno.EPERM):
+        path = _nearest_existing(Path(error.filename or folder))
+        owner = path.stat()
+        user = f"{os.geteuid()}:{os.getegid()}"
+        advice = (
+            f"{path} belongs to {owner.st_uid}:{owner.st_gid}, and this process runs as {user}. Run `chown -R {user}` "
+            "on it as root, or choose another output_dir. On Kubernetes, NFS and hostPath volumes ignore fsGroup"
+        )
+    elif error.errno == errno.EROFS:
+        advice = "mount its volume for writing, or choose another output_dir"
+    elif error.errno in (errno.ENOSPC, errno.EDQUOT):
+        advice = "make room on its volume"
+    else:
+        advice = "check that the folder is there and its volume works"
+    what = f"The folder of the run cannot be written: {error.strerror or error}."
+    return StorageError(what, where=str(folder), advice=advice)
+
+
+def _nearest_existing(path: Path) -> Path:
+    return next(place for place in (path, *path.absolute().parents) if os.path.exists(place))
 
 
 def _replace(path: Path, content: str) -> None:

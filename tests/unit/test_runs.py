@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import re
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from actors.lock import RunLock
 from zoray.config import RunConfig
 from zoray.errors import RunError
-from zoray.runs import RunFolder
+from zoray.runs import RunFolder, require_writable
 
 
 def config(output: Path, **keys: Any) -> RunConfig:
@@ -85,3 +89,36 @@ def test_snapshots_are_where_the_configuration_says(tmp_path: Path) -> None:
         ("s3://bucket/s", "s3://bucket/s/a"),
     ):
         assert folder.snapshots_of(config(tmp_path, snapshot_dir=given)) == place
+
+
+@pytest.fixture
+def foreign_volume() -> Iterator[Path]:
+    """A folder that this process may read and not write. It has the folder of a run, `old`."""
+    root = os.geteuid() == 0
+    with tempfile.TemporaryDirectory() as name:  # others cannot enter pytest's folders
+        volume = Path(name)
+        (volume / "old").mkdir(0o555)
+        volume.chmod(0o555)
+        if root:
+            os.seteuid(1000)
+        try:
+            yield volume
+        finally:
+            if root:
+                os.seteuid(0)
+            volume.chmod(0o700)
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda volume: require_writable(volume / "runs"),
+        lambda volume: RunFolder.create(config(volume / "runs"), "x"),
+        lambda volume: RunLock(volume / "old").acquire(),
+    ],
+)
+def test_a_volume_of_another_user_is_a_fault_of_the_disk_with_advice(write: Any, foreign_volume: Path) -> None:
+    with pytest.raises(RunError, match="Permission denied") as caught:
+        write(foreign_volume)
+    assert caught.value.exit_code == 5
+    assert f"chown -R {os.geteuid()}:" in str(caught.value.advice) and str(foreign_volume) in str(caught.value.advice)
