@@ -28,6 +28,9 @@ FOLDER_KEY = "zoray_run"
 """Key in the metadata of a run's job. The value is the run's folder on the cluster."""
 
 ENDED = ("SUCCEEDED", "FAILED", "STOPPED")
+_JOB_STATES = {"starting": "running", "done": "succeeded", "numerics": "failed", "storage": "failed"}
+"""States of a run for which its job has another word."""
+
 _REQUIRE_ZORAY = (
     "command -v zoray >/dev/null || { echo 'error: The head of the cluster has no command `zoray`.'; "
     "echo '  to do: start Ray in the environment in which Zoray is installed'; exit 7; }; "
@@ -49,6 +52,7 @@ class JobServer:
         path = Path(os.environ.get("RAY_AUTH_TOKEN_PATH", "~/.ray/auth_token")).expanduser()
         token = os.environ.get("RAY_AUTH_TOKEN") or (path.read_text().strip() if path.is_file() else "")
         self.headers = {"Authorization": f"Bearer {token}"} if token else {}
+        self._has_replied = False
 
     def submit(self, command: str, metadata: dict[str, str], runtime_env: dict[str, Any]) -> str:
         """Start a job that runs a `zoray` command; returns its id."""
@@ -91,8 +95,11 @@ class JobServer:
         """
         runs = self.runs()
         if name not in runs:
-            advice = f"give one of: {', '.join(runs)}" if runs else "start one with `zoray submit CONFIG`"
-            raise RunError(f"There is no run {name!r} on this cluster.", where=self.address, advice=advice)
+            advice = (
+                f"`zoray list --address {self.address}` shows all runs. One that another head or command has started "
+                "has its log in its folder, as log.txt"
+            )
+            raise RunError(f"No run {name!r} was submitted to this head.", where=self.address, advice=advice)
         return runs[name]
 
     def folder(self, run: str, output_dir: str) -> str:
@@ -117,12 +124,23 @@ class JobServer:
             shown = len(lines)
             time.sleep(0 if ended else seconds)
 
+    def run_command(self, *arguments: str) -> tuple[str, int]:
+        """Run `zoray ARGUMENTS` on the head; returns its output and its exit status."""
+        job = self.submit(shlex.join(["zoray", *arguments]), {}, {})
+        output = "\n".join(self.follow(job, seconds=0.05))
+        ended = self.job(job)
+        self.delete(job)
+        status = 0 if ended["status"] == "SUCCEEDED" else ended["driver_exit_code"] or 1
+        return output or ended["message"], status
+
     def _ask(self, method: str, path: str = "", body: Any = None) -> Any:
         data = None if body is None else json.dumps(body).encode()
         request = Request(f"{self.address}/api/jobs/{path}", data, self.headers, method=method)
         try:
-            with urlopen(request, timeout=60 if body else 10) as answer:
-                return json.load(answer)
+            with urlopen(request, timeout=60 if body else 10) as response:
+                reply = json.load(response)
+            self._has_replied = True
+            return reply
         except HTTPError as error:
             if error.code in (401, 403):
                 raise ResourceError(
@@ -131,8 +149,19 @@ class JobServer:
                     advice="set RAY_AUTH_TOKEN to what `ray get-auth-token` prints on the head",
                 ) from None
             reason = str(error)
+            address_is_right = self._has_replied or error.code >= 500
         except (OSError, ValueError, HTTPException) as error:
             reason = str(getattr(error, "reason", error))
+            address_is_right = self._has_replied
+        if address_is_right:
+            raise ResourceError(
+                f"Ray's head has failed, was replaced, or cannot be reached any more: {reason}.",
+                where=self.address,
+                advice=(
+                    f"nothing that was committed is lost. When the head is back, `zoray list --address {self.address}` "
+                    "shows whether the run goes on, or needs `zoray resume`"
+                ),
+            )
         raise ResourceError(
             f"Ray's job server does not answer: {reason}.",
             where=self.address,
@@ -173,34 +202,51 @@ def run_on_head(address: str, command: str, run: str, *words: str, output_dir: s
         SystemExit: the command's exit status, unless it is 0.
     """
     server = JobServer(address)
-    arguments = ["zoray", command, server.folder(run, output_dir), *words]
-    job = server.submit(shlex.join(arguments), {}, {})
-    text = "\n".join(server.follow(job, seconds=0.05))
-    ended = server.job(job)
-    server.delete(job)
-    print(text or ended["message"], file=sys.stderr if ended["driver_exit_code"] else sys.stdout)
-    if ended["status"] != "SUCCEEDED":
-        raise SystemExit(ended["driver_exit_code"] or 1)
+    output, status = server.run_command(command, server.folder(run, output_dir), *words)
+    print(output, file=sys.stderr if status else sys.stdout)
+    if status:
+        raise SystemExit(status)
 
 
-def listing(address: str, as_json: bool = False) -> None:
-    """Print the runs that were submitted to a cluster, and the last thing that each has said about itself.
+def listing(address: str, as_json: bool = False, output_dir: str = "runs") -> None:
+    """Print the runs of a cluster: those that were submitted to its head, and the others in `output_dir` there.
 
     Raises:
-        ResourceError: the job server does not answer.
+        ResourceError: the job server does not reply, or the head cannot list its runs.
     """
-    server, rows = JobServer(address), []
-    for name, job in server.runs().items():
-        said = [line for line in server.output(job["submission_id"]) if line.startswith(("step ", "error: "))]
-        state = {130: "stopped"}.get(job["driver_exit_code"], job["status"].lower())
-        rows.append({"name": name, "state": state, "text": said[-1] if said else job["message"]})
+    server = JobServer(address)
+    rows = _stored_runs(server, output_dir) | _submitted_runs(server)
     if as_json:
-        print(json.dumps(rows))
+        print(json.dumps(list(rows.values())))
         return
-    for row in rows:
+    for row in rows.values():
         print("{name:<24} {state:<9} {text}".format(**row))
     if not rows:
-        print("no runs: start one with `zoray submit CONFIG`")
+        print(f"no runs in {output_dir} on the head: start one with `zoray submit CONFIG`")
+
+
+def _submitted_runs(server: JobServer) -> dict[str, dict[str, str]]:
+    """The state of each run's job, and the last thing that the run has said about itself."""
+    rows = {}
+    for name, job in server.runs().items():
+        said = [line for line in server.output(job["submission_id"]) if line.startswith(("step ", "error: "))]
+        state = "stopped" if job["driver_exit_code"] == 130 else job["status"].lower()
+        rows[name] = {"name": name, "state": state, "text": said[-1] if said else job["message"]}
+    return rows
+
+
+def _stored_runs(server: JobServer, output_dir: str) -> dict[str, dict[str, str]]:
+    """The runs in a folder on the head. Ray's list of jobs ends with its head, but a shared volume stays."""
+    output, status = server.run_command("list", "--json", f"--output-dir={output_dir}")
+    if status:
+        raise ResourceError(f"The head cannot list its runs: {output.removeprefix('error: ')}", where=server.address)
+    rows = {}
+    # Warnings of libraries may stand around the line of JSON.
+    for run in json.loads(next(line for line in output.splitlines() if line.startswith(("[{", "[]")))):
+        steps = f"step {run['step']}/{run['max_steps'] or '?'}"
+        text = f"{steps}  {run['text']}" if run["text"] else steps
+        rows[run["name"]] = {"name": run["name"], "state": _JOB_STATES.get(run["state"], run["state"]), "text": text}
+    return rows
 
 
 def print_output(server: JobServer, job: str, run: str, follow: bool) -> None:

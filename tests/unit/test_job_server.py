@@ -1,0 +1,96 @@
+"""`zoray logs` and `zoray list` with `--address` when Ray's head is lost, against a stand-in for its job server."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Iterator
+from contextlib import redirect_stdout
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from io import StringIO
+from pathlib import Path
+from threading import Thread
+from typing import Any
+
+import pytest
+
+from launch import status
+from launch.job_server import FOLDER_KEY, listing, logs
+from tests.unit.test_runs import config
+from zoray.errors import ResourceError
+from zoray.runs import RunFolder
+
+
+class Head(HTTPServer):
+    """Replies to each request, such as "GET job/logs", from `replies`. A number there is an HTTP error."""
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.address = f"127.0.0.1:{self.server_port}"
+        self.replies: dict[str, Any] = {}
+        self.commands: list[str] = []
+
+
+class Handler(BaseHTTPRequestHandler):
+    server: Head
+
+    def do_GET(self) -> None:
+        if self.command == "POST":
+            self.server.commands.append(json.loads(self.rfile.read(int(self.headers["Content-Length"])))["entrypoint"])
+        reply = self.server.replies.get(f"{self.command} {self.path.removeprefix('/api/jobs/')}", 404)
+        self.send_response(reply if isinstance(reply, int) else 200)
+        self.end_headers()
+        self.wfile.write(json.dumps(reply).encode())
+
+    do_POST = do_DELETE = do_GET
+
+
+@pytest.fixture
+def head() -> Iterator[Head]:
+    with Head() as server:
+        Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+def job(run: str, state: str) -> dict[str, Any]:
+    fields = {"submission_id": run, "start_time": 0, "driver_exit_code": None, "message": ""}
+    return {**fields, "status": state, "metadata": {FOLDER_KEY: f"runs/{run}"}}
+
+
+@pytest.mark.parametrize("code", [500, 404])
+def test_the_loss_of_the_head_is_not_blamed_on_the_address(head: Head, code: int) -> None:
+    head.replies = {"GET ": [job("a", "RUNNING")], "GET a": job("a", "RUNNING"), "GET a/logs": code}
+    with pytest.raises(ResourceError, match=f"head.*{code}") as caught:
+        logs("a", head.address, follow=True)
+    assert "zoray resume" in str(caught.value.advice) and "HEAD:8265" not in str(caught.value)
+
+
+def test_another_kind_of_server_is_blamed_on_the_address(head: Head) -> None:
+    with pytest.raises(ResourceError, match="HEAD:8265"):
+        logs("a", head.address)
+
+
+def test_a_new_head_lists_the_runs_on_its_volume(
+    head: Head, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for name, state in (("earlier", "done"), ("submitted", "stopped")):
+        folder = RunFolder.create(config(tmp_path, run_name=name), name)
+        folder.append("steps", {"step": 0, "loss": 1.0})
+        folder.write_state({"state": state})
+    with redirect_stdout(StringIO()) as printed:
+        status.listing(True, str(tmp_path))
+    head.replies = {
+        "GET ": [job("submitted", "RUNNING")],
+        "GET submitted/logs": {"logs": "step 7/9\n"},
+        "POST ": {"submission_id": "list"},
+        "GET list": job("list", "SUCCEEDED"),
+        "GET list/logs": {"logs": f"[warning] of a library\n{printed.getvalue()}"},
+        "DELETE list": {},
+    }
+    listing(head.address, as_json=True, output_dir="my runs")
+    assert head.commands[0].endswith(shlex.join(["zoray", "list", "--json", "--output-dir=my runs"]))
+    assert json.loads(capsys.readouterr().out) == [
+        {"name": "earlier", "state": "succeeded", "text": "step 1/1"},
+        {"name": "submitted", "state": "running", "text": "step 7/9"},
+    ]
