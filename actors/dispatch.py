@@ -8,8 +8,8 @@ from itertools import count
 
 from ray.exceptions import ActorUnavailableError, RayError, RayTaskError
 
+from actors.failures import as_zoray_error
 from actors.journal import Journal
-from actors.machines import explain
 from actors.processes import Outcome, ReplicaProcesses
 from zoray.protocol.messages import Item
 from zoray.protocol.wire import encode_request
@@ -51,7 +51,7 @@ async def collect_report(replica: ReplicaProcesses, journal: Journal) -> None:
         reports = await replica.call("report")
     except RayError as error:
         if isinstance(error, RayTaskError):  # otherwise it has ended, which its next answer shows
-            journal.warn(explain(error, f"the report of replica {replica.name}").what)
+            journal.warn(as_zoray_error(error, f"the report of replica {replica.name}").what)
         return
     sizes = [memory for memory, _, _ in reports]
     journal.exporter.memory(replica.name, {kind: sum(size[kind] for size in sizes) for kind in sizes[0]})

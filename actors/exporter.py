@@ -12,7 +12,7 @@ import psutil
 from prometheus_client import CollectorRegistry, Gauge, Histogram, disable_created_metrics
 from prometheus_client import Counter as Total
 
-from actors.status import Split
+from actors.step_times import Split
 from zoray import __version__
 from zoray.evaluation import AnswerReport, Evaluation
 from zoray.protocol.membership import Membership, ReplicaPhase

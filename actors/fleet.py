@@ -16,10 +16,10 @@ from ray.exceptions import ActorUnschedulableError
 
 from actors.claims import ORPHAN_TIMEOUT
 from actors.dispatch import collect_report, run_items
+from actors.failures import as_zoray_error
 from actors.handshake import Handshake
 from actors.journal import Journal
 from actors.lock import Term
-from actors.machines import explain
 from actors.pool import ReplicaPool
 from actors.processes import ProcessFailed, ReplicaProcesses, RoomTaken, Stage
 from actors.provisioning import Provisioning
@@ -145,12 +145,17 @@ class Fleet:
         self._rebalance(machines)
 
     def end(self, name: str, reason: str, *, fault: bool) -> None:
-        """End a replica, if it has not ended. A fault counts against its machine."""
+        """End a replica, if it has not ended.
+
+        A fault counts against its machine. It is not logged here: the state machine warns of the replicas that it
+        releases or loses, and the caller of those that have not joined.
+        """
         if name in self._replicas:
             self._replicas.pop(name).end(healthy=not fault)
             self._events.put_nowait(ReplicaLost(name, reason))  # without effect if the kernel has released it
             self._journal.exporter.changed("lost" if fault else "left")
-            self._journal.say(f"replica {name} {'failed' if fault else 'leaves'}: {reason}")
+            if not fault:
+                self._journal.say(f"replica {name} leaves: {reason}")
             self._rebalance(ReplicaGone(name, reason, fault))
 
     def restart_joining(self) -> None:
@@ -192,7 +197,9 @@ class Fleet:
             else:
                 missing.append(name)
         for name in missing:
-            self.end(name, "it has ended while the run had no coordinator", fault=True)
+            reason = "it has ended while the run had no coordinator"
+            self._journal.warn(f"replica {name} is lost: {reason}")
+            self.end(name, reason, fault=True)
 
     async def _watch_machines(self) -> None:
         """Look at the cluster's machines once a second, and start replicas where there is room."""
@@ -205,6 +212,7 @@ class Fleet:
                 if self.members.launched == self._overtaken:
                     self._provisioning.wait_for_first_machine(config)
             self._provisioning.request(self._config, self.members)
+            self._provisioning.report_missing(self._config, self.members)
             if second % _REPORT_INTERVAL == 0:
                 self.ask_for_reports()
             await asyncio.sleep(1.0)
@@ -227,10 +235,13 @@ class Fleet:
             self.end(name, "other work was faster to take its machine", fault=False)
             return
         except Exception as error:
-            self._cannot_join(name, explain(error, f"replica {name}"))
+            self._cannot_join(name, as_zoray_error(error, f"replica {name}", self.members.hosts_of(name)))
             return
         replica.joining = None
-        self._journal.say(f"replica {name} {'is adopted' if worked else 'joins'} with the weights of step {step}")
+        hosts = self.members.hosts_of(name)
+        self._journal.say(
+            f"replica {name} {'is adopted' if worked else 'joins'} with the weights of step {step}, on {hosts}"
+        )
         self._journal.exporter.changed("joined")
         proven = handover is not None and name in handover.proven
         self._events.put_nowait(ReplicaReady(name, step, len(replica.actors), replica.nodes, proven))
@@ -255,7 +266,8 @@ class Fleet:
             return
         except Exception as error:
             if name in self._replicas:
-                self.end(name, explain(error, f"replica {name}").what, fault=True)
+                failure = as_zoray_error(error, f"replica {name}", self.members.hosts_of(name))
+                self.end(name, failure.what, fault=True)
             return
         if name in self._replicas:
             for outcome in outcomes:
@@ -303,4 +315,4 @@ class Fleet:
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._fail(explain(error, "the coordinator"))
+            self._fail(as_zoray_error(error, "the coordinator"))

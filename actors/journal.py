@@ -5,14 +5,14 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections import deque
 from dataclasses import asdict, fields, replace
 
 import numpy as np
 
 from actors.exporter import Exporter
 from actors.lock import Term
-from actors.status import RECENT, Curve, Progress, Split
+from actors.status import Curve, Progress
+from actors.step_times import Split, StepTimes
 from actors.trackers import Trackers
 from zoray.evaluation import AnswerReport, Evaluation
 from zoray.protocol.messages import Finish, StepRecord
@@ -43,7 +43,7 @@ class Journal:
         self.folder, self.exporter, self.progress = folder, exporter, Progress(0, max_steps, rewards=rewards)
         self._trackers = trackers
         self._curve = Curve()
-        self._recent: deque[Split] = deque(maxlen=RECENT)
+        self._step_times = StepTimes()
         self._first_step = 0
         self._tokens = self._step_factor = 0.0
         self._sent = self._received = 0
@@ -158,9 +158,7 @@ class Journal:
         total, commit = record.durable - record.opened, record.durable - record.decided
         probe = (record.probe_seconds + record.apply_seconds) / max(record.processes, 1)
         split = Split(total, probe, commit, max(0.0, total - probe - commit))
-        if record.step == self._first_step + 1:
-            self._recent.clear()  # the first step is slower than others: with a core it reads all examples
-        self._recent.append(split)
+        self._step_times.add(split, record.processes)
         self._count_bytes()
         factor = record.update.step_factor
         if factor < self._step_factor:
@@ -175,7 +173,7 @@ class Journal:
         self.exporter.committed(record, split, row, self.progress.trainable, self.progress.rewards)
         self._trackers.step(row, record.counters)
         self._curve.add(record.step, row["loss"])
-        mean = Split(*(math.fsum(getattr(s, n) for s in self._recent) / len(self._recent) for n in Split.__slots__))
+        mean = self._step_times.usual()
         self.progress = replace(
             self.progress,
             step=record.step + 1,

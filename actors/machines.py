@@ -1,20 +1,21 @@
-"""The machines of the Ray cluster: which have room for a replica, and what to tell the user when one fails."""
+"""The machines of the Ray cluster: their names, and which have room for a replica."""
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Mapping
 from typing import Any
 
 import ray
 
-from zoray.errors import ResourceError, RunError, ZorayError, reason
+from actors.failures import as_zoray_error as explain  # noqa: F401  # moved
+from zoray.errors import ResourceError, reason
 from zoray.protocol.membership import NodeView
-
-_log = logging.getLogger(__name__)
 
 _HEAD = "node:__internal_head__"
 """The resource that only the head has."""
+
+_UNLIMITED = 1 << 16
+"""Room for processes that reserve nothing."""
 
 
 def find_machines(needs: Mapping[str, float]) -> tuple[NodeView, ...]:
@@ -28,13 +29,20 @@ def find_machines(needs: Mapping[str, float]) -> tuple[NodeView, ...]:
 
     free: dict[str, dict[str, float]] = available_resources_per_node()  # type: ignore[no-untyped-call]
     draining = draining_nodes()
-    found = []
+    views = []
     for node in ray.nodes():  # type: ignore[no-untyped-call]
         if node["Alive"]:
             name = node["NodeID"]
             rooms = [_room(free.get(name, {}).get(kind, 0.0), need) for kind, need in needs.items() if need > 0]
-            found.append(NodeView(name, min(rooms, default=1 << 16), draining=name in draining))
-    return tuple(found)
+            room = min(rooms, default=_UNLIMITED)
+            views.append(NodeView(name, room, draining=name in draining, host=node["NodeManagerHostname"]))
+    return tuple(views)
+
+
+def host_name(node: str) -> str:
+    """The name of a machine for the user: its host name, which on Kubernetes is the name of its pod."""
+    hosts = {known["NodeID"]: known["NodeManagerHostname"] for known in ray.nodes()}  # type: ignore[no-untyped-call]
+    return str(hosts.get(node, node[:8]))
 
 
 def head_node() -> str:
@@ -113,22 +121,3 @@ def no_room(needs: Mapping[str, float], shards: int = 1) -> ResourceError:
         where="threads_per_replica, gpus_per_replica, memory.shards",
         advice="ask for less per replica, wait for other work to end, or add machines",
     )
-
-
-def explain(error: BaseException, who: str) -> ZorayError:
-    """The `ZorayError` that the other process raised, or a new one that says what happened to `who`."""
-    from ray.exceptions import RayError, RayTaskError
-
-    raised = error
-    if isinstance(error, RayTaskError):
-        error = error.cause
-    if isinstance(error, ZorayError):
-        return error
-    if isinstance(error, RayError):
-        return ResourceError(
-            f"{who} died: {reason(error)}",
-            advice="it may have run out of memory: use fewer replicas per machine, or dtype: bfloat16",
-        )
-    _log.error("%s failed", who, exc_info=raised)  # Ray itself does not log the traceback of an actor's error
-    advice = "the traceback is in Ray's logs, in /tmp/ray/session_latest/logs on the head"
-    return RunError(f"{who} failed: {error!r}.", advice=advice)

@@ -9,8 +9,9 @@ from dataclasses import replace
 from actors.journal import Journal
 from actors.machines import find_machines, no_room, request_machines
 from actors.pool import ReplicaPool
+from actors.status import describe_replicas
 from zoray.config import RunConfig
-from zoray.protocol.membership import Membership, NodesSeen
+from zoray.protocol.membership import Membership, NodesSeen, ReplicaPhase
 
 _VIEW_LAG = 2.0
 """Seconds until a new process shows in Ray's view of its machine."""
@@ -24,6 +25,12 @@ _REQUEST_INTERVAL = 5.0
 _HALVING_INTERVAL = 30.0
 """Seconds after which a request that may be too large is replaced by one for half as many replicas."""
 
+_REPORT_AFTER = 10.0
+"""Seconds for which replicas are missing before the log says so."""
+
+_REPORT_INTERVAL = 300.0
+"""Seconds after which the log says again that the same replicas are missing."""
+
 
 class Provisioning:
     """The machines of one run. `zoray.protocol.membership` decides which of them get replicas."""
@@ -32,6 +39,8 @@ class Provisioning:
         self._pool, self._journal = pool, journal
         self._began = time.monotonic()
         self._next_request = 0.0
+        self._missing = ""
+        self._next_report = 0.0
         # On a cluster that is taken over, the last coordinator's request may still stand.
         self.requested = False
 
@@ -69,6 +78,23 @@ class Provisioning:
         # Ray's autoscaler adds all machines or none. So the request is halved again and again, then begins in full.
         halvings = int((now - self._began) / _HALVING_INTERVAL) % max(1, missing.bit_length())
         self._ask(config, missing >> halvings, members.avoided)
+
+    def report_missing(self, config: RunConfig, members: Membership) -> None:
+        """Say in the log that replicas wait for a machine: soon after their number has changed, and then regularly."""
+        now = time.monotonic()
+        phases = [place.phase for place in members.staying().values()]
+        missing = ""
+        if len(phases) < members.target:
+            active = phases.count(ReplicaPhase.ACTIVE)
+            missing = describe_replicas(members.target, active, starting=len(phases) - active)
+        if missing != self._missing:
+            self._missing = missing
+            self._next_report = now + _REPORT_AFTER
+        if not missing or now < self._next_report:
+            return
+        self._next_report = now + _REPORT_INTERVAL
+        needs = " and ".join(f"{need:g} {kind}" for kind, need in self._pool.needs(config).items() if need > 0)
+        self._journal.say(f"{missing} with {needs} free" if needs else missing)
 
     def withdraw(self, config: RunConfig) -> None:
         """Ask for no more machines. What was asked for has to be withdrawn, or its machines stay."""

@@ -5,9 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field
-from statistics import median
+from statistics import median_low
 from typing import TYPE_CHECKING
 
+from actors.step_times import RECENT as RECENT  # moved
+from actors.step_times import Split as Split  # moved
 from zoray.evaluation import Evaluation
 from zoray.protocol.membership import Membership
 from zoray.protocol.messages import Finish, Kind
@@ -15,19 +17,6 @@ from zoray.protocol.state import Phase, State
 
 if TYPE_CHECKING:
     from zoray.ledger.identity import Identity
-
-RECENT = 50
-"""Steps over which times are averaged."""
-
-
-@dataclass(frozen=True, slots=True)
-class Split:
-    """Mean seconds of a recent step, and what they went to (per replica). Evaluations are not part of a step."""
-
-    total: float = 0.0
-    probe: float = 0.0
-    commit: float = 0.0
-    wait: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +72,7 @@ class ReplicaStatus:
         name: r0, r1, ...; never used twice in a run.
         state: "starting" (loads the model, replays), "active" or "leaving".
         node: id of its machine, hexadecimal.
-        host: name of its machine, once it has loaded the model.
+        host: name of its machine; on Kubernetes, of its pod.
         pids: of all its processes.
         step: the step its weights are known to be at; None while it starts.
         lag: committed steps it has not been seen to hold.
@@ -153,19 +142,30 @@ class Introduction:
     pids: tuple[int, ...]
 
 
+def describe_replicas(target: int, active: int, starting: int) -> str:
+    """How many of the wanted replicas work, and what the others do."""
+    parts = [f"{active} of {target} replicas active"]
+    if starting:
+        parts.append(f"{starting} starting")
+    if target > active + starting:
+        parts.append(f"{target - active - starting} waiting for a machine")
+    return "; ".join(parts)
+
+
 def first_estimate(state: State, progress: Progress) -> float | None:
     """Seconds that a run will take, from the passes of its first step; None if there is nothing to tell it from."""
-    settings, reads_once = state.settings, state.settings.keeps_batches
-    if (
-        state.phase is not Phase.PROBING
-        or Kind.PASS not in state.durations
-        or (reads_once and progress.loss is not None)
-    ):
+    settings = state.settings
+    durations = state.durations.get(Kind.PASS, ())
+    if settings.keeps_batches:  # the first step reads the examples, and the others take no time beside it
+        steps = 1 if progress.loss is None else 0
+    else:
+        steps = settings.max_steps - state.step
+        durations = durations[len(state.members) :]  # a replica's first pass warms it up, and may compile
+    if state.phase is not Phase.PROBING or not durations or not steps:
         return None
     done, total = state.progress_of(Kind.PASS)
-    steps = 1 if reads_once else settings.max_steps - state.step
     at_once = min(total, max(1, len(state.members)))
-    return median(state.durations[Kind.PASS]) * (total * steps - done) / at_once
+    return median_low(durations) * (total * steps - done) / at_once
 
 
 def describe(
@@ -187,7 +187,7 @@ def describe(
                 name=name,
                 state=slot.phase.value,
                 node=slot.node,
-                host=known.host if known else None,
+                host=known.host if known else members.hosts.get(slot.node),
                 pids=known.pids if known else (),
                 step=member.held if member else None,
                 lag=state.step - member.held if state and member else None,

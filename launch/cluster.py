@@ -6,7 +6,9 @@ import logging
 import os
 import signal
 import warnings
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
+from unittest.mock import patch
 
 from launch.local_ray import start_local_ray
 from zoray.config import RunConfig
@@ -42,10 +44,11 @@ def connect() -> bool:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         try:
-            if address:
-                ray.init(address=address, **quiet)
-            else:
-                start_local_ray(**quiet)
+            with _without_raylet_messages():
+                if address:
+                    ray.init(address=address, **quiet)
+                else:
+                    start_local_ray(**quiet)
         finally:
             # Ray replaces them; its own would abort this process with C++ frames.
             for number, handler in handlers.items():
@@ -56,6 +59,17 @@ def connect() -> bool:
     except Exception as error:  # Ray's timeout is a plain Exception
         raise _no_ray(address, error) from error
     return not address
+
+
+def _without_raylet_messages() -> AbstractContextManager[object]:
+    """Keep a Ray that connects during the block from printing its "(raylet)" messages, unless `--debug` is given.
+
+    They report every dead process and machine, some with pages of a raylet's state. The run reports these in one line,
+    and Ray's logs keep the rest. `log_to_driver` does not cover them, and no other option does.
+    """
+    if os.environ.get("ZORAY_DEBUG"):
+        return nullcontext()
+    return patch("ray._private.worker.listen_error_messages", lambda *_: None)
 
 
 def _no_ray(address: str | None, error: Exception) -> ResourceError:

@@ -16,10 +16,11 @@ from typing import Any
 import ray
 from ray.exceptions import ActorUnavailableError, OutOfMemoryError, RayError, RayTaskError
 
+from actors.failures import as_zoray_error
 from actors.handover import read_handover, remove_handover
 from actors.journal import file_logger
 from actors.lock import RunLock
-from actors.machines import draining_nodes, explain, head_node, request_machines, worker_nodes
+from actors.machines import draining_nodes, head_node, host_name, request_machines, worker_nodes
 from actors.pool import ReplicaPool
 from actors.processes import ReplicaProcesses
 from actors.status import Progress, RunStatus
@@ -213,9 +214,8 @@ class Supervisor:
         ray.kill(process.actor)
         if process.node != self._head:
             self._unusable.add(process.node)
-            self._log.info(
-                f"machine {process.node} cannot take the coordinator: it is gone, leaves, or lacks the folder"
-            )
+            why = "it is gone, is about to be taken away, or lacks the run's folder"
+            self._log.info(f"machine {host_name(process.node)} cannot take the coordinator: {why}")
         return False
 
     def _best_node(self) -> str:
@@ -255,7 +255,7 @@ class Supervisor:
                     self._keep_standby()
             return ray.get(call)
         except RayTaskError as error:
-            cause = explain(error, "the coordinator")
+            cause = as_zoray_error(error, "the coordinator")
             if isinstance(error.cause, ZorayError):
                 raise cause from None
             raise _TermEnded(f"has failed: {error.cause!r}") from None

@@ -80,7 +80,7 @@ class Display:
         if self._live is not None:
             self._live.update(Group(view(status, self.console.width), *(Text(text, "dim") for _, text in self._recent)))
         elif status.text is None:
-            self._print_line(status.progress)
+            self._print_line(status)
 
     def show_warnings(self) -> None:
         """Show the warnings that came after the last status."""
@@ -88,8 +88,12 @@ class Display:
             if level == "WARNING":
                 self.console.print(f"warning: {text}")
 
-    def _print_line(self, progress: Progress) -> None:
-        text, doing = line(progress), progress.activity.split()[0]
+    def _print_line(self, status: RunStatus) -> None:
+        text = line(status.progress)
+        active = _count(status, "active")
+        if text.startswith("step ") and active < status.target:
+            text += f"  {active} of {status.target} replicas"
+        doing = status.progress.activity.split()[0]
         due = doing != self._doing or time.monotonic() >= self._line_time + _LINE_SECONDS
         if text and text != self._line and due:
             self.console.print(text)
@@ -122,10 +126,14 @@ def line(progress: Progress) -> str:
 
 def view(status: RunStatus, width: int) -> RenderableType:
     """Everything about a run in progress, for a terminal of so many columns."""
+    from actors.status import describe_replicas  # not for the commands that only print text: it imports NumPy
+
     progress = status.progress
     doing = status.state if status.state == "stopping" else progress.activity
     grid = Table.grid(padding=(0, 2))
     grid.add_row(Text("progress", "dim"), ProgressBar(total=progress.max_steps, completed=progress.step, width=60))
+    replicas = describe_replicas(status.target, _count(status, "active"), _count(status, "starting"))
+    grid.add_row(Text("cluster", "dim"), Text(replicas))
     for label, value in facts(progress):
         grid.add_row(Text(label, "dim"), Text(value))
     curve = [(step, -loss if progress.rewards else loss) for step, loss in progress.curve]
@@ -182,9 +190,13 @@ def chart(points: Sequence[tuple[float, float]], width: int) -> list[str]:
     return [f"{label:>9} {row}" for label, row in zip(labels, rows, strict=True)]
 
 
+def _count(status: RunStatus, state: str) -> int:
+    return sum(replica.state == state for replica in status.replicas)
+
+
 def _replicas(status: RunStatus) -> Table:
     more = len(status.replicas) - _REPLICAS
-    caption = f"and {more} more; {status.target} wanted" if more > 0 else None
+    caption = f"and {more} more" if more > 0 else None
     table = Table(box=None, caption=caption, caption_justify="left", pad_edge=False)
     for column in ("replica", "state", "for", "step", "doing", "process", "machine"):
         table.add_column(column, no_wrap=True)

@@ -11,11 +11,14 @@ import pytest
 
 from actors.exporter import Exporter
 from actors.journal import Journal
+from actors.status import Progress, first_estimate
 from actors.trackers import Trackers
 from zoray.config import RunConfig
+from zoray.estimators.two_sided import TwoSided
 from zoray.evaluation import Evaluation
 from zoray.methods.step import ProbeResult, decide_commit
-from zoray.protocol.messages import Counters, Finish, StepRecord
+from zoray.protocol.messages import Counters, Finish, Kind, StepRecord
+from zoray.protocol.state import Member, Settings, initial_state
 from zoray.runs import RunFolder
 
 EVALUATION = Evaluation(20.0, 42.0, 10, 4)
@@ -128,3 +131,31 @@ def test_backward_passes_that_are_left_out_are_counted_and_named(journal: Journa
     journal.report(replace(whole, update=replace(whole.update, share_left_out=0.25)))
     (row,) = journal.folder.rows("steps")
     assert row["nonfinite"] == 2 and "25%" in journal.progress.warnings[-1]
+
+
+def test_a_step_that_waited_for_a_replica_does_not_lengthen_the_time_left(journal: Journal) -> None:
+    for step, seconds in enumerate((30.0, 2.0, 2.0, 780.0, 2.0)):
+        journal.report(record(step, durable=10.0 + seconds))
+    assert journal.progress.remaining == 5 * 2.0
+
+
+def test_the_time_left_follows_the_number_of_replicas(journal: Journal) -> None:
+    steps = [(1, 6.0)] * 4 + [(3, 4.0), (3, 2.0)]
+    for step, (processes, seconds) in enumerate(steps):
+        journal.report(record(step, processes=processes, durable=10.0 + seconds))
+    assert journal.progress.remaining == 4 * 2.0
+    journal.report(record(6, processes=1, durable=10.0 + 300.0))  # all died, and one came back
+    assert journal.progress.remaining == 3 * 2.0
+    journal.report(record(7, processes=1, durable=10.0 + 6.0))
+    assert journal.progress.remaining == 2 * 6.0
+
+
+def test_the_first_estimate_leaves_out_the_pass_that_warms_a_replica_up() -> None:
+    settings = Settings(max_steps=100, estimator=TwoSided(2), learning_rate=lambda step: 0.5)
+    state = replace(initial_state(settings, 0, bytes(32)), members={"r0": Member(held=0)})
+    passes = 100 * len(settings.estimator.passes)
+    estimates = [
+        first_estimate(replace(state, durations={Kind.PASS: seconds}), Progress(0, 100))
+        for seconds in ((9.0,), (9.0, 0.5))
+    ]
+    assert estimates == [None, 0.5 * passes]

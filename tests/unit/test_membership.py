@@ -27,6 +27,7 @@ from zoray.protocol.membership import (
     check_target,
     rebalance,
 )
+from zoray.protocol.messages import Avoid
 
 
 @dataclass
@@ -188,3 +189,16 @@ def test_shards_are_packed_where_they_can_be_and_spread_where_they_must(rooms, m
     seen = NodesSeen(tuple(NodeView(node, room) for node, room in zip("abc", rooms, strict=True)), 0.0)
     state, _ = rebalance(Membership(1, shards=4), seen, 1.0)
     assert "".join(node for place in state.replicas.values() for node in place.nodes) == machines
+
+
+def test_notes_name_a_machine_by_its_host_also_after_its_death() -> None:
+    node = "3f" * 28
+    run = Run(Membership(1))
+    run.feed(NodesSeen((NodeView(node, 2, host="worker-x7"),), 0.0))
+    run.feed(NodesSeen((), 0.0))
+    assert run.state.hosts_of("r0") == "worker-x7"
+    run.feed(Avoid((node,)))
+    assert len(run.notes) == 1 and "worker-x7" in run.notes[0] and node[:8] not in run.notes[0]
+    run.fail("r0")
+    run.feed(NodesSeen((), 0.0))
+    assert run.state.hosts == {}

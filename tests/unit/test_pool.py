@@ -8,7 +8,8 @@ from types import SimpleNamespace
 import pytest
 from ray.exceptions import RayTaskError
 
-from actors.machines import _room, explain
+from actors.failures import as_zoray_error
+from actors.machines import _room
 from actors.pool import ReplicaProcesses, Stage
 
 
@@ -19,7 +20,7 @@ def test_replicas_share_a_gpu_but_take_no_parts_of_two() -> None:
 
 def test_the_traceback_of_an_unexpected_error_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     raised = RayTaskError("load", "File model.py, line 7", KeyError("rotary"), proctitle="ray::load", pid=1, ip="a")
-    assert "replica r0 failed: KeyError('rotary')" in explain(raised.as_instanceof_cause(), "replica r0").what
+    assert "KeyError('rotary')" in as_zoray_error(raised.as_instanceof_cause(), "replica r0").what
     assert "File model.py, line 7" in caplog.text
 
 

@@ -106,6 +106,14 @@ def test_elsewhere_there_is_a_line_for_what_happens(folder: RunFolder, monkeypat
     ]
 
 
+@pytest.mark.parametrize("terminal", [False, True])
+def test_missing_replicas_are_shown_beside_the_target(folder: RunFolder, terminal: bool) -> None:
+    replicas = (REPLICAS[0], replace(REPLICAS[1], state="starting"))
+    text = shown(folder, replace(STATUS, target=5, replicas=replicas), terminal=terminal)
+    assert "1 of 5 replicas" in text
+    assert ("1 starting" in text and "3 waiting" in text) is terminal
+
+
 def test_a_falling_loss_falls() -> None:
     lines = chart(((0, 4.0), (1, 3.0), (2, 2.0)), 40)
     assert all(len(line) == 40 for line in lines)

@@ -64,11 +64,19 @@ class FailingMachine:
 
 @dataclass(frozen=True, slots=True)
 class NodeView:
-    """A live machine: how many more processes of replicas fit on it, and whether it is about to be taken away."""
+    """A live machine.
+
+    Attributes:
+        node: Ray's id of it.
+        room: how many more processes of replicas fit on it.
+        draining: it is about to be taken away.
+        host: its host name, which on Kubernetes is the name of its pod.
+    """
 
     node: str
     room: int
     draining: bool = False
+    host: str = ""
 
 
 # Events
@@ -174,6 +182,7 @@ class Membership:
         over: the run was given up.
         shards: processes of a new replica.
         avoided: machines that have sent wrong slopes.
+        hosts: names of the live machines, and of dead ones that still have a replica.
     """
 
     target: int
@@ -187,6 +196,15 @@ class Membership:
     over: bool = False
     shards: int = 1
     avoided: frozenset[str] = frozenset()
+    hosts: dict[str, str] = field(default_factory=dict)
+
+    def host(self, node: str) -> str:
+        """The name of a machine for the user; the start of Ray's id if its host name is not known."""
+        return self.hosts.get(node) or node[:8]
+
+    def hosts_of(self, name: str) -> str:
+        """The names of a replica's machines, for the user."""
+        return ", ".join(dict.fromkeys(map(self.host, self.replicas[name].nodes)))
 
     def staying(self) -> dict[str, Placement]:
         """The replicas that start or work, oldest first."""
@@ -221,7 +239,10 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
     actions: list[MembershipAction] = []
     match event:
         case NodesSeen(nodes, at):
-            state.nodes, state.seen = nodes, at
+            state.nodes = nodes
+            state.seen = at
+            in_use = {node: state.host(node) for place in state.replicas.values() for node in place.nodes}
+            state.hosts = in_use | {view.node: view.host for view in nodes}
             state.failing = {node: machine for node, machine in state.failing.items() if _fails(state, node, now)}
             for view in nodes:
                 if view.draining:
@@ -243,7 +264,8 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
         case Avoid(machines):
             state.avoided |= frozenset(machines)
             for node in machines:
-                actions.append(Note(f"machine {node} has sent wrong slopes, and is avoided until the run is resumed"))
+                text = f"machine {state.host(node)} has sent wrong slopes, and is avoided until the run is resumed"
+                actions.append(Note(text))
             for name, place in state.staying().items():
                 if state.avoided.intersection(place.nodes):
                     _end(state, name, now, actions)
@@ -265,7 +287,7 @@ def _fails(state: Membership, node: str, now: float) -> bool:
 def _leave(state: Membership, node: str, now: float, actions: list[MembershipAction]) -> None:
     """End the replicas on a machine that is about to be taken away."""
     if names := [name for name, place in state.staying().items() if node in place.nodes]:
-        actions.append(Note(f"machine {node} is about to be taken away: {', '.join(names)} must leave it"))
+        actions.append(Note(f"machine {state.host(node)} is about to be taken away: {', '.join(names)} must leave it"))
         for name in names:
             _end(state, name, now, actions)
 
@@ -281,7 +303,7 @@ def _record_failure(
             delay = 0.0 if failures == 1 else min(_FIRST_DELAY * 2.0 ** min(failures - 2, 30), _LONGEST_DELAY)
             state.failing[node] = FailingMachine(failures, now + delay)
             if delay:
-                text = f"{failures} replicas in a row failed on machine {node}, the last one with: {reason}"
+                text = f"{failures} replicas in a row failed on machine {state.host(node)}, the last one with: {reason}"
                 actions.append(Note(f"{text}; the next one is started there in {delay:g} s"))
     if all(other.started > place.started for other in state.staying().values()):
         state.trying_since = state.trying_since if state.failures else now

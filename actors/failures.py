@@ -1,0 +1,41 @@
+"""Turns what Ray raises for a call to another process into an error for the user."""
+
+from __future__ import annotations
+
+import logging
+
+from ray.exceptions import ActorDiedError, ActorUnavailableError, OutOfMemoryError, RayError, RayTaskError
+
+from zoray.errors import ResourceError, RunError, ZorayError, reason
+
+_log = logging.getLogger(__name__)
+
+
+def as_zoray_error(error: BaseException, who: str, host: str = "its machine") -> ZorayError:
+    """The `ZorayError` that the other process raised, or a new one that says what happened to it.
+
+    Args:
+        error: what the call has raised.
+        who: the process, as in "replica r1".
+        host: the name of its machine.
+    """
+    cause = error.cause if isinstance(error, RayTaskError) else error
+    if isinstance(cause, ZorayError):
+        return cause
+    if isinstance(cause, RayError):
+        advice = "it may have run out of memory: use fewer replicas per machine, or dtype: bfloat16"
+        return ResourceError(_describe_loss(cause, host), advice=advice)
+    _log.error("%s failed", who, exc_info=error)  # Ray itself does not log the traceback of an actor's error
+    advice = "the traceback is in Ray's logs, in /tmp/ray/session_latest/logs on the coordinator's machine"
+    return RunError(f"{who} failed: {cause!r}.", advice=advice)
+
+
+def _describe_loss(error: RayError, host: str) -> str:
+    """Ray's own texts name actors and machines by their ids."""
+    if isinstance(error, OutOfMemoryError):
+        return f"Ray has killed its process, because {host} is short of memory"
+    if isinstance(error, ActorUnavailableError):
+        return f"its process on {host} cannot be reached"
+    if isinstance(error, ActorDiedError) and not error.actor_init_failed:
+        return f"its process on {host} has died"
+    return f"its process on {host} has ended: {reason(error)}"
