@@ -11,26 +11,32 @@ import ctypes
 import gc
 import multiprocessing
 import os
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from benchmarks.common import Ratio, Row, write_section
+from benchmarks.common import Ratio, Row, cpu_seconds, peak_memory, reset_peak_memory, write_section
 from benchmarks.learning_tasks import LORA, configure, lora_steps
 from benchmarks.local_run import LocalRun
-from benchmarks.memory import resident
 
 PAIRS = {"trec": 5, "e2e": 3}
 """Steps that are timed, after one that is not."""
 
-TOP_BLOCKS = [[f"backprop_blocks={count}"] for count in (20, 10, 5)] + [["backprop_blocks=10", "lower_blocks=spsa"]]
+TOP_BLOCKS = [
+    ["backprop_blocks=20"],
+    ["backprop_blocks=10"],
+    ["backprop_blocks=5"],
+    ["backprop_blocks=10", "lower_blocks=spsa"],
+]
+
+MEMORY_TARGETS = {"lora": ("LoRA's", 1.0), "inference": ("inference of the same rows", 1.25)}
+"""For each baseline: its name in the table, and the highest ratio that meets the target."""
 
 
 def steps_of(data: Path, task: str, trainer: str, keys: list[str], batch_size: int = 16) -> Iterator[Any]:
-    """Load a trainer: "backprop", "lora" or "inference". Returns what takes its steps."""
+    """Load a trainer: "backprop", "lora" or "inference". The iterator takes a step with each `next`."""
     torch.set_num_threads(1)
     if trainer == "lora":
         run = LocalRun(configure(data, task, [LORA, *keys]))
@@ -46,24 +52,21 @@ def inference(run: LocalRun) -> Iterator[None]:
         for part in range(len(run.config.passes)):
             (batch,) = run.batches.of_pass(step, part)
             with torch.no_grad():
-                run.model(batch["input_ids"], batch["attention_mask"], logits_to_keep=1)
+                run.model(batch["input_ids"], attention_mask=batch["attention_mask"], logits_to_keep=1)
         yield
 
 
-def cpu_seconds(steps: Iterator[Any]) -> float:
-    """CPU time of the next step."""
-    began = time.process_time()
-    next(steps)
-    return time.process_time() - began
-
-
-def time_rows(data: Path) -> Iterator[Row]:
-    """Steps of both trainers in turn."""
-    for task, pairs in PAIRS.items():
-        ours, lora = (steps_of(data, task, trainer, []) for trainer in ("backprop", "lora"))
-        times = [(cpu_seconds(ours), cpu_seconds(lora)) for _ in range(1 + pairs)][1:]
-        ratio = Ratio(*map(list, zip(*times, strict=True)))
-        yield Row(f"{task}: CPU time of a step / LoRA's", str(ratio), "≤ 1.0", ratio.median <= 1)
+def time_row(data: Path, task: str) -> Row:
+    """Time steps of both trainers alternately."""
+    ours = steps_of(data, task, "backprop", [])
+    lora = steps_of(data, task, "lora", [])
+    next(ours)
+    next(lora)
+    ratio = Ratio([], [])
+    for _ in range(PAIRS[task]):
+        ratio.a.append(cpu_seconds(ours.__next__))
+        ratio.b.append(cpu_seconds(lora.__next__))
+    return Row(f"{task}: CPU time of a step / LoRA's", str(ratio), "≤ 1.0", ratio.median <= 1)
 
 
 def peak(data: Path, trainer: str, keys: list[str]) -> float:
@@ -71,9 +74,9 @@ def peak(data: Path, trainer: str, keys: list[str]) -> float:
     steps = steps_of(data, "e2e", trainer, ["max_steps=2", *keys], batch_size=4)
     gc.collect()
     ctypes.CDLL(None).malloc_trim(0)  # what loading has freed would otherwise hide activations
-    Path("/proc/self/clear_refs").write_text("5")  # reset VmHWM: loading also mapped the model's file
+    reset_peak_memory()
     list(steps)
-    return resident("VmHWM")
+    return peak_memory()
 
 
 def memory_rows(data: Path) -> Iterator[Row]:
@@ -83,10 +86,11 @@ def memory_rows(data: Path) -> Iterator[Row]:
         with multiprocessing.get_context("spawn").Pool(1) as pool:
             return pool.apply(peak, (data, trainer, keys))
 
-    ours, baselines = measure("backprop", []), {name: measure(name, []) for name in ("lora", "inference")}
-    for name, words, most in (("lora", "LoRA's", 1.0), ("inference", "inference of the same rows", 1.25)):
+    ours = measure("backprop", [])
+    baselines = {name: measure(name, []) for name in MEMORY_TARGETS}
+    for name, (title, limit) in MEMORY_TARGETS.items():
         text = f"{ours / baselines[name]:.3f}; {ours:,.0f} MiB / {baselines[name]:,.0f} MiB"
-        yield Row(f"e2e: peak memory / {words}", text, f"≤ {most}", ours <= most * baselines[name])
+        yield Row(f"e2e: peak memory / {title}", text, f"≤ {limit}", ours <= limit * baselines[name])
     for keys in TOP_BLOCKS:
         size = measure("backprop", keys)
         text = f"{size / baselines['inference']:.3f}; {size:,.0f} MiB"
@@ -95,13 +99,17 @@ def memory_rows(data: Path) -> Iterator[Row]:
 
 def main() -> None:
     """Write the section `backprop` of RESULTS.md."""
-    parts = {"time": time_rows, "memory": memory_rows}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
-    parser.add_argument("--parts", nargs="*", choices=parts, default=list(parts))
-    asked = parser.parse_args()
+    parser.add_argument("--parts", nargs="*", choices=["time", "memory"], default=["time", "memory"])
+    parser.add_argument("--tasks", nargs="*", choices=PAIRS, default=list(PAIRS), help="those that are timed")
+    args = parser.parse_args()
     os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0")  # as `zoray train` does; for all sides
-    rows = [row for part in asked.parts for row in parts[part](asked.data)]
+    rows: list[Row] = []
+    if "time" in args.parts:
+        rows += [time_row(args.data, task) for task in args.tasks]
+    if "memory" in args.parts:
+        rows += memory_rows(args.data)
     write_section("backprop", "A backward pass on a replica", "python -m benchmarks.backprop DATA", rows, add=True)
 
 

@@ -48,15 +48,21 @@ from zoray.protocol.messages import (
 from zoray.protocol.state import Settings, initial_state
 from zoray.protocol.wire import decode_answer, encode_answer, encode_request
 
-PASSES, MATRICES, RANK = 256, 210, 17
-"""SmolLM2-135M has these sketches at 64 KB."""
+PASSES = 256
+
+MATRICES = 210
+RANK = 17
+"""At 64 KB, SmolLM2-135M has a sketch of 17 x 17 for each of its 210 matrices."""
 
 GRADIENTS = {"LoRA, r = 8": 2_442_240, "all weights": 134_515_008}
+"""Trained parameters of SmolLM2-135M."""
+
 LONG = 100_000
+"""Steps of the long run that is resumed."""
 
 
 def coordinator_rows(data: Path) -> Iterator[Row]:
-    """The kernel, the wire and the ledger, with one replica that has its replies ready."""
+    """The state machine, the wire format and the ledger, with one replica that has its replies ready."""
     rng = np.random.default_rng(0)
     replies = []
     for _ in range(PASSES):
@@ -64,10 +70,12 @@ def coordinator_rows(data: Path) -> Iterator[Row]:
         sketches = PassSketches(4, rng.random(MATRICES, np.float32).tobytes(), slopes)
         replies.append(encode_answer(Answer("r0", Item(Kind.PASS, 0), PassResult((), 0.0, 1.0, sketches=sketches))))
     estimator = Backprop(PASSES, 1, 64_000, ranks=((RANK, RANK),) * MATRICES, units=(0.01,) * MATRICES)
-    times, steps = [], 21
+    steps = 21
+    times = []
     with TemporaryDirectory() as folder, Ledger.create(folder, {}) as ledger:
         state = initial_state(Settings(steps + 1, estimator, lambda step: 0.01), 0, ledger.head)
-        events, began = [ReplicaReady("r0", 0)], time.process_time()
+        events = [ReplicaReady("r0", 0)]
+        started = time.process_time()
         while ledger.next_step < steps:
             state, actions = transition(state, events.pop(), 0.0)
             for action in actions:
@@ -78,11 +86,12 @@ def coordinator_rows(data: Path) -> Iterator[Row]:
                 elif isinstance(action, AppendCommit):
                     ledger.append(action.commit)
                     events.append(CommitDurable(action.commit.step))
-                    times.append(time.process_time() - began)
-                    began = time.process_time()
-    usual = 1e3 * median(times)
-    text = f"{usual:.0f} ms ({1e3 * min(times):.0f} to {1e3 * max(times):.0f})"
-    yield Row(f"coordinator's CPU time per step, {PASSES} passes of 64 KB, without Ray", text, "≤ 50 ms", usual <= 50)
+                    times.append(time.process_time() - started)
+                    started = time.process_time()
+    typical = 1e3 * median(times)
+    text = f"{typical:.0f} ms ({1e3 * min(times):.0f} to {1e3 * max(times):.0f})"
+    figure = f"coordinator's CPU time per step, {PASSES} passes of 64 KB, without Ray"
+    yield Row(figure, text, "≤ 50 ms", typical <= 50)
 
 
 def sent() -> int:
@@ -97,7 +106,9 @@ def network_rows(data: Path) -> Iterator[Row]:
     with TemporaryDirectory() as name:
         folder = Path(name)
         (folder / "run.yaml").write_text(dump(config))
-        run, training, counts = folder / "runs" / "net", start(folder, "train", "run.yaml"), {}
+        run = folder / "runs" / "net"
+        training = start(folder, "train", "run.yaml")
+        counts: dict[int, int] = {}  # bytes sent when so many steps were first seen
         while training.poll() is None:
             counts.setdefault(len(rows(run)), sent())
             time.sleep(0.05)
@@ -131,13 +142,14 @@ def all_reduce(rank: int, folder: str, count: int) -> None:
 def lengthen(run: Path, steps: int) -> None:
     """Fill a run's ledger and tables with steps that move no weight, and give it a snapshot 50 steps before the end."""
     folder, config, ledger = open_run(str(run), "")
-    replica, row = restore(folder, config, ledger), folder.last("steps")
+    replica = restore(folder, config, ledger)
+    row = folder.last("steps")
     (commit,) = ledger.commits(ledger.next_step - 1)
-    still = replace(commit.sketches, etas=(0.0,) * len(commit.sketches.etas))
+    no_update = replace(commit.sketches, etas=(0.0,) * len(commit.sketches.etas))
     previous = ledger.head
     with ledger.path.open("ab") as records, (run / "metrics" / "steps.jsonl").open("a") as table:
         for step in range(ledger.next_step, steps):
-            commit = make_commit(step, 0.0, 1.0, commit.loss, (), previous, sketches=still)
+            commit = make_commit(step, 0.0, 1.0, commit.loss, (), previous, sketches=no_update)
             records.write(commit.encode())
             table.write(json.dumps({**row, "step": step}) + "\n")
             previous = commit.hash
@@ -169,8 +181,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
     parser.add_argument("--parts", nargs="*", choices=parts, default=list(parts))
-    asked = parser.parse_args()
-    measured = [row for part in asked.parts for row in parts[part](asked.data)]
+    args = parser.parse_args()
+    measured = [row for part in args.parts for row in parts[part](args.data)]
     command = "python -m benchmarks.backprop_cluster DATA"
     write_section("backprop-cluster", "Backward passes on a cluster", command, measured, add=True)
 

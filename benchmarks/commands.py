@@ -8,9 +8,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from benchmarks.common import ROOT
 from zoray.runs import RunFolder
-
-ROOT = Path(__file__).resolve().parents[1]
 
 
 def zoray(*words: str, folder: Path) -> subprocess.CompletedProcess[str]:
@@ -27,7 +26,7 @@ def start(folder: Path, *words: str) -> subprocess.Popen[bytes]:
 
 
 def rows(run: Path) -> list[dict[str, Any]]:
-    """What the run has written about its steps."""
+    """The rows of a run's metrics/steps.jsonl."""
     return list(RunFolder(run).rows("steps"))
 
 

@@ -1,4 +1,4 @@
-"""The model, the clock and the page that all benchmarks share."""
+"""What all benchmarks share: timing, memory, and writing a section of RESULTS.md."""
 
 from __future__ import annotations
 
@@ -17,19 +17,16 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-import torch
+ROOT = Path(__file__).resolve().parents[1]
+RESULTS = ROOT / "benchmarks" / "RESULTS.md"
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
-RESULTS = Path(__file__).parent / "RESULTS.md"
-SEQUENCE, BATCH = 64, 8
+_OUTPUTS = ("benchmarks/RESULTS.md", "benchmarks/learning.jsonl", "docs/*.svg", "docs/*.png")
+"""What benchmarks write. A change of these does not make a commit dirty."""
 
-
-def small_run(folder: Path) -> list[str]:
-    """Arguments of `zoray train` for a run with short steps; its data come under the folder."""
-    from pydoc_data.topics import topics
-
-    data = folder / "small.jsonl"
-    data.write_text("".join(json.dumps({"text": text}) + "\n" for text in topics.values()))
-    return [str(Path(__file__).with_name("small.yaml")), f"task.train={data}"]
+_LAST_HEADING = "## Earlier code"
+_TABLE_HEAD = ["| figure | measured | target | |", "|---|---|---|---|"]
+_VERDICTS = {True: "met", False: "**missed**", None: ""}
 
 
 @dataclass(frozen=True)
@@ -44,39 +41,32 @@ class Row:
 
 @dataclass(frozen=True)
 class Ratio:
-    """Times of A and B measured in turn, in seconds."""
+    """Times of A and B, measured alternately, in seconds."""
 
     a: list[float]
     b: list[float]
 
     @property
-    def each(self) -> list[float]:
-        """A/B pair by pair."""
-        return [x / y for x, y in zip(self.a, self.b, strict=True)]
+    def ratios(self) -> list[float]:
+        """A / B, pair by pair."""
+        return [a / b for a, b in zip(self.a, self.b, strict=True)]
 
     @property
     def median(self) -> float:
         """Median of the pairs' ratios."""
-        return statistics.median(self.each)
+        return statistics.median(self.ratios)
 
     def __str__(self) -> str:
         times = f"{statistics.median(self.a) * 1e3:,.0f} ms / {statistics.median(self.b) * 1e3:,.0f} ms"
-        return f"{self.median:.3g} ({min(self.each):.3g} to {max(self.each):.3g}); {times}"
+        return f"{spread(self.ratios, digits=2)}; {times}"
 
 
-def spread(ratios: list[float], digits: int = 3) -> str:
-    """Median, smallest and largest."""
-    return f"{statistics.median(ratios):.{digits}f} ({min(ratios):.{digits}f} to {max(ratios):.{digits}f})"
-
-
-def in_turn(a: Callable[[], Any], b: Callable[[], Any], pairs: int) -> Ratio:
-    """Time A and B alternately, after one warm-up each."""
-    a(), b()
-    ratio = Ratio([], [])
-    for _ in range(pairs):
-        ratio.a.append(seconds(a))
-        ratio.b.append(seconds(b))
-    return ratio
+def spread(values: list[float], digits: int = 3) -> str:
+    """The median, then the smallest and the largest if there are several."""
+    median = f"{statistics.median(values):.{digits}f}"
+    if len(values) == 1:
+        return median
+    return f"{median} ({min(values):.{digits}f} to {max(values):.{digits}f})"
 
 
 def seconds(work: Callable[[], Any]) -> float:
@@ -86,8 +76,37 @@ def seconds(work: Callable[[], Any]) -> float:
     return time.perf_counter() - started
 
 
+def cpu_seconds(work: Callable[[], Any]) -> float:
+    """CPU time of one call. Other work on the machine changes it less than wall time."""
+    started = time.process_time()
+    work()
+    return time.process_time() - started
+
+
+def reset_peak_memory() -> None:
+    """Start the peak of this process's resident memory anew: loading a model also maps its file."""
+    Path("/proc/self/clear_refs").write_text("5")
+
+
+def peak_memory() -> float:
+    """The peak of this process's resident memory, in MiB."""
+    match = re.search(r"VmHWM:\s+(\d+) kB", Path("/proc/self/status").read_text())
+    assert match is not None
+    return int(match[1]) / 1024
+
+
+def small_run(folder: Path) -> list[str]:
+    """Arguments of `zoray train` for a run with short steps. Its data are written into the folder."""
+    from pydoc_data.topics import topics
+
+    data = folder / "small.jsonl"
+    data.write_text("".join(json.dumps({"text": text}) + "\n" for text in topics.values()))
+    return [str(Path(__file__).with_name("small.yaml")), f"task.train={data}"]
+
+
 def opt_125m() -> Any:
-    """A randomly initialised OPT of 125M parameters, float32."""
+    """A randomly initialized OPT of 125M parameters, in float32."""
+    import torch
     from transformers import OPTConfig, OPTForCausalLM
 
     torch.manual_seed(0)
@@ -103,28 +122,27 @@ def opt_125m() -> Any:
     return OPTForCausalLM(config).eval()
 
 
-def opt_batch() -> dict[str, torch.Tensor]:
-    """8 sequences of 64 random tokens with labels."""
-    ids = torch.randint(3, 40000, (BATCH, SEQUENCE), generator=torch.Generator().manual_seed(1))
-    return {"input_ids": ids, "attention_mask": torch.ones_like(ids), "labels": ids}
-
-
-def processor() -> str:
-    """Name of this machine's processor."""
+def cpu_name() -> str:
+    """The model of this machine's CPU."""
     names = re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     return names[0] if names else platform.machine()
 
 
 def machine() -> str:
-    """Processor, cores and versions."""
+    """CPU, cores and versions."""
     packages = ", ".join(f"{name} {version(name)}" for name in ("torch", "transformers", "numpy", "ray"))
-    return f"{processor()}, {os.cpu_count()} cores; Python {platform.python_version()}, {packages}"
+    return f"{cpu_name()}, {os.cpu_count()} cores; Python {platform.python_version()}, {packages}"
 
 
 def commit() -> str:
-    """The commit that was measured."""
-    command = ["git", "describe", "--always", "--dirty", "--exclude", "*"]
-    return subprocess.run(command, capture_output=True, text=True, cwd=RESULTS.parent).stdout.strip() or "unknown"
+    """The commit that is measured, with `-dirty` if tracked files other than results have changed."""
+    name = _git("rev-parse", "--short", "HEAD") or "unknown"
+    changes = _git("status", "--porcelain", "--untracked-files=no", "--", ".", *(f":!{path}" for path in _OUTPUTS))
+    return f"{name}-dirty" if changes else name
+
+
+def _git(*arguments: str) -> str:
+    return subprocess.run(["git", *arguments], capture_output=True, text=True, cwd=ROOT).stdout.strip()
 
 
 def write_section(
@@ -141,25 +159,43 @@ def write_section(
 
     Args:
         key: name of the section's markers in the page.
-        command: what ran, without its options: those this process was given are added.
-        origin: the machine, if it was another one than this.
-        add: keep the rows that the section has, but for those of the same figures.
-        options: add them to the command.
+        command: what ran.
+        origin: the machine, if it was not this one.
+        add: keep the section's rows of other figures. Those of another commit get its name.
+        options: append this process's arguments to the command; never with `add`.
     """
-    command = command if add or not options else " ".join([command, *(Path(each).name for each in sys.argv[1:])])
-    lines = [f"## {title}", "", f"`{command}`, {date.today()}, commit {commit()}", "", origin or machine(), ""]
-    lines += ["| figure | measured | target | |", "|---|---|---|---|"]
-    verdict = {True: "met", False: "**missed**", None: ""}
-    lines += [f"| {row.figure} | {row.value} | {row.target} | {verdict[row.met]} |" for row in rows]
+    if options and not add:
+        command = " ".join([command, *(Path(argument).name for argument in sys.argv[1:])])
     page = RESULTS.read_text()
-    pattern = re.compile(rf"<!-- {key} -->.*?<!-- /{key} -->\n", re.DOTALL)
-    if add and (known := pattern.search(page)):
-        figures = {row.figure for row in rows}
-        old = [
-            line for line in known[0].splitlines() if line.startswith("| ") and line.split(" | ")[0][2:] not in figures
-        ]
-        lines += old[1:]
-    section = f"<!-- {key} -->\n" + "\n".join(lines) + f"\n<!-- /{key} -->\n"
+    old = re.search(rf"<!-- {key} -->.*?<!-- /{key} -->\n", page, re.DOTALL)
+    measured_at = commit()
+    table = _kept_rows(old[0], measured_at) if add and old else {}
+    table |= {row.figure: f"| {row.figure} | {row.value} | {row.target} | {_VERDICTS[row.met]} |" for row in rows}
+    paragraphs = [
+        f"## {title}",
+        f"`{command}`, {date.today()}, commit {measured_at}",
+        origin or machine(),
+        "\n".join([*_TABLE_HEAD, *table.values()]),
+    ]
+    section = f"<!-- {key} -->\n" + "\n\n".join(paragraphs) + f"\n<!-- /{key} -->\n"
     print(section)
-    page = pattern.sub(lambda _: section, page) if pattern.search(page) else page + "\n" + section
-    RESULTS.write_text(page)
+    if old:
+        RESULTS.write_text(page.replace(old[0], section))
+    else:
+        current, heading, earlier = page.partition(_LAST_HEADING)
+        RESULTS.write_text(f"{current}{section}\n{heading}{earlier}")
+
+
+def _kept_rows(section: str, measured_at: str) -> dict[str, str]:
+    """The lines of a section's table by their figure, each with its commit if that is not `measured_at`."""
+    match = re.search(r", commit (\S+)", section)
+    assert match is not None
+    table = {}
+    for line in section.splitlines():
+        if not line.startswith("| ") or line in _TABLE_HEAD:
+            continue
+        figure, value, rest = line.removeprefix("| ").split(" | ", 2)
+        if match[1] != measured_at and "; commit " not in value:
+            value += f"; commit {match[1]}"
+        table[figure] = f"| {figure} | {value} | {rest}"
+    return table

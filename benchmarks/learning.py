@@ -1,8 +1,9 @@
 """What `estimator: backprop` learns, beside LoRA with AdamW: python -m benchmarks.learning DATA [options].
 
-DATA has a folder for each task (trec, sst2, rte, e2e, gsm8k) with train.jsonl and validation.jsonl. Each run adds a
-line to benchmarks/learning.jsonl when it ends, and is not repeated, so the command can be stopped and started again,
-also several times at once for different tasks. The section `learning` of RESULTS.md is made of all lines.
+DATA has a folder for each task, with train.jsonl and validation.jsonl; docs/learning.md names their columns. Each run
+adds a line to benchmarks/learning.jsonl when it ends, and is not repeated without --again. So the command can be
+stopped and started again, also several times at once for different tasks. The section `learning` of RESULTS.md is made
+of the latest line of each task, trainer and seed.
 """
 
 from __future__ import annotations
@@ -18,13 +19,15 @@ from typing import Any
 
 import torch
 
-from benchmarks.common import Row, processor, write_section
+from benchmarks.common import Row, commit, cpu_name, write_section
 from benchmarks.learning_tasks import LORA, TASKS, batch_size_of, configure, lora_steps
 from benchmarks.local_run import LocalRun
 
-LINES = Path(__file__).with_name("learning.jsonl")
+RUNS = Path(__file__).with_name("learning.jsonl")
 
-DEFAULT, LARGE, BASELINE = "backprop, 64 KB", "backprop, 256 KB", "LoRA with AdamW"
+BASELINE = "LoRA with AdamW"
+DEFAULT = "backprop, 64 KB"
+LARGE = "backprop, 256 KB"
 
 BACKPROP = {
     DEFAULT: [],
@@ -37,87 +40,97 @@ BACKPROP = {
 }
 """Keys of the runs with `estimator: backprop`."""
 
-LORA_RATES = {BASELINE: 3e-3, **{f"{BASELINE} at rate {rate}": float(rate) for rate in ("1e-3", "6e-3")}}
+LORA_RATES = {BASELINE: 3e-3, f"{BASELINE} at rate 1e-3": 1e-3, f"{BASELINE} at rate 6e-3": 6e-3}
+TRAINERS = [*LORA_RATES, *BACKPROP]
 
 SEEDS = {"trec": (0, 1, 2), "e2e": (0, 1, 2)}
 """Seeds of the runs that have a target. Other tasks have seed 0."""
 
-MOST_LOSS_BEHIND = {DEFAULT: 0.04, LARGE: 0.02}
-MOST_ACCURACY_BEHIND = 0.01
+MAX_LOSS_GAP = {DEFAULT: 0.04, LARGE: 0.02}
+MAX_ACCURACY_GAP = 0.01
+
+Result = dict[str, Any]
+"""A line of learning.jsonl."""
 
 
 def start(data: Path, task: str, trainer: str, seed: int) -> tuple[LocalRun, Iterator[Any]]:
-    """A run at step 0, and what takes its steps."""
-    keys, size = [f"seed={seed}"], batch_size_of(task)
+    """A run at step 0, and an iterator that takes its steps."""
+    batch_size = batch_size_of(task)
     if trainer in LORA_RATES:
-        run = LocalRun(configure(data, task, [*keys, LORA]))
-        return run, lora_steps(run.config, run.model, run.task, LORA_RATES[trainer], size)
+        run = LocalRun(configure(data, task, [f"seed={seed}", LORA]))
+        return run, lora_steps(run.config, run.model, run.task, LORA_RATES[trainer], batch_size)
     # Checkpointing changes no bit of a run, and LoRA has none here either.
-    backprop = ["estimator=backprop", "gradient_checkpointing=false", f"batch_size={size}"]
-    run = LocalRun(configure(data, task, keys + backprop + BACKPROP[trainer]))
+    keys = [f"seed={seed}", "estimator=backprop", "gradient_checkpointing=false", f"batch_size={batch_size}"]
+    run = LocalRun(configure(data, task, keys + BACKPROP[trainer]))
     return run, run.steps()
 
 
-def train(data: Path, task: str, trainer: str, seed: int) -> dict[str, Any]:
-    """A line of learning.jsonl."""
+def train(data: Path, task: str, trainer: str, seed: int) -> Result:
+    """Train on one thread, and evaluate."""
     torch.set_num_threads(1)
+    measured_at = commit()
     run, steps = start(data, task, trainer, seed)
-    began = time.process_time()
+    started = time.process_time()
     for _ in steps:
         pass
-    minutes = (time.process_time() - began) / 60
-    result = run.evaluate()
+    minutes = (time.process_time() - started) / 60
+    evaluation = run.evaluate()
     return {
         "task": task,
         "trainer": trainer,
         "seed": seed,
-        "loss": round(result.loss, 4),
-        "accuracy": round(result.accuracy, 4),
-        "examples": result.count,
+        "loss": round(evaluation.loss, 4),
+        "accuracy": round(evaluation.accuracy, 4),
+        "examples": evaluation.count,
         "minutes": round(minutes, 1),
-        "cpu": processor(),
+        "cpu": cpu_name(),
+        "commit": measured_at,
     }
 
 
-def lines() -> list[dict[str, Any]]:
-    """The runs so far."""
-    return [json.loads(line) for line in LINES.read_text().splitlines()]
+def results_of(task: str, trainer: str) -> dict[int, Result]:
+    """The latest result of each seed, in the order of the seeds."""
+    results = [json.loads(line) for line in RUNS.read_text().splitlines()]
+    latest = {result["seed"]: result for result in results if result["task"] == task and result["trainer"] == trainer}
+    return dict(sorted(latest.items()))
 
 
-def table() -> list[Row]:
-    """A row for each task and trainer, with its distance from the baseline's runs of the same seeds."""
-    rows, known = [], lines()
-    for task, trainer in product(TASKS, [*LORA_RATES, *BACKPROP]):
-        runs = {line["seed"]: line for line in known if (line["task"], line["trainer"]) == (task, trainer)}
-        if not runs:
-            continue
-        name = "accuracy" if any(line["accuracy"] for line in runs.values()) else "loss"
-        form = ".1%" if name == "accuracy" else ".3f"
-        values = [runs[seed][name] for seed in sorted(runs)]
-        text = f"{name} **{mean(values):{form}}**"
-        text += f" ({', '.join(f'{value:{form}}' for value in values)})" * (len(values) > 1)
-        text += f", loss {mean(line['loss'] for line in runs.values()):.3f}" * (name == "accuracy")
-        text += f"; {mean(line['minutes'] for line in runs.values()):.1f} min"
-        baseline = [line for line in known if (line["task"], line["trainer"]) == (task, BASELINE)]
-        gaps = [runs[line["seed"]][name] - line[name] for line in baseline if line["seed"] in runs]
-        target, met = "", None
-        if trainer in MOST_LOSS_BEHIND and gaps:
-            gap = round(mean(gaps), 6)
-            text += f"; {100 * gap:+.1f} points" if name == "accuracy" else f"; {gap:+.3f}"
-            target, met = verdict(task, trainer, name, gap)
-        rows.append(Row(f"{task}: {trainer}", text, target, met))
-    return rows
+def describe(results: list[Result], metric: str) -> str:
+    """The mean of a metric, its value for each seed, and the mean CPU time."""
+    form = ".1%" if metric == "accuracy" else ".3f"
+    values = [result[metric] for result in results]
+    text = f"{metric} **{mean(values):{form}}**"
+    if len(values) > 1:
+        text += f" ({', '.join(format(value, form) for value in values)})"
+    if metric == "accuracy":
+        text += f", loss {mean(result['loss'] for result in results):.3f}"
+    return f"{text}; {mean(result['minutes'] for result in results):.1f} min"
 
 
-def verdict(task: str, trainer: str, name: str, gap: float) -> tuple[str, bool]:
-    """The target for the distance from LoRA, and whether it is met."""
-    if name == "accuracy":
-        return "≥ LoRA's less 1 point", gap >= -MOST_ACCURACY_BEHIND
+def table_row(task: str, trainer: str) -> Row:
+    """A trainer's results on a task, with the gap to the baseline's runs of the same seeds."""
+    results = results_of(task, trainer)
+    metric = "accuracy" if any(result["accuracy"] for result in results.values()) else "loss"
+    baseline = results_of(task, BASELINE)
+    gaps = [results[seed][metric] - baseline[seed][metric] for seed in results if seed in baseline]
+    text = describe(list(results.values()), metric)
+    target, met = "", None
+    if trainer in MAX_LOSS_GAP and gaps:
+        gap = round(mean(gaps), 6)
+        text += f"; {100 * gap:+.1f} points" if metric == "accuracy" else f"; {gap:+.3f}"
+        target, met = verdict(task, trainer, metric, gap)
+    commits = dict.fromkeys(result["commit"] for result in results.values())
+    return Row(f"{task}: {trainer}", f"{text}; commit {', '.join(commits)}", target, met)
+
+
+def verdict(task: str, trainer: str, metric: str, gap: float) -> tuple[str, bool]:
+    """The target for the gap to LoRA, and whether it is met."""
+    if metric == "accuracy":
+        return "≥ LoRA's less 1 point", gap >= -MAX_ACCURACY_GAP
     if task == "e2e-300":
-        short = {line["trainer"]: line["loss"] for line in lines() if (line["task"], line["seed"]) == ("e2e", 0)}
-        before = short[trainer] - short[BASELINE]
-        return f"≤ {before:+.3f}, the gap after 30 steps", gap <= before
-    return f"≤ LoRA's + {MOST_LOSS_BEHIND[trainer]}", gap <= MOST_LOSS_BEHIND[trainer]
+        short_gap = results_of("e2e", trainer)[0]["loss"] - results_of("e2e", BASELINE)[0]["loss"]
+        return f"≤ {short_gap:+.3f}, the gap after 30 steps", gap <= short_gap
+    return f"≤ LoRA's + {MAX_LOSS_GAP[trainer]}", gap <= MAX_LOSS_GAP[trainer]
 
 
 def main() -> None:
@@ -125,19 +138,20 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
     parser.add_argument("--tasks", nargs="*", choices=TASKS, default=list(TASKS))
-    trainers = [*LORA_RATES, *BACKPROP]
-    parser.add_argument("--trainers", nargs="*", choices=trainers, default=[BASELINE, DEFAULT])
+    parser.add_argument("--trainers", nargs="*", choices=TRAINERS, default=[BASELINE, DEFAULT])
     parser.add_argument("--seeds", nargs="*", type=int, help="default: 0 to 2 on trec and e2e, else 0")
-    asked = parser.parse_args()
-    LINES.touch()
-    for task, trainer in product(asked.tasks, asked.trainers):
-        for seed in asked.seeds or SEEDS.get(task, (0,)):
-            if all((line["task"], line["trainer"], line["seed"]) != (task, trainer, seed) for line in lines()):
-                line = json.dumps(train(asked.data, task, trainer, seed))
+    parser.add_argument("--again", action="store_true", help="also repeat runs that have a result")
+    args = parser.parse_args()
+    RUNS.touch()
+    for task, trainer in product(args.tasks, args.trainers):
+        for seed in args.seeds or SEEDS.get(task, (0,)):
+            if args.again or seed not in results_of(task, trainer):
+                line = json.dumps(train(args.data, task, trainer, seed))
                 print(line, flush=True)
-                with LINES.open("a") as file:
+                with RUNS.open("a") as file:
                     file.write(line + "\n")
-    write_section("learning", "Learning", "python -m benchmarks.learning DATA", table(), options=False)
+    rows = [table_row(task, trainer) for task, trainer in product(TASKS, TRAINERS) if results_of(task, trainer)]
+    write_section("learning", "Learning", "python -m benchmarks.learning DATA", rows, options=False)
 
 
 if __name__ == "__main__":

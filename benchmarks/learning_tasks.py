@@ -8,12 +8,12 @@ from typing import Any
 
 import torch
 
+from benchmarks.common import MODEL
 from zoray.config import RunConfig, load
 from zoray.data.base import Task
 from zoray.data.examples import sample_ids
 from zoray.forward.model_loss import ModelLoss
 
-MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 LORA = "trainable={lora: {r: 8, lora_alpha: 16, target_modules: all-linear}}"
 
 _E2E = ["task.kind=causal_lm", "task.prompt={facts}\nText:", "max_eval_samples=200"]
@@ -32,7 +32,7 @@ TASKS = {
         "max_steps=20",
     ],
 }
-"""Keys of each task's run. Its data are in a folder that is named as the task is, up to a hyphen."""
+"""Keys of each task's run. Its data are in the folder of its name, without a suffix such as `-300`."""
 
 
 def batch_size_of(task: str) -> int:
@@ -56,7 +56,7 @@ def lora_steps(
     """
     weights = [parameter for parameter in model.parameters() if parameter.requires_grad]
     optimizer = torch.optim.AdamW(weights, rate, weight_decay=0.0)
-    losses_of = ModelLoss(model, shifted=True, head=model.get_output_embeddings())
+    model_loss = ModelLoss(model, shifted=True, head=model.get_output_embeddings())
     for step in range(config.max_steps):
         optimizer.param_groups[0]["lr"] = rate * (1 - step / config.max_steps)
         examples = task.longest_first(sample_ids(config.seed, task.train_size, step, batch_size))
@@ -64,7 +64,7 @@ def lora_steps(
         torch.set_flush_denormal(True)  # denormal gradients would make the baseline slower than it has to be
         for ids in examples.reshape(-1, pass_size):
             batch = task.batch(ids)
-            losses = task.objective.by_example(losses_of(batch), batch)
+            losses = task.objective.by_example(model_loss(batch), batch)
             losses.sums.sum().backward()
             targets += int(losses.counts.sum())
         torch.set_flush_denormal(False)

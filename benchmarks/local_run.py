@@ -28,7 +28,8 @@ class LocalRun:
 
     def steps(self) -> Iterator[Commit]:
         """Train with the configuration's estimator; yields each commit after it is applied."""
-        config, estimator = self.config, self.config.estimator_rule
+        config = self.config
+        estimator = config.estimator_rule
         estimator = estimator.for_ledger(estimator.prepare(self.replica, self.batches.first()))
         last = None
         for step in range(config.max_steps):

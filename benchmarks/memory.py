@@ -1,90 +1,81 @@
-"""Peak memory of a probe against plain inference of the same 2B rows: python -m benchmarks.memory [--quick].
+"""Peak memory of an SPSA replica beside inference: python -m benchmarks.memory DATA [options].
 
-Each is measured in a process of its own, as the kernel accounts it: what is resident once the model is made (VmRSS),
-and the peak over the whole life of the process (VmHWM), after two calls.
+DATA is that of benchmarks.learning; the task is SST-2. Each figure is the peak resident size of a new process after it
+has loaded the model. A replica prepares what it trains, runs its self-check and takes two steps. Inference predicts the
+next token of 128 of the task's prompts, 16 rows at a time like the replica. Neither process has Ray.
 """
 
 from __future__ import annotations
 
 import argparse
-import re
+import multiprocessing
+import os
 import statistics
-import subprocess
-import sys
 from pathlib import Path
 
-from benchmarks.common import Row, opt_125m, opt_batch, spread, write_section
+import torch
 
-CALLS, ROUNDS = 2, 3
+from benchmarks.common import Row, peak_memory, reset_peak_memory, spread, write_section
+from benchmarks.learning_tasks import configure
+from benchmarks.local_run import LocalRun
+from zoray.data.examples import sample_ids
+from zoray.data.load import load_task
+from zoray.models.load import load_model, load_tokenizer
+
+STEPS = 2
+TARGET = 1.05
+
+TRAINABLES = {
+    "full": "all weights",
+    "head": "a linear probe",
+    "subspace": "subspace adapters, with the backward pass for their bases",
+}
 
 
-def resident(field: str) -> float:
-    """Resident size of this process in MiB: `VmRSS` now, `VmHWM` at its largest so far."""
-    found = re.search(rf"{field}:\s+(\d+) kB", Path("/proc/self/status").read_text())
-    assert found is not None
-    return int(found[1]) / 1024
-
-
-def child(kind: str) -> None:
-    """Do one kind of work and print the resident size before it and the peak."""
-    import torch
-
-    import zoray
-    from zoray.replica import Replica
-
+def peak(data: Path, trainable: str, train: bool) -> float:
+    """Peak MiB of this process while it trains, or else while it runs inference."""
     torch.set_num_threads(1)
-    model, batch = opt_125m(), opt_batch()
-    if kind == "plain":
-        rows = {key: torch.cat([value, value]) for key, value in batch.items()}
-        before = resident("VmRSS")
-        for _ in range(CALLS):
+    config = configure(data, "sst2", [f"trainable={trainable}", f"max_steps={STEPS}", "task.eval=null"])
+    task = load_task(config, load_tokenizer(config))
+    model = load_model(config)
+    reset_peak_memory()
+    if train:
+        list(LocalRun(config, task, model).steps())
+        return peak_memory()
+    for step in range(STEPS):
+        examples = task.longest_first(sample_ids(config.seed, task.train_size, step, 64))
+        for ids in examples.reshape(-1, 8):
+            batch = task.batch([*ids, *ids])
             with torch.no_grad():
-                model(**rows, use_cache=False)
-    else:
-        before = resident("VmRSS")
-        replica = Replica(model)
-        for step in range(CALLS):
-            probes = [replica.probe(step, 0, batch, 1e-3)]
-            if kind == "step":
-                replica.apply(zoray.commit(step, probes, learning_rate=1e-9))
-    print(before, resident("VmHWM"))
+                model(batch["input_ids"], attention_mask=batch["attention_mask"], logits_to_keep=1)
+    return peak_memory()
 
 
-def measure(kind: str) -> tuple[float, float]:
-    """(resident before the work, peak), MiB, of a fresh process."""
-    command = [sys.executable, "-m", "benchmarks.memory", "--child", kind]
-    done = subprocess.run(command, capture_output=True, text=True, check=True)
-    before, after = (float(word) for word in done.stdout.split()[-2:])
-    return before, after
+def peak_of_new_process(data: Path, trainable: str, train: bool) -> float:
+    """`peak` in a new process."""
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        return pool.apply(peak, (data, trainable, train))
+
+
+def compare(data: Path, trainable: str, rounds: int) -> Row:
+    """Training beside inference."""
+    training = [peak_of_new_process(data, trainable, train=True) for _ in range(rounds)]
+    inference = [peak_of_new_process(data, trainable, train=False) for _ in range(rounds)]
+    ratios = [ours / baseline for ours, baseline in zip(training, inference, strict=True)]
+    text = f"{spread(ratios, 2)}; {statistics.median(training):,.0f} MiB / {statistics.median(inference):,.0f} MiB"
+    return Row(f"{TRAINABLES[trainable]} / inference", text, f"≤ {TARGET}", statistics.median(ratios) <= TARGET)
 
 
 def main() -> None:
-    """Measure and write the section `memory` of RESULTS.md."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="one round")
-    parser.add_argument("--child", help=argparse.SUPPRESS)
-    options = parser.parse_args()
-    if options.child:
-        child(options.child)
-        return
-    found: dict[str, list[tuple[float, float]]] = {"plain": [], "probe": [], "step": []}
-    for _ in range(1 if options.quick else ROUNDS):
-        for kind, measured in found.items():
-            measured.append(measure(kind))
-            print(f"{kind}: {measured[-1][0]:,.0f} MiB loaded, {measured[-1][1]:,.0f} MiB at the peak", flush=True)
-    rows = []
-    for kind, words in (("probe", "probes with their proof at start"), ("step", "whole steps")):
-        pairs = list(zip(found[kind], found["plain"], strict=True))
-        ratios = [a[1] / b[1] for a, b in pairs]
-        above = [(a[1] - a[0]) / (b[1] - b[0]) for a, b in pairs]
-        whole = statistics.median(ratios)
-        sizes = [statistics.median(column) for column in zip(*(a + b for a, b in pairs), strict=True)]
-        text = (
-            f"{spread(ratios)}; {sizes[1]:,.0f} MiB / {sizes[3]:,.0f} MiB; above the loaded model {spread(above)}; "
-            f"{sizes[1] - sizes[0]:,.0f} MiB / {sizes[3] - sizes[2]:,.0f} MiB"
-        )
-        rows.append(Row(f"peak memory, {words} / plain inference of the same 2B rows", text, "≤ 1.05", whole <= 1.05))
-    write_section("memory", "Memory", "python -m benchmarks.memory", rows)
+    """Add rows to the section `memory` of RESULTS.md."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("data", type=Path)
+    parser.add_argument("--trainable", nargs="*", choices=TRAINABLES, default=list(TRAINABLES))
+    parser.add_argument("--rounds", type=int, default=3)
+    args = parser.parse_args()
+    os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0")  # as `zoray train` does; for both sides
+    rows = [compare(args.data, trainable, args.rounds) for trainable in args.trainable]
+    write_section("memory", "Memory", "python -m benchmarks.memory DATA", rows, add=True)
 
 
 if __name__ == "__main__":

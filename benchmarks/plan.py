@@ -27,7 +27,7 @@ CASES: dict[str, dict[str, Any]] = {
     "streamed from disk": {"memory": {"kind": "streamed", "nvme_path": "/tmp"}},
     "zero3, 2 processes": {"memory": {"kind": "zero3", "shards": 2}},
 }
-WITHIN = 0.2
+TOLERANCE = 0.2
 
 
 def configuration(model: str, case: str) -> Any:
@@ -39,7 +39,7 @@ def configuration(model: str, case: str) -> Any:
     return RunConfig.model_validate({"model": model, "max_steps": 1, "task": task, **keys})
 
 
-def replica(model: str, case: str, rank: int, world: str) -> None:
+def run_replica(model: str, case: str, rank: int, world: str) -> None:
     """Do all that a replica's process does."""
     import torch
     from torch import distributed
@@ -56,34 +56,34 @@ def replica(model: str, case: str, rank: int, world: str) -> None:
         )
     loaded: Any
     loaded, memory = load_placed(config)
-    made = Replica(loaded, memory=memory)
+    instance = Replica(loaded, memory=memory)
     ids = torch.randint(3, loaded.config.vocab_size, (config.per_direction_batch_size, config.task.max_length))
     batch = {"input_ids": ids, "attention_mask": torch.ones_like(ids), "labels": ids}
     directions = config.passes[0]
-    made.run_pass(0, directions, [batch] * len(directions), 1e-3, curvature=True)
-    made.evaluate({name: torch.cat([tensor, tensor]) for name, tensor in batch.items()})
-    made.apply([make_commit(step, 2.0**-20, 1.0, 0.0, range(16), bytes(32)) for step in range(16)])
-    made.digest()
+    instance.run_pass(0, directions, [batch] * len(directions), 1e-3, curvature=True)
+    instance.evaluate({name: torch.cat([tensor, tensor]) for name, tensor in batch.items()})
+    instance.apply([make_commit(step, 2.0**-20, 1.0, 0.0, range(16), bytes(32)) for step in range(16)])
+    instance.digest()
     if config.memory.shards > 1:
         distributed.barrier()
 
 
 def peak(model: str, case: str) -> float:
-    """The most memory that a process of the replica has, MiB."""
+    """The peak memory of the replica's largest process, in MiB."""
     with tempfile.TemporaryDirectory() as folder:
         command = [sys.executable, "-m", "benchmarks.plan", "--replica", model, case]
         ranks = range(configuration(model, case).memory.shards)
         processes = [subprocess.Popen([*command, str(rank), f"{folder}/world"]) for rank in ranks]
-        most = 0.0
+        largest = 0.0
         while any(process.poll() is None for process in processes):
-            most = max(most, *(memory(process.pid) for process in processes))
+            largest = max(largest, *(anonymous_memory(process.pid) for process in processes))
             time.sleep(0.005)
         if any(process.returncode for process in processes):
             raise RuntimeError(f"{case} failed")
-    return most
+    return largest
 
 
-def memory(pid: int) -> float:
+def anonymous_memory(pid: int) -> float:
     """Anonymous and shared memory of a process, MiB; 0 once it has ended."""
     try:
         status = Path(f"/proc/{pid}/status").read_text()
@@ -96,17 +96,20 @@ def main() -> None:
     """Measure and write the section `plan` of RESULTS.md."""
     from zoray.planning import needs, shapes_of
 
+    if len(sys.argv) < 2:
+        sys.exit(__doc__)
     if sys.argv[1] == "--replica":
         model, case, rank, world = sys.argv[2:]
-        replica(model, case, int(rank), world)
+        run_replica(model, case, int(rank), world)
         return
     rows = []
     for model, case in product(sys.argv[1:], CASES):
         config = configuration(model, case)
-        planned, measured = sum(needs(config, shapes_of(config)).host.values()) / 2**20, peak(model, case)
+        planned = sum(needs(config, shapes_of(config)).host.values()) / 2**20
+        measured = peak(model, case)
         figure = f"{Path(model).name}, {case}: planned / measured peak"
         text = f"{planned / measured:.2f}; {planned:,.0f} MiB / {measured:,.0f} MiB"
-        rows.append(Row(figure, text, "within 20 %", abs(planned / measured - 1) <= WITHIN))
+        rows.append(Row(figure, text, "within 20 %", abs(planned / measured - 1) <= TOLERANCE))
         print(rows[-1], flush=True)
     write_section("plan", "Planned and measured memory", "python -m benchmarks.plan", rows)
 

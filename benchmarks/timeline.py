@@ -6,15 +6,15 @@ from pathlib import Path
 from typing import Any
 
 
-def draw(steps: list[dict[str, Any]], happened: list[tuple[float, str]], path: Path) -> None:
-    """The loss and the number of replicas over time, with what happened."""
+def draw(steps: list[dict[str, Any]], events: list[tuple[float, str]], path: Path) -> None:
+    """The loss and the number of replicas over time, with a line for each (time, event)."""
     import matplotlib
 
     matplotlib.use("Agg")
     import matplotlib.pyplot as plt
 
-    began = steps[0]["time"]
-    times = [row["time"] - began for row in steps]
+    start = steps[0]["time"]
+    times = [row["time"] - start for row in steps]
     figure, (top, bottom) = plt.subplots(
         2, 1, figsize=(9, 4.2), sharex=True, layout="constrained", height_ratios=(3, 2)
     )
@@ -24,11 +24,11 @@ def draw(steps: list[dict[str, Any]], happened: list[tuple[float, str]], path: P
     bottom.set_ylabel("replicas")
     bottom.set_ylim(0, 4)
     bottom.set_xlabel("seconds")
-    for at, event in happened:
+    for moment, event in events:
         color = "#e45756" if event.startswith(("kill", "freeze")) else "#999999"
         for axis in (top, bottom):
-            axis.axvline(at - began, color=color, linewidth=0.8, linestyle="--")
-        bottom.text(at - began + 1, 2.4, event.replace(" ", "\n"), fontsize=7, color=color)
+            axis.axvline(moment - start, color=color, linewidth=0.8, linestyle="--")
+        bottom.text(moment - start + 1, 2.4, event.replace(" ", "\n"), fontsize=7, color=color)
     for axis in (top, bottom):
         axis.spines[["top", "right"]].set_visible(False)
     figure.savefig(path, format="svg", metadata={"Date": None})
