@@ -1,0 +1,63 @@
+"""What a replica makes of its GPU and driver. There is no GPU here, so torch's answers about it are given."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from zoray import devices
+from zoray.errors import ResourceError
+
+T4, A100, V100 = (7, 5), (8, 0), (7, 0)
+
+
+@pytest.fixture
+def machine(monkeypatch):
+    def describe(gpu=A100, driver=(13, 0), cuda="13.0"):
+        monkeypatch.setattr(torch.version, "cuda", cuda)
+        monkeypatch.setattr(devices, "driver_cuda_version", lambda: driver)
+        answers = {
+            "is_available": True,
+            "current_device": 0,
+            "get_device_capability": gpu,
+            "get_device_properties": SimpleNamespace(major=gpu[0], minor=gpu[1]),
+            "get_device_name": "Some GPU",
+            "get_arch_list": ["sm_75", "sm_80", "sm_90", "sm_100", "compute_120"],
+        }
+        for name, answer in answers.items():
+            monkeypatch.setattr(torch.cuda, name, lambda *_, answer=answer: answer)
+
+    return describe
+
+
+@pytest.mark.parametrize(
+    ("keys", "facts"),
+    [
+        ({"driver": (12, 8)}, ["12.8", "CUDA 13", "580", "cu126", "TORCH_INDEX"]),
+        ({"driver": (11, 4), "cuda": "12.6"}, ["11.4", "525"]),
+        ({"driver": None}, ["libcuda"]),
+        ({"cuda": None}, ["CPUs only", "gpus_per_replica=0"]),
+        ({"gpu": V100}, ["7.0", "7.5", "cu126"]),
+    ],
+)
+def test_a_gpu_that_torch_cannot_use_is_refused_with_what_to_do(machine, keys, facts):
+    machine(**keys)
+    with pytest.raises(ResourceError) as caught:
+        devices.prepare_gpu("float32")
+    assert [fact for fact in facts if fact not in str(caught.value)] == []
+
+
+@pytest.mark.parametrize(
+    ("gpu", "in_vllm", "dtype"),
+    [(A100, False, "bfloat16"), (A100, True, "bfloat16"), (T4, False, "float32"), (T4, True, "float16")],
+)
+def test_bfloat16_is_chosen_where_it_exists(machine, gpu, in_vllm, dtype):
+    machine(gpu, driver=(12, 2), cuda="12.6")  # an older driver of the same major version will do
+    assert devices.choose_dtype(SimpleNamespace(in_vllm=in_vllm)) == dtype
+
+
+@pytest.mark.parametrize(("gpu", "dtype", "warnings"), [(T4, "bfloat16", 1), (T4, "float32", 0), (A100, "bfloat16", 0)])
+def test_a_gpu_without_the_runs_dtype_joins_with_a_warning(machine, caplog, gpu, dtype, warnings):
+    machine(gpu)
+    devices.prepare_gpu(dtype)
+    assert len(caplog.messages) == warnings
