@@ -1,16 +1,18 @@
 """How much memory a replica needs, from the shapes of its parameters alone: nothing is loaded.
 
-The sum has four terms: the weights, the layers that are gathered for their use, the activations of one pass, and what
-any process takes. On processors it is within 20 % of measured peaks (benchmarks/plan.py).
+The sum has four terms: the weights, the layers that are gathered for their use, the activations of one pass, and the
+libraries. On CPUs it is within 20 % of measured peaks (benchmarks/plan.py). The sizes of CUDA, the compiler and vLLM
+are assumptions. They are generous, because a pod that exceeds its limit is killed.
 """
 
 from __future__ import annotations
 
 import json
 import re
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
-from math import prod
+from math import ceil, prod
 from pathlib import Path
 
 from zoray.config import RunConfig
@@ -19,13 +21,37 @@ from zoray.config.schema import CORE
 Shapes = Mapping[str, tuple[int, ...]]
 """Shape of each parameter, by its name; tied parameters once."""
 
-PROCESS = 380 << 20
+_MIB = 1 << 20
+_GIB = 1 << 30
+
+PROCESS = 380 * _MIB
 """Interpreter, libraries and tokenizer of a replica's process: 372 MiB in a Ray actor with SmolLM2's tokenizer."""
 
-CUDA = 512 << 20
-"""The context of a GPU and its libraries' kernels: an assumption."""
+CUDA = 512 * _MIB
+"""On the GPU: the CUDA context and the libraries' kernels."""
 
-_WIDTHS = {"float32": 4, "bfloat16": 2, "float16": 2}
+_CUDA_ON_HOST = 3 * _GIB
+"""On the host, for each process that uses a GPU: the driver, cuBLAS, NCCL and Triton."""
+
+_COMPILER = 2 * _GIB
+"""torch.compile in the replica's process."""
+
+_COMPILER_WORKER = 512 * _MIB
+"""Each of its workers. There is one for each of the replica's threads (`zoray.forward.compiled`)."""
+
+_VLLM_SERVER = 2 * _GIB
+"""vLLM's API server."""
+
+_VLLM_WORKER = 5 * _GIB
+"""Each process in which vLLM computes: one for each GPU. Its users report up to 4.6 GiB."""
+
+_VLLM_CPU_CACHE = 2 * _GIB
+"""The KV cache that `zoray.forward.vllm` gives a server without GPUs."""
+
+_GPU_WITHOUT_BFLOAT16 = 16 * _GIB
+"""The memory of a T4."""
+
+_BYTES_PER_NUMBER = {"float32": 4, "bfloat16": 2, "float16": 2, "auto": 2}
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,35 +79,52 @@ def host_bytes(config: RunConfig) -> int:
 
 
 def needs(config: RunConfig, shapes: Shapes) -> Needs:
-    """What each process of a replica needs."""
-    found, memory, width = Needs(), config.memory, _WIDTHS[config.dtype]
+    """What each process of a replica needs. `dtype: auto` counts as bfloat16."""
+    need = Needs(host=_libraries(config))
     on_gpu = config.gpus_per_replica > 0
-    compute = found.device if on_gpu else found.host
-    found.host["libraries"] = PROCESS
+    computing = need.device if on_gpu else need.host
     if on_gpu:
-        found.device["CUDA context"] = CUDA
-    few = config.quantization.bits / 8 if config.quantization else width
-    linear = {name for name, shape in shapes.items() if len(shape) == 2 and not re.search("embed|head|wte|wpe", name)}
-    each = (prod(shape) * (few if name in linear else width) for name, shape in shapes.items())
-    weights = -(-int(sum(each)) // memory.shards)
-    waiting = memory.kind == "streamed" or memory.offload == "cpu"
-    place = found.disk if memory.nvme_path else found.host if waiting else compute
-    place["weights, in vLLM's server" if getattr(config.task, "engine", "") == "vllm" else "weights"] = weights
-    if on_gpu and not waiting:
-        found.host["weights while loading or saving"] = weights
-    layers, logits = _activations(config, shapes)
+        need.device["CUDA context"] = CUDA
+
+    memory = config.memory
+    width = _BYTES_PER_NUMBER[config.dtype]
+    weights = _weight_bytes(config, shapes, width)
+    offloaded = memory.kind == "streamed" or memory.offload == "cpu"
+    if config.in_vllm:
+        computing["weights, in vLLM's server"] = weights // _vllm_workers(config)
+    elif memory.nvme_path:
+        need.disk["weights"] = weights
+    elif offloaded:
+        need.host["weights"] = weights
+    else:
+        computing["weights"] = weights
+    if on_gpu and not offloaded:
+        need.host["weights while loading or saving"] = weights
+    if config.dtype == "auto" and not config.in_vllm and not memory.nvme_path:
+        # A GPU without bfloat16 takes float32, for a model that fits on it or is offloaded.
+        in_float32 = _weight_bytes(config, shapes, 4)
+        if offloaded or in_float32 < _GPU_WITHOUT_BFLOAT16:
+            need.host["room for float32, if a GPU has no bfloat16"] = in_float32 - weights
+
+    activations = _pass_bytes(config, shapes)
+    logits = _first_logits_bytes(config, shapes)
     if memory.kind == "zero3":
         # The gathered weights, and the buffer that they arrive in.
-        gathered = compute["gathered layer"] = 2 * width * max(_sizes(shapes, _module))
-        # All copies of the logits exist only when no weights are gathered.
-        logits -= gathered
+        gathered = 2 * width * max(_group_sizes(shapes, _module_of))
+        computing["gathered layer"] = gathered
+        logits -= gathered  # all copies of the logits exist only while no weights are gathered
     elif memory.kind == "streamed":
-        blocks = _sizes({name: shape for name, shape in shapes.items() if _block(name) != _module(name)}, _block)
-        compute["two layers"] = 2 * width * max(blocks, default=0)
+        blocks = _block_sizes(shapes)
+        computing["two layers"] = 2 * width * max(blocks, default=0)
         if on_gpu:
-            compute["embeddings and head"] = weights - width * sum(blocks)
-    compute["activations"] = max(layers, logits)
-    return found
+            computing["embeddings and head"] = weights - width * sum(blocks)
+    computing["activations"] = max(activations, logits)
+    return need
+
+
+def ledger_bytes(config: RunConfig) -> int:
+    """About how large the run's ledger will be."""
+    return config.max_steps * config.estimator_rule.commit_bytes
 
 
 def shapes_of(config: RunConfig) -> Shapes:
@@ -110,51 +153,105 @@ def stored_shapes(folder: Path) -> Shapes:
     return shapes
 
 
-def _activations(config: RunConfig, shapes: Shapes) -> tuple[int, int]:
-    """Bytes of the activations of a pass with all its rows, and of the logits when the first batch is checked."""
-    tokens = config.estimator_rule.rows * config.task.rows_per_example * config.task.max_length
-    widths = sorted({max(shape) for shape in shapes.values() if len(shape) > 1})
-    vocabulary, widest = widths[-1], widths[-2] if len(widths) > 1 else widths[-1]
-    hidden = min(next(shape for shape in shapes.values() if len(shape) > 1 and max(shape) == vocabulary))
-    logits = 0 if config.task.architecture == "classifier" else 3 * tokens * vocabulary * 4
+def _libraries(config: RunConfig) -> dict[str, int]:
+    """Host memory that does not depend on the model."""
+    sizes = {"libraries": PROCESS}
+    if config.gpus_per_replica > 0:
+        sizes["CUDA's libraries"] = _CUDA_ON_HOST
+    if config.compiled and config.memory.kind == "resident":
+        sizes["torch.compile"] = _COMPILER + config.threads_per_replica * _COMPILER_WORKER
+    if config.in_vllm:
+        sizes["vLLM's processes"] = _VLLM_SERVER + _vllm_workers(config) * _VLLM_WORKER
+        if not config.gpus_per_replica:
+            sizes["vLLM's KV cache"] = _VLLM_CPU_CACHE
+    return sizes
+
+
+def _vllm_workers(config: RunConfig) -> int:
+    return max(1, ceil(config.gpus_per_replica))
+
+
+def _weight_bytes(config: RunConfig, shapes: Shapes, width: int) -> int:
+    """Bytes of one shard of the weights, with `width` bytes for each that is not quantized."""
+    total = 0.0
+    for name, shape in shapes.items():
+        is_linear = len(shape) == 2 and not re.search("embed|head|wte|wpe", name)
+        total += prod(shape) * (config.quantization.bits / 8 if config.quantization and is_linear else width)
+    return ceil(total / config.memory.shards)
+
+
+@dataclass(frozen=True, slots=True)
+class _Widths:
+    """Of a transformer: its vocabulary, its widest layer, and its hidden states."""
+
+    vocabulary: int
+    widest: int
+    hidden: int
+
+    @staticmethod
+    def of(shapes: Shapes) -> _Widths:
+        matrices = [shape for shape in shapes.values() if len(shape) > 1]
+        *others, vocabulary = sorted({max(shape) for shape in matrices})
+        embedding = next(shape for shape in matrices if max(shape) == vocabulary)
+        return _Widths(vocabulary, widest=max(others, default=vocabulary), hidden=min(embedding))
+
+
+def _tokens_of_batch(config: RunConfig) -> int:
+    return config.estimator_rule.rows * config.task.rows_per_example * config.task.max_length
+
+
+def _pass_bytes(config: RunConfig, shapes: Shapes) -> int:
+    """Bytes of the activations of a pass with all its rows."""
+    widths = _Widths.of(shapes)
+    number_bytes = _BYTES_PER_NUMBER[config.dtype]
     if config.estimator == "backprop":
-        checked = logits if config.lower_blocks == "spsa" else logits // config.estimator_rule.rows
-        return tokens * _kept_for_backward(config, shapes, hidden, widest) * _WIDTHS[config.dtype], checked
+        return _tokens_of_batch(config) * _kept_for_backward(config, shapes, widths) * number_bytes
     points = 2 * len(config.passes[0]) + (config.method_rule.estimator == "two_sided_with_curvature")
+    token_bytes = 6 * widths.widest * number_bytes
     if config.trainable == CORE:
         # The frozen model reads a few examples at a time. A pass has one vector of each, at every point.
-        reading = config.rows_read * config.task.max_length * 6 * widest * _WIDTHS[config.dtype]
-        return max(reading, points * config.per_direction_batch_size * 3 * hidden * 4), 0
-    layer = points * tokens * 6 * widest * _WIDTHS[config.dtype]
-    return layer, logits
+        reading = config.rows_read * config.task.max_length * token_bytes
+        return max(reading, points * config.per_direction_batch_size * 3 * widths.hidden * 4)
+    return points * _tokens_of_batch(config) * token_bytes
 
 
-def _kept_for_backward(config: RunConfig, shapes: Shapes, hidden: int, widest: int) -> int:
+def _first_logits_bytes(config: RunConfig, shapes: Shapes) -> int:
+    """Bytes of the self-check's three float32 copies of the first batch's logits."""
+    if config.task.architecture == "classifier" or config.trainable == CORE:
+        return 0
+    tokens = _tokens_of_batch(config)
+    if config.estimator == "backprop" and config.lower_blocks != "spsa":
+        tokens //= config.estimator_rule.rows  # its first batch is one example
+    return 3 * tokens * _Widths.of(shapes).vocabulary * 4
+
+
+def _kept_for_backward(config: RunConfig, shapes: Shapes, widths: _Widths) -> int:
     """Numbers that a backward pass holds for each token: the input of each block, and all of one block twice."""
-    blocks = len({_block(name) for name in shapes if _block(name) != _module(name)})
+    blocks = len(_block_sizes(shapes))
     blocks = min(blocks, config.backprop_blocks or blocks)
-    of_block = 8 * hidden + 3 * widest
-    return blocks * (hidden if config.gradient_checkpointing else of_block) + 2 * of_block
+    whole_block = 8 * widths.hidden + 3 * widths.widest
+    return blocks * (widths.hidden if config.gradient_checkpointing else whole_block) + 2 * whole_block
 
 
-def ledger_bytes(config: RunConfig) -> int:
-    """About how large the run's ledger will be."""
-    return config.max_steps * config.estimator_rule.commit_bytes
+def _block_sizes(shapes: Shapes) -> Collection[int]:
+    """The number of weights in each transformer block."""
+    in_blocks = {name: shape for name, shape in shapes.items() if _block_of(name) != _module_of(name)}
+    return _group_sizes(in_blocks, _block_of)
 
 
-def _sizes(shapes: Shapes, group: Callable[[str], str]) -> Collection[int]:
-    """Weights of each group of parameters."""
-    sizes: dict[str, int] = {}
+def _group_sizes(shapes: Shapes, group_of: Callable[[str], str]) -> Collection[int]:
+    """The number of weights in each group of parameters."""
+    sizes: Counter[str] = Counter()
     for name, shape in shapes.items():
-        sizes[group(name)] = sizes.get(group(name), 0) + prod(shape)
+        sizes[group_of(name)] += prod(shape)
     return sizes.values()
 
 
-def _module(name: str) -> str:
+def _module_of(name: str) -> str:
     return name.rpartition(".")[0]
 
 
-def _block(name: str) -> str:
-    """The decoder layer that a parameter belongs to, or else its module."""
-    found = re.match(r".*?\.\d+\.", name)
-    return found[0] if found else _module(name)
+def _block_of(name: str) -> str:
+    """The transformer block that a parameter belongs to, or else its module."""
+    block = re.match(r".*?\.\d+\.", name)
+    return block[0] if block else _module_of(name)

@@ -30,11 +30,12 @@ def test_where_the_weights_are() -> None:
     resident = needs(config(), SHAPES)
     assert resident.host["weights"] == WEIGHTS and not resident.device and not resident.disk
     assert needs(config(dtype="bfloat16"), SHAPES).host["weights"] == WEIGHTS // 2
-    on_gpu = needs(config(gpus_per_replica=1), SHAPES)
+    gpu = {"gpus_per_replica": 1, "dtype": "float32"}
+    on_gpu = needs(config(**gpu), SHAPES)
     assert on_gpu.device["weights"] == WEIGHTS
-    sharded = needs(config(memory={"kind": "zero3", "shards": 4}, gpus_per_replica=1), SHAPES)
+    sharded = needs(config(memory={"kind": "zero3", "shards": 4}, **gpu), SHAPES)
     assert sharded.device["weights"] == WEIGHTS // 4
-    streamed = needs(config(memory={"kind": "streamed"}, gpus_per_replica=1, directions_per_pass=1), SHAPES)
+    streamed = needs(config(memory={"kind": "streamed"}, directions_per_pass=1, **gpu), SHAPES)
     assert streamed.host["weights"] == WEIGHTS and sum(streamed.device.values()) < WEIGHTS / 4
     on_disk = needs(config(memory={"kind": "streamed", "nvme_path": "/fast"}), SHAPES)
     assert on_disk.disk["weights"] == WEIGHTS and sum(on_disk.host.values()) < WEIGHTS / 4
@@ -44,6 +45,20 @@ def test_with_vllm_only_its_server_has_the_weights() -> None:
     task = {"kind": "reward", "prompts": "p", "reward": "zoray.rewards:exact", "engine": "vllm"}
     sizes = needs(config(task=task, trainable={"lora": {"r": 1}}), SHAPES).host
     assert sizes["weights, in vLLM's server"] == WEIGHTS and "weights" not in sizes
+
+
+def test_the_host_has_room_for_cuda_the_compiler_and_vllm() -> None:
+    def host(**keys: Any) -> float:
+        small = {"embed.weight": (49152, 576), "layers.0.up.weight": (1536, 576)}
+        return sum(needs(config(dtype="bfloat16", **keys), small).host.values()) / GIB
+
+    on_gpu = host(gpus_per_replica=1)
+    assert on_gpu > 3
+    compiled = [host(gpus_per_replica=1, max_steps=2000, threads_per_replica=threads) for threads in (1, 8)]
+    assert on_gpu + 2 < compiled[0] < compiled[1]
+    task = {"kind": "reward", "prompts": "p", "reward": "zoray.rewards:exact", "engine": "vllm"}
+    cpu, one, four = (host(task=task, trainable={"lora": {"r": 1}}, gpus_per_replica=gpus) for gpus in (0, 1, 4))
+    assert cpu > 4.6 + 2 and one > on_gpu + 4.6 and four > one + 3 * 4.6
 
 
 def test_a_pass_needs_memory_for_each_of_its_directions() -> None:
@@ -61,9 +76,9 @@ def test_the_description_of_a_model_is_enough(tiny_model: Any, tmp_path: Path) -
 def test_the_command_offers_what_would_fit(tiny_model: Any, tmp_path: Path) -> None:
     task = {"kind": "causal_lm", "train": "t"}
     keys = {"model": str(tiny_model("llama", tmp_path)), "max_steps": 9, "task": task, "gpus_per_replica": 1}
-    keys |= {"per_direction_batch_size": 512}
+    keys |= {"per_direction_batch_size": 512, "dtype": "float32"}
     (tmp_path / "run.yaml").write_text(yaml.safe_dump(keys))
-    command = ["plan", str(tmp_path / "run.yaml"), "--host-memory", "2GiB", "--device-memory"]
+    command = ["plan", str(tmp_path / "run.yaml"), "--host-memory", "8GiB", "--device-memory"]
     fits = CliRunner().invoke(app, [*command, "80GiB"])
     assert fits.exit_code == 0 and "holds 1 replica" in fits.output
     too_small = CliRunner().invoke(app, [*command, "550MiB", "--json"])
@@ -74,7 +89,7 @@ def test_the_command_offers_what_would_fit(tiny_model: Any, tmp_path: Path) -> N
 
 
 def test_a_replica_that_fits_on_no_machine_spreads_over_several():
-    sharded = config(memory={"kind": "zero3", "shards": 8}, gpus_per_replica=1)
+    sharded = config(memory={"kind": "zero3", "shards": 8}, gpus_per_replica=1, dtype="float32")
     machine, need = Machine(512 * GIB, 3, 16 * GIB), needs(sharded, SHAPES)
     assert (machine.holds(sharded, need), machine.needed(sharded, need)) == (0, 3)
     assert Machine(512 * GIB, 3, GIB).needed(sharded, need) is None

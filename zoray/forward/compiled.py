@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from typing import Any
 
 import torch
@@ -27,8 +28,14 @@ class CompiledForward:
     """
 
     def __init__(self, model: nn.Module) -> None:
-        self._written, self.failed = model.forward, False
+        from torch._inductor import config as inductor_config
+
+        self._written = model.forward
+        self.failed = False
         torch._dynamo.config.cache_size_limit = max(_SHAPES, torch._dynamo.config.cache_size_limit)
+        if "TORCHINDUCTOR_COMPILE_THREADS" not in os.environ:
+            # The default is a process for each core of the node, whatever the limits of the pod are.
+            inductor_config.compile_threads = torch.get_num_threads()
         # Kernels that are chosen by their speed add up in another order on each machine.
         exact: dict[str, Any] = {"deterministic": True} if hasattr(torch._inductor.config, "deterministic") else {}
         self._compiled = torch.compile(self._written, dynamic=False, options=exact)
