@@ -21,9 +21,9 @@ from zoray.errors import RunError
 ORPHAN_TIMEOUT = 120
 """Seconds without a call from a coordinator after which a replica that may outlive its coordinator ends."""
 
-_DONE_ONCE = frozenset({"meet", "load", "make_core_file", "introduce", "join"})
+_DONE_ONCE = frozenset({"gpus", "share_gpus", "meet", "load", "make_core_file", "introduce", "join"})
 
-_WITHOUT_COLLECTIVES = frozenset({"meet", "report", "position"})
+_WITHOUT_COLLECTIVES = frozenset({"gpus", "share_gpus", "meet", "report", "position"})
 """Calls that the processes of a sharded replica need not make together."""
 
 

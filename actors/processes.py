@@ -13,6 +13,7 @@ import ray
 from ray.util.placement_group import PlacementGroup, get_placement_group, placement_group, remove_placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
+from actors.gpus import gpus_to_share
 from zoray.config import RunConfig
 from zoray.errors import ResourceError
 from zoray.protocol.messages import Answer, Failed, Item, Kind
@@ -155,6 +156,8 @@ class ReplicaProcesses:
 
     async def load(self, name: str, config: RunConfig, snapshots: str) -> None:
         """Load the model; the arguments are those of `ReplicaActor.load`."""
+        if config.gpus_per_replica and len(self.actors) > 1:
+            await self._share_gpus()
         # The address for torch.distributed.
         address = self._send(self.actors[0], "meet") if config.memory.kind == "zero3" else None
         ranks = enumerate(self.actors)
@@ -210,6 +213,10 @@ class ReplicaProcesses:
             self._pool.give_back(node, self.config, actor, healthy=healthy and self._group is None)
         if self._group is not None:
             remove_placement_group(self._group)
+
+    async def _share_gpus(self) -> None:
+        by_process = zip(self.actors, gpus_to_share(self.nodes, await self.call("gpus")), strict=True)
+        await asyncio.gather(*(self._send(actor, "share_gpus", gpus) for actor, gpus in by_process))
 
     def _send(self, actor: Any, method: str, *arguments: Any) -> Any:
         return actor.call.remote(self._term.epoch, method, *arguments)

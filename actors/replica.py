@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 
+from actors.gpus import make_visible, own_gpus
 from actors.status import Introduction
 from actors.yielding import Yielding
 from zoray.config import RunConfig
@@ -49,8 +50,17 @@ class ReplicaActor:
         self._batches: Batches | None = None
         self._model: Any = None
         self._reference: Any = None
+        self._gpu_index: int | None = None
         self._warnings = _Warnings()
         logging.getLogger("zoray").addHandler(self._warnings)
+
+    def gpus(self) -> list[str]:
+        """See `actors.gpus.own_gpus`."""
+        return own_gpus()
+
+    def share_gpus(self, gpus: list[str]) -> None:
+        """See `actors.gpus.make_visible`. It comes before all that imports torch."""
+        self._gpu_index = make_visible(gpus)
 
     def meet(self) -> str:
         """Open the address at which the processes of a sharded replica find each other; asked of the first of them."""
@@ -91,6 +101,8 @@ class ReplicaActor:
         torch.set_num_threads(config.threads_per_replica)
         self._device = device_of(config)
         with self._explained("loading the model"):
+            if self._gpu_index is not None:
+                torch.cuda.set_device(self._gpu_index)
             if meeting is not None:
                 form(meeting, rank, shards, accelerator=self._device == "cuda")
             tokenizer = load_tokenizer(config)

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
+from functools import partial
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 from ray.exceptions import RayTaskError
@@ -11,6 +14,7 @@ from ray.exceptions import RayTaskError
 from actors.failures import as_zoray_error
 from actors.machines import _room
 from actors.pool import ReplicaProcesses, Stage
+from actors.replica import ReplicaActor
 
 
 def test_replicas_share_a_gpu_but_take_no_parts_of_two() -> None:
@@ -38,3 +42,23 @@ def test_a_replica_that_is_ended_stops_joining_even_if_a_stage_has_just_ended() 
             await replica.joining
 
     asyncio.run(run())
+
+
+def test_the_shards_of_one_machine_see_each_others_gpus_and_know_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    own_gpus = ["5", "2", "2"]
+    shards = [ReplicaActor() for _ in own_gpus]
+    visible = {}
+
+    async def call(rank: int, epoch: int, method: str, *arguments: Any) -> Any:
+        monkeypatch.setattr("ray.get_gpu_ids", lambda: [int(own_gpus[rank])])
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible.get(rank, own_gpus[rank]))
+        result = getattr(shards[rank], method)(*arguments) if "gpus" in method else None
+        visible[rank] = os.environ["CUDA_VISIBLE_DEVICES"]
+        return result
+
+    config = SimpleNamespace(gpus_per_replica=1, memory=SimpleNamespace(kind="resident"))
+    replica = ReplicaProcesses("r0", ("a", "a", "b"), config, None, SimpleNamespace(job="job", epoch=1))
+    replica.actors = [SimpleNamespace(call=SimpleNamespace(remote=partial(call, rank))) for rank in range(3)]
+    asyncio.run(replica.load("r0", config, "snapshots"))
+    assert visible == {0: "2,5", 1: "2,5", 2: "2"}
+    assert [shard._gpu_index for shard in shards] == [1, 0, 0]
