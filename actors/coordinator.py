@@ -30,7 +30,6 @@ from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
-from http.server import ThreadingHTTPServer
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
@@ -44,12 +43,12 @@ from actors.handover import Stored, read_handover, remove_handover, write_handov
 from actors.journal import Journal
 from actors.lock import RunLock, Term
 from actors.pool import ReplicaPool
-from actors.server import serve, serve_in_place
+from actors.server import Server, serve, serve_in_place
 from actors.status import Introduction, Progress, RunStatus, describe, first_estimate
 from actors.trackers import Trackers, require
 from zoray.config import RewardTask, RunConfig, with_memory
 from zoray.config.schema import CORE
-from zoray.errors import LedgerError, ZorayError
+from zoray.errors import LedgerError, StoppedAtStart, ZorayError
 from zoray.ledger.identity import check_header
 from zoray.ledger.log import Ledger
 from zoray.protocol.handover import Handover
@@ -91,7 +90,7 @@ class Coordinator:
         self.lock = RunLock(self.folder.path)
         self.term = self.lock.term
         self.events: Events = asyncio.Queue()
-        self.exporter = Exporter(self.folder.name, config.model, config.max_steps)
+        self.exporter = Exporter(self.folder.name, config.model, config.max_steps, config.estimator)
         trackers, rewards = Trackers(config, self.folder), isinstance(config.task, RewardTask)
         self.journal = Journal(self.folder, self.exporter, config.max_steps, trackers, rewards)
         pool = pool or ReplicaPool(keep=False, embedded=embedded)
@@ -99,7 +98,7 @@ class Coordinator:
         self.ledger: Ledger | None = None
         self.state: State | None = None
         self.finish: Finish | None = None
-        self._server: ThreadingHTTPServer | None = None
+        self._server: Server | None = None
         self._stored: Stored | None = None
         self._memory: str | None = None
 
@@ -140,6 +139,8 @@ class Coordinator:
             self.finish = self._failure(error)
         finally:
             ticking.cancel()
+            if self.finish is not None and self.finish.reason not in ("done", "stopped"):
+                await self._export_failure(self.finish.reason)
             await self._close()
         return self.finish
 
@@ -187,7 +188,9 @@ class Coordinator:
             if handover is not None:
                 self.state = handover.continued(self.state)
             self.fleet.admit(self.ledger)
-        except BaseException:
+        except BaseException as error:
+            if isinstance(error, ZorayError) and not isinstance(error, StoppedAtStart):
+                await self._export_failure("failed")
             if resume and self.term.holds():
                 with suppress(OSError):
                     self.folder.write_state(before)  # how the run ended is still true
@@ -255,6 +258,7 @@ class Coordinator:
             handover = replace(handover, leaving=tuple(handover.replicas))
         self.fleet.inherit(handover, self.config if self._memory is None else with_memory(self.config, self._memory))
         self.journal.carry_on_counting()
+        self.exporter.count_faults(handover.counters)  # before the first scrape, or they would seem to happen again
         return handover
 
     def _hand_over(self, stopping: bool = False) -> None:
@@ -352,6 +356,12 @@ class Coordinator:
             error.advice = f"{error.advice}; then resume"
         return Finish("storage" if isinstance(error, LedgerError) else "failed", step, error.what, error.advice)
 
+    async def _export_failure(self, reason: str) -> None:
+        """Let Prometheus see that the run has failed, before the metrics end with this process."""
+        if self._server is not None and self.term.holds():
+            self.exporter.failed(reason)
+            await self._server.wait_for_scrape()
+
     def _write_state(self, state: str, **more: object) -> None:
         """Tell other processes who runs this run and where, or how it ended."""
         self.term.check()
@@ -366,8 +376,7 @@ class Coordinator:
         async with AsyncExitStack() as last:  # all of these are done, in reverse order, even if one fails
             last.callback(self.lock.release)
             if self._server is not None:
-                last.callback(self._server.server_close)
-                last.callback(self._server.shutdown)
+                last.push_async_callback(self._server.close)
             if self.ledger is not None:
                 last.callback(self.ledger.close)
             if holds := self.term.holds():

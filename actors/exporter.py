@@ -40,6 +40,7 @@ _GAUGES = {
     "step_factor": "By how much steps are shortened because the loss has risen; 1 if it has not.",
     "max_steps": "Steps of the run.",
     "committed_steps": "Steps in the ledger.",
+    "remaining_seconds": "Estimated time that the remaining steps will take.",
     "target_replicas": "Replicas there should be.",
     "last_commit_timestamp_seconds": "When the latest step was committed; at first, when the run began or went on.",
     "coordinator_memory_bytes": "Memory of the coordinator.",
@@ -61,13 +62,15 @@ _TOTALS = {
 class Exporter:
     """Metrics of one run; all have the label `run`."""
 
-    def __init__(self, run: str, model: str, max_steps: int) -> None:
+    def __init__(self, run: str, model: str, max_steps: int, estimator: str = "spsa") -> None:
         self.registry = CollectorRegistry()
         self._run = run
         self._replicas_updated = -_REPLICA_INTERVAL
         self._faults, self._memory_sizes = Counters(), dict[str, Mapping[str, int]]()
         make = self._make
-        make(Gauge, "run_info", "Always 1; says what runs.", "version", "model").labels(run, __version__, model).set(1)
+        info = make(Gauge, "run_info", "Always 1; says what runs.", "version", "model", "estimator")
+        info.labels(run, __version__, model, estimator).set(1)
+        self._failure = make(Gauge, "failure_timestamp_seconds", "When the run failed, if it has.", "reason")
         # A gauge has no series before its first value: a loss of 0 would be the best there ever was.
         self._gauges = {name: make(Gauge, name, text) for name, text in _GAUGES.items()}
         self._totals = {name: make(Total, name, text).labels(run) for name, text in _TOTALS.items()}
@@ -93,11 +96,7 @@ class Exporter:
     def update(self, members: Membership, state: State) -> None:
         """Note what the training loop knows of faults and replicas."""
         now = time.monotonic()
-        if state.counters is not self._faults:
-            for kind, value in asdict(state.counters).items():
-                counter = self._totals["checks_total"] if kind == "checks" else self._kinds.labels(self._run, kind)
-                counter.inc(value - getattr(self._faults, kind))
-            self._faults = state.counters
+        self.count_faults(state.counters)
         if now - self._replicas_updated < _REPLICA_INTERVAL:
             return
         self._replicas_updated = now
@@ -111,6 +110,23 @@ class Exporter:
             self._lag.labels(self._run, name).set(state.step - member.held)
             for kind, size in self._memory_sizes.get(name, {}).items():
                 self._memory.labels(self._run, name, kind).set(size)
+
+    def count_faults(self, counters: Counters) -> None:
+        """Bring the counters of faults and checks to these values."""
+        if counters is self._faults:
+            return
+        for kind, value in asdict(counters).items():
+            counter = self._totals["checks_total"] if kind == "checks" else self._kinds.labels(self._run, kind)
+            counter.inc(value - getattr(self._faults, kind))
+        self._faults = counters
+
+    def failed(self, reason: str) -> None:
+        """The run ends with an error; `reason` is that of `Finish`."""
+        self._failure.labels(self._run, reason).set_to_current_time()
+
+    def estimated(self, remaining: float) -> None:
+        """The remaining steps will take so many seconds."""
+        self._set(remaining_seconds=remaining)
 
     def begin(self, step: int) -> None:
         """The run goes on from this step."""

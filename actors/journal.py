@@ -174,6 +174,10 @@ class Journal:
         self._trackers.step(row, record.counters)
         self._curve.add(record.step, row["loss"])
         mean = self._step_times.usual()
+        remaining = None
+        if record.step > self._first_step:  # the first step is slower than the others
+            remaining = (self.progress.max_steps - record.step - 1) * mean.total
+            self.exporter.estimated(remaining)
         self.progress = replace(
             self.progress,
             step=record.step + 1,
@@ -182,9 +186,7 @@ class Journal:
             split=mean,
             replica_steps=self.progress.replica_steps + record.replicas,
             curve=self._curve.points,
-            remaining=(self.progress.max_steps - record.step - 1) * mean.total
-            if record.step > self._first_step
-            else None,
+            remaining=remaining,
         )
 
     def _step_row(self, record: StepRecord, split: Split) -> dict[str, float]:

@@ -4,7 +4,7 @@
     /scale?replicas=12&memory=...    needs the run's token
     /stop                            needs the run's token
 
-The answer is a `RunStatus` as JSON, from before the change. The token is in the run's folder, in a file that only the
+The reply is a `RunStatus` as JSON, from before the change. The token is in the run's folder, in a file that only the
 owner of the run can read. The server of a local run listens on loopback alone, that of a cluster on all interfaces.
 """
 
@@ -13,66 +13,110 @@ from __future__ import annotations
 import asyncio
 import errno
 import ipaddress
-import json
+import math
 import os
 import secrets
-import threading
+import socket
+import time
 from contextlib import suppress
 from dataclasses import asdict
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
-from urllib.parse import parse_qsl, urlsplit
+from typing import TYPE_CHECKING
 
 import ray
+from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
-from zoray.errors import ResourceError
+from zoray.errors import ConfigError, ResourceError
 
 if TYPE_CHECKING:
     from actors.coordinator import Coordinator
 
-_PORT_ATTEMPTS = 150
+_PORT_TIMEOUT = 15.0
+"""Seconds that a successor waits for the port of the last coordinator."""
+
+_SCRAPE_TIMEOUT = 35.0
+"""Seconds from one scrape to the next, at most, of a Prometheus that watches the run."""
 
 
-def serve(coordinator: Coordinator, port: int) -> ThreadingHTTPServer:
-    """Serve in the background, on a port or on any free one (0); called in the coordinator's event loop.
+class Server:
+    """Serves a coordinator in its event loop, from now until `close`.
+
+    Attributes:
+        server_port: the port of `listener`.
+    """
+
+    def __init__(self, coordinator: Coordinator, listener: socket.socket) -> None:
+        self.server_port: int = listener.getsockname()[1]
+        self._coordinator = coordinator
+        self._token = _write_new_token(coordinator.folder.token_path)
+        self._scraped = asyncio.Event()
+        self._last_scrape = -math.inf
+        app = web.Application()
+        routes = {"/metrics": self._metrics, "/status": self._status, "/scale": self._scale, "/stop": self._stop}
+        for path, handler in routes.items():
+            app.add_routes([web.get(path, handler, allow_head=False), web.post(path, handler)])
+        self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=1.0)
+        self._starting = asyncio.create_task(self._start(listener))
+
+    async def wait_for_scrape(self) -> None:
+        """If Prometheus watches the run, wait until it has read the metrics once more."""
+        self._scraped.clear()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(max(0.0, self._last_scrape + _SCRAPE_TIMEOUT - time.monotonic())):
+                await self._scraped.wait()
+
+    async def close(self) -> None:
+        """Finish the requests in progress, and free the port."""
+        await self._starting
+        await self._runner.cleanup()
+
+    async def _start(self, listener: socket.socket) -> None:
+        await self._runner.setup()
+        await web.SockSite(self._runner, listener).start()
+
+    async def _metrics(self, request: web.Request) -> web.Response:
+        self._last_scrape = time.monotonic()
+        self._scraped.set()
+        body = generate_latest(self._coordinator.exporter.registry)
+        return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
+
+    async def _status(self, request: web.Request) -> web.Response:
+        return web.json_response(asdict(self._coordinator.status()))
+
+    async def _scale(self, request: web.Request) -> web.Response:
+        self._require_token(request)
+        before = await self._status(request)
+        try:
+            replicas = int(request.query["replicas"])
+        except (KeyError, ValueError):
+            raise web.HTTPBadRequest(text="Give the number of replicas, as in /scale?replicas=12.") from None
+        try:
+            self._coordinator.scale(replicas, request.query.get("memory"))
+        except ConfigError as error:
+            raise web.HTTPBadRequest(text=str(error)) from None
+        return before
+
+    async def _stop(self, request: web.Request) -> web.Response:
+        self._require_token(request)
+        before = await self._status(request)
+        self._coordinator.stop()
+        return before
+
+    def _require_token(self, request: web.Request) -> None:
+        given = request.headers.get("Authorization", "").encode(errors="replace")
+        if not secrets.compare_digest(given, f"Bearer {self._token}".encode()):
+            raise web.HTTPForbidden
+
+
+def serve(coordinator: Coordinator, port: int) -> Server:
+    """Start a server on a port, or on any free one (0). Call it in the coordinator's event loop.
 
     Raises:
         ResourceError: the port is taken.
     """
-    loop, token = asyncio.get_running_loop(), _new_token(coordinator.folder.token_path)
-
-    class Handler(BaseHTTPRequestHandler):
-        def do_GET(self) -> None:
-            url = urlsplit(self.path)
-            if url.path == "/metrics":
-                self._answer(200, CONTENT_TYPE_LATEST, generate_latest(coordinator.exporter.registry))
-                return
-            given = self.headers.get("Authorization", "")
-            if url.path != "/status" and not secrets.compare_digest(given.encode(), f"Bearer {token}".encode()):
-                self._answer(403)
-                return
-            # The coordinator's state belongs to its event loop.
-            answer = asyncio.run_coroutine_threadsafe(
-                _carry_out(coordinator, url.path, dict(parse_qsl(url.query))), loop
-            )
-            self._answer(200, "application/json", json.dumps(answer.result(timeout=30)).encode())
-
-        do_POST = do_GET
-
-        def _answer(self, status: int, kind: str = "text/plain", content: bytes = b"") -> None:
-            self.send_response(status)
-            self.send_header("Content-Type", kind)
-            self.send_header("Content-Length", str(len(content)))
-            self.end_headers()
-            self.wfile.write(content)
-
-        def log_message(self, format: str, *args: Any) -> None:
-            """Log nothing."""
-
     try:
-        server = ThreadingHTTPServer((_interface(), port), Handler)
+        listener = socket.create_server((_interface(), port))
     except OSError as error:
         if error.errno not in (errno.EADDRINUSE, errno.EACCES):
             raise
@@ -81,21 +125,22 @@ def serve(coordinator: Coordinator, port: int) -> ThreadingHTTPServer:
             where="metrics_port",
             advice="choose another port, or 0 for any free one",
         ) from error
-    threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True, name="http").start()
-    return server
+    return Server(coordinator, listener)
 
 
-async def serve_in_place(coordinator: Coordinator, port: int, wait: bool) -> ThreadingHTTPServer:
-    """Serve on the port of the last coordinator, or else on any free one.
+async def serve_in_place(coordinator: Coordinator, port: int, wait: bool) -> Server:
+    """Start a server on the port of the last coordinator, or else on any free one.
 
     Args:
         wait: for the port. A frozen process has it until Ray has killed it.
     """
-    for _ in range(_PORT_ATTEMPTS if wait else 1):
+    deadline = time.monotonic() + (_PORT_TIMEOUT if wait else 0.0)
+    while True:
         with suppress(ResourceError):
             return serve(coordinator, port)
-        await asyncio.sleep(0.1 * wait)
-    return serve(coordinator, 0)
+        if time.monotonic() >= deadline:
+            return serve(coordinator, 0)
+        await asyncio.sleep(0.1)
 
 
 def _interface() -> str:
@@ -107,16 +152,7 @@ def _interface() -> str:
         return ""
 
 
-async def _carry_out(coordinator: Coordinator, path: str, query: dict[str, str]) -> dict[str, Any]:
-    status = coordinator.status()
-    if path == "/scale":
-        coordinator.scale(int(query["replicas"]), query.get("memory"))
-    elif path == "/stop":
-        coordinator.stop()
-    return asdict(status)
-
-
-def _new_token(path: Path) -> str:
+def _write_new_token(path: Path) -> str:
     token = secrets.token_urlsafe()
     path.unlink(missing_ok=True)
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:

@@ -4,7 +4,7 @@
     zoray train CONFIG run_name=NAME
     python -m benchmarks.dashboards NAME
 
-writes docs/monitoring-run.png: our own plot of the panels' queries, since this machine has no Grafana.
+writes docs/monitoring-run.png: our own plot of the panels' queries without Grafana.
 """
 
 from __future__ import annotations
@@ -22,6 +22,10 @@ from typing import Any
 from zoray.runs import RunFolder
 
 ROOT = Path(__file__).parents[1]
+
+_OF_REWARDS = re.compile(r"zoray_(eval_reward|reward|reply|failed_reward)")
+_OF_LOSSES = re.compile(r"zoray_(loss|eval_loss|gradient_noise)")
+_OF_SCORES = re.compile(r"zoray_eval_(accuracy|score)")
 
 Series = tuple[dict[str, str], list[tuple[float, float]]]
 """Labels, and pairs of time (Unix, seconds) and value."""
@@ -45,18 +49,22 @@ class Panel:
 
 def panels(path: Path) -> list[Panel]:
     """The panels of a dashboard that ask for something."""
-    found = []
-    for each in json.loads(path.read_text())["panels"]:
-        queries = tuple((target["legendFormat"], target["expr"]) for target in each.get("targets", ()))
-        if queries:
-            found.append(Panel(each["title"], each["type"], queries, each["fieldConfig"]["defaults"]))
-    return found
+    return [
+        Panel(
+            title=panel["title"],
+            kind=panel["type"],
+            queries=tuple((target["legendFormat"], target["expr"]) for target in panel["targets"]),
+            options=panel["fieldConfig"]["defaults"],
+        )
+        for panel in json.loads(path.read_text())["panels"]
+        if panel["type"] != "row"
+    ]
 
 
 def expand(expression: str, run: str, window: str) -> str:
     """An expression with Grafana's variables put in: all clusters and namespaces, some runs, `$__rate_interval`."""
     values = {"cluster": ".*", "namespace": ".*", "run": run, "__rate_interval": window}
-    return re.sub(r"\$(\w+)", lambda found: values[found[1]], expression)
+    return re.sub(r"\$(\w+)", lambda match: values[match[1]], expression)
 
 
 @dataclass(frozen=True)
@@ -67,28 +75,53 @@ class Api:
 
     def over(self, expression: str, start: float, end: float) -> list[Series]:
         """The values of an expression at 400 moments between two times."""
-        answer = self._ask("query_range", query=expression, start=start, end=end, step=(end - start) / 400)
-        return [(each["metric"], [(t, float(v)) for t, v in each["values"]]) for each in answer["result"]]
+        reply = self._ask("query_range", query=expression, start=start, end=end, step=(end - start) / 400)
+        return [(series["metric"], [(t, float(v)) for t, v in series["values"]]) for series in reply["result"]]
 
     def now(self, expression: str) -> list[Series]:
         """The value of an expression now."""
-        answer = self._ask("query", query=expression)
-        return [(each["metric"], [(each["value"][0], float(each["value"][1]))]) for each in answer["result"]]
+        reply = self._ask("query", query=expression)
+        return [(series["metric"], [(series["value"][0], float(series["value"][1]))]) for series in reply["result"]]
 
     def _ask(self, what: str, **parameters: object) -> Any:
         url = f"{self.url}/api/v1/{what}?{urllib.parse.urlencode(parameters)}"
-        with urllib.request.urlopen(url, timeout=30) as answer:
-            return json.load(answer)["data"]
+        with urllib.request.urlopen(url, timeout=30) as reply:
+            return json.load(reply)["data"]
+
+
+def unanswered(api: Api, run: str, window: str, rewards: bool = False) -> list[tuple[str, str]]:
+    """Title and expression of series query of the dashboards that should have a finite value for a run, and has none.
+
+    Left out are the queries for the other estimator, for accuracies and scores, and for losses or for `rewards`.
+    """
+    missing = []
+    estimators = {labels["estimator"] for labels, _ in api.now(f'zoray_run_info{{run="{run}"}}')}
+    for path in sorted((ROOT / "k8s" / "monitoring").glob("*.json")):
+        for panel in panels(path):
+            for _, expression in panel.queries:
+                if _OF_SCORES.search(expression) or (_OF_LOSSES if rewards else _OF_REWARDS).search(expression):
+                    continue
+                if not estimators.issuperset(re.findall(r'estimator="(\w+)"', expression)):
+                    continue
+                series = api.now(expand(expression, run, window))
+                if not any(math.isfinite(value) for _, points in series for _, value in points):
+                    missing.append((panel.title, expression))
+    return missing
 
 
 def draw(path: Path, api: Api, run: str, start: float, end: float, to: Path) -> None:
-    """Draw the graphs of a dashboard over a time, three to a row."""
+    """Draw the graphs of a dashboard that have data over a time, three to a row."""
     import matplotlib
 
     matplotlib.use("Agg")
     import matplotlib.pyplot as plt
 
-    graphs = [panel for panel in panels(path) if panel.kind == "timeseries"]
+    graphs = [
+        panel
+        for panel in panels(path)
+        if panel.kind == "timeseries"
+        and any(api.over(expand(query, run, "1m"), start, end) for _, query in panel.queries)
+    ]
     rows = math.ceil(len(graphs) / 3)
     figure, axes = plt.subplots(rows, 3, figsize=(18, 3.2 * rows), layout="constrained")
     for axis, panel in zip(axes.flat, graphs, strict=False):
@@ -103,7 +136,7 @@ def draw(path: Path, api: Api, run: str, start: float, end: float, to: Path) -> 
 def _draw_panel(axis: Any, panel: Panel, api: Api, run: str, start: float, end: float) -> None:
     for legend, expression in panel.queries:
         for labels, points in api.over(expand(expression, run, f"{max(20, (end - start) / 3):.0f}s"), start, end):
-            name = re.sub(r"\{\{(\w+)\}\}", lambda found, labels=labels: labels.get(found[1], ""), legend)
+            name = re.sub(r"\{\{(\w+)\}\}", lambda match, labels=labels: labels.get(match[1], ""), legend)
             axis.plot([t - start for t, _ in points], [v for _, v in points], label=name, linewidth=1.5)
     if "scaleDistribution" in panel.options.get("custom", {}):
         axis.set_yscale("log")

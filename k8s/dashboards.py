@@ -1,4 +1,4 @@
-"""Writes the Grafana dashboards of k8s/monitoring: `python k8s/dashboards.py`.
+"""Writes the dashboards of k8s/monitoring with Grafana's Foundation SDK: `python k8s/dashboards.py`.
 
 A run may have had several coordinators, each in a pod of its own. So every query takes the largest value or the sum.
 """
@@ -7,23 +7,35 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from string import ascii_uppercase
 from typing import Any
 
+from grafana_foundation_sdk.builders import common, dashboard, prometheus, stat, table, timeseries
+from grafana_foundation_sdk.cog.encoder import JSONEncoder
+from grafana_foundation_sdk.models import common as styles
+from grafana_foundation_sdk.models import dashboard as models
+from grafana_foundation_sdk.models.prometheus import PromQueryFormat
+
 FOLDER = Path(__file__).parent / "monitoring"
-SOURCE = {"type": "prometheus", "uid": "${datasource}"}
+SOURCE = models.DataSourceRef("prometheus", "${datasource}")
 CHOSEN = 'cluster=~"$cluster",namespace=~"$namespace",run=~"$run"'
 EACH_RUN = "cluster, namespace, run"
-WIDTH = 24
+ACTIVE = ',state="active"'
+TAKEOVERS = ',kind="takeovers"'
 SLOW = "15m"
 """Window for what each step adds to: a step may take minutes."""
 
-Json = dict[str, Any]
 Query = tuple[str, str]
 """A legend and a PromQL expression."""
 
+Panel = stat.Panel | table.Panel | timeseries.Panel
+
+
+# Queries
+
 
 def latest(metric: str, by: str = "run", more: str = "") -> str:
-    """The largest value of a gauge."""
+    """The largest value of a metric; `more` are further matchers."""
     return f"max by ({by}) (zoray_{metric}{{{CHOSEN}{more}}})"
 
 
@@ -37,155 +49,276 @@ def smooth(metric: str, by: str = "run") -> str:
     return f"max by ({by}) (avg_over_time(zoray_{metric}{{{CHOSEN}}}[5m]))"
 
 
-def events(metric: str, by: str, window: str = "$__rate_interval") -> str:
+def increase(metric: str, by: str = "run", more: str = "", window: str = "$__rate_interval") -> str:
     """Increase of a counter."""
-    return f"sum by ({by}) (increase(zoray_{metric}{{{CHOSEN}}}[{window}]))"
+    return f"sum by ({by}) (increase(zoray_{metric}{{{CHOSEN}{more}}}[{window}]))"
 
 
 def quantiles(metric: str) -> list[Query]:
     """Median and 95th percentile of a histogram."""
+    buckets = rate(f"{metric}_bucket", "le", SLOW)
+    return [(f"{percent}th percentile", f"histogram_quantile(0.{percent}, {buckets})") for percent in (50, 95)]
+
+
+def only(estimator: str, expression: str) -> str:
+    """An expression by run, for the runs that have this estimator."""
+    return f'({expression}) and on (run) zoray_run_info{{{CHOSEN},estimator="{estimator}"}}'
+
+
+# Panels
+
+
+def targets(*queries: Query) -> list[Any]:
+    """The queries of a panel, named A, B, ..."""
     return [
-        (f"{share}th percentile", f"histogram_quantile(0.{share}, {rate(f'{metric}_bucket', 'le', SLOW)})")
-        for share in (50, 95)
+        prometheus.Dataquery().datasource(SOURCE).ref_id(name).legend_format(legend).expr(expression)
+        for name, (legend, expression) in zip(ascii_uppercase, queries, strict=False)
     ]
 
 
-def time_left(by: str) -> str:
-    """Seconds to the end, at the mean speed since the run began or went on."""
-    steps = f"({latest('max_steps', by)} - {latest('committed_steps', by)})"
-    return f"{steps} * {latest('step_duration_seconds_sum', by)} / {latest('step_duration_seconds_count', by)}"
-
-
-def number(title: str, query: str, unit: str = "short", **defaults: Any) -> Json:
+def number(title: str, expression: str, unit: str = "short", legend: str = "__auto") -> stat.Panel:
     """A panel with one number."""
-    return _panel("stat", title, [("", query)], {"unit": unit, **defaults}, 4, 4)
+    panel = stat.Panel().title(title).datasource(SOURCE).unit(unit).span(3).height(4)
+    panel.reduce_options(common.ReduceDataOptions().calcs(["lastNotNull"]))
+    # Grafana's default thresholds would color every value above 80 red.
+    panel.color_mode(styles.BigValueColorMode.NONE).graph_mode(styles.BigValueGraphMode.NONE)
+    return panel.targets(targets((legend, expression)))
 
 
-def graph(title: str, *queries: Query, unit: str = "short", width: int = 8, custom: Json | None = None) -> Json:
-    """A panel with curves."""
-    style = {"lineWidth": 1, "fillOpacity": 10, "showPoints": "auto", **(custom or {})}
-    return _panel("timeseries", title, list(queries), {"unit": unit, "custom": style}, width, 8)
+def graph(title: str, *queries: Query, unit: str = "short") -> timeseries.Panel:
+    """A panel with curves, a third of a row wide."""
+    panel = timeseries.Panel().title(title).datasource(SOURCE).unit(unit).span(8).height(8)
+    panel.legend(common.VizLegendOptions().show_legend(True))
+    return panel.line_width(1).fill_opacity(10).targets(targets(*queries))
 
 
-def table(title: str, columns: dict[str, Query]) -> Json:
-    """A panel with a line per run; `columns` maps a heading to a unit and a query."""
-    panel = _panel("table", title, [("", query) for _, query in columns.values()], {}, WIDTH, 9)
-    for target in panel["targets"]:
-        target |= {"instant": True, "format": "table"}
-    headings = {f"Value #{chr(65 + i)}": heading for i, heading in enumerate(columns)}
+def bars(title: str, *queries: Query) -> timeseries.Panel:
+    """A graph of events."""
+    return graph(title, *queries).draw_style(styles.GraphDrawStyle.BARS)
+
+
+def stairs(title: str, *queries: Query) -> timeseries.Panel:
+    """A graph of whole numbers."""
+    return graph(title, *queries).line_interpolation(styles.LineInterpolation.STEP_AFTER).decimals(0)
+
+
+def logarithmic(title: str, *queries: Query, unit: str = "short") -> timeseries.Panel:
+    """A graph with a logarithmic axis."""
+    scale = common.ScaleDistributionConfig().type(styles.ScaleDistribution.LOG).log(10)
+    return graph(title, *queries, unit=unit).scale_distribution(scale)
+
+
+def run_table(title: str, labels: str, columns: dict[str, tuple[str, str]]) -> table.Panel:
+    """A panel with a line per run.
+
+    Args:
+        title: of the panel.
+        labels: an expression whose labels are the first columns.
+        columns: the unit and the expression of each further column, by its heading.
+    """
+    panel = table.Panel().title(title).datasource(SOURCE).span(24).height(9)
+    expressions = [labels, *(expression for _, expression in columns.values())]
+    for target in targets(*(("__auto", expression) for expression in expressions)):
+        panel.with_target(target.instant().format(PromQueryFormat.TABLE))
+    headings = {f"Value #{name}": heading for name, heading in zip(ascii_uppercase[1:], columns, strict=False)}
     tidy = {"excludeByName": {"Time": True, "Value #A": True}, "renameByName": headings}
-    panel["transformations"] = [{"id": "merge", "options": {}}, {"id": "organize", "options": tidy}]
-    panel["fieldConfig"]["overrides"] = [
-        {"matcher": {"id": "byName", "options": heading}, "properties": [{"id": "unit", "value": unit}]}
-        for heading, (unit, _) in columns.items()
-    ]
+    panel.with_transformation(models.DataTransformerConfig(id_val="merge", options={}))
+    panel.with_transformation(models.DataTransformerConfig(id_val="organize", options=tidy))
+    for heading, (unit, _) in columns.items():
+        panel.override_by_name(heading, [models.DynamicConfigValue("unit", unit)])
     return panel
 
 
-def _panel(kind: str, title: str, queries: list[Query], defaults: Json, width: int, height: int) -> Json:
-    targets = [
-        {"refId": chr(65 + i), "datasource": SOURCE, "expr": query, "legendFormat": legend or "__auto"}
-        for i, (legend, query) in enumerate(queries)
-    ]
-    return {"type": kind, "title": title, "datasource": SOURCE, "gridPos": {"w": width, "h": height},
-            "fieldConfig": {"defaults": defaults, "overrides": []}, "targets": targets}  # fmt: skip
+# Dashboards
 
 
-def dashboard(uid: str, title: str, panels: list[Json], annotations: list[Json], several: bool) -> Json:
-    """A dashboard with its panels in rows from the left; `several` runs can be chosen, or one."""
-    x = y = height = 0
-    for number, panel in enumerate(panels, start=1):
-        at = panel["gridPos"]
-        if x + at["w"] > WIDTH:
-            x, y, height = 0, y + height, 0
-        panel |= {"id": number, "gridPos": {"x": x, "y": y, **at}}
-        x, height = x + at["w"], max(height, at["h"])
-    return {"uid": uid, "title": title, "tags": ["zoray"], "schemaVersion": 39, "graphTooltip": 1, "refresh": "10s",
-            "time": {"from": "now-1h", "to": "now"}, "annotations": {"list": annotations},
-            "templating": {"list": _variables(several)}, "panels": panels}  # fmt: skip
+def label_variable(label: str, matchers: str, several: bool) -> dashboard.QueryVariable:
+    """A menu of a label's values, of which one or `several` can be chosen."""
+    variable = dashboard.QueryVariable(label).datasource(SOURCE)
+    variable.query(f"label_values(zoray_run_info{{{matchers}}}, {label})")
+    variable.refresh(models.VariableRefresh.ON_TIME_RANGE_CHANGED).sort(models.VariableSort.ALPHABETICAL_ASC)
+    if several:
+        variable.multi(True).include_all(True).all_value(".*")
+        variable.current(models.VariableOption(text="All", value="$__all"))
+    return variable
 
 
-def _variables(several: bool) -> list[Json]:
-    def values(label: str, matchers: str, several: bool) -> Json:
-        query = f"label_values(zoray_run_info{{{matchers}}}, {label})"
-        return {"name": label, "type": "query", "datasource": SOURCE, "query": {"query": query, "refId": label},
-                "refresh": 2, "sort": 1, "multi": several, "includeAll": several, "allValue": ".*",
-                "current": {"text": "All", "value": "$__all"} if several else {}}  # fmt: skip
+def board(uid: str, title: str, rows: dict[str, list[Panel]], several_runs: bool) -> dashboard.Dashboard:
+    """A dashboard with these panels, by the title of their row."""
+    builder = dashboard.Dashboard(title).uid(uid).tags(["zoray"]).refresh("10s").time("now-1h", "now")
+    builder.tooltip(models.DashboardCursorSync.CROSSHAIR)
+    builder.with_variable(dashboard.DatasourceVariable("datasource").type("prometheus"))
+    builder.with_variable(label_variable("cluster", "", several=True))
+    builder.with_variable(label_variable("namespace", 'cluster=~"$cluster"', several=True))
+    builder.with_variable(label_variable("run", 'cluster=~"$cluster",namespace=~"$namespace"', several_runs))
+    for heading, panels in rows.items():
+        builder.with_row(dashboard.Row(heading))
+        for panel in panels:
+            builder.with_panel(panel)
+    return builder
 
+
+def as_json(builder: dashboard.Dashboard) -> dict[str, Any]:
+    """The dashboard as Grafana reads it."""
+    built = builder.build()
+    for panel_id, panel in enumerate(built.panels, start=1):
+        panel.id_val = panel_id
+    return dict(json.loads(JSONEncoder().encode(built)))
+
+
+def overview_panels() -> list[Panel]:
+    """Where one run is."""
+    estimator = number("Estimator", latest("run_info", "estimator"), legend="{{estimator}}")
     return [
-        {"name": "datasource", "type": "datasource", "query": "prometheus"},
-        values("cluster", "", True),
-        values("namespace", 'cluster=~"$cluster"', True),
-        values("run", 'cluster=~"$cluster",namespace=~"$namespace"', several),
+        number("Steps committed", latest("committed_steps")),
+        number("Progress", f"{latest('committed_steps')} / {latest('max_steps')}", "percentunit"),
+        number("Time left", latest("remaining_seconds"), "s"),
+        number("Loss", latest("loss")).decimals(4),
+        number("Held-out loss", latest("eval_loss")).decimals(4),
+        number("Active replicas", latest("replicas", more=ACTIVE)),
+        number("Takeovers", latest("faults_total", more=TAKEOVERS)),
+        estimator.text_mode(styles.BigValueTextMode.NAME),
     ]
 
 
-STEPS_LINE = {"lineInterpolation": "stepAfter"}
-BARS = {"drawStyle": "bars"}
-LOGARITHMIC = {"scaleDistribution": {"type": "log", "log": 10}}
-ACTIVE = ',state="active"'
+def learning_panels() -> list[Panel]:
+    """Losses and scores."""
+    training = [("training", latest("loss")), ("training, mean of 5 minutes", smooth("loss"))]
+    return [
+        graph("Loss", *training, ("held-out", latest("eval_loss"))),
+        graph("Held-out accuracy", ("accuracy", latest("eval_accuracy_ratio")), unit="percentunit").span(4),
+        graph("Held-out score", ("score", latest("eval_score"))).span(4),
+        graph("Learning rate", ("learning rate", latest("learning_rate")), unit="sci"),
+    ]
 
 
-def run() -> Json:
-    """One run."""
+def spsa_panels() -> list[Panel]:
+    """The slopes of the zeroth-order estimator."""
+    left_out = f"{rate('nonfinite_directions_total')} / {rate('directions_total')}"
+    return [
+        graph("SPSA: slopes", ("root mean square", only("spsa", latest("projected_gradient_rms")))),
+        graph(
+            "SPSA: noise and step length",
+            ("share of noise, mean of 5 minutes", only("spsa", smooth("gradient_noise_ratio"))),
+            ("step factor", only("spsa", latest("step_factor"))),
+        ),
+        graph("SPSA: directions that are not finite", ("share", only("spsa", left_out)), unit="percentunit"),
+    ]
+
+
+def backprop_panels() -> list[Panel]:
+    """The gradient sketches of the backprop estimator."""
+    left_out = f"{rate('nonfinite_directions_total')} / {rate('directions_total')}"
+    return [
+        graph("Backprop: sketches", ("root mean square", only("backprop", latest("projected_gradient_rms")))),
+        bars("Backprop: outlier passes", ("passes", only("backprop", increase("outlier_passes_total")))),
+        graph("Backprop: passes that are not finite", ("share", only("backprop", left_out)), unit="percentunit"),
+    ]
+
+
+def reward_panels() -> list[Panel]:
+    """Rewards, and the completions that they are given to."""
+    without_reward = f"{rate('failed_rewards_total')} / {rate('answers_total')}"
+    return [
+        graph(
+            "Reward",
+            ("training", latest("reward")),
+            ("training, mean of 5 minutes", smooth("reward")),
+            ("held-out", latest("eval_reward")),
+            ("standard deviation", latest("reward_spread")),
+        ),
+        logarithmic(
+            "Completions",
+            ("completions per second", rate("answers_total")),
+            ("tokens per second", rate("answer_tokens_total")),
+        ),
+        graph("Completions without a reward", ("share", without_reward), unit="percentunit"),
+    ]
+
+
+def speed_panels() -> list[Panel]:
+    """Time, bytes and memory."""
     phases = rate("step_phase_seconds_total", "run, phase", SLOW)
-    directions = rate("directions_total")
     steps = rate("step_duration_seconds_count", "run", SLOW)
-    panels = [
-        number("Steps committed", latest("committed_steps")),
-        number("Progress", f"{latest('committed_steps')} / {latest('max_steps')}", "percentunit", min=0, max=1),
-        number("Time left", time_left("run"), "s"),
-        number("Loss", latest("loss"), decimals=4),
-        number("Held-out loss", latest("eval_loss"), decimals=4),
-        number("Active replicas", latest("replicas", more=ACTIVE)),
-        graph("Loss", ("training", latest("loss")), ("training, mean of 5 minutes", smooth("loss")),
-              ("held-out", latest("eval_loss")), width=16),
-        graph("Held-out accuracy", ("accuracy", latest("eval_accuracy_ratio")), unit="percentunit", width=4),
-        graph("Held-out score", ("score", latest("eval_score")), width=4),
-        graph("Reward", ("training", latest("reward")), ("training, mean of 5 minutes", smooth("reward")),
-              ("held-out", latest("eval_reward")), ("standard deviation", latest("reward_spread"))),
-        graph("Answers", ("answers per second", rate("answers_total")),
-              ("tokens per second", rate("answer_tokens_total")), custom=LOGARITHMIC),
-        graph("Answers without a reward", ("share", f"{rate('failed_rewards_total')} / {rate('answers_total')}"),
-              unit="percentunit"),
-        graph("Learning rate", ("learning rate", latest("learning_rate")),
-              ("factor since the loss has risen", latest("step_factor")), unit="sci"),
-        graph("Gradient", ("root mean square of the slopes", latest("projected_gradient_rms")),
-              ("share of noise, mean of 5 minutes", smooth("gradient_noise_ratio"))),
-        graph("Directions that are not finite", ("share", f"{rate('nonfinite_directions_total')} / {directions}"),
-              unit="percentunit"),
-        graph("Time of a step, per replica",
-              ("{{phase}}", f"{phases} / ignoring (phase) group_left () {steps}"),
-              unit="s", custom={"stacking": {"mode": "normal"}, "fillOpacity": 60}),
+    by_phase = ("{{phase}}", f"{phases} / ignoring (phase) group_left () {steps}")
+    stacked = common.StackingConfig().mode(styles.StackingMode.NORMAL)
+    return [
+        graph("Time of a step, per replica", by_phase, unit="s").stacking(stacked).fill_opacity(60),
         graph("Duration of a step", *quantiles("step_duration_seconds"), unit="s"),
         graph("Writing a commit", *quantiles("ledger_append_seconds"), unit="s"),
-        graph("Speed", ("tokens per second", rate("tokens_total")), ("directions per second", directions),
-              custom=LOGARITHMIC),
-        graph("Replicas", ("{{state}}", latest("replicas", "state")), ("wanted", latest("target_replicas")),
-              custom=STEPS_LINE),
-        graph("Replicas joined and lost", ("{{event}}", events("replica_events_total", "event")), custom=BARS),
+        logarithmic(
+            "Throughput",
+            ("tokens per second", rate("tokens_total")),
+            ("directions per second", rate("directions_total")),
+        ),
+        logarithmic(
+            "Bytes per second",
+            ("{{flow}}", rate("exchanged_bytes_total", "flow")),
+            ("data-parallel training", rate("data_parallel_bytes_total")),
+            unit="Bps",
+        ),
+        graph(
+            "Memory",
+            ("{{replica}} {{kind}}", latest("replica_memory_bytes", "replica, kind")),
+            ("coordinator", latest("coordinator_memory_bytes")),
+            unit="bytes",
+        ),
+    ]
+
+
+def fault_panels() -> list[Panel]:
+    """Replicas, coordinators, and what goes wrong with them."""
+    return [
+        stairs("Replicas", ("{{state}}", latest("replicas", "state")), ("wanted", latest("target_replicas"))),
+        bars("Replicas joined and lost", ("{{event}}", increase("replica_events_total", "event"))),
         graph("Commits a replica lacks", ("{{replica}}", latest("replica_lag_steps", "replica"))),
-        graph("Memory", ("{{replica}} {{kind}}", latest("replica_memory_bytes", "replica, kind")),
-              ("coordinator", latest("coordinator_memory_bytes")), unit="bytes"),
-        graph("Bytes per second", ("{{flow}}", rate("exchanged_bytes_total", "flow")),
-              ("data-parallel training", rate("data_parallel_bytes_total")), unit="Bps", custom=LOGARITHMIC),
-        graph("Faults", ("{{kind}}", events("faults_total", "kind")),
-              ("skipped steps", events("skipped_steps_total", "run")), custom=BARS),
-    ]  # fmt: skip
-    changes = {"name": "replicas joined, left or lost", "datasource": SOURCE, "enable": True, "iconColor": "orange",
-               "expr": f"{events('replica_events_total', 'event', '1m')} > 0", "step": "60s",
-               "titleFormat": "replica {{event}}"}  # fmt: skip
-    return dashboard("zoray-run", "Zoray / one run", panels, [changes], several=False)
+        # Totals, because `increase` misses the first value of a coordinator in another pod.
+        stairs("Takeovers so far", ("takeovers", latest("faults_total", more=TAKEOVERS))),
+        stairs(
+            "Checks so far",
+            ("passes repeated", latest("checks_total")),
+            ("{{kind}}", latest("faults_total", "kind", ',kind=~"wrong_slopes|undecided|diverged"')),
+        ),
+        bars(
+            "Faults",
+            ("{{kind}}", increase("faults_total", "kind")),
+            ("skipped steps", increase("skipped_steps_total")),
+        ),
+    ]
 
 
-def fleet() -> Json:
-    """All runs."""
-    quiet = f"time() - {latest('last_commit_timestamp_seconds', EACH_RUN)}"
-    active, tokens = latest("replicas", EACH_RUN, ACTIVE), rate("tokens_total", EACH_RUN)
+def run() -> dict[str, Any]:
+    """The dashboard of one run."""
+    rows = {
+        "Overview": overview_panels(),
+        "Learning": learning_panels(),
+        "Estimator: SPSA": spsa_panels(),
+        "Estimator: backprop": backprop_panels(),
+        "Rewards": reward_panels(),
+        "Speed and memory": speed_panels(),
+        "Replicas and faults": fault_panels(),
+    }
+    builder = board("zoray-run", "Zoray / one run", rows, several_runs=False)
+    lost = increase("replica_events_total", more=',event="lost"', window="1m")
+    takeovers = f"zoray_faults_total{{{CHOSEN}{TAKEOVERS}}}"
+    marks = (
+        ("replica lost", "orange", f"{lost} > 0"),
+        ("takeover", "red", f"max by (run) ({takeovers}) > max by (run) (max_over_time({takeovers}[10m] offset 1m))"),
+    )
+    for name, color, expression in marks:
+        builder.annotation(dashboard.AnnotationQuery().name(name).datasource(SOURCE).icon_color(color).expr(expression))
+    return as_json(builder)
+
+
+def fleet() -> dict[str, Any]:
+    """The dashboard of all runs."""
+    since_commit = f"time() - {latest('last_commit_timestamp_seconds', EACH_RUN)}"
+    active = latest("replicas", EACH_RUN, ACTIVE)
+    tokens = rate("tokens_total", EACH_RUN)
     progress = f"{latest('committed_steps', EACH_RUN)} / {latest('max_steps', EACH_RUN)}"
+    failures = f"max by ({EACH_RUN}) (max_over_time(zoray_failure_timestamp_seconds{{{CHOSEN}}}[1h]))"
     name = "{{namespace}} {{run}}"
     columns = {
-        "about": ("none", latest("run_info", f"{EACH_RUN}, model, version")),
         "step": ("none", latest("committed_steps", EACH_RUN)),
         "loss": ("none", latest("loss", EACH_RUN)),
         "held-out loss": ("none", latest("eval_loss", EACH_RUN)),
@@ -193,27 +326,37 @@ def fleet() -> Json:
         "held-out reward": ("none", latest("eval_reward", EACH_RUN)),
         "replicas": ("none", active),
         "wanted": ("none", latest("target_replicas", EACH_RUN)),
-        "left": ("s", time_left(EACH_RUN)),
-        "since the last commit": ("s", quiet),
+        "takeovers": ("none", latest("faults_total", EACH_RUN, TAKEOVERS)),
+        "checks": ("none", latest("checks_total", EACH_RUN)),
+        "left": ("s", latest("remaining_seconds", EACH_RUN)),
+        "since the last commit": ("s", since_commit),
     }
-    panels = [
-        number("Runs", f"count({latest('run_info', EACH_RUN)})"),
-        number("Active replicas", f"sum({active})"),
-        number("Tokens per second", f"sum({tokens})"),
-        number("Runs without a commit for 15 minutes", f"count({quiet} > 900) or vector(0)"),
-        table("Runs", columns),
-        graph("Progress", (name, progress), unit="percentunit"),
-        graph("Loss, mean of 5 minutes", (name, smooth("loss", EACH_RUN))),
-        graph("Held-out loss", (name, latest("eval_loss", EACH_RUN))),
-        graph("Reward, mean of 5 minutes", (name, smooth("reward", EACH_RUN))),
-        graph("Held-out reward", (name, latest("eval_reward", EACH_RUN))),
-        graph("Active replicas", (name, active), custom=STEPS_LINE),
-        graph("Tokens per second", (name, tokens)),
-        graph("Faults", (name, events("faults_total", EACH_RUN)), custom=BARS),
-    ]
-    return dashboard("zoray-fleet", "Zoray / all runs", panels, [], several=True)
+    rows: dict[str, list[Panel]] = {
+        "Overview": [
+            number("Runs", f"count({latest('run_info', EACH_RUN)})").span(4),
+            number("Active replicas", f"sum({active})").span(4),
+            number("Tokens per second", f"sum({tokens})").span(4),
+            number("Runs without a commit for 15 minutes", f"count({since_commit} > 900) or vector(0)").span(6),
+            number("Runs that failed in the last hour", f"count({failures}) or vector(0)").span(6),
+            run_table("Runs", latest("run_info", f"{EACH_RUN}, model, estimator, version"), columns),
+        ],
+        "Learning": [
+            graph("Progress", (name, progress), unit="percentunit"),
+            graph("Loss, mean of 5 minutes", (name, smooth("loss", EACH_RUN))),
+            graph("Held-out loss", (name, latest("eval_loss", EACH_RUN))),
+            graph("Reward, mean of 5 minutes", (name, smooth("reward", EACH_RUN))),
+            graph("Held-out reward", (name, latest("eval_reward", EACH_RUN))),
+            graph("Tokens per second", (name, tokens)),
+        ],
+        "Replicas and faults": [
+            stairs("Active replicas", (name, active)),
+            stairs("Takeovers so far", (name, latest("faults_total", EACH_RUN, TAKEOVERS))),
+            bars("Faults", (name, increase("faults_total", EACH_RUN))),
+        ],
+    }
+    return as_json(board("zoray-fleet", "Zoray / all runs", rows, several_runs=True))
 
 
 if __name__ == "__main__":
-    for made in (run(), fleet()):
-        (FOLDER / f"{made['uid']}.json").write_text(json.dumps(made, indent=2) + "\n")
+    for content in (run(), fleet()):
+        (FOLDER / f"{content['uid']}.json").write_text(json.dumps(content, indent=2) + "\n")

@@ -1,4 +1,5 @@
-# Every head of a Ray cluster whose container names a port `zoray-metrics` (metrics_port of the run's configuration).
+# Every pod of a run whose container names a port `zoray-metrics` (metrics_port of the run's configuration): the head,
+# and with `coordinator_node: worker` the workers. Only the pod that has the coordinator replies.
 # If your Prometheus only takes monitors with a certain label (kube-prometheus-stack: `release`), add it here.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
@@ -11,10 +12,13 @@ spec:
     any: true
   selector:
     matchLabels:
-      ray.io/node-type: head
+      app.kubernetes.io/part-of: zoray
   podMetricsEndpoints:
     - port: zoray-metrics
       path: /metrics
       interval: 15s
-      # A coordinator that is busy answers from a thread of its own, but a scrape is never worth a queue.
       scrapeTimeout: 10s
+      relabelings:
+        # The name of the RayJob or Job. By it, the alert ZorayJobFailed tells Zoray's jobs from others.
+        - sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_instance]
+          targetLabel: zoray_job

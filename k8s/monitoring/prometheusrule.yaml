@@ -15,9 +15,43 @@ spec:
           expr: avg without (instance, pod, container, endpoint) (zoray_eval_loss)
     - name: zoray.alerts
       rules:
+        - alert: ZorayRunFailed
+          # The metrics end with the run, so this looks back for an hour. It ends earlier if the run starts again.
+          expr: >-
+            topk by (cluster, namespace, run) (
+              1, max by (cluster, namespace, run, reason) (max_over_time(zoray_failure_timestamp_seconds[1h]))
+            )
+            unless on (cluster, namespace, run) (
+              max by (cluster, namespace, run) (max_over_time(zoray_last_commit_timestamp_seconds[1h]))
+              > max by (cluster, namespace, run) (max_over_time(zoray_failure_timestamp_seconds[1h]))
+            )
+          labels:
+            severity: critical
+          annotations:
+            summary: The run {{ $labels.run }} has failed ({{ $labels.reason }}).
+            description: >-
+              `zoray status {{ $labels.run }}` says why. Nothing that was committed is lost.
+        - alert: ZorayJobFailed
+          # For a run that was killed, or never started. A RayJob's state comes from KubeRay's operator, that of a plain
+          # Job from kube-state-metrics. KubeJobFailed misses a RayJob: its submitter completes whatever the run does.
+          expr: >-
+            max by (cluster, namespace, zoray_job) (
+              label_replace(
+                kuberay_job_deployment_status{deployment_status="Failed"} == 1, "zoray_job", "$1", "name", "(.+)"
+              )
+              or label_replace(kube_job_failed{condition="true"} == 1, "zoray_job", "$1", "job_name", "(.+)")
+            )
+            and on (cluster, namespace, zoray_job) last_over_time(up{zoray_job!=""}[1d])
+          labels:
+            severity: critical
+          annotations:
+            summary: The job {{ $labels.zoray_job }} has failed, and is not tried again.
+            description: >-
+              `kubectl logs -n {{ $labels.namespace }} job/{{ $labels.zoray_job }}` says why. Nothing that was committed
+              is lost: delete the job, and apply it again.
         - alert: ZorayRunStalled
           # No commit for 15 minutes, and for ten times as long as a step takes on average. The first step has an hour:
-          # it comes after the first evaluation, and with `trainable: core` it reads all examples.
+          # it comes after the first evaluation, and a linear probe's first step reads all examples.
           expr: >-
             (
               time() - zoray_last_commit_timestamp_seconds

@@ -46,7 +46,45 @@ def append(fast: str, slow: str) -> dict[str, str]:
     }
 
 
+def failed(last_commit: str) -> dict[str, str]:
+    """Pod a fails in the tenth minute, and is scraped once more. `last_commit` is of pod b."""
+    return {
+        'zoray_last_commit_timestamp_seconds{pod="a"}': "0+60x9 540 stale",
+        'zoray_failure_timestamp_seconds{pod="a",reason="numerics"}': "_x10 590 stale",
+        'zoray_last_commit_timestamp_seconds{pod="b"}': last_commit,
+    }
+
+
+def job(state: str, namespace: str = "n") -> dict[str, str]:
+    """The pod of the job `j` is there for five minutes, and never replies. `state` is 1 from the tenth minute on."""
+    return {f'up{{namespace="{namespace}",zoray_job="j"}}': "0+0x5 stale", state: "_x10 1+0x60"}
+
+
+RAYJOB = 'kuberay_job_deployment_status{{namespace="n",name="{}",uid="u",deployment_status="{}"}}'
+JOB = 'kube_job_failed{{namespace="n",job_name="{}",condition="{}"}}'
+
 CASES = (
+    Case("ZorayRunFailed", False, 9, failed("_")),
+    Case("ZorayRunFailed", True, 10, failed("_")),
+    Case("ZorayRunFailed", True, 60, failed("_")),
+    # It is resumed in another pod; and fails there again.
+    Case("ZorayRunFailed", False, 25, failed("_x20 1200+60x20")),
+    Case(
+        "ZorayRunFailed",
+        True,
+        40,
+        failed("_x20 1200+60x5 stale") | {'zoray_failure_timestamp_seconds{pod="b",reason="failed"}': "_x26 1550"},
+    ),
+    # It fails before it has a coordinator; it ends well.
+    Case("ZorayRunFailed", True, 20, {'zoray_failure_timestamp_seconds{reason="exit status 2"}': "_x10 590 stale"}),
+    Case("ZorayRunFailed", False, 20, {"zoray_last_commit_timestamp_seconds": "0+60x9 stale"}),
+    Case("ZorayJobFailed", True, 30, job(RAYJOB.format("j", "Failed"))),
+    Case("ZorayJobFailed", False, 30, job(RAYJOB.format("j", "Retrying"))),
+    Case("ZorayJobFailed", False, 30, job(RAYJOB.format("j", "Complete"))),
+    Case("ZorayJobFailed", False, 30, job(RAYJOB.format("other", "Failed"))),
+    Case("ZorayJobFailed", True, 30, job(JOB.format("j", "true"))),
+    Case("ZorayJobFailed", False, 30, job(JOB.format("j", "false"))),
+    Case("ZorayJobFailed", False, 30, job(JOB.format("j", "true"), namespace="other")),
     # A step a second until the tenth minute, then none.
     Case("ZorayRunStalled", True, 30, stalled("0+60x10 600+0x80", "0+60x90", "0+60x90", "0+1x10 10+0x80")),
     Case("ZorayRunStalled", False, 20, stalled("0+60x10 600+0x80", "0+60x90", "0+60x90", "0+1x10 10+0x80")),

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import math
+import asyncio
+import errno
 import os
-import re
 import signal
 import socket
 import subprocess
@@ -12,22 +12,21 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
 
-from benchmarks.dashboards import Api, expand, panels
+from benchmarks.dashboards import Api, Series, unanswered
 from launch.monitor import SHIPPED
 from tests.integration import prometheus
 from tests.integration.alerts import CASES
-from tests.integration.conftest import Inputs
+from tests.integration.conftest import Inputs, Launch
+from tests.integration.test_backprop import KEYS
 from tests.integration.test_rewards import task
 
-ROOT = Path(__file__).parents[2]
-PATIENCE = 200.0
-WITHOUT_DATA = ("Held-out accuracy", "Held-out score")  # the tasks of these runs have neither
-REWARDS = re.compile("zoray_(eval_reward|reward|answer|failed_reward)")
-"""What only runs on rewards export."""
+TIMEOUT = 200.0
+FAILED = 'ALERTS{alertname="ZorayRunFailed",alertstate="firing"}'
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -54,7 +53,7 @@ def test_every_alert_fires_when_it_must_and_only_then(programs: Path, rules: Pat
             {"series": name.replace("{", '{run="a",') if "{" in name else name + '{run="a"}', "values": values}
             for name, values in case.series.items()
         ]
-        query = f'count(ALERTS{{alertname="{case.alert}",alertstate="firing",run="a"}})'
+        query = f'count(ALERTS{{alertname="{case.alert}",alertstate="firing"}})'
         expected = [{"labels": "{}", "value": 1}] if case.fires else []
         asked = {"expr": query, "eval_time": f"{case.minute}m", "exp_samples": expected}
         title = f"{case.alert} {'fires' if case.fires else 'is quiet'} at {case.minute} min: {case.series}"
@@ -75,12 +74,12 @@ def test_every_alert_fires_when_it_must_and_only_then(programs: Path, rules: Pat
 
 @pytest.fixture
 def monitored(programs: Path, tmp_path: Path) -> Iterator[Api]:
-    """`zoray monitor` over tmp_path/runs, as a user starts it, looking four times a second."""
+    """`zoray monitor` over tmp_path/runs, as a user starts it, scraping twice a second."""
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
-    command = [sys.executable, "-m", "launch.cli", "monitor", "--port", str(port), "--interval", "0.25"]
-    environment = {**os.environ, "PATH": f"{programs}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
+    command = [sys.executable, "-m", "zoray", "monitor", "--port", str(port), "--interval", "0.5"]
+    environment = {**os.environ, "PATH": f"{programs}:{os.environ['PATH']}"}
     with subprocess.Popen(
         [*command, "--output-dir", str(tmp_path / "runs")], env=environment, stdout=subprocess.PIPE, text=True
     ) as process:
@@ -91,40 +90,44 @@ def monitored(programs: Path, tmp_path: Path) -> Iterator[Api]:
             yield api
         finally:
             process.send_signal(signal.SIGINT)
-        assert process.wait(PATIENCE) == 0
+        assert process.wait(TIMEOUT) == 0
     # Prometheus has ended with it.
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", port), timeout=5).close()
 
 
-@pytest.mark.parametrize("rewards", [False, True])
-def test_every_panel_has_data_of_a_live_run(monitored: Api, inputs: Inputs, tmp_path: Path, rewards: bool) -> None:
-    config = {**inputs.base, "max_steps": 100_000, "eval_steps": 10, "output_dir": "runs", "run_name": "a"}
-    if rewards:
-        prompts = task(inputs, "variety")
-        config["task"] = {**prompts, "eval": prompts["prompts"]}
-    (tmp_path / "run.yaml").write_text(yaml.safe_dump(config))
-    zoray, began, wrong = [sys.executable, "-m", "launch.cli"], time.time(), [("nothing was asked", "")]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    with subprocess.Popen([*zoray, "train", "run.yaml"], cwd=tmp_path, env=environment) as run:
-        try:
-            while wrong and time.time() < began + PATIENCE:
-                time.sleep(1.0)
-                if run.poll() is not None or not monitored.now('zoray_committed_steps{run="a"} > 20'):
-                    continue
-                wrong = [
-                    (panel.title, expression)
-                    for path in SHIPPED.glob("*.json")
-                    for panel in panels(path)
-                    for _, expression in panel.queries
-                    if bool(REWARDS.search(expression)) is rewards
-                    if bool(_numbers(monitored, expand(expression, "a", "5s"))) is (panel.title in WITHOUT_DATA)
-                ]
-        finally:
-            run.send_signal(signal.SIGTERM)
-    assert run.returncode == 130 and wrong == []
+@pytest.mark.parametrize("kind", ["backprop", "rewards"])
+def test_every_panel_has_data_of_a_live_run_and_its_failure_raises_an_alert(
+    kind: str, monitored: Api, inputs: Inputs, launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("actors.exporter._REPLICA_INTERVAL", 0.0)
+    prompts = task(inputs, "variety")
+    keys = KEYS if kind == "backprop" else {"task": {**prompts, "eval": prompts["prompts"]}}
+    config = inputs.config(
+        **{**keys, "replicas": 1, "max_steps": 30, "output_dir": str(tmp_path / "runs"), "run_name": "a"}
+    )
+    missing = [("nothing was asked", "")]
+
+    async def look(coordinator: Any, record: Any) -> None:
+        """Let Prometheus see each step. Once all panels have data, fill the disk."""
+        coordinator.fleet.ask_for_reports()
+        await asyncio.to_thread(wait_for, monitored, f'zoray_committed_steps{{run="a"}} >= {record.step}')
+        if record.step >= 3:
+            missing[:] = await asyncio.to_thread(unanswered, monitored, "a", "5m", rewards=kind == "rewards")
+        if not missing:
+            assert await asyncio.to_thread(monitored.now, FAILED) == []
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    ran = launch(config, at=look)
+    assert missing == [] and ran.finish.reason == "storage"
+    ((labels, _),) = wait_for(monitored, FAILED)
+    assert (labels["run"], labels["reason"]) == ("a", "storage")
 
 
-def _numbers(api: Api, expression: str) -> int:
-    """How many finite values an expression has now."""
-    return sum(math.isfinite(value) for _, points in api.now(expression) for _, value in points)
+def wait_for(api: Api, expression: str) -> list[Series]:
+    """The value of an expression, as soon as it has one."""
+    deadline = time.monotonic() + TIMEOUT
+    while not (series := api.now(expression)):
+        assert time.monotonic() < deadline, f"{expression} has no value"
+        time.sleep(0.1)
+    return series

@@ -35,29 +35,50 @@ class Coordinator:
         self.asked.append("stop")
 
 
+async def ask(port: int, path: str, token: str) -> str:
+    head = {"Authorization": f"Bearer {token}"}
+    request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", headers=head)
+    answer = await asyncio.to_thread(urllib.request.urlopen, request, timeout=10)
+    return str(answer.read().decode())
+
+
 def test_only_the_owner_of_a_run_can_change_it(tmp_path: Path) -> None:
     coordinator: Any = Coordinator(tmp_path)
-
-    async def ask(port: int, path: str, token: str) -> str:
-        head = {"Authorization": f"Bearer {token}"}
-        request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", headers=head)
-        answer = await asyncio.to_thread(urllib.request.urlopen, request, timeout=10)
-        return str(answer.read().decode())
 
     async def check() -> None:
         server = serve(coordinator, 0)
         port = server.server_port
         assert 'zoray_max_steps{run="r"} 9.0' in await ask(port, "/metrics", "")
         assert json.loads(await ask(port, "/status", ""))["progress"]["step"] == 3
-        for path in ("/stop", "/scale?replicas=5", "/nothing"):
+        for path in ("/stop", "/scale?replicas=5"):
             with pytest.raises(urllib.error.HTTPError, match="403"):
                 await ask(port, path, "a guess")
         assert coordinator.asked == [] and coordinator.folder.token_path.stat().st_mode & 0o077 == 0
         for path in ("/stop", "/scale?replicas=5", "/scale?replicas=6&memory=%7Bkind%3A+streamed%7D"):
             await ask(port, path, coordinator.folder.token_path.read_text())
         assert coordinator.asked == ["stop", (5, None), (6, "{kind: streamed}")]
-        server.shutdown()
-        server.server_close()
+        for path in ("/scale", "/scale?replicas=many"):
+            with pytest.raises(urllib.error.HTTPError, match="400"):
+                await ask(port, path, coordinator.folder.token_path.read_text())
+        await server.close()
+
+    asyncio.run(check())
+
+
+def test_a_failure_waits_for_the_next_scrape_only_if_the_run_is_scraped(tmp_path: Path) -> None:
+    coordinator: Any = Coordinator(tmp_path)
+
+    async def check() -> None:
+        server = serve(coordinator, 0)
+        await asyncio.wait_for(server.wait_for_scrape(), 10)
+        assert "zoray_failure_timestamp_seconds{" not in await ask(server.server_port, "/metrics", "")
+        coordinator.exporter.failed("numerics")
+        waiting = asyncio.create_task(server.wait_for_scrape())
+        await ask(server.server_port, "/status", "")
+        assert not waiting.done()
+        assert 'reason="numerics"' in await ask(server.server_port, "/metrics", "")
+        await asyncio.wait_for(waiting, 10)
+        await server.close()
 
     asyncio.run(check())
 

@@ -22,13 +22,13 @@ def expressions() -> Iterator[str]:
         yield from (rule["expr"] for rule in group["rules"])
     for path in FOLDER.glob("*.json"):
         board = json.loads(path.read_text())
-        yield from (target["expr"] for panel in board["panels"] for target in panel["targets"])
-        yield from (each["expr"] for each in board["annotations"]["list"])
+        yield from (target["expr"] for panel in board["panels"] for target in panel.get("targets", ()))
+        yield from (mark["expr"] for mark in board["annotations"].get("list", ()))
 
 
 def test_alerts_and_dashboards_ask_for_metrics_that_exist() -> None:
     exported = {metric.name for metric in Exporter("r", "m", 1).registry.collect()}
-    asked = {name for text in expressions() for name in re.findall(r"\bzoray_\w+", text)}
+    asked = {name for text in expressions() for name in re.findall(r"\bzoray_\w+", text)} - {"zoray_job"}  # a label
     assert len(asked) > 20
     assert {re.sub("_(total|bucket|sum|count)$", "", name) for name in asked} <= exported
 
@@ -42,5 +42,8 @@ def test_the_dashboards_are_what_the_generator_writes() -> None:
 def test_the_monitor_scrapes_the_port_of_the_run() -> None:
     job = yaml.safe_load((ROOT / "k8s" / "base" / "run" / "rayjob.yaml").read_text())
     (head,) = job["spec"]["rayClusterSpec"]["headGroupSpec"]["template"]["spec"]["containers"]
-    (endpoint,) = yaml.safe_load((FOLDER / "podmonitor.yaml").read_text())["spec"]["podMetricsEndpoints"]
+    monitor = yaml.safe_load((FOLDER / "podmonitor.yaml").read_text())["spec"]
+    (endpoint,) = monitor["podMetricsEndpoints"]
+    for group in job["spec"]["rayClusterSpec"]["workerGroupSpecs"]:  # one of them may have the coordinator
+        assert monitor["selector"]["matchLabels"].items() <= group["template"]["metadata"]["labels"].items()
     assert endpoint["port"] in {port["name"] for port in head["ports"]}
