@@ -46,10 +46,10 @@ from actors.pool import ReplicaPool
 from actors.server import Server, serve, serve_in_place
 from actors.status import Introduction, Progress, RunStatus, describe, first_estimate
 from actors.trackers import Trackers, require
-from zoray.config import RewardTask, RunConfig, with_memory
-from zoray.config.schema import CORE
+from zoray.config import RunConfig, with_memory
 from zoray.errors import LedgerError, StoppedAtStart, ZorayError
-from zoray.ledger.identity import check_header
+from zoray.estimators import make_estimator
+from zoray.identity import check_header
 from zoray.ledger.log import Ledger
 from zoray.protocol.handover import Handover
 from zoray.protocol.kernel import transition
@@ -91,8 +91,8 @@ class Coordinator:
         self.term = self.lock.term
         self.events: Events = asyncio.Queue()
         self.exporter = Exporter(self.folder.name, config.model, config.max_steps, config.estimator)
-        trackers, rewards = Trackers(config, self.folder), isinstance(config.task, RewardTask)
-        self.journal = Journal(self.folder, self.exporter, config.max_steps, trackers, rewards)
+        trackers = Trackers(config, self.folder)
+        self.journal = Journal(self.folder, self.exporter, config.max_steps, trackers, config.task.metric)
         pool = pool or ReplicaPool(keep=False, embedded=embedded)
         self.fleet = Fleet(config, str(self.folder.snapshots_of(config)), self.journal, self.events, pool)
         self.ledger: Ledger | None = None
@@ -292,22 +292,24 @@ class Coordinator:
             self.folder.write_core(self.fleet.core_file)
             return Ledger.create(self.folder.ledger, first.header)
         check_header(self.ledger.header, first.identity, self.config, str(self.folder.config_path))
-        # A user who resumes has fixed the reward function, so steps without any reward are made again.
-        if isinstance(self.config.task, RewardTask) and self.term.epoch == 1:
+        # A user who resumes has fixed the task's function, so steps that it gave no value for are made again.
+        if self.config.task.functions and self.term.epoch == 1:
             self.ledger.cut(self.ledger.next_step - self._last_commits(self.ledger)[0])
         return self.ledger
 
     def _announce(self, first: Introduction, url: str, resume: bool) -> None:
         assert self.ledger is not None
-        # With a core, only the first step reads text, and no rate can be given.
-        examples = 0 if self.config.trainable == CORE else self.config.estimator_rule.examples
+        # With a linear probe, only the first step reads text, and no rate can be given.
+        examples = 0 if self.config.trainable_rule.is_linear_probe else self.config.estimator_rule.examples
         tokens = examples * first.tokens_per_example
         self.journal.begin(self.ledger.next_step, url, tokens, first.weights, first.trainable)
         self.journal.warn(*self.ledger.warnings)
         self._warn_of_idle_replicas(self.fleet.members.target)
         how = f"taken over on {socket.gethostname()}" if self.term.epoch > 1 else "resumed" if resume else "started"
         self.journal.say(f"{how} at step {self.ledger.next_step}")
-        shared = first.identity.proof.get("by_row") and not self.config.in_vllm  # or a warning says why not
+        shared = (
+            first.identity.proof.get("by_row") and not self.config.engine_rule.is_external
+        )  # or a warning says why not
         if shared and self.term.epoch == 1:
             self.journal.say("proved on the first batch: all directions of a pass can share one forward")
         self._write_state("running", metrics_url=url)
@@ -394,7 +396,7 @@ def settings(config: RunConfig, eval_batches: int, header: Mapping[str, Any]) ->
     """What the kernel needs of a configuration, and of the header of the run's ledger."""
     return Settings(
         max_steps=config.max_steps,
-        estimator=config.estimator_rule.for_ledger(header),
+        estimator=make_estimator(config).for_ledger(header),
         learning_rate=config.rate_at,
         weight_decay=config.weight_decay,
         eval_steps=config.eval_steps,
@@ -402,8 +404,8 @@ def settings(config: RunConfig, eval_batches: int, header: Mapping[str, Any]) ->
         save_steps=config.save_steps,
         # An object store may be slow. One that does not answer at all is noticed earlier.
         snapshot_patience=3600.0 if is_uri(config.snapshot_dir or "") else 0.0,
-        keeps_batches=config.trainable == CORE,
-        rewards=isinstance(config.task, RewardTask),
+        keeps_batches=config.trainable_rule.is_linear_probe,
+        metric=config.task.metric,
         compiles=config.compiled,
         check_share=config.checked_share,
         tolerance=tolerance(config, header),

@@ -14,7 +14,7 @@ from prometheus_client import Counter as Total
 
 from actors.step_times import Split
 from zoray import __version__
-from zoray.evaluation import AnswerReport, Evaluation
+from zoray.evaluation import LOSS, AnswerReport, Evaluation, Metric
 from zoray.protocol.membership import Membership, ReplicaPhase
 from zoray.protocol.messages import Counters, StepRecord
 from zoray.protocol.state import State
@@ -145,13 +145,18 @@ class Exporter:
         self._bytes.labels(self._run, "sent").inc(sent)
         self._bytes.labels(self._run, "received").inc(received)
 
-    def evaluated(self, found: Evaluation, rewards: bool = False) -> None:
-        """An evaluation is complete; with `rewards`, losses are negative rewards."""
+    def evaluated(self, found: Evaluation, metric: Metric = LOSS) -> None:
+        """An evaluation is complete."""
         for name, value in (("eval_accuracy_ratio", found.accuracy), ("eval_score", found.score)):
             # A task without an accuracy or a score always reports 0, so a series begins with its first nonzero value.
             if value or any(metric.samples for metric in self._gauges[name].collect()):
                 self._set(**{name: value})
-        self._set(**{"eval_reward": -found.loss} if rewards else {"eval_loss": found.loss})
+        self._set_metric("eval_", metric, found.loss)
+
+    def _set_metric(self, prefix: str, metric: Metric, loss: float) -> None:
+        """A metric without a gauge of its own is exported as the loss that it stands for."""
+        exported = metric if metric.name in self._gauges else LOSS
+        self._set(**{prefix + exported.name: exported.value(loss)})
 
     def answered(self, report: AnswerReport) -> None:
         """A replica has said what has become of its answers."""
@@ -161,9 +166,9 @@ class Exporter:
         self._totals["failed_rewards_total"].inc(report.failed)
 
     def committed(
-        self, record: StepRecord, split: Split, row: Mapping[str, float], trainable: int = 0, rewards: bool = False
+        self, record: StepRecord, split: Split, row: Mapping[str, float], trainable: int = 0, metric: Metric = LOSS
     ) -> None:
-        """A step is committed; `row` is that of `metrics/steps.jsonl`. With `rewards`, losses are negative rewards."""
+        """A step is committed; `row` is that of `metrics/steps.jsonl`."""
         assert record.update is not None
         self._set(
             committed_steps=record.step + 1,
@@ -173,7 +178,7 @@ class Exporter:
             gradient_noise_ratio=row["gradient_noise"],
             step_factor=row["step_factor"],
         )
-        self._set(**{"reward": -row["loss"]} if rewards else {"loss": row["loss"]})
+        self._set_metric("", metric, row["loss"])
         self._seconds.observe(split.total)
         self._append.observe(split.commit)
         for phase in ("probe", "commit", "wait"):

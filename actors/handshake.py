@@ -11,7 +11,7 @@ from actors.journal import Journal
 from actors.processes import ReplicaProcesses, Stage
 from actors.status import Introduction
 from zoray.errors import ResourceError
-from zoray.ledger.identity import check_newcomer
+from zoray.identity import check_newcomer
 from zoray.ledger.log import Ledger
 
 _COMMITS_AT_ONCE = 512
@@ -67,9 +67,9 @@ class Handshake:
         loading = replica.reach(Stage.LOADING, replica.load(replica.name, config, self._snapshots))
         await self._with_progress(replica, loading)
         async with self._making_core:  # if this replica dies meanwhile, the next one makes the file
-            if config.has_core and not self.core_file:
+            if config.trainable_rule.has_file and not self.core_file:
                 (self.core_file,) = await replica.reach(Stage.CORE, replica.call("make_core_file"))
-        stage = Stage.VLLM if config.in_vllm else Stage.CHECKING
+        stage = Stage.VLLM if config.engine_rule.is_external else Stage.CHECKING
         by_rank = await replica.reach(stage, replica.call("introduce", self.core_file))
         introduction = replace(by_rank[0], pids=tuple(pid for process in by_rank for pid in process.pids))
         check_newcomer(introduction.identity, config, who)

@@ -14,7 +14,7 @@ from actors.lock import Term
 from actors.status import Curve, Progress
 from actors.step_times import Split, StepTimes
 from actors.trackers import Trackers
-from zoray.evaluation import AnswerReport, Evaluation
+from zoray.evaluation import LOSS, AnswerReport, Evaluation, Metric
 from zoray.protocol.messages import Finish, StepRecord
 from zoray.runs import RunFolder
 
@@ -31,16 +31,16 @@ class Journal:
     """Writes down what the coordinator reports.
 
     Args:
-        rewards: losses are negative rewards.
+        metric: what the loss stands for.
 
     Attributes:
         progress: where the run is.
     """
 
     def __init__(
-        self, folder: RunFolder, exporter: Exporter, max_steps: int, trackers: Trackers, rewards: bool = False
+        self, folder: RunFolder, exporter: Exporter, max_steps: int, trackers: Trackers, metric: Metric = LOSS
     ) -> None:
-        self.folder, self.exporter, self.progress = folder, exporter, Progress(0, max_steps, rewards=rewards)
+        self.folder, self.exporter, self.progress = folder, exporter, Progress(0, max_steps, metric=metric)
         self._trackers = trackers
         self._curve = Curve()
         self._step_times = StepTimes()
@@ -119,7 +119,7 @@ class Journal:
             self.folder.append("evaluations", row)
             self._evaluated(evaluation)
             self._trackers.evaluation(record.step, evaluation)
-            self._log.info("step %d: held-out %s", record.step, evaluation.text(self.progress.rewards))
+            self._log.info("step %d: held-out %s", record.step, evaluation.text(self.progress.metric))
         if record.digest is not None:
             self._digest(record.step, record.digest)
         if record.update is not None:
@@ -142,7 +142,7 @@ class Journal:
 
     def _evaluated(self, evaluation: Evaluation) -> None:
         self.progress = replace(self.progress, first=self.progress.first or evaluation, last=evaluation)
-        self.exporter.evaluated(evaluation, self.progress.rewards)
+        self.exporter.evaluated(evaluation, self.progress.metric)
 
     def _digest(self, step: int, digest: int) -> None:
         self.folder.append("digests", {"step": step, "digest": f"{digest:016x}"})
@@ -170,7 +170,7 @@ class Journal:
             self.warn(f"step {record.step}: {outliers} of its passes lie far from the others")
         row = self._step_row(record, split)
         self.folder.append("steps", row)
-        self.exporter.committed(record, split, row, self.progress.trainable, self.progress.rewards)
+        self.exporter.committed(record, split, row, self.progress.trainable, self.progress.metric)
         self._trackers.step(row, record.counters)
         self._curve.add(record.step, row["loss"])
         mean = self._step_times.usual()

@@ -23,16 +23,18 @@ from actors.gpus import make_visible, own_gpus
 from actors.status import Introduction
 from actors.yielding import Yielding
 from zoray.config import RunConfig
+from zoray.engines import make_engine
 from zoray.errors import EngineEnded, ResourceError, RunError
+from zoray.estimators import make_estimator
 from zoray.evaluation import AnswerReport
-from zoray.ledger.identity import identify, ledger_header
+from zoray.identity import identify, ledger_header
 from zoray.protocol.messages import Answer, DigestValue, Failed, Item, Kind, Payload
 from zoray.protocol.wire import decode_request, encode_answer, missing_commits
 
 if TYPE_CHECKING:
-    from zoray.data.load import Batches
-    from zoray.ledger.snapshot import Agreed
     from zoray.replica import Replica
+    from zoray.snapshot import Agreed
+    from zoray.trainables.batches import Batches
 
 _SNAPSHOTS_KEPT = 2
 """Older snapshots are deleted; replay gives the weights of any step."""
@@ -87,11 +89,13 @@ class ReplicaActor:
         _import_libraries()
         import torch
 
-        from zoray.data.load import load_task
+        from zoray.data.load import check_tokens, load_task
+        from zoray.load_check import Reference
+        from zoray.loading import load_placed
         from zoray.memory.partitioned import form
-        from zoray.models.checks import check_lengths, check_tokens
-        from zoray.models.load import device_of, load_placed, load_tokenizer
-        from zoray.models.reference import Reference
+        from zoray.models.checkpoint import device_of
+        from zoray.models.checks import check_lengths
+        from zoray.models.source import load_tokenizer
 
         self.replica = self._batches = self._model = self._reference = None
         gc.collect()  # frees the model of the run before
@@ -116,11 +120,11 @@ class ReplicaActor:
             self._model, self._make_memory = model, memory
 
     def make_core_file(self) -> bytes:
-        """See `zoray.models.core_file`."""
-        from zoray.models.core_file import make_core_file
+        """See `zoray.loading.make_trainable_file`."""
+        from zoray.loading import make_trainable_file
 
         with self._explained("preparing the core"):
-            return make_core_file(self.config, self._model, self.task)
+            return make_trainable_file(self.config, self._model, self.task)
 
     def introduce(self, core_file: bytes) -> Introduction:
         """Add the run's core if it has one, find the model's fast paths on the first batch, and describe the replica.
@@ -128,17 +132,14 @@ class ReplicaActor:
         Raises:
             ZorayError: the model cannot run, or there is too little memory.
         """
-        from zoray.data.load import Batches
-        from zoray.memory.partitioned import shape_of
-        from zoray.models.core_file import with_core
-        from zoray.replica import Replica
+        from zoray.directions.layout import shape_of
+        from zoray.loading import make_batches, make_replica
 
         with self._explained("loading the model"):
-            model = with_core(self.config, self._model, core_file)
-            self._batches = Batches(self.config, self.task, model, self._device)
-            self.replica = Replica(model, self.config.seed, objective=self.task.objective, memory=self._make_memory)
+            self.replica = make_replica(self.config, self._model, core_file, self.task.objective, self._make_memory)
+            self._batches = make_batches(self.config, self.task, self.replica.model, self._device)
         with self._explained("its first forwards"):
-            prepared = self.config.estimator_rule.prepare(self.replica, self._batches.first())
+            prepared = make_estimator(self.config).prepare(self.replica, self._batches.first())
         reasons = self.replica.proof.reasons if self.replica.proof else ()
         identity = identify(self.replica, self.task.digest, self.config)
         with self._explained("its first forwards"):
@@ -164,13 +165,12 @@ class ReplicaActor:
             agreed: digests of the run's steps, which tell the snapshots that are right.
         """
         from zoray.forward.rows import blocks_of
-        from zoray.forward.vllm import engine_processes
-        from zoray.ledger.snapshot import load_newest
+        from zoray.snapshot import load_newest
 
         assert self.replica is not None
-        self._estimator = self.config.estimator_rule.for_ledger(header)
+        self._estimator = make_estimator(self.config).for_ledger(header)
         blocks = [] if self.config.compiled else blocks_of(self._model)  # compiled code cannot pause halfway
-        self._yielding = Yielding(genesis, blocks or [self._model], engine_processes())
+        self._yielding = Yielding(genesis, blocks or [self._model], make_engine(self.config).processes())
         self._head = load_newest(self._snapshots, self.replica, agreed) or genesis
         return self.replica.step, self._warnings.take()
 
@@ -243,7 +243,7 @@ class ReplicaActor:
         if item.kind is Kind.EVAL:
             return self.replica.evaluate(self._batches.of_evaluation(item.part)).summary()
         if item.kind is Kind.SNAPSHOT:
-            from zoray.ledger.snapshot import save
+            from zoray.snapshot import save
 
             return DigestValue(save(self._snapshots, self.replica, _SNAPSHOTS_KEPT))
         return DigestValue(self.replica.digest())

@@ -27,6 +27,7 @@ import ray
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
+from zoray.aliases import with_old_keys
 from zoray.errors import ConfigError, ResourceError
 
 if TYPE_CHECKING:
@@ -82,7 +83,7 @@ class Server:
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     async def _status(self, request: web.Request) -> web.Response:
-        return web.json_response(asdict(self._coordinator.status()))
+        return web.json_response(asdict(self._coordinator.status(), dict_factory=with_old_keys))
 
     async def _scale(self, request: web.Request) -> web.Response:
         self._require_token(request)

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING
 
 from actors.step_times import RECENT as RECENT  # moved
 from actors.step_times import Split as Split  # moved
-from zoray.evaluation import Evaluation
+from zoray.evaluation import LOSS, Evaluation, Metric
 from zoray.protocol.membership import Membership
 from zoray.protocol.messages import Finish, Kind
 from zoray.protocol.state import Phase, State
 
 if TYPE_CHECKING:
-    from zoray.ledger.identity import Identity
+    from zoray.identity import Identity
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +27,7 @@ class Progress:
         step, max_steps: committed steps, of so many.
         activity: what the run is doing, for people: "loading the model", "evaluating 5/13 batches", "training", ...
         loss: of the last step; None before the first.
-        rewards: the loss is the negative of a reward.
+        metric: what the loss stands for.
         answers: the latest answers of the best and the worst direction, with their mean rewards.
         first, last: the first and the latest evaluation.
         tokens_per_second: training tokens, of recent steps.
@@ -46,7 +46,7 @@ class Progress:
     max_steps: int
     activity: str = "starting processes"
     loss: float | None = None
-    rewards: bool = False
+    metric: Metric = LOSS
     answers: tuple[tuple[float, str], ...] = ()
     first: Evaluation | None = None
     last: Evaluation | None = None

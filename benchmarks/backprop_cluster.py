@@ -32,21 +32,12 @@ from zoray import Ledger
 from zoray.config import dump
 from zoray.estimators.backprop import Backprop
 from zoray.ledger.commits import make_commit
-from zoray.ledger.snapshot import save
+from zoray.methods.passes import PassResult, PassSketches
 from zoray.protocol.kernel import transition
-from zoray.protocol.messages import (
-    Answer,
-    AppendCommit,
-    Assign,
-    CommitDurable,
-    Item,
-    Kind,
-    PassResult,
-    PassSketches,
-    ReplicaReady,
-)
+from zoray.protocol.messages import Answer, AppendCommit, Assign, CommitDurable, Item, Kind, ReplicaReady
 from zoray.protocol.state import Settings, initial_state
 from zoray.protocol.wire import decode_answer, encode_answer, encode_request
+from zoray.snapshot import save
 
 PASSES = 256
 

@@ -20,6 +20,7 @@ from actors.coordinator import tolerance
 from benchmarks.common import Row, small_run, write_section
 from benchmarks.local_run import LocalRun
 from zoray.config import load
+from zoray.estimators import make_estimator
 from zoray.estimators.two_sided import TwoSided
 from zoray.protocol import messages as m
 from zoray.protocol.kernel import transition
@@ -49,8 +50,8 @@ def run_passes(folder: Path, threads: int) -> None:
     for name, (keys, steps) in CASES.items():
         run = LocalRun(load(path, [*data, *keys]))
         passes = [(step, part) for step in range(steps) for part in range(len(run.config.passes))]
-        header = run.config.estimator_rule.prepare(run.replica, run.batches.first())
-        estimator = run.config.estimator_rule.for_ledger(header)
+        header = make_estimator(run.config).prepare(run.replica, run.batches.first())
+        estimator = make_estimator(run.config).for_ledger(header)
         measured = [estimator.measure(run.replica, *place, run.batches.of_pass(*place)) for place in passes]
         results[name] = tolerance(run.config, header), measured
     (folder / f"{threads}.pickle").write_bytes(pickle.dumps(results))

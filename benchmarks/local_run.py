@@ -6,13 +6,14 @@ from collections.abc import Iterator
 
 from torch import nn
 
-from zoray import Commit, Replica
+from zoray import Commit
 from zoray.config import RunConfig
 from zoray.data.base import Task
-from zoray.data.load import Batches, load_task
+from zoray.data.load import load_task
+from zoray.estimators import make_estimator
 from zoray.evaluation import Evaluation
-from zoray.models.core_file import make_core_file, with_core
-from zoray.models.load import load_model, load_tokenizer
+from zoray.loading import load_model, make_batches, make_replica, make_trainable_file
+from zoray.models.source import load_tokenizer
 
 
 class LocalRun:
@@ -22,14 +23,14 @@ class LocalRun:
         self.config = config
         self.task = task or load_task(config, load_tokenizer(config))
         model = model or load_model(config, num_labels=self.task.num_labels, id2label=self.task.id2label)
-        self.model = with_core(config, model, make_core_file(config, model, self.task))
-        self.replica = Replica(self.model, config.seed, objective=self.task.objective)
-        self.batches = Batches(config, self.task, self.model)
+        self.replica = make_replica(config, model, make_trainable_file(config, model, self.task), self.task.objective)
+        self.model = self.replica.model
+        self.batches = make_batches(config, self.task, self.model)
 
     def steps(self) -> Iterator[Commit]:
         """Train with the configuration's estimator; yields each commit after it is applied."""
         config = self.config
-        estimator = config.estimator_rule
+        estimator = make_estimator(config)
         estimator = estimator.for_ledger(estimator.prepare(self.replica, self.batches.first()))
         last = None
         for step in range(config.max_steps):

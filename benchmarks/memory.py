@@ -20,7 +20,8 @@ from benchmarks.learning_tasks import configure
 from benchmarks.local_run import LocalRun
 from zoray.data.examples import sample_ids
 from zoray.data.load import load_task
-from zoray.models.load import load_model, load_tokenizer
+from zoray.loading import load_model
+from zoray.models.source import load_tokenizer
 
 STEPS = 2
 TARGET = 1.05

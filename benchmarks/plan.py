@@ -45,7 +45,7 @@ def run_replica(model: str, case: str, rank: int, world: str) -> None:
     from torch import distributed
 
     from zoray.ledger.commits import make_commit
-    from zoray.models.load import load_placed
+    from zoray.loading import load_placed
     from zoray.replica import Replica
 
     torch.set_num_threads(1)

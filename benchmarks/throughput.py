@@ -21,8 +21,9 @@ from benchmarks.common import Row, write_section
 from launch.cluster import connect
 from zoray import __version__
 from zoray.config import RunConfig
-from zoray.ledger.identity import Identity, _config_digest, code_digest
-from zoray.protocol.messages import Answer, DigestValue, Kind, PassResult, StepRecord
+from zoray.identity import Identity, _config_digest, code_digest
+from zoray.methods.passes import PassResult
+from zoray.protocol.messages import Answer, DigestValue, Kind, StepRecord
 from zoray.protocol.wire import decode_request, encode_answer
 from zoray.runs import RunFolder
 

@@ -10,9 +10,10 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic_core import PydanticUndefined
 
-from zoray.config.schema import RunConfig
-from zoray.config.section import CoreConfig, LoraConfig, MemoryConfig, QuantizationConfig
-from zoray.config.tasks import TASKS, PromptTask, TaskSection
+from zoray.schema.memory import MemoryConfig, QuantizationConfig
+from zoray.schema.run import RunConfig
+from zoray.schema.tasks import TASKS, PromptTask, TaskSection
+from zoray.schema.trainables import LoraConfig, SubspaceConfig
 
 _HEAD = """# Configuration
 
@@ -52,7 +53,7 @@ _SECTIONS: dict[str, tuple[str, type[BaseModel]]] = {
     "`task` with `kind: multiple_choice`": ("task.", TASKS["multiple_choice"]),
     "`task` with `kind: generation`": ("task.", TASKS["generation"]),
     "`task` with `kind: reward`": ("task.", TASKS["reward"]),
-    "`trainable: {core: {...}}`": ("trainable.core.", CoreConfig),
+    "`trainable: {core: {...}}`": ("trainable.core.", SubspaceConfig),
     "`trainable: {lora: {...}}`": ("trainable.lora.", LoraConfig),
     "`quantization`": ("quantization.", QuantizationConfig),
     "`memory`": ("memory.", MemoryConfig),

@@ -22,12 +22,13 @@ from launch.stored import (
 from launch.view import plain_console
 from zoray import stores
 from zoray.config import LabelWordsTask, RunConfig
-from zoray.data.choices import prompt_with_examples
+from zoray.data.encoders.choices import prompt_with_examples
 from zoray.errors import RunError, shorten
+from zoray.export import Comparison, Export
 from zoray.ledger.log import Ledger
-from zoray.ledger.snapshot import replay
-from zoray.models.export import Comparison, Export
-from zoray.models.load import load_tokenizer
+from zoray.models.source import load_tokenizer
+from zoray.snapshot import replay
+from zoray.trainables import make_trainable
 
 
 def export(run: str, to: str, step: int | None, adapter: bool, output_dir: str, overrides: Sequence[str] = ()) -> None:
@@ -44,16 +45,14 @@ def export(run: str, to: str, step: int | None, adapter: bool, output_dir: str, 
     to = to if stores.is_uri(to) else str(Path(to).expanduser())
     folder, config, ledger = open_run(run, output_dir, overrides=overrides)
     require_step(ledger, step)
-    if adapter and not config.has_adapter:
-        raise RunError(f"{folder.name} has no adapter.", where="--adapter", advice="leave --adapter out")
-    if adapter and config.has_core and config.task.architecture == "classifier":
-        what = f"{folder.name} trained a classification head, which cannot be exported as an adapter."
-        raise RunError(what, where="--adapter", advice="leave --adapter out")
+    if adapter:
+        make_trainable(config).check_adapter_export(folder.name)
     if adapter and config.layers is not None:
         what = f"{folder.name} has only the first layers of its base model, so its adapter fits no other."
         raise RunError(what, where="--adapter", advice="leave --adapter out to get a whole, smaller model")
-    if not adapter and config.in_vllm:
-        raise RunError("Only vLLM has this run's base model.", where="--to", advice="add --adapter, and serve both")
+    if not adapter and config.engine_rule.is_external:
+        what = f"Only {config.engine_rule.title} has this run's base model."
+        raise RunError(what, where="--to", advice="add --adapter, and serve both")
     try:
         _require_new(to)
         require_model(config)
@@ -81,7 +80,7 @@ def export(run: str, to: str, step: int | None, adapter: bool, output_dir: str, 
 def _report(comparison: Comparison | None, merged: bool) -> None:
     """Say how close the export is to the trained model."""
     if comparison is None:
-        plain_console().print("loaded again, it has the trained weights; only vLLM can run them")
+        plain_console().print("loaded again, it has the trained weights; only the run's engine can run them")
         return
     error, effect = comparison
     text = (

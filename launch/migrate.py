@@ -21,23 +21,24 @@ from launch.legacy.config import translate
 from launch.legacy.folder import OldRun, Snapshot
 from launch.stored import require_model
 from launch.view import plain_console
-from zoray.config import RunConfig, TrainableLora
+from zoray.config import RunConfig
 from zoray.config.load import from_document
-from zoray.config.schema import BIAS_AND_NORM
 from zoray.config.yaml12 import Document
 from zoray.data.base import Task
-from zoray.data.load import Batches, load_task
+from zoray.data.load import load_task
 from zoray.errors import DataError, ModelError, RunError, shorten
+from zoray.estimators import make_estimator
 from zoray.evaluation import Evaluation
+from zoray.identity import identify, ledger_header
 from zoray.ledger.commits import make_commit
-from zoray.ledger.identity import identify, ledger_header
 from zoray.ledger.log import Ledger
-from zoray.ledger.snapshot import save
-from zoray.models.load import load_model, load_tokenizer
+from zoray.loading import load_model, make_batches
 from zoray.models.merge import merge_lora
-from zoray.models.source import find, quiet
+from zoray.models.source import find, load_tokenizer, quiet
 from zoray.replica import Replica, base_digest
 from zoray.runs import RunFolder
+from zoray.schema.trainables import BIAS_AND_NORM
+from zoray.snapshot import save
 
 _BASE = "base"
 """Folder of the new run with the model that a snapshot was made into."""
@@ -129,7 +130,7 @@ def _begin(config: RunConfig, task: Task) -> tuple[Replica, dict[str, Any]]:
     model = load_model(config, num_labels=task.num_labels, id2label=task.id2label)
     replica = Replica(model, config.seed, objective=task.objective)
     with quiet():
-        prepared = config.estimator_rule.prepare(replica, Batches(config, task, model).first())
+        prepared = make_estimator(config).prepare(replica, make_batches(config, task, model).first())
     return replica, ledger_header(config, identify(replica, task.digest, config), task, prepared=prepared)
 
 
@@ -217,7 +218,7 @@ def _write_base(old: OldRun, snapshot: Snapshot, config: RunConfig, task: Task, 
     """Write the old run's model with the weights of a snapshot, adapters merged."""
     model: Any = load_model(config, num_labels=task.num_labels, id2label=task.id2label)
     parameters = dict(model.named_parameters())
-    has_adapters = isinstance(config.trainable, TrainableLora)
+    has_adapters = config.trainable_name == "lora"
     not_its_model = ModelError(
         f"{config.model} is not the model that the run began with.", where="model", advice="add model=FOLDER"
     )

@@ -12,14 +12,13 @@ from pathlib import Path
 import psutil
 
 from zoray import stores
-from zoray.config import CausalLMTask, GenerationTask, LabelWordsTask, RewardTask, RunConfig
-from zoray.config.prompt import columns
-from zoray.config.tasks import PromptTask
+from zoray.config import CausalLMTask, GenerationTask, LabelWordsTask, RunConfig
 from zoray.errors import ConfigError, ResourceError, RunError
 from zoray.functions import import_function
 from zoray.planning import needs, stored_shapes
-from zoray.reward_process import RewardProcess
 from zoray.runs import RunFolder
+from zoray.schema.prompt import columns
+from zoray.schema.tasks import PromptTask
 
 _ROWS = 2000
 """Rows of each data set that are read before a run starts."""
@@ -49,8 +48,7 @@ def check_inputs(config: RunConfig) -> None:
         for cells, place in islice(read_rows(files, task.columns, rules=rules), _ROWS):
             if isinstance(task, LabelWordsTask):
                 number_of_label(task, cells, place, rules)
-    if isinstance(task, RewardTask):
-        RewardProcess(task.reward, task.reward_timeout, task.functions_dir).close()
+    task.try_functions()
     if ":" in config.objective:
         import_function(config.objective, "objective", task.functions_dir)
 

@@ -19,7 +19,7 @@ from rich.console import Console
 from rich.text import Text
 
 from launch.view import plain_console
-from zoray.config import ClassificationTask, RewardTask, RunConfig, load
+from zoray.config import ClassificationTask, RunConfig, load
 from zoray.data.classes import Classes, encode_texts, read_classes
 from zoray.data.encoders import make_encoder
 from zoray.data.parallel import row_chunks
@@ -170,7 +170,7 @@ class _Data:
             borders = [borders[right]]
         if self._encoder.seq2seq:
             return _Shown(tokens[: borders[0]], tokens[borders[0] :], self._decode(tokens[borders[0] :]), cut)
-        mask = trained_mask(len(tokens), [] if isinstance(self._config.task, RewardTask) else borders)
+        mask = trained_mask(len(tokens), borders if self._config.task.has_targets else [])
         labels = [token if trained else _IGNORED for token, trained in zip(tokens, mask, strict=True)]
         return _Shown(tokens, labels, None, cut)
 

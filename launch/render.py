@@ -11,10 +11,10 @@ from typing import Any
 
 import yaml
 
-from zoray.config import RunConfig, TrainableCore, dump, load
-from zoray.config.load import exists
+from zoray.config import RunConfig, dump, load
 from zoray.errors import ConfigError, ModelError
 from zoray.runs import new_name
+from zoray.stores import exists
 
 TEMPLATE = Path(__file__).with_name("rayjob.yaml")
 METRICS_PORT = 9464
@@ -104,8 +104,7 @@ def render(
     if config.replicas > (passes := len(config.passes)):
         advice = config.estimator_rule.more_passes
         print(f"note: only {passes} of {config.replicas} replicas work at a time: {advice}", file=sys.stderr)
-    functions = (config.objective, getattr(config.task, "reward", ""))
-    modules = [f"{each.partition(':')[0].replace('.', '/')}.py" for each in functions if ":" in each]
+    modules = [f"{each.partition(':')[0].replace('.', '/')}.py" for each in config.functions]
     own = [module for module in modules if not module.startswith("zoray/")]
     for path in (*config.files, *own):
         if any(exists(place / path) for place in (Path(config_path).parent, Path.cwd())):
@@ -147,9 +146,10 @@ def paths_relative_to(folder: Path, config: RunConfig) -> RunConfig:
 
     paths = {key: moved(getattr(config.task, key)) for key in ("train", "eval", "functions_dir")}
     task = config.task.model_copy(update=paths)
-    if isinstance(config.trainable, TrainableCore):
-        core = config.trainable.core.model_copy(update={"file": moved(config.trainable.core.file)})
-        config = config.model_copy(update={"trainable": TrainableCore(core=core)})
+    if config.trainable_rule.files:
+        ((name, settings),) = vars(config.trainable).items()
+        section = type(config.trainable)(**{name: settings.model_copy(update={"file": moved(settings.file)})})
+        config = config.model_copy(update={"trainable": section})
     return config.model_copy(update={"model": moved(config.model), "task": task})
 
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from launch.evaluate import evaluate, show_answers
+from launch.answers import show_answers
+from launch.evaluate import evaluate
 from launch.export import export
 from launch.stored import base_replica, open_run, open_task, place_of, restore
 from launch.view import plain_console
 from zoray.errors import LedgerError, NumericsError
-from zoray.ledger.identity import check_base
+from zoray.identity import check_base
 from zoray.runs import RunFolder
 
 __all__ = [

@@ -31,7 +31,7 @@ def serve(run: str, host: str, port: int, output_dir: str, overrides: Sequence[s
         ResourceError: the port is taken, or the host is not this machine.
     """
     _listen(host, port).close()  # a wrong address is said before the model is loaded
-    by_vllm = RunFolder.find(run, output_dir).config(list(overrides)).in_vllm
+    by_vllm = RunFolder.find(run, output_dir).config(list(overrides)).task.engine_name == "vllm"
     plain_console().print(f"loading the model of {run} with its updates")  # a minute beside a run on the same cores
     with closing((ServedByVllm if by_vllm else Served)(run, output_dir, overrides)) as served:
         asyncio.run(_serve(served, host, _listen(host, port)))

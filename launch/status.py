@@ -13,7 +13,6 @@ from launch.control import Run
 from launch.summary import Summary, in_progress, outcome, summarize, to_json
 from launch.view import Display, plain_console, view
 from zoray.errors import ResourceError, RunError
-from zoray.evaluation import named
 from zoray.runs import RunFolder
 
 _POLL_SECONDS = 0.5
@@ -30,9 +29,9 @@ def listing(as_json: bool, output_dir: str) -> None:
         return
     table = Table("run", "state", "step", "loss", "held-out", "", box=None, pad_edge=False)
     for run in runs:
-        loss = "-" if run.loss is None else f"reward {-run.loss:.4f}" if run.rewards else f"{run.loss:.4f}"
+        loss = "-" if run.loss is None else run.metric.text(run.loss).removeprefix("loss ")
         reason = "" if run.state in ("done", "stopped") else run.text
-        held_out = "-" if run.held_out_loss is None else named(run.held_out_loss, run.rewards)
+        held_out = "-" if run.held_out_loss is None else run.metric.text(run.held_out_loss)
         if (run.held_out_accuracy or 0) > 0:
             held_out = f"{run.held_out_accuracy:.1%} right"
         table.add_row(run.name, run.state, f"{run.step}/{run.max_steps or '?'}", loss, held_out, reason)
@@ -64,7 +63,7 @@ def show_summary(summary: Summary, end: str | None = None) -> None:
     """
     console = plain_console()
     if summary.state != "damaged":
-        for text in outcome(RunFolder(Path(summary.path)), summary.step or 0, summary.rewards):
+        for text in outcome(RunFolder(Path(summary.path)), summary.step or 0, summary.metric):
             console.print(text)
     left = (summary.max_steps or 0) - (summary.step or 0)
     console.print(end or f"{summary.name}: {summary.text}" + (f"; {left} steps are left" if left else ""))

@@ -10,22 +10,21 @@ from typing import Any
 import torch
 
 from launch.log import open_ledger
-from zoray.config import LabelWordsTask, RunConfig, TrainableLora, changed, fixed_keys
-from zoray.config.load import exists
-from zoray.config.schema import CORE
+from zoray.config import LabelWordsTask, RunConfig, changed, fixed_keys
 from zoray.data.base import Task
 from zoray.data.load import load_task
 from zoray.errors import DataError, LedgerError, ModelError, RunError
-from zoray.ledger.identity import has_base
+from zoray.identity import has_base
 from zoray.ledger.log import Ledger
-from zoray.ledger.snapshot import replay
+from zoray.loading import load_model, make_replica
 from zoray.memory.disk import loading_to_disk
-from zoray.models.core_file import with_core
+from zoray.models.checkpoint import device_of
 from zoray.models.initial import UniformKernel
-from zoray.models.load import device_of, load_model
 from zoray.models.source import find
 from zoray.replica import Replica
 from zoray.runs import RunFolder
+from zoray.snapshot import replay
+from zoray.stores import exists
 
 
 def open_run(
@@ -80,7 +79,7 @@ def base_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replic
     logging.set_verbosity_error()  # type: ignore[no-untyped-call]
     logging.disable_progress_bar()  # type: ignore[no-untyped-call]
     replica = _load_replica(folder, config, ledger)
-    if config.model_rules > 1 or not isinstance(config.trainable, TrainableLora):
+    if config.model_rules > 1 or config.trainable_name != "lora":
         return replica
     # These adapters were drawn by torch, perhaps on a CPU that rounds otherwise.
     for fused in (True, False):
@@ -97,7 +96,7 @@ def _load_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Repli
         model = load_model(config, **labels_of(ledger))
     if _fits_on_gpu(config, model):
         model.to(device_of(config))
-    return Replica(with_core(config, model, folder.read_core(ledger)), ledger.header["run_seed"])
+    return make_replica(config, model, folder.read_core(ledger))
 
 
 def labels_of(ledger: Ledger) -> dict[str, Any]:
@@ -149,7 +148,9 @@ def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any) -> Task:
 
 def has_examples(config: RunConfig) -> bool:
     """Whether prompts begin with rows of the training data."""
-    return isinstance(config.task, LabelWordsTask) and (bool(config.task.examples) or config.trainable == CORE)
+    if not isinstance(config.task, LabelWordsTask):
+        return False
+    return bool(config.task.examples or config.trainable_rule.few_shot_examples)
 
 
 def place_of(replica: Replica) -> str:

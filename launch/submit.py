@@ -16,9 +16,9 @@ from typing import Any
 from launch.job_server import ENDED, FOLDER_KEY, JobServer, print_output
 from launch.render import paths_relative_to
 from zoray.config import RunConfig, load
-from zoray.config.load import exists
 from zoray.errors import RunError
 from zoray.runs import new_name
+from zoray.stores import exists
 
 
 def submit(

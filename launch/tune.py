@@ -21,7 +21,7 @@ from actors.coordinator import run_here
 from actors.pool import ReplicaPool
 from launch.cluster import connect
 from launch.preflight import check_inputs, check_machine
-from zoray.config import RewardTask, RunConfig, changed, load
+from zoray.config import RunConfig, changed, load
 from zoray.config.yaml12 import read_document
 from zoray.errors import ConfigError, RunError, ZorayError
 from zoray.ledger.log import Ledger
@@ -52,7 +52,7 @@ def tune(
     """
     rates, sizes = _numbers(learning_rates, "--learning-rates"), _numbers(epsilons, "--epsilons")
     config, start = _load(path, overrides)
-    if not (rates or start) and (config.objective != "loss" or isinstance(config.task, RewardTask)):
+    if not (rates or start) and not config.minimizes_loss:
         what = "Only for a loss can a first learning rate be guessed."
         raise ConfigError(what, where="--learning-rates", advice="give some to try, as in 1e-4,1e-3,1e-2")
     if sizes and "epsilon" in config.unused_keys:

@@ -15,7 +15,6 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from zoray.evaluation import named
 from zoray.runs import RunFolder
 
 if TYPE_CHECKING:
@@ -121,7 +120,7 @@ def line(progress: Progress) -> str:
     if progress.loss is None:
         return left and f"first step{left}"
     where = f"step {progress.step}/{progress.max_steps}"
-    return f"{where}  {named(progress.loss, progress.rewards)}  {progress.split.total:.3g} s per step{left}"
+    return f"{where}  {progress.metric.text(progress.loss)}  {progress.split.total:.3g} s per step{left}"
 
 
 def view(status: RunStatus, width: int) -> RenderableType:
@@ -136,7 +135,7 @@ def view(status: RunStatus, width: int) -> RenderableType:
     grid.add_row(Text("cluster", "dim"), Text(replicas))
     for label, value in facts(progress):
         grid.add_row(Text(label, "dim"), Text(value))
-    curve = [(step, -loss if progress.rewards else loss) for step, loss in progress.curve]
+    curve = [(step, progress.metric.value(loss)) for step, loss in progress.curve]
     return Group(
         Text(f"{status.run}: {doing}, step {progress.step} of {progress.max_steps}", "bold"),
         grid,
@@ -151,12 +150,12 @@ def facts(progress: Progress) -> list[tuple[str, str]]:
     if progress.remaining is not None:
         found.append(("time left", clock(progress.remaining)))
     if progress.last is not None:
-        found.append(("held-out", progress.last.text(progress.rewards)))
+        found.append(("held-out", progress.last.text(progress.metric)))
     if progress.loss is not None:
         split, speed = progress.split, progress.tokens_per_second
         parts = ", ".join(f"{part} {getattr(split, part):.3f}" for part in ("probe", "commit", "wait"))
         found += [
-            ("reward" if progress.rewards else "loss", f"{-progress.loss if progress.rewards else progress.loss:.4f}"),
+            (progress.metric.name, f"{progress.metric.value(progress.loss):.4f}"),
             ("step", f"{split.total:.3f} s: {parts}" + (f"; {speed:,.0f} tokens/s" if speed else "")),
             ("exchanged", exchanged(progress)),
         ]

@@ -8,6 +8,8 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from zoray import aliases
+
 if TYPE_CHECKING:
     from zoray.errors import ZorayError
     from zoray.forward.loss import RowLosses
@@ -18,6 +20,8 @@ if TYPE_CHECKING:
 
 __all__ = ["Commit", "Ledger", "ProbeResult", "Replica", "RowLosses", "ZorayError", "__version__", "commit"]
 __version__ = "0.2.0"
+
+aliases.install()
 
 _MODULES = {
     "Commit": "zoray.ledger.commits",

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Literal
 from zoray.errors import ResourceError, reason
 
 if TYPE_CHECKING:
-    from zoray.config import RunConfig
+    from zoray.schema import RunConfig
 
 _FIRST_DRIVERS = {12: 525, 13: 580}
 """The oldest NVIDIA driver for each major version of CUDA."""
@@ -106,7 +106,7 @@ def choose_dtype(config: RunConfig) -> Literal["float32", "bfloat16", "float16"]
     require_gpu()
     if has_bfloat16():
         return "bfloat16"
-    return "float16" if config.in_vllm else "float32"
+    return "float16" if config.engine_rule.is_external else "float32"
 
 
 def prepare_gpu(dtype: str) -> None:

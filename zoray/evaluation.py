@@ -1,10 +1,35 @@
-"""Results of evaluations, and what becomes of a reward task's answers."""
+"""The metric of a task, the results of evaluations, and statistics of generated completions."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+
+
+@dataclass(frozen=True, slots=True)
+class Metric:
+    """What a task reports of the number that training minimizes. Inside Zoray, that number is always called the loss.
+
+    Attributes:
+        name: for people, and in the names of Prometheus gauges.
+        sign: 1 if the metric is the loss itself; -1 if it is its negative, so that higher is better.
+    """
+
+    name: str
+    sign: int
+
+    def value(self, loss: float) -> float:
+        """The metric at a loss."""
+        return self.sign * loss
+
+    def text(self, loss: float) -> str:
+        """Its name and its value: `reward 0.7500`."""
+        return f"{self.name} {self.value(loss):.4f}"
+
+
+LOSS = Metric("loss", 1)
+REWARD = Metric("reward", -1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,9 +65,9 @@ class Evaluation:
             tuple(part.loss for part in found),
         )
 
-    def text(self, rewards: bool) -> str:
-        """The loss with its standard error, the accuracy and the score. With `rewards`, losses are negative rewards."""
-        text = f"{named(self.loss, rewards)} ± {self.standard_error:.4f}"
+    def text(self, metric: Metric) -> str:
+        """The metric with its standard error, the accuracy and the score."""
+        text = f"{metric.text(self.loss)} ± {self.standard_error:.4f}"
         text += f", accuracy {self.accuracy:.1%}" if self.correct else ""
         return f"{text}, score {self.score:.4f}" if self.score else text
 
@@ -68,11 +93,6 @@ class Evaluation:
     def score(self) -> float:
         """Mean score; NaN without examples."""
         return self.score_sum / self.count if self.count else math.nan
-
-
-def named(loss: float, rewards: bool) -> str:
-    """A loss for people; with `rewards`, it is the negative of a reward."""
-    return f"reward {-loss:.4f}" if rewards else f"loss {loss:.4f}"
 
 
 @dataclass(slots=True)

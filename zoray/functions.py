@@ -20,6 +20,9 @@ from typing import Any
 
 from zoray.errors import ConfigError
 
+SOURCE = ", source "
+"""Stands before the digest of a user's function in the name of an objective."""
+
 _PACKAGE = "_beside_run_file"
 """The package of a user's module whose own name is taken, such as `launch` or `evaluate`."""
 
@@ -74,8 +77,6 @@ def import_function(name: str, where: str, folder: str | None = None) -> tuple[C
     Raises:
         ConfigError: it cannot be imported here, or is no function.
     """
-    from zoray.ledger.identity import SOURCE
-
     try:
         module = import_module_of(name, folder)
         function = getattr(module, name.partition(":")[2])

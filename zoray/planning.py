@@ -15,8 +15,7 @@ from dataclasses import dataclass, field
 from math import ceil, prod
 from pathlib import Path
 
-from zoray.config import RunConfig
-from zoray.config.schema import CORE
+from zoray.schema import RunConfig
 
 Shapes = Mapping[str, tuple[int, ...]]
 """Shape of each parameter, by its name; tied parameters once."""
@@ -46,7 +45,7 @@ _VLLM_WORKER = 5 * _GIB
 """Each process in which vLLM computes: one for each GPU. Its users report up to 4.6 GiB."""
 
 _VLLM_CPU_CACHE = 2 * _GIB
-"""The KV cache that `zoray.forward.vllm` gives a server without GPUs."""
+"""The KV cache that `zoray.engines.vllm_server` gives a server without GPUs."""
 
 _GPU_WITHOUT_BFLOAT16 = 16 * _GIB
 """The memory of a T4."""
@@ -90,7 +89,7 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
     width = _BYTES_PER_NUMBER[config.dtype]
     weights = _weight_bytes(config, shapes, width)
     offloaded = memory.kind == "streamed" or memory.offload == "cpu"
-    if config.in_vllm:
+    if config.engine_rule.is_external:
         computing["weights, in vLLM's server"] = weights // _vllm_workers(config)
     elif memory.nvme_path:
         need.disk["weights"] = weights
@@ -100,7 +99,7 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         computing["weights"] = weights
     if on_gpu and not offloaded:
         need.host["weights while loading or saving"] = weights
-    if config.dtype == "auto" and not config.in_vllm and not memory.nvme_path:
+    if config.dtype == "auto" and not config.engine_rule.is_external and not memory.nvme_path:
         # A GPU without bfloat16 takes float32, for a model that fits on it or is offloaded.
         in_float32 = _weight_bytes(config, shapes, 4)
         if offloaded or in_float32 < _GPU_WITHOUT_BFLOAT16:
@@ -131,13 +130,13 @@ def shapes_of(config: RunConfig) -> Shapes:
     """Shapes of the model's parameters: from its safetensors files, or else from its config.json, which takes seconds.
 
     Raises:
-        ModelError: see `zoray.models.load.blank_model`.
+        ModelError: see `zoray.models.checkpoint.meta_model`.
     """
     if config.layers is None and (shapes := stored_shapes(Path(config.model))):
         return shapes
-    from zoray.models.load import blank_model
+    from zoray.models.checkpoint import meta_model
 
-    return {name: tuple(parameter.shape) for name, parameter in blank_model(config).named_parameters()}
+    return {name: tuple(parameter.shape) for name, parameter in meta_model(config).named_parameters()}
 
 
 def stored_shapes(folder: Path) -> Shapes:
@@ -160,7 +159,7 @@ def _libraries(config: RunConfig) -> dict[str, int]:
         sizes["CUDA's libraries"] = _CUDA_ON_HOST
     if config.compiled and config.memory.kind == "resident":
         sizes["torch.compile"] = _COMPILER + config.threads_per_replica * _COMPILER_WORKER
-    if config.in_vllm:
+    if config.engine_rule.is_external:
         sizes["vLLM's processes"] = _VLLM_SERVER + _vllm_workers(config) * _VLLM_WORKER
         if not config.gpus_per_replica:
             sizes["vLLM's KV cache"] = _VLLM_CPU_CACHE
@@ -208,7 +207,7 @@ def _pass_bytes(config: RunConfig, shapes: Shapes) -> int:
         return _tokens_of_batch(config) * _kept_for_backward(config, shapes, widths) * number_bytes
     points = 2 * len(config.passes[0]) + (config.method_rule.estimator == "two_sided_with_curvature")
     token_bytes = 6 * widths.widest * number_bytes
-    if config.trainable == CORE:
+    if config.trainable_rule.is_linear_probe:
         # The frozen model reads a few examples at a time. A pass has one vector of each, at every point.
         reading = config.rows_read * config.task.max_length * token_bytes
         return max(reading, points * config.per_direction_batch_size * 3 * widths.hidden * 4)
@@ -217,7 +216,7 @@ def _pass_bytes(config: RunConfig, shapes: Shapes) -> int:
 
 def _first_logits_bytes(config: RunConfig, shapes: Shapes) -> int:
     """Bytes of the self-check's three float32 copies of the first batch's logits."""
-    if config.task.architecture == "classifier" or config.trainable == CORE:
+    if config.task.architecture == "classifier" or config.trainable_rule.is_linear_probe:
         return 0
     tokens = _tokens_of_batch(config)
     if config.estimator == "backprop" and config.lower_blocks != "spsa":

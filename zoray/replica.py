@@ -12,20 +12,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
+from typing import Any
 
 import torch
 from torch import nn
 
+from zoray.aliases import engine_of
 from zoray.backward.sketcher import Sketcher
 from zoray.directions.layout import make_layout, trainable_parameters
 from zoray.directions.random_signs import Directions
 from zoray.errors import NumericsError
-from zoray.estimators.one_sided import one_sided_probes
-from zoray.estimators.two_sided import two_sided_probes
 from zoray.forward.loss import Batch, LossFunction, RowLosses
 from zoray.forward.objective import Objective
 from zoray.forward.prober import Losses, Prober
 from zoray.forward.proof import Proof, evaluator, prove
+from zoray.forward.slopes import one_sided_probes, two_sided_probes
 from zoray.forward.slots import Point
 from zoray.ledger.commits import Commit
 from zoray.memory.base import Memory, Reader, Resident
@@ -33,6 +34,9 @@ from zoray.memory.partitioned import holds_buffers, is_partitioned, own_part
 from zoray.methods.step import MeanLoss, ProbeResult
 from zoray.models.bnb import portable_state
 from zoray.update.digest import tensor_digest
+
+MakeProber = Callable[[nn.Module, Directions, Objective], Any]
+"""Makes an object with `losses` and `evaluate` as a `Prober` has them, for a model that runs in another process."""
 
 
 class Replica:
@@ -48,6 +52,7 @@ class Replica:
             `Resident`, `Streamed` (`zoray.memory.streamed`) or `Zero3` (`zoray.memory.zero3`). With
             `Zero3`, all processes of the replica must call the same methods in the same order; only
             the address and the batch of a probe may differ.
+        engine: runs the model in place of this process (`zoray.engines`).
 
     Attributes:
         step: step of the weights: the number of commits applied.
@@ -67,6 +72,7 @@ class Replica:
         loss: LossFunction | None = None,
         objective: Objective | None = None,
         memory: Callable[[nn.Module, Directions], Memory] = Resident,
+        engine: MakeProber | None = None,
     ) -> None:
         self.model = model.eval()
         self.layout = make_layout(trainable_parameters(model))
@@ -76,6 +82,7 @@ class Replica:
         self.incomplete_update = False
         self.objective = objective or Objective()
         self._loss = loss
+        self._engine = engine or engine_of(self.objective)
         self.proof: Proof | None = None
         self._prober: Prober | None = None
         self._evaluator: Prober | None = None
@@ -94,6 +101,10 @@ class Replica:
         """
         specs = tuple(spec for spec in self.layout.specs if perturbed is None or spec.name in perturbed)
         directions = Directions(replace(self.layout, specs=specs), self.directions.run_seed)
+        if self._engine is not None:
+            self._prober = self._engine(self.model, directions, self.objective)
+            self.proof = Proof(by_row=True, chunked=False, shifted=True)
+            return self.proof
         with self.memory.forwards(first=True):
             self._prober, self.proof = prove(self.model, directions, batch, self._loss, self.objective, compiled)
         return self.proof
@@ -204,7 +215,7 @@ class Replica:
     def _unperturbed(self, batch: Batch) -> Prober:
         """What runs the model at its weights: the prober if there is one, else one that is ready sooner."""
         self._require_complete()
-        if self._prober is None and self._evaluator is None and self.objective.engine is None:
+        if self._prober is None and self._evaluator is None and self._engine is None:
             with self.memory.forwards(first=True):
                 self._evaluator = evaluator(self.model, self.directions, batch, self._loss, self.objective)
         return self._prober or self._evaluator or self._ready(batch)

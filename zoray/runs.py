@@ -2,7 +2,7 @@
 
 config.yaml      the configuration as resolved
 ledger/          the commits: the run itself
-core.safetensors the scale or the bases of its core, with `trainable: core`
+core.safetensors the scale of a linear probe, or the bases of subspace adapters
 metrics/         steps.jsonl, evaluations.jsonl, digests.jsonl: one JSON object a line
 snapshots/       step-N/: weights at a step, to shorten replay; `snapshot_dir` puts them elsewhere
 log.txt          what happened, in words

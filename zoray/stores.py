@@ -13,6 +13,7 @@ import shutil
 import tempfile
 from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from glob import glob
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
@@ -186,3 +187,8 @@ def _connected(path: str) -> Iterator[tuple[Any, str]]:
     except Exception as error:
         advice = _ADVICE if is_uri(path) else "Check the path and its permissions."
         raise StoreError(f"{shown(path)} cannot be used: {str(error).rstrip('.')}", advice) from error
+
+
+def exists(path: str | Path) -> bool:
+    """Whether there is a file or a folder, or files that a pattern such as `data/train-*` matches."""
+    return os.path.exists(path) or bool(glob(str(path)))

@@ -6,9 +6,9 @@ from copy import deepcopy
 from typing import Any
 
 from launch.legacy import OLD_COMMIT
-from zoray.config.prompt import columns
 from zoray.config.yaml12 import Document
 from zoray.errors import RunError
+from zoray.schema.prompt import columns
 
 _DROPPED: dict[str, Any] = {
     "attn_implementation": None,

@@ -19,11 +19,11 @@ from launch.serving.prompts import Prompt, Prompts
 from launch.serving.replies import EVENTS, JSON, Reply
 from launch.serving.request import Request, RequestError, parse
 from zoray.config import RunConfig
-from zoray.config.schema import CORE
+from zoray.engines.vllm_server import VllmServer
 from zoray.errors import RunError
-from zoray.forward.vllm import VllmServer, save_adapter
-from zoray.models.layer_cores import cores_of
-from zoray.models.load import load_tokenizer
+from zoray.models.source import load_tokenizer
+from zoray.trainables.adapter_files import save_adapter
+from zoray.trainables.subspace_layers import subspaces_of
 
 Pieces = Generator[bytes, None, None]
 """A reply's body. Closing it ends the work on it."""
@@ -46,7 +46,7 @@ class Served:
 
     def __init__(self, run: str, output_dir: str, overrides: Sequence[str] = ()) -> None:
         self._folder, config, ledger = open_run(run, output_dir, overrides=overrides)
-        if config.task.architecture != "causal" or config.trainable == CORE:
+        if config.task.architecture != "causal" or config.trainable_rule.is_linear_probe:
             advice = "`zoray export` writes it as a model for other servers"
             raise RunError("This run's model chooses between labels, and writes no text.", where=run, advice=advice)
         self._replica = restore(self._folder, config, ledger)
@@ -140,7 +140,7 @@ class ServedByVllm(Served):
 
     def _start(self, config: RunConfig) -> None:
         self._names = deque[str]()
-        self._server = VllmServer(config, adapters=4, length="auto", layers=cores_of(self.model))
+        self._server = VllmServer(config, adapters=4, length="auto", layers=subspaces_of(self.model))
         self._load()
 
     def follow(self) -> None:

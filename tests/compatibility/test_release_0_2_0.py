@@ -15,11 +15,12 @@ from safetensors.torch import load_file
 
 from launch.restore import base_replica, evaluate, export, open_run, verify
 from tests.compatibility.interface import gone, interface
-from zoray.data.load import Batches, load_task
-from zoray.ledger.identity import identify, ledger_header
+from zoray.data.load import load_task
+from zoray.identity import identify, ledger_header
+from zoray.loading import make_batches
 from zoray.methods import METHODS
 from zoray.methods.mezo import Mezo
-from zoray.models.load import load_tokenizer
+from zoray.models.source import load_tokenizer
 
 pytestmark = pytest.mark.slow
 
@@ -88,7 +89,7 @@ def test_a_run_file_computes_what_it_did(runs, name):
     folder, config, ledger = open_run(name, str(runs))
     replica, task = base_replica(folder, config, ledger), load_task(config, load_tokenizer(config))
     replica.objective = task.objective
-    estimator, batches = config.estimator_rule, Batches(config, task, replica.model)
+    estimator, batches = config.estimator_rule, make_batches(config, task, replica.model)
     prepared = estimator.prepare(replica, batches.first())
     identity = replace(identify(replica, task.digest, config), version="0.2.0")
     assert ledger_header(config, identity, task, folder.read_core(ledger), prepared) == ledger.header

@@ -86,8 +86,9 @@ def test_the_loop_in_the_docstring_makes_the_same_commits(inputs: Inputs, launch
     from transformers import AutoModelForCausalLM
 
     import zoray
-    from zoray.data.load import batch_for, load_task
-    from zoray.models.load import load_tokenizer
+    from zoray.data.load import load_task
+    from zoray.models.source import load_tokenizer
+    from zoray.trainables.batches import batch_for
 
     config = inputs.config(
         method="mezo", learning_rate=1e-4, lr_scheduler_type="constant", max_steps=4, directions=16, replicas=2

@@ -10,9 +10,10 @@ from dataclasses import dataclass, field, replace
 from tests.simulation.disk import empty_ledger
 from zoray.evaluation import Evaluation
 from zoray.ledger.commits import HASH_SIZE, Commit
+from zoray.methods.passes import PassResult
 from zoray.methods.step import MeanLoss, ProbeResult, decide_commit, one_sided_probe, two_sided_probe
 from zoray.protocol.decide import MAX_SKIPPED_STEPS
-from zoray.protocol.messages import DigestValue, Item, Kind, PassResult, Payload
+from zoray.protocol.messages import DigestValue, Item, Kind, Payload
 from zoray.protocol.state import Settings
 
 START = 1.5

@@ -18,7 +18,6 @@ from actors.lock import Term
 from tests.simulation.disk import FOLDER, Disk, PowerCutError
 from tests.simulation.model import START, Problem, apply, digest, undisturbed
 from zoray.errors import LedgerError
-from zoray.estimators import SPSA_ESTIMATORS
 from zoray.ledger.commits import Commit
 from zoray.ledger.log import Ledger
 from zoray.methods import METHODS
@@ -27,6 +26,7 @@ from zoray.protocol import messages as m
 from zoray.protocol.handover import Handover
 from zoray.protocol.state import Settings, initial_state
 from zoray.protocol.wire import decode_answer, decode_request, encode_answer, encode_request, missing_commits
+from zoray.registry import ESTIMATOR_VARIANTS
 
 CALM_AFTER = 600.0
 """Nothing fails after so many seconds, and the run has to end. A pass takes about 10."""
@@ -70,7 +70,7 @@ def draw(rng: random.Random) -> tuple[Problem, Faults]:
     step = {"directions": pick([1, 2, 4, 7]), "directions_per_pass": pick([1, 1, 3])}
     method = METHODS[pick(list(METHODS))]
     settings = Settings(
-        max_steps=steps, estimator=SPSA_ESTIMATORS[method.estimator](**step, method=method),
+        max_steps=steps, estimator=ESTIMATOR_VARIANTS[method.estimator](**step, method=method),
         learning_rate=lambda step: 0.1 / (1 + step),
         weight_decay=pick([0.0, 0.1]), eval_steps=pick([None, 2, 3]), eval_batches=pick([0, 1, 3]),
         save_steps=pick([None, 2]), keeps_batches=pick([False, False, True]), check_share=pick([0.0, 0.3, 1.0]),
@@ -90,7 +90,7 @@ def draw(rng: random.Random) -> tuple[Problem, Faults]:
 def with_a_liar(seed: int) -> Simulation:
     """A schedule in which a replica, or all of a machine, negates its slopes from some step on."""
     rng = random.Random(seed)
-    estimator = SPSA_ESTIMATORS["two_sided"](directions=8, directions_per_pass=2)
+    estimator = ESTIMATOR_VARIANTS["two_sided"](directions=8, directions_per_pass=2)
     settings = Settings(16, estimator, lambda step: 0.01, save_steps=rng.choice([None, 5]), check_share=0.25)
     faults = Faults(rng.choice([4, 6]), machines="abcd", takeover_every=rng.choice([NEVER, 80.0]))
     liars = {rng.choice(["r0", "r3", "a", "c"]): rng.randint(0, 12)}

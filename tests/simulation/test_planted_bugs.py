@@ -11,9 +11,9 @@ import pytest
 from actors.lock import Term
 from tests.simulation import simulator
 from tests.simulation.simulator import InvariantError, Simulation, with_a_liar
+from zoray.methods.passes import PassResult
 from zoray.protocol import checks, decide, kernel
 from zoray.protocol.handover import Handover
-from zoray.protocol.messages import PassResult
 from zoray.protocol.tolerance import Tolerance
 
 ENOUGH = 100

@@ -15,16 +15,18 @@ from tests.conftest import SENTENCES, make_model
 from zoray.config import RunConfig, load
 from zoray.config.yaml12 import dump_yaml
 from zoray.data.base import Task
-from zoray.data.load import Batches, load_task
+from zoray.data.load import load_task
+from zoray.estimators import make_estimator
 from zoray.evaluation import Evaluation
-from zoray.ledger.identity import identify, ledger_header
+from zoray.identity import identify, ledger_header
 from zoray.ledger.log import Ledger
-from zoray.ledger.snapshot import save
+from zoray.loading import load_model, make_batches, make_replica, make_trainable_file
 from zoray.methods.base import State
-from zoray.models.core_file import make_core_file, with_core
-from zoray.models.load import load_model, load_tokenizer
+from zoray.models.source import load_tokenizer
 from zoray.replica import Replica
 from zoray.runs import RunFolder
+from zoray.snapshot import save
+from zoray.trainables.batches import Batches
 
 _SPSA = {"directions": 4, "per_direction_batch_size": 2, "learning_rate": 1e-2, "method": "mezo"}
 _BACKPROP = {"batch_size": 4, "per_pass_batch_size": 2, "bytes_per_step": 4000}
@@ -123,11 +125,11 @@ def build_run(
     run.log.write_text("done: all steps are committed\n")
     task = load_task(config, load_tokenizer(config))
     loaded = load_model(config, num_labels=task.num_labels, id2label=task.id2label)
-    core_file = make_core_file(config, loaded, task)
+    core_file = make_trainable_file(config, loaded, task)
     run.write_core(core_file)
-    loaded = with_core(config, loaded, core_file)
-    replica, batches = Replica(loaded, config.seed, objective=task.objective), Batches(config, task, loaded)
-    prepared = config.estimator_rule.prepare(replica, batches.first())
+    replica = make_replica(config, loaded, core_file, task.objective)
+    batches = make_batches(config, task, replica.model)
+    prepared = make_estimator(config).prepare(replica, batches.first())
     header = ledger_header(config, identify(replica, task.digest, config), task, core_file, prepared)
     digests, evaluations = {0: replica.digest()}, {0: _evaluate(run, replica, task, batches)}
     state: State = ()
@@ -145,7 +147,7 @@ def build_run(
 
 def _step(run: RunFolder, config: RunConfig, replica: Replica, batches: Batches, ledger: Ledger, state: State) -> State:
     step, rate = replica.step, config.rate_at(replica.step)
-    estimator = config.estimator_rule.for_ledger(ledger.header)
+    estimator = make_estimator(config).for_ledger(ledger.header)
     results = [
         estimator.measure(replica, step, part, batches.of_pass(step, part)) for part in range(len(estimator.passes))
     ]

@@ -23,10 +23,10 @@ from zoray.errors import ModelError
 from zoray.estimators.backprop import Backprop
 from zoray.estimators.hybrid import Hybrid
 from zoray.forward.loss import RowLosses
-from zoray.ledger.snapshot import load_newest, save
 from zoray.memory.partitioned import form
 from zoray.memory.zero3 import Zero3, partitioned_loading
 from zoray.replica import Replica
+from zoray.snapshot import load_newest, save
 
 RANK, SIZE, DEVICE = int(sys.argv[1]), int(sys.argv[2]), sys.argv[5]
 

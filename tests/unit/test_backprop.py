@@ -15,7 +15,8 @@ from tests.unit.test_quantization import SIZES
 from zoray import Ledger
 from zoray.config import changed, dump, fixed_keys, load
 from zoray.errors import ConfigError
-from zoray.models.load import load_model
+from zoray.estimators import make_estimator
+from zoray.loading import load_model
 
 LORA = {"lora": {"r": 4, "target_modules": "all-linear"}}
 WORDS = {"prompt": "{text}", "label_words": {"bad": " dull", "good": " warm"}}
@@ -135,7 +136,7 @@ def test_the_backward_pass_ends_at_the_top_blocks(lower, blocks, tmp_path, capsy
     needs_gradient = []
     run.model.model.layers[0].register_forward_hook(lambda *call: needs_gradient.append(call[-1].requires_grad))
     with Ledger.open(run.folder.ledger) as ledger:
-        estimator = run.config.estimator_rule.for_ledger(ledger.header)
+        estimator = make_estimator(run.config).for_ledger(ledger.header)
     tokens = torch.arange(6, 22).view(2, 8)
     estimator.measure(run.replica, 8, 1, [{"input_ids": tokens, "attention_mask": tokens.sign(), "labels": tokens}])
     assert needs_gradient and not any(needs_gradient)

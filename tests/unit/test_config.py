@@ -24,8 +24,8 @@ from zoray.config import (
     with_rules_of,
 )
 from zoray.config.explain import _REMOVED
-from zoray.config.tasks import label_text
 from zoray.errors import ConfigError
+from zoray.schema.prompt import label_text
 
 ROOT = Path(__file__).resolve().parents[2]
 MINIMAL = """\
@@ -125,7 +125,6 @@ def test_overrides_win_and_reach_inside_sections(file: Path) -> None:
         ("memory={kind: streamed, nvme_path: fast}", ["relative path", "begins with /"]),
         ("memory={kind: streamed, offload: nvme}", ["must be 'none' or 'cpu'", "memory.nvme_path says it"]),
         ("trainable=(", ["not a regular expression"]),
-        ("trainable=lora", ["{lora: {r: 8}}"]),
         ("method=adam", ["no method 'adam'", "curvature, mezo, fzoo"]),
         ("method=mezo", ["depends on the model, and none is given", "zoray tune"]),
         ("objective=bleu", ["no objective 'bleu'", "package.module:function"]),
@@ -157,10 +156,10 @@ def test_keys_that_do_not_fit_each_other(file: Path, overrides: list[str], words
     assert words in refused(file, "method=mezo", "learning_rate=1", *overrides)
 
 
-def test_who_gives_no_steps_for_label_words_is_told_of_core(tmp_path: Path) -> None:
+def test_who_gives_no_steps_for_label_words_is_told_of_the_linear_probe(tmp_path: Path) -> None:
     file = tmp_path / "run.yaml"
     file.write_text("{model: m, task: {template: sst2, train: x}}")
-    assert "max_steps is missing" in refused(file) and "set trainable to core" in refused(file)
+    assert "max_steps is missing" in refused(file) and "set trainable to head" in refused(file)
 
 
 def test_a_column_for_a_task_with_a_prompt_belongs_into_the_prompt(file: Path) -> None:

@@ -14,8 +14,8 @@ from torch import nn
 from launch.restore import export
 from tests.unit.run_builder import BuiltRun, build_run, weights
 from zoray.errors import NumericsError, RunError
-from zoray.models.export import Export
-from zoray.models.load import load_model
+from zoray.export import Export
+from zoray.loading import load_model
 
 LORA = {"lora": {"r": 2, "target_modules": ["q_proj", "v_proj"]}}
 

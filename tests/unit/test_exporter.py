@@ -13,7 +13,7 @@ from actors.exporter import Exporter
 from actors.status import Split
 from tests.unit.test_journal import record
 from zoray.estimators.two_sided import TwoSided
-from zoray.evaluation import Evaluation
+from zoray.evaluation import REWARD, Evaluation
 from zoray.protocol.membership import Membership, Placement, ReplicaPhase
 from zoray.protocol.messages import Counters
 from zoray.protocol.state import Member, Settings, initial_state
@@ -73,7 +73,7 @@ def test_faults_are_counted_once(exporter: Exporter) -> None:
 
 
 def test_a_run_on_rewards_has_no_loss(exporter: Exporter) -> None:
-    exporter.evaluated(Evaluation(-4.0, math.nan, 8, 0, 0.0), rewards=True)
+    exporter.evaluated(Evaluation(-4.0, math.nan, 8, 0, 0.0), REWARD)
     assert (value(exporter, "eval_loss"), value(exporter, "eval_reward")) == (None, 0.5)
 
 

@@ -1,4 +1,4 @@
-"""The house rules: imports go launch -> actors -> zoray, and the core needs no cluster."""
+"""What imports must keep to, beyond the layers that `lint-imports` checks."""
 
 from __future__ import annotations
 
@@ -12,9 +12,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("zoray", "actors", "launch")
-"""A package may import itself and those before it."""
 
-FORBIDDEN_IN_CORE = ("ray", "prometheus_client")
 ONE_MODULE_EACH = {"deepspeed": "zoray/memory/zero3.py", "triton": "zoray/update/triton_kernel.py"}
 """Libraries that only one module may import."""
 
@@ -31,12 +29,6 @@ def imported(path: Path) -> Iterator[str]:
         elif isinstance(node, ast.ImportFrom):
             assert node.module is not None and node.level == 0, f"{path}, line {node.lineno}: relative import"
             yield node.module.split(".")[0]
-
-
-@pytest.mark.parametrize("package", PACKAGES)
-def test_imports_go_one_way(package: str) -> None:
-    forbidden = {*PACKAGES[PACKAGES.index(package) + 1 :], *(FORBIDDEN_IN_CORE if package == "zoray" else ())}
-    assert {str(path): bad for path in modules(package) if (bad := forbidden & set(imported(path)))} == {}
 
 
 @pytest.mark.parametrize(("library", "module"), ONE_MODULE_EACH.items())

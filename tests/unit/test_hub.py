@@ -14,10 +14,10 @@ from launch.restore import export, verify
 from tests.conftest import make_model
 from tests.unit.run_builder import build_run
 from tests.unit.test_models import config
+from zoray.engines.vllm_server import VllmServer
 from zoray.errors import LedgerError, ModelError
-from zoray.forward.vllm import VllmServer
+from zoray.loading import load_model
 from zoray.models.hub import Snapshot, find_snapshot
-from zoray.models.load import load_model
 from zoray.models.source import pin_revision
 from zoray.replica import base_digest
 

@@ -15,16 +15,8 @@ from zoray import __version__
 from zoray.config import RunConfig
 from zoray.errors import LedgerError, RunError
 from zoray.forward.proof import Proof
-from zoray.ledger.identity import (
-    SOURCE,
-    Identity,
-    check_base,
-    check_header,
-    check_newcomer,
-    code_digest,
-    identify,
-    ledger_header,
-)
+from zoray.functions import SOURCE
+from zoray.identity import Identity, check_base, check_header, check_newcomer, code_digest, identify, ledger_header
 from zoray.replica import Replica
 
 

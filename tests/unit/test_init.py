@@ -15,7 +15,7 @@ from launch.preflight import check_inputs
 from zoray.config import load
 from zoray.data.load import load_task
 from zoray.errors import ConfigError, RunError
-from zoray.models.load import load_tokenizer
+from zoray.models.source import load_tokenizer
 
 ROOT = Path(__file__).resolve().parents[2]
 TEMPLATE = (

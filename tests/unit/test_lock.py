@@ -143,7 +143,7 @@ def test_a_look_does_not_pass_for_a_writer(folder: Path, monkeypatch: pytest.Mon
 
 
 def test_a_folder_that_is_missing_or_replaced(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(RunError, match="(?s)No such file.*nowhere"):
+    with pytest.raises(RunError, match=r"(?s)No such file.*nowhere"):
         RunLock(folder / "nowhere").acquire()
     flock = fcntl.flock
 

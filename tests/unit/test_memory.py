@@ -15,12 +15,12 @@ from tests.conftest import TinyModel
 from tests.unit.helpers import commit_of
 from zoray.config import RunConfig
 from zoray.errors import ConfigError, ResourceError
-from zoray.ledger.snapshot import load_newest, save
+from zoray.loading import load_model
 from zoray.memory.base import explain, out_of_memory
 from zoray.memory.disk import is_on_disk, loading_to_disk
 from zoray.memory.streamed import Streamed
-from zoray.models.load import load_model
 from zoray.replica import Replica
+from zoray.snapshot import load_newest, save
 
 
 def batch_of(seed: int, rows: int = 4, length: int = 9, classes: bool = False) -> dict[str, torch.Tensor]:

@@ -13,13 +13,14 @@ import transformers
 from torch import nn
 
 from zoray.config import RunConfig
-from zoray.data.load import load_task
+from zoray.data.load import check_tokens, load_task
 from zoray.errors import ConfigError, ModelError, ZorayError
-from zoray.models.checks import check_lengths, check_tokens, max_positions
-from zoray.models.load import blank_model, load_model, load_tokenizer
-from zoray.models.source import must_be_downloaded
-from zoray.models.trainable import select
+from zoray.loading import load_model
+from zoray.models.checkpoint import meta_model
+from zoray.models.checks import check_lengths, max_positions
+from zoray.models.source import load_tokenizer, must_be_downloaded
 from zoray.replica import Replica
+from zoray.trainables.selection import select
 
 LORA = {"lora": {"r": 2, "target_modules": "all-linear"}}
 
@@ -57,7 +58,7 @@ def test_a_causal_model_is_that_of_transformers(tmp_path: Path, tiny_model: Any,
     assert not model.training and trained(model) == [name for name, _ in model.named_parameters()]
     assert torch.allclose(logits(model), logits(plain), atol=1e-5)
     blank = {
-        name: (parameter.shape, parameter.is_meta) for name, parameter in blank_model(config(folder)).named_parameters()
+        name: (parameter.shape, parameter.is_meta) for name, parameter in meta_model(config(folder)).named_parameters()
     }
     assert blank == {name: (parameter.shape, True) for name, parameter in plain.named_parameters()}
 

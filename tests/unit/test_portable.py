@@ -18,8 +18,8 @@ from tests.conftest import make_model
 from tests.unit.run_builder import build_run
 from tests.unit.test_models import config
 from zoray.errors import DataError, LedgerError, ModelError, RunError
+from zoray.loading import load_model
 from zoray.models.initial import UniformKernel
-from zoray.models.load import load_model
 from zoray.replica import base_digest
 
 LORA = {"lora": {"r": 2}}

@@ -11,13 +11,13 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from zoray.config import RunConfig
-from zoray.config.tasks import TEMPLATES
 from zoray.data.load import load_task
 from zoray.errors import DataError
 from zoray.evaluation import Evaluation
-from zoray.models.load import load_model
+from zoray.loading import load_model
 from zoray.replica import Replica
 from zoray.rewards import exact, overlap
+from zoray.schema.tasks import TEMPLATES
 
 MODEL = Path(__file__).parents[1] / "model"
 """A small GPT-2 with a real byte-level tokenizer."""

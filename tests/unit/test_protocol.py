@@ -10,15 +10,14 @@ from typing import Any, TypeVar
 
 import pytest
 
-from zoray.estimators import SPSA_ESTIMATORS
 from zoray.evaluation import Evaluation
 from zoray.methods import METHODS
 from zoray.methods.mezo import Mezo
+from zoray.methods.passes import NO_SLOPE, PassResult
 from zoray.methods.step import ProbeResult
 from zoray.protocol.assign import deadline
 from zoray.protocol.kernel import transition
 from zoray.protocol.messages import (
-    NO_SLOPE,
     Action,
     Answer,
     AppendCommit,
@@ -30,7 +29,6 @@ from zoray.protocol.messages import (
     Finish,
     Item,
     Kind,
-    PassResult,
     Payload,
     Release,
     RemoveReplica,
@@ -42,6 +40,7 @@ from zoray.protocol.messages import (
     Tick,
 )
 from zoray.protocol.state import Member, Settings, State, initial_state
+from zoray.registry import ESTIMATOR_VARIANTS
 
 T = TypeVar("T", bound=Action)
 
@@ -56,7 +55,7 @@ class Run:
     def __init__(self, **settings: Any) -> None:
         step = {key: settings.pop(key) for key in ("directions", "directions_per_pass", "method") if key in settings}
         step = {"directions": 2, "method": Mezo(), **step}
-        estimator = SPSA_ESTIMATORS[step["method"].estimator](**step)
+        estimator = ESTIMATOR_VARIANTS[step["method"].estimator](**step)
         given = {"max_steps": 3, "estimator": estimator, "learning_rate": lambda step: 0.1, **settings}
         self.state: State = initial_state(Settings(**given), 0, bytes(32))
         self.now, self.log = 0.0, list[Action]()

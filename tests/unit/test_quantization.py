@@ -11,7 +11,7 @@ from launch.restore import export, verify
 from tests.conftest import make_model
 from tests.unit.run_builder import build_run, write_config
 from zoray.config import load
-from zoray.models.load import load_model
+from zoray.loading import load_model
 from zoray.replica import base_digest
 
 SIZES = {

@@ -16,7 +16,7 @@ from tests.unit.test_chats import EOS, MODEL, SHAREGPT, TWO_TURNS, assistant
 from zoray.config import dump, load
 from zoray.data.load import load_task
 from zoray.errors import ConfigError
-from zoray.models.load import load_tokenizer
+from zoray.models.source import load_tokenizer
 
 TEMPLATE = (
     "{% for m in messages %}[{{ m.role }}]\n{{ m.content }}{{ eos_token }}{% endfor %}"

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-import zoray.models.load
+import zoray.loading
 from actors.replica import ReplicaActor
 from actors.status import Introduction
 from tests.conftest import make_model
@@ -64,7 +64,7 @@ def test_damage_by_a_check_stops_the_start(
 
 @pytest.mark.slow
 def test_damage_that_the_rounding_of_a_loss_hides(base: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(zoray.models.load, "_align", lambda model: scale(model, 1.01))
+    monkeypatch.setattr(zoray.loading, "align", lambda model: scale(model, 1.01))
     with pytest.raises(ModelError, match=r"changed: model\.layers\.1\.mlp\.down_proj\.weight"):
         start(tmp_path, base=base, dtype="bfloat16")
 

@@ -31,10 +31,11 @@ from tests.unit.reward_functions import (
 from tests.unit.test_prompts import TOKENIZER, opened
 from zoray import rewards
 from zoray.config import RunConfig
-from zoray.data.load import Batches, load_task
+from zoray.data.load import load_task
+from zoray.engines.vllm_prober import VllmProber
+from zoray.engines.vllm_server import VllmServer
 from zoray.errors import ConfigError, DataError, ModelError, RunError
-from zoray.forward.vllm import VllmProber, VllmServer
-from zoray.models.load import load_model
+from zoray.loading import load_model, make_batches
 from zoray.reward_process import RewardProcess, rate
 
 SCHEMA = {"type": "object", "properties": {"age": {"type": "integer"}}, "required": ["age"]}
@@ -184,7 +185,7 @@ def test_a_model_learns_from_rewards_alone(tmp_path: Path) -> None:
     keys = {"max_steps": 5, "directions": 16, "directions_per_pass": 16, "per_direction_batch_size": 2}
     config, task = opened(tmp_path, ROWS, TASK, **keys, method="evolution", learning_rate=1e-2, epsilon=1e-2)
     replica = zoray.Replica(load_model(config), objective=task.objective)
-    batches, commit, found = Batches(config, task, torch.nn.Module()), None, []
+    batches, commit, found = make_batches(config, task, torch.nn.Module()), None, []
     for step in range(config.max_steps):
         probes = replica.run_pass(step, config.passes[0], batches.of_pass(step, 0), config.epsilon)
         commit = zoray.commit(step, probes, learning_rate=config.rate_at(step), method=config.method_rule, after=commit)
@@ -303,8 +304,7 @@ def test_vllm_gets_an_adapter_for_each_direction_and_sign(tmp_path: Path) -> Non
     config, task = opened(tmp_path, ROWS, TASK, trainable={"lora": {"r": 1}}, method="evolution")
     objective, model = task.objective, load_model(config)
     objective._rewards = lambda arguments: [float(answer) for answer in arguments["answers"]]
-    objective.engine = lambda model, directions: VllmProber(model, directions, objective, Server())  # type: ignore[arg-type]
-    replica = zoray.Replica(model, objective=objective)
+    replica = zoray.Replica(model, objective=objective, engine=lambda *parts: VllmProber(*parts, Server()))
     slopes = [probe.slope for probe in replica.run_pass(0, range(4), [task.batch([0, 1])] * 4, 1e-2)]
     assert len(set(slopes)) == 4 and objective.report().tokens == 7
     sizes = [parameter.norm().item() for parameter in model.parameters() if parameter.requires_grad]

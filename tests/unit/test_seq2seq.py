@@ -17,9 +17,11 @@ from tests.unit.run_builder import build_run
 from tests.unit.test_models import config
 from tests.unit.test_reference import start
 from zoray.data.load import load_task
+from zoray.data.seq2seq import encode_pairs
 from zoray.errors import ConfigError
-from zoray.models.load import load_model, load_tokenizer
-from zoray.models.seq2seq import encode_pairs, generate
+from zoray.loading import load_model
+from zoray.models.seq2seq import generate
+from zoray.models.source import load_tokenizer
 from zoray.replica import Replica
 
 PAIRS = [(text, " ".join(text.split()[1 : 3 + number % 3])) for number, text in enumerate(SENTENCES)]

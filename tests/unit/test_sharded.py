@@ -94,7 +94,7 @@ def test_a_model_is_not_blamed_for_a_lost_process_or_a_lack_of_memory(
     def fail(config: RunConfig) -> None:
         raise ModelError("The tokenizer cannot be loaded.") from cause
 
-    monkeypatch.setattr("zoray.models.load.load_tokenizer", fail)
+    monkeypatch.setattr("zoray.models.source.load_tokenizer", fail)
     monkeypatch.setattr("torch.set_num_threads", lambda count: None)
     task, memory = {"kind": "causal_lm", "train": "t"}, {"kind": "zero3", "shards": 2}
     config = RunConfig.model_validate({"model": "m", "max_steps": 1, "task": task, "memory": memory})

@@ -16,7 +16,8 @@ from zoray.errors import LedgerError, NumericsError
 from zoray.estimators.backprop import Backprop
 from zoray.ledger.commits import MAX_SKETCH, Commit, SketchUpdate, make_commit
 from zoray.methods.muon import orthogonalize
-from zoray.protocol.messages import Answer, Item, Kind, PassResult, PassSketches
+from zoray.methods.passes import PassResult, PassSketches
+from zoray.protocol.messages import Answer, Item, Kind
 from zoray.protocol.wire import decode_answer, encode_answer
 from zoray.update.apply import apply_commits
 from zoray.update.reference import Shard

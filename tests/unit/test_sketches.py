@@ -9,10 +9,10 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from tests.conftest import make_model
 from zoray import Replica
-from zoray.backward.plan import plan_sketches, share_slopes
 from zoray.backward.selection import freeze_all_but_matrices
 from zoray.directions.layout import make_layout
 from zoray.errors import ConfigError, ModelError
+from zoray.estimators.sketch_plan import plan_sketches, share_slopes
 from zoray.memory.streamed import Streamed
 
 SMALL = {"vocab_size": 128, "hidden_size": 32, "num_hidden_layers": 2}

@@ -17,8 +17,8 @@ from zoray import stores
 from zoray.errors import LedgerError, RunError
 from zoray.ledger.commits import make_commit
 from zoray.ledger.log import Ledger
-from zoray.ledger.snapshot import Agreed, load_newest, replay, save
 from zoray.replica import Replica
+from zoray.snapshot import Agreed, load_newest, replay, save
 
 
 def new_replica(dtype: torch.dtype = torch.float32) -> Replica:

@@ -228,6 +228,7 @@ def test_status_and_list_as_json(folder: RunFolder, capsys: pytest.CaptureFixtur
     evaluated = folder.last("evaluations")
     assert evaluated is not None
     assert listed == {
+        "metric": {"name": "loss", "sign": 1},
         "name": "tiny", "path": str(folder.path), "reference": str(folder.path), "state": "stopped", "step": 6,
         "max_steps": 6, "loss": None, "text": "stopped at step 6", "rewards": False, "adapter_only": False,
         "held_out_loss": evaluated["loss"], "held_out_accuracy": evaluated["accuracy"],

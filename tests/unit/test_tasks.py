@@ -18,9 +18,10 @@ from zoray.config import RunConfig
 from zoray.data import examples as sampler
 from zoray.data.base import Task
 from zoray.data.examples import open_examples
-from zoray.data.load import batch_for, load_task
+from zoray.data.load import load_task
 from zoray.errors import DataError
 from zoray.forward.loss import IGNORED
+from zoray.trainables.batches import batch_for
 
 MODEL = Path(__file__).resolve().parents[1] / "model"
 Rows = list[dict[str, Any]]

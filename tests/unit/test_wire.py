@@ -9,8 +9,9 @@ import pytest
 from zoray.errors import LedgerError, RunError
 from zoray.evaluation import Evaluation
 from zoray.ledger.commits import Commit, make_commit
+from zoray.methods.passes import NO_SLOPE, PassResult
 from zoray.methods.step import ProbeResult
-from zoray.protocol.messages import NO_SLOPE, Answer, DigestValue, Failed, Item, Kind, PassResult
+from zoray.protocol.messages import Answer, DigestValue, Failed, Item, Kind
 from zoray.protocol.wire import decode_answer, decode_request, encode_answer, encode_request, missing_commits
 
 PASS = Item(Kind.PASS, 2**32 - 1, 15)

@@ -7,9 +7,9 @@ from itertools import takewhile
 
 from torch import nn
 
+from zoray.directions.layout import shape_of
 from zoray.errors import ConfigError
 from zoray.memory.blocks import listed_modules
-from zoray.memory.partitioned import shape_of
 
 
 def freeze_all_but_matrices(model: nn.Module, new: Sequence[str]) -> None:

@@ -28,7 +28,7 @@ from zoray.ledger.commits import COEFFICIENT_LIMIT, Ranks
 from zoray.memory.base import Memory, out_of_memory
 from zoray.memory.blocks import listed_modules
 from zoray.memory.partitioned import lost_touch
-from zoray.protocol.messages import PassSketches
+from zoray.methods.passes import PassSketches
 
 Taps = dict[nn.Parameter, Tap]
 

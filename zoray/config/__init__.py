@@ -1,24 +1,32 @@
-"""The configuration of a run: one YAML file, checked before anything is loaded or started."""
+"""Reads a run file into the models of `zoray.schema`, which are imported here too. Nothing is loaded or started."""
 
 from __future__ import annotations
 
-from zoray.config.load import changed, dump, fixed_keys, load, with_memory, with_rules_of
-from zoray.config.schema import RunConfig, TrackerName
-from zoray.config.section import CoreConfig, LoraConfig, MemoryConfig, TrainableCore, TrainableLora
-from zoray.config.tasks import (
+from zoray.config.load import dump, load, with_memory
+from zoray.schema import (
     CausalLMTask,
     ClassificationTask,
     GenerationTask,
     LabelWordsTask,
+    LoraConfig,
+    MemoryConfig,
     MultipleChoiceTask,
     RewardTask,
+    RunConfig,
+    SubspaceConfig,
     TaskConfig,
+    TrackerName,
+    TrainableCore,
+    TrainableLora,
+    TrainableSubspace,
+    changed,
+    fixed_keys,
+    with_rules_of,
 )
 
 __all__ = [
     "CausalLMTask",
     "ClassificationTask",
-    "CoreConfig",
     "GenerationTask",
     "LabelWordsTask",
     "LoraConfig",
@@ -26,10 +34,12 @@ __all__ = [
     "MultipleChoiceTask",
     "RewardTask",
     "RunConfig",
+    "SubspaceConfig",
     "TaskConfig",
     "TrackerName",
     "TrainableCore",
     "TrainableLora",
+    "TrainableSubspace",
     "changed",
     "dump",
     "fixed_keys",

@@ -10,14 +10,16 @@ from typing import Any
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
-from zoray.config.prompt import TEMPLATES
-from zoray.config.schema import RunConfig
-from zoray.config.section import CoreConfig, LoraConfig, MemoryConfig, TrainableLora
-from zoray.config.tasks import TASKS, task_tag
 from zoray.config.yaml12 import Document, Keys
 from zoray.errors import ConfigError
+from zoray.registry import TRAINABLES
+from zoray.schema.memory import MemoryConfig
+from zoray.schema.prompt import TEMPLATES
+from zoray.schema.run import RunConfig
+from zoray.schema.tasks import TASKS, task_tag
+from zoray.schema.trainables import CORE, SubspaceConfig
 
-_UNION_TAGS = (*TASKS, "name", "adapters", "layer_cores", "list", "str", "list[str]")
+_UNION_TAGS = ("name", "list", "str", "list[str]")
 """Elements that pydantic adds to an error's location for members of a union. They are not keys of the file."""
 
 _KINDS = ", ".join(repr(kind) for kind in TASKS if kind != "prompted")
@@ -70,6 +72,7 @@ _REMOVED = {
     "task.train_samples": "Choose the rows in the data file.",
     "trainable.blocks": "Use full, bias_and_norm, a regular expression for names, or lora.",
     "trainable.core.r": "Give trainable.core.numbers: each layer gets a rank of its own.",
+    "trainable.subspace.r": "Give trainable.subspace.numbers: each layer gets a rank of its own.",
     "trainable.prefix": "Use lora.",
     "trainable.sparse": "Use full, bias_and_norm, a regular expression for names, or lora.",
     "trainable.lora.bias": "Leave it out: only the adapters are trained.",
@@ -89,7 +92,7 @@ Problem = tuple[str, str, str | None]
 def explain(error: ValidationError, document: Document) -> ConfigError:
     """One ConfigError for all the errors that pydantic found."""
     # One problem per key: a value that fits no member of a union has an error for each member.
-    problems = {error_keys(each["loc"], document.data): _explain(each, document) for each in error.errors()}
+    problems = {error_keys(item["loc"], document.data): _explain(item, document) for item in error.errors()}
     if len(problems) == 1:
         ((what, where, advice),) = problems.values()
         return ConfigError(what, where=where, advice=advice)
@@ -126,7 +129,7 @@ def _missing_advice(name: str, task: Any) -> str:
     if name == "max_steps" and isinstance(task, dict):
         task = TEMPLATES.get(str(task.get("template")), {}) | task
         if "label_words" in task:
-            return "Give it, or set trainable to core: it learns to choose between labels soonest, in 100 steps."
+            return "Give it, or set trainable to head: it learns to choose between labels soonest, in 100 steps."
     return "See docs/configuration.md."
 
 
@@ -178,17 +181,19 @@ def _nearest_key(keys: Keys, data: dict[str, Any]) -> str:
     """Suggest a key in place of a wrong one: our name for it, its right section, or a similar key."""
     *section, wrong = keys
     task = TASKS.get(str(task_tag(data.get("task"))), TASKS["causal_lm"])
-    models: dict[str, type[BaseModel]] = {
-        "": RunConfig, "task": task, "memory": MemoryConfig, "trainable": TrainableLora, "trainable.lora": LoraConfig,
-        "trainable.core": CoreConfig,
-    }  # fmt: skip
+    with_settings = {name: kind.section for name, kind in TRAINABLES.items() if kind.section}
+    models: dict[str, type[BaseModel]] = {"": RunConfig, "task": task, "memory": MemoryConfig}
+    models |= {f"trainable.{name}": outer.model_fields[name].annotation for name, outer in with_settings.items()}
+    models[f"trainable.{CORE}"] = SubspaceConfig
     sections = {name: list(model.model_fields) for name, model in models.items()}
-    sections["trainable"].append("core")
+    sections["trainable"] = list(with_settings)
     here = sections.get(".".join(section), [])
     if wrong == "text_column" and "prompt" in here:
         return "Write the column in braces in task.prompt, as in '{text} It was'."
-    if keys == ("trainable", "lora"):
-        return "Give either core or lora."
+    if section == ["trainable"] and wrong in here:
+        return f"Give only one of {', '.join(here)}."
+    if section == ["trainable"] and wrong in TRAINABLES:
+        return f"It has no settings: write `trainable: {wrong}`."
     if wrong in _OTHER_NAMES:
         backprop = data.get("estimator") == "backprop"
         return f"Did you mean {(_OTHER_NAMES | _OTHER_NAMES_WITH_BACKPROP if backprop else _OTHER_NAMES)[wrong]}?"

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from glob import glob
 from pathlib import Path
 from typing import Any
 
-from pydantic import BaseModel, ValidationError
+from pydantic import ValidationError
 
 from zoray.config.explain import error_keys, explain
 from zoray.config.recognize import recognize
-from zoray.config.schema import RunConfig
 from zoray.config.yaml12 import Document, Keys, dump_yaml, parse, read_document
 from zoray.errors import ConfigError
+from zoray.schema.fixed import UNRECORDED
+from zoray.schema.run import RunConfig
+from zoray.schema.trainables import CORE
+from zoray.stores import exists
 
 _PATHS: tuple[Keys, ...] = (
     ("model",),
@@ -22,11 +24,9 @@ _PATHS: tuple[Keys, ...] = (
     ("task", "prompts"),
     ("task", "eval"),
     ("task", "functions_dir"),
-    ("trainable", "core", "file"),
+    ("trainable", "subspace", "file"),
+    ("trainable", CORE, "file"),
 )
-
-_UNRECORDED = {"data_rules": 1, "model_rules": 1, "revision": None}
-"""Keys that runs of release 0.2.0 do not record, with the values that they ran with."""
 
 
 def load(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, stored: bool = False) -> RunConfig:
@@ -46,7 +46,7 @@ def load(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, stored:
     """
     document = read_document(Path(path))
     if stored:
-        document.data.update(_UNRECORDED | document.data)
+        document.data.update(UNRECORDED | document.data)
     return from_document(document, Path(path).resolve().parent, overrides, complete=stored)
 
 
@@ -75,11 +75,6 @@ def with_memory(config: RunConfig, text: str) -> RunConfig:
     document = Document("the configuration", config.model_dump(mode="json"))
     _override(document, f"memory={text}")
     return _validate(document)
-
-
-def with_rules_of(begun: RunConfig, config: RunConfig) -> RunConfig:
-    """The configuration with the versions of the rules that a run began with, which a newer release must not change."""
-    return config.model_copy(update={name: getattr(begun, name) for name in _UNRECORDED})
 
 
 def dump(config: RunConfig) -> str:
@@ -122,9 +117,9 @@ def _override(document: Document, text: str) -> None:
         advice = "Write key=value or a.b=value."
         raise ConfigError(f"{text!r} is not an override.", where="the command line", advice=advice)
     section = document.data
+    if keys[0] == "trainable" and len(keys) > 1:
+        keys = _open_trainable(section, keys)
     for depth, key in enumerate(keys[:-1], start=1):
-        if section.get(key) == keys[depth] == "core":  # trainable.core.bases=inputs, where the file has `core`
-            section[key] = {}
         inner = section.setdefault(key, {})
         if not isinstance(inner, dict):
             outer = ".".join(keys[:depth])
@@ -142,9 +137,14 @@ def _override(document: Document, text: str) -> None:
     document.overrides[keys] = text
 
 
-def exists(path: str | Path) -> bool:
-    """Whether there is a file or a folder, or files that a pattern such as `data/train-*` matches."""
-    return os.path.exists(path) or bool(glob(str(path)))
+def _open_trainable(data: dict[str, Any], keys: Keys) -> Keys:
+    """Prepare for `trainable.NAME.KEY=...` where the file has the name alone, or its other spelling."""
+    spellings = ("subspace", CORE) if keys[1] in ("subspace", CORE) else (keys[1],)
+    if data.get("trainable") in spellings:
+        data["trainable"] = {}
+    trainable = data.get("trainable")
+    name = next((name for name in spellings if isinstance(trainable, dict) and name in trainable), keys[1])
+    return ("trainable", name, *keys[2:])
 
 
 def _resolve(data: dict[str, Any], keys: Keys, folders: Sequence[Path]) -> None:
@@ -161,43 +161,3 @@ def _resolve(data: dict[str, Any], keys: Keys, folders: Sequence[Path]) -> None:
             # A link to a file keeps its own name, whose suffix tells the format.
             data[name] = str(path.parent.resolve() / path.name)
             return
-
-
-def fixed_keys(config: RunConfig) -> dict[str, Any]:
-    """The keys that decide what is computed, flat (`task.max_length`), with JSON values.
-
-    Two runs with the same values on like hardware have the same ledger. The model and the training data are left out:
-    their content is compared by digests (`zoray.ledger.identity`). `max_steps` is left out if the learning rate does
-    not depend on it, so that a run can be lengthened.
-    """
-    unused = config.unused_keys | {name for name, value in _UNRECORDED.items() if getattr(config, name) == value}
-    flat = {name: value for name, value in _flatten(config, "").items() if name not in unused}
-    # The default of a later version may be another one.
-    flat["learning_rate"] = config.rate_at(0)
-    if config.lr_scheduler_type == "constant":
-        del flat["max_steps"]
-    return flat
-
-
-def changed(old: RunConfig, new: RunConfig) -> list[tuple[str, Any, Any]]:
-    """The fixed keys in which two configurations differ, as (key, old value, new value).
-
-    A key that only one of them has is None in the other.
-    """
-    if old.estimator != new.estimator:
-        return [("estimator", old.estimator, new.estimator)]
-    before, after = _UNRECORDED | fixed_keys(old), _UNRECORDED | fixed_keys(new)
-    if "max_steps" in before or "max_steps" in after:
-        before["max_steps"], after["max_steps"] = old.max_steps, new.max_steps
-    keys = dict.fromkeys([*before, *after])
-    return [(key, before.get(key), after.get(key)) for key in keys if before.get(key) != after.get(key)]
-
-
-def _flatten(section: BaseModel, prefix: str) -> dict[str, Any]:
-    flat: dict[str, Any] = {}
-    for name, field in type(section).model_fields.items():
-        value = getattr(section, name)
-        if field.json_schema_extra != {"fixed": True} or name in getattr(section, "unrecorded", ()):
-            continue
-        flat |= _flatten(value, f"{prefix}{name}.") if isinstance(value, BaseModel) else {prefix + name: value}
-    return flat

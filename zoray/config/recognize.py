@@ -15,11 +15,13 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from zoray.config.schema import RunConfig
-from zoray.config.tasks import CausalLMTask, LabelWordsTask, with_template
 from zoray.config.yaml12 import Keys
 from zoray.errors import ConfigError, DataError, ModelError, shorten
 from zoray.functions import has_module
+from zoray.registry import TASKS
+from zoray.schema.run import RunConfig
+from zoray.schema.tasks import CausalLMTask, LabelWordsTask, with_template
+from zoray.stores import exists
 
 _log = logging.getLogger(__name__)
 
@@ -54,7 +56,7 @@ _NAMING_KEYS = {
 }
 """Of each kind, the keys with which a run file names its columns itself."""
 
-_KINDS = "'causal_lm', 'classification', 'multiple_choice', 'generation', 'reward'"
+_KINDS = ", ".join(repr(kind) for kind in TASKS if kind != "prompted")
 _UNSEEN = "Check task.train. If only the cluster has the data, as may be with `zoray submit` and `zoray render`,"
 
 Task = dict[str, Any]
@@ -124,8 +126,6 @@ def _from_keys(task: Task) -> Task:
 
 def _from_columns(task: Task, where: Where) -> tuple[Task, dict[str, Any]]:
     """The keys for the form of the data, and the cells that it was recognized from."""
-    from zoray.config.load import exists
-
     if not isinstance(task.get("train"), str):
         return {}, {}
     kind = task.get("kind")
@@ -228,7 +228,7 @@ def _shorter_length(data: dict[str, Any]) -> int | None:
 def _fill_in_steps(data: dict[str, Any], where: Where) -> None:
     with suppress(ValidationError):
         RunConfig.model_validate(data)
-        return  # `trainable: core` has a default of its own
+        return  # the trainable has a default of its own
     try:
         config = RunConfig.model_validate({**data, "max_steps": 1})
     except ValidationError:
@@ -239,10 +239,9 @@ def _fill_in_steps(data: dict[str, Any], where: Where) -> None:
         what = f"The key max_steps is missing, and the data that would tell it cannot be opened here. {error.what}"
         advice = f"{_UNSEEN} give max_steps."
         if isinstance(config.task, LabelWordsTask):
-            advice += " Or set trainable to core: it learns to choose between labels soonest, in 100 steps."
+            advice += " Or set trainable to head: it learns to choose between labels soonest, in 100 steps."
         raise ConfigError(what, where=where(("max_steps",)), advice=advice) from error
-    shared = config.estimator == "spsa" and config.method_rule.estimator == "one_sided"
-    per_step = config.per_direction_batch_size if shared else config.estimator_rule.examples
+    per_step = config.estimator_rule.distinct_examples
     examples, about = 0.0, ""
     for cells in _rows(files):
         text = _packed_text(config, cells)

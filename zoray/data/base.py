@@ -11,25 +11,26 @@ import numpy.typing as npt
 import torch
 from torch.nn.utils.rnn import pad_sequence
 
-from zoray.config.schema import CORE
 from zoray.data.encoders import make_encoder
 from zoray.data.examples import Examples, fingerprint, fixed_sample, open_examples, permutation, sample_ids
 from zoray.data.parallel import encode_all
+from zoray.data.seq2seq import split_batch
 from zoray.data.source import Row, find_files
-from zoray.data.template import in_template
-from zoray.data.tokens import Example, chunks, encode_answers, join
+from zoray.data.tokens import Example
+from zoray.errors import DataError
 from zoray.forward.loss import IGNORED, Batch
 from zoray.forward.objective import ACCURACY, F1, Objective, Score
 from zoray.functions import import_function
-from zoray.models.seq2seq import split_batch
+from zoray.models.source import padding_id
 from zoray.stores import shown
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-    from zoray.config import RunConfig
+    from zoray.schema import RunConfig
 
-__all__ = ["Task", "chunks", "encode_answers", "in_template", "join", "padding_id", "score_of"]
+WeightedBatch = tuple[Batch, torch.Tensor]
+"""A batch, and the weight of each example's loss in the gradient."""
 
 
 class Task(ABC):
@@ -57,9 +58,10 @@ class Task(ABC):
         self.tokenizer, self.pad_id = tokenizer, padding_id(tokenizer)
         self.objective = Objective(score_of(config.objective, config.task.functions_dir))
         self.warnings: list[str] = []
-        # A core reads few examples, and each only once. So the others are not tokenised.
-        most = len(config.passes) * config.per_direction_batch_size, config.max_eval_samples
-        train, held_out = most if config.trainable == CORE else (None, None)
+        # A linear probe reads few examples, and each only once. So the others are not tokenized.
+        few = config.trainable_rule.is_linear_probe
+        train = len(config.passes) * config.per_direction_batch_size if few else None
+        held_out = config.max_eval_samples if few else None
         self._train = self._open(config.task.train, train, config.seed)
         self._held_out = None if config.task.eval is None else self._open(config.task.eval, held_out, held_out=True)
         self._eval_ids = fixed_sample(len(self._held_out or ()), config.max_eval_samples)
@@ -118,6 +120,15 @@ class Task(ABC):
     def batch(self, ids: Iterable[int], step: int = 0) -> Batch:
         """The training examples of those indices, in that order. What is drawn at random depends on the step."""
         return self.collate(self._train, [int(each) for each in ids], training=True)
+
+    def gradient_batches(self, model: Any, ids: npt.NDArray[np.int64], rows: int) -> list[WeightedBatch]:
+        """Batches of `rows` examples whose weighted losses have the task's gradient. `rows` divides `len(ids)`."""
+        return [(self.batch(group), torch.ones(rows)) for group in self.longest_first(ids).reshape(-1, rows)]
+
+    def no_gradient(self) -> DataError:
+        """The error for `gradient_batches` whose gradient is 0 or not finite."""
+        what = "The first examples give no bases for subspace adapters: their loss does not change, or is not finite."
+        return DataError(what, where="task.train", advice="Check the data. With float16, try dtype: bfloat16.")
 
     def eval_batch(self, shard: int) -> Batch:
         """Batch number `shard` of the evaluation, 0 <= shard < eval_batches. They are equally large, or nearly so."""
@@ -192,8 +203,3 @@ def score_of(objective: str, folder: str | None = None) -> Score | None:
         function, identity = import_function(objective, "objective", folder)
         return Score(objective, function, 0.0, identity)
     return {"accuracy": ACCURACY, "f1": F1}.get(objective)
-
-
-def padding_id(tokenizer: PreTrainedTokenizerBase) -> int:
-    """The token to pad with: the tokenizer's own, else its end of text, else 0. Padding is masked: any token does."""
-    return int(next((each for each in (tokenizer.pad_token_id, tokenizer.eos_token_id) if each is not None), 0))

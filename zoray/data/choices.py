@@ -12,19 +12,15 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from zoray.config import MultipleChoiceTask, RunConfig
-from zoray.config.schema import CORE
 from zoray.data.base import Task, score_of
-from zoray.data.encoders.choices import prompt_with_examples
 from zoray.data.examples import Examples
 from zoray.data.tokens import join
 from zoray.forward.loss import Batch
 from zoray.forward.objective import Candidates, Objective
+from zoray.schema import MultipleChoiceTask, RunConfig
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
-
-__all__ = ["Choices", "alike", "prompt_with_examples"]
 
 
 class Choices(Task):
@@ -40,13 +36,14 @@ class Choices(Task):
 
     def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
         super().__init__(config, tokenizer)
-        if config.trainable == CORE and not self.beginning and self.settings.examples != 0:
-            self.warnings.append("Prompts have no answered examples: none fits into half of task.max_length.")
+        trainable = config.trainable_rule
+        if trainable.few_shot_examples and not self.beginning and self.settings.examples != 0:
+            self.warnings.append("Prompts have no few-shot examples: none fits into half of task.max_length.")
         multiple_choice = isinstance(config.task, MultipleChoiceTask)
         self._learns_right_choice = multiple_choice and config.objective == "loss"
         score = score_of(config.objective, config.task.functions_dir)
-        # A core returns a logit for each word, as a classifier does.
-        self.objective = Objective(score) if config.trainable == CORE else Candidates(multiple_choice, score)
+        # A linear probe returns a logit for each word, as a classifier does.
+        self.objective = Objective(score) if trainable.is_linear_probe else Candidates(multiple_choice, score)
 
     def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:
         """See the class."""

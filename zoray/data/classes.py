@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from zoray import stores
-from zoray.config import ClassificationTask, RunConfig
-from zoray.config.prompt import label_text
 from zoray.data.labels import find_label, integer, is_missing, is_score, label_key, no_label, spelling
 from zoray.data.source import Row, class_names, find_files, read_rows
 from zoray.data.tokens import Example, chunks, clipped
 from zoray.errors import DataError, shorten
 from zoray.models.heads import checkpoint_classes
+from zoray.schema import ClassificationTask, RunConfig
+from zoray.schema.prompt import label_text
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from zoray.config import RunConfig
 from zoray.data.base import Task
 from zoray.data.classes import encode_texts, read_classes
 from zoray.data.examples import Example, Examples
 from zoray.data.source import Row
 from zoray.forward.loss import Batch
+from zoray.schema import RunConfig
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from itertools import zip_longest
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -12,13 +11,13 @@ import torch
 from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 
-from zoray.config import RunConfig
 from zoray.data.base import Task, score_of
 from zoray.data.encoders.generation import GenerationEncoder
 from zoray.data.examples import Examples
-from zoray.forward.loss import IGNORED, Batch
+from zoray.forward.loss import Batch
 from zoray.forward.objective import Text
 from zoray.models.seq2seq import generate
+from zoray.schema import RunConfig
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -118,16 +117,3 @@ def _draw(
     shares = (logits.float() / temperature).softmax(1).cumsum(1)
     chosen = torch.tensor(numbers, device=logits.device)[:, None] * shares[:, -1:]
     return torch.full_like(logits, -torch.inf).scatter_(1, torch.searchsorted(shares, chosen), 0.0)
-
-
-class CausalLM(Task):
-    """`kind: causal_lm`. Labels are the tokens themselves; the loss shifts them, as in `transformers`."""
-
-    def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:
-        """Tokens, and the labels of those that are trained."""
-        borders = [row.tolist() for row in examples.lists("start", ids)]
-        batch = self.padded(examples.lists("tokens", ids), torch.tensor([row[0] for row in borders]))
-        for labels, row in zip(batch["labels"], borders, strict=True):
-            for end, start in zip_longest(row[1::2], row[2::2]):  # between the assistant's turns
-                labels[end:start] = IGNORED
-        return batch

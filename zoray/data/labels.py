@@ -8,9 +8,9 @@ from decimal import Decimal
 from functools import lru_cache
 from typing import Any
 
-from zoray.config.prompt import label_text
-from zoray.config.tasks import LabelWordsTask
 from zoray.errors import DataError, shorten
+from zoray.schema.prompt import label_text
+from zoray.schema.tasks import LabelWordsTask
 
 MISSING = frozenset({"", "na", "n/a", "n.a.", "nan", "null", "<na>", "<null>", "(null)", "\\n", "undefined"})
 """Keys of what pandas, R, databases and people write for a missing value."""

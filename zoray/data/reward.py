@@ -6,30 +6,28 @@ import inspect
 import logging
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from functools import partial
 from statistics import pstdev
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+import numpy.typing as npt
 import torch
 from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 
-from zoray.config import RunConfig
-from zoray.data.base import Task
+from zoray.data.base import Task, WeightedBatch
 from zoray.data.examples import Examples
 from zoray.data.generation import Generator
 from zoray.data.messages import Message
 from zoray.data.source import Cells
 from zoray.data.tokens import token_ids
-from zoray.directions.random_signs import Directions
-from zoray.errors import ConfigError
+from zoray.errors import ConfigError, DataError
 from zoray.evaluation import AnswerReport
 from zoray.forward.loss import Batch, RowLosses
 from zoray.forward.objective import Losses, Objective, references
-from zoray.forward.vllm import VllmProber, VllmServer
 from zoray.functions import import_function
-from zoray.models.layer_cores import cores_of
 from zoray.reward_process import RewardProcess
+from zoray.schema import RunConfig
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -58,8 +56,6 @@ class Reward(Task):
         task = self.settings
         write = Generator(tokenizer, self.pad_id, task.max_new_tokens, task.stop, task.temperature)
         self.objective = Rewarded(write, task.reward, task.reward_timeout, task.functions_dir)
-        if config.in_vllm:
-            self.objective.engine = partial(self._in_vllm, config)
         self._check_columns(self.objective)
 
     def batch(self, ids: Iterable[int], step: int = 0) -> Batch:
@@ -104,9 +100,15 @@ class Reward(Task):
         for part in (slice(first, first + rows) for first in range(0, len(ids), rows)):
             yield self.padded(tokens[part], batch["prompt_mask"][part].sum(1)), advantages[part]
 
-    def _in_vllm(self, config: RunConfig, model: nn.Module, directions: Directions) -> VllmProber:
-        server = VllmServer(config, 2 * config.directions_per_pass, self.settings.max_length, cores_of(model))
-        return VllmProber(model, directions, self.objective, server)
+    def gradient_batches(self, model: Any, ids: npt.NDArray[np.int64], rows: int) -> list[WeightedBatch]:
+        """As many of the model's own completions as there are `ids`, weighted by their advantages."""
+        return list(self.sampled_answers(model, ids[: len(ids) // ANSWERS_PER_PROMPT].tolist(), rows))
+
+    def no_gradient(self) -> DataError:
+        """See the base class."""
+        what = "The completions of a prompt all got the same reward, or none. They give no bases for subspace adapters."
+        advice = "Reward what is partly right, or use trainable: {lora: {r: 1, target_modules: all-linear}}."
+        return DataError(what, where="task.reward", advice=advice)
 
     def _check_columns(self, rewarded: Rewarded) -> None:
         """Refuse a reward function that needs a column which the data do not have."""

@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from typing import Any
 
 from zoray import stores
-from zoray.config.tasks import CellKind
 from zoray.data.labels import number_of_label
 from zoray.data.readers import columnar, hub, rules_1
 from zoray.data.readers.columns import Cells, Warn, find_column, short
@@ -22,6 +21,7 @@ from zoray.data.readers.plain_text import CONTINUED, read_text
 from zoray.data.readers.spreadsheet import read_workbook
 from zoray.data.readers.streams import suffix
 from zoray.errors import DataError, reason
+from zoray.schema.tasks import CellKind
 from zoray.stores import File
 
 __all__ = [

@@ -16,7 +16,6 @@ from dataclasses import asdict, dataclass
 import torch
 
 from zoray.errors import ModelError
-from zoray.memory.partitioned import shape_of
 
 BLOCK_BYTES = 32
 """One block of the random generator. Every factor of a direction starts at a multiple of it."""
@@ -118,3 +117,8 @@ def matrix_view(shape: tuple[int, ...]) -> tuple[int, int]:
 def _aligned_bytes(bits: int) -> int:
     """Bytes that hold so many bits, rounded up to whole blocks."""
     return -(-bits // (8 * BLOCK_BYTES)) * BLOCK_BYTES
+
+
+def shape_of(tensor: torch.Tensor) -> tuple[int, ...]:
+    """The shape of a parameter. One that ZeRO-3 has partitioned is empty, and has its shape as `ds_shape`."""
+    return tuple(getattr(tensor, "ds_shape", tensor.shape))

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from zoray.errors import NumericsError
 from zoray.estimators.base import Estimator
@@ -19,8 +19,12 @@ from zoray.ledger.commits import Ranks, float32, make_commit
 from zoray.methods.aggregation import Aggregation, aggregate
 from zoray.methods.base import State, total
 from zoray.methods.muon import orthogonal_update
+from zoray.methods.passes import PassResult
 from zoray.methods.step import StepUpdate
-from zoray.protocol.messages import PassResult
+from zoray.registry import ESTIMATOR_VARIANTS
+from zoray.schema import RunConfig
+from zoray.schema.defaults import noise_factor
+from zoray.schema.section import invalid
 
 if TYPE_CHECKING:
     from torch import nn
@@ -28,6 +32,12 @@ if TYPE_CHECKING:
     from zoray.data.base import Task
     from zoray.forward.loss import Batch
     from zoray.replica import Replica
+
+_RATE = 0.022
+"""The default learning rate. With SmolLM2-135M, 0.014 learns less of E2E in 30 steps, and as much of TREC in 60."""
+
+_STEPS_AT_FULL_RATE = 60
+"""Most of a step is a random walk, which grows as rate * sqrt(steps). So longer runs get a lower rate."""
 
 
 @dataclass(frozen=True)
@@ -42,7 +52,7 @@ class Backprop(Estimator):
         matrices_only: leave embeddings, norms and biases as they are.
         checkpointing: keep only the input of each block, and run the block again in the backward pass.
         seed: of the order of the examples.
-        ranks, units: of each trained parameter, from the ledger's header (see `zoray.backward.plan`).
+        ranks, units: of each trained parameter, from the ledger's header (see `zoray.estimators.sketch_plan`).
         aggregation: see `zoray.methods.aggregation`.
     """
 
@@ -58,6 +68,65 @@ class Backprop(Estimator):
     aggregation: Aggregation = "mean"
 
     more_passes = "raise batch_size or lower per_pass_batch_size"
+    keys: ClassVar[Mapping[str, str | None]] = {
+        "batch_size": "per_direction_batch_size",
+        "per_pass_batch_size": "directions_per_pass",
+        "bytes_per_step": "directions",
+        "aggregation": None,
+        "backprop_blocks": None,
+        "lower_blocks": None,
+        "gradient_checkpointing": None,
+    }
+
+    @classmethod
+    def from_config(cls, config: RunConfig) -> Backprop:
+        """This class, or the hybrid with `lower_blocks: spsa`."""
+        settings: dict[str, Any] = {
+            "batch_size": config.batch_size,
+            "pass_size": config.per_pass_batch_size,
+            "bytes_per_step": config.bytes_per_step,
+            "blocks": config.backprop_blocks,
+            "matrices_only": config.trainable == "full",
+            "checkpointing": config.gradient_checkpointing,
+            "aggregation": config.aggregation,
+            "seed": config.seed,
+        }
+        if config.lower_blocks == "frozen":
+            return cls(**settings)
+        hybrid: Backprop = ESTIMATOR_VARIANTS["hybrid"](
+            **settings, epsilon=config.epsilon, first_rate=config.rate_at(0)
+        )
+        return hybrid
+
+    @classmethod
+    def used_keys(cls, given: Mapping[str, Any]) -> set[str]:
+        """The hybrid reads `epsilon` too."""
+        return {*cls.keys, "epsilon"} if given.get("lower_blocks") == "spsa" else set(cls.keys)
+
+    @classmethod
+    def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
+        """The learning rate, to two digits."""
+        rate = _RATE * noise_factor(given.get("max_steps"), _STEPS_AT_FULL_RATE)
+        return {"learning_rate": float(f"{rate:.2g}")}
+
+    @classmethod
+    def check(cls, config: RunConfig) -> None:
+        """Refuse what has no gradient, and keys that contradict each other."""
+        if not config.task.has_targets:
+            what = f"A {config.task.metric.name} has no gradient, so only spsa can train on it."
+            raise invalid("estimator", what, "Set estimator to spsa.")
+        if config.objective != "loss":
+            what = f"The objective {config.objective} has no gradient, so only spsa can train on it."
+            raise invalid("estimator", what, "Set estimator to spsa, or leave objective out.")
+        if config.aggregation != "mean" and len(config.passes) < 3:
+            what = f"aggregation {config.aggregation} needs 3 passes or more, and a step has {len(config.passes)}."
+            raise invalid("aggregation", what, "Raise batch_size, or lower per_pass_batch_size.")
+        if config.lower_blocks == "spsa" and config.backprop_blocks is None:
+            what = "lower_blocks is spsa, but the backward pass goes through all blocks."
+            raise invalid("lower_blocks", what, "Set backprop_blocks to the number of top blocks.")
+        if not config.gradient_checkpointing and config.memory.kind != "resident":
+            what = f"Without gradient_checkpointing a pass keeps all weights, and memory.kind is {config.memory.kind}."
+            raise invalid("gradient_checkpointing", what, "Leave gradient_checkpointing out.")
 
     @property
     def passes(self) -> list[range]:
@@ -109,7 +178,7 @@ class Backprop(Estimator):
 
     def prepare(self, replica: Replica, batch: Batch) -> dict[str, Any]:
         """Share the bytes among the parameters, and try a backward pass."""
-        from zoray.backward.plan import plan_sketches
+        from zoray.estimators.sketch_plan import plan_sketches
 
         ranks, units = plan_sketches(replica, self.bytes_per_step, self._without_sketch(replica))
         replica.sketcher(batch).check(batch, ranks, self.checkpointing)

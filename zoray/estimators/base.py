@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Self
+from typing import TYPE_CHECKING, Any, Self
+
+from zoray.schema.rules import EstimatorRules
 
 if TYPE_CHECKING:
     from torch import nn
@@ -12,50 +14,13 @@ if TYPE_CHECKING:
     from zoray.data.base import Task
     from zoray.forward.loss import Batch
     from zoray.methods.base import State
+    from zoray.methods.passes import PassResult
     from zoray.methods.step import StepUpdate
-    from zoray.protocol.messages import PassResult
     from zoray.replica import Replica
 
 
-class Estimator(ABC):
-    """Everything about a step that depends on how slopes are measured. It is immutable.
-
-    Attributes:
-        more_passes: what a user changes to give a step more passes.
-    """
-
-    more_passes: ClassVar[str]
-
-    # The shape of a step
-
-    @property
-    @abstractmethod
-    def passes(self) -> list[range]:
-        """What each pass of a step has: numbers of directions, or of examples."""
-
-    @property
-    @abstractmethod
-    def examples(self) -> int:
-        """Examples that a step reads. One that several directions share counts for each."""
-
-    @property
-    @abstractmethod
-    def rows(self) -> int:
-        """Examples in one batch."""
-
-    @property
-    @abstractmethod
-    def pass_sizes(self) -> dict[str, int]:
-        """The keys that make a pass smaller, with their values; the one to lower first comes first."""
-
-    @property
-    @abstractmethod
-    def commit_bytes(self) -> int:
-        """About how many bytes a step adds to the ledger."""
-
-    @abstractmethod
-    def describe(self) -> str:
-        """A step in a few words, for people."""
+class Estimator(EstimatorRules):
+    """Everything about a step that depends on how slopes are measured. It is immutable."""
 
     def runs_alone(self, part: int) -> bool:
         """Whether a pass takes another number of forwards than the others.
@@ -66,7 +31,7 @@ class Estimator(ABC):
 
     # On a replica
 
-    def narrow(self, model: nn.Module, new: Sequence[str]) -> None:  # noqa: B027 (most estimators train everything)
+    def narrow(self, model: nn.Module, new: Sequence[str]) -> None:
         """Freeze what `trainable` has selected and this estimator does not train.
 
         Args:

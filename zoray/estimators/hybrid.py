@@ -15,8 +15,8 @@ from zoray.estimators.two_sided import TwoSided
 from zoray.ledger.commits import make_commit
 from zoray.methods.base import State
 from zoray.methods.curvature import Curvature
+from zoray.methods.passes import PassResult
 from zoray.methods.step import StepUpdate
-from zoray.protocol.messages import PassResult
 
 if TYPE_CHECKING:
     from torch import nn

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from zoray.estimators.spsa import Spsa
-from zoray.methods.step import ProbeResult, one_sided_probe
+from zoray.methods.step import ProbeResult
 
 if TYPE_CHECKING:
     from zoray.data.base import Task
@@ -19,6 +19,11 @@ if TYPE_CHECKING:
 class OneSided(Spsa):
     """One loss for each direction, and one that they share."""
 
+    @property
+    def distinct_examples(self) -> int:
+        """The step's one batch."""
+        return self.batch_size
+
     def batches(self, task: Task, step: int, part: int) -> list[Batch]:
         """The step's one batch, for each direction."""
         return [task.batch(task.of_step(self.seed, step, self.batch_size), step)] * len(self.passes[part])
@@ -27,16 +32,4 @@ class OneSided(Spsa):
         self, replica: Replica, step: int, directions: Sequence[int], batches: Sequence[Batch]
     ) -> list[ProbeResult]:
         """The slope along each direction."""
-        return one_sided_probes(replica, step, directions, batches, self.epsilon)
-
-
-def one_sided_probes(
-    replica: Replica, step: int, directions: Sequence[int], batches: Sequence[Batch], epsilon: float
-) -> list[ProbeResult]:
-    """The slope along each direction. The batches are all equal."""
-    plus = replica.losses([((step, direction), 1) for direction in directions], batches, epsilon)
-    center = replica.center_loss(batches[0])
-    return [
-        one_sided_probe(step, direction, loss, center, epsilon)
-        for direction, loss in zip(directions, plus, strict=True)
-    ]
+        return replica.run_pass(step, directions, batches, self.epsilon, one_sided=True)

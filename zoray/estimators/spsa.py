@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from zoray.estimators.base import Estimator
 from zoray.methods.base import Method, State
 from zoray.methods.mezo import Mezo
+from zoray.methods.passes import PassResult
 from zoray.methods.step import ProbeResult, StepUpdate, decide_commit
-from zoray.protocol.messages import PassResult
+from zoray.registry import ESTIMATOR_VARIANTS
+from zoray.schema import RunConfig
+from zoray.schema.section import invalid
 
 if TYPE_CHECKING:
     from zoray.forward.loss import Batch
@@ -43,6 +46,45 @@ class Spsa(Estimator):
     compiled: bool = False
 
     more_passes = "raise directions or lower directions_per_pass"
+    keys: ClassVar[Mapping[str, str | None]] = {
+        "method": None,
+        "epsilon": None,
+        "directions": "bytes_per_step",
+        "per_direction_batch_size": "batch_size",
+        "directions_per_pass": "per_pass_batch_size",
+    }
+
+    @classmethod
+    def from_config(cls, config: RunConfig) -> Spsa:
+        """The variant that the run's method goes with."""
+        variant: type[Spsa] = ESTIMATOR_VARIANTS[config.method_rule.estimator]
+        return variant(
+            method=config.method_rule,
+            directions=config.directions,
+            directions_per_pass=config.directions_per_pass,
+            batch_size=config.per_direction_batch_size,
+            epsilon=config.epsilon,
+            seed=config.seed,
+            compiled=config.compiled,
+        )
+
+    @classmethod
+    def check(cls, config: RunConfig) -> None:
+        """Refuse a method that lacks something it needs."""
+        method = config.method_rule
+        if config.learning_rate is None and method.default_learning_rate is None:
+            what = f"The best learning rate of method {config.method} depends on the model, and none is given."
+            advice = "Give one; `zoray tune` finds it. Or leave method out, which then needs none."
+            raise invalid("learning_rate", what, advice)
+        if config.directions < method.least_directions:
+            what = f"Method {config.method} compares the directions of a step."
+            raise invalid("directions", what, f"Use at least {method.least_directions} directions.")
+        if method.estimator == "two_sided_with_curvature" and config.objective != "loss":
+            what = f"Method {config.method} needs the curvature of the loss, and the objective is {config.objective}."
+            raise invalid("method", what, "Set method to mezo or fzoo, and give a learning_rate.")
+        if method.repeats_batches and not config.trainable_rule.is_linear_probe:
+            what = f"Method {config.method} needs steps with the same examples, which only a linear probe has."
+            raise invalid("method", what, "Leave method out.")
 
     @abstractmethod
     def probes(

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from zoray.estimators.spsa import Spsa
-from zoray.ledger.commits import float32
-from zoray.methods.step import ProbeResult, two_sided_probe
+from zoray.methods.step import ProbeResult
 
 if TYPE_CHECKING:
     from zoray.data.base import Task
@@ -48,24 +47,11 @@ class TwoSided(Spsa):
     ) -> list[ProbeResult]:
         """The slope along each direction, and the curvature along direction 0."""
         curvature = self.curvature and directions[0] == 0
-        return two_sided_probes(replica, step, directions, batches, self.epsilon, curvature)
+        return replica.run_pass(step, directions, batches, self.epsilon, curvature=curvature)
 
 
-def two_sided_probes(
-    replica: Replica, step: int, directions: Sequence[int], batches: Sequence[Batch], epsilon: float, curvature: bool
-) -> list[ProbeResult]:
-    """The slope along each direction on its batch; with `curvature`, also the curvature along the first one."""
-    addresses = [(step, direction) for direction in directions]
-    points = [(address, sign) for address in addresses for sign in (1, -1)]
-    batch_of_point = [batch for batch in batches for _ in (1, -1)]
-    if curvature:
-        # With a sign of 0, L(theta) comes from the same kernels, so rounding cancels.
-        points.append((addresses[0], 0))
-        batch_of_point.append(batches[0])
-    losses = replica.losses(points, batch_of_point, epsilon)
-    pairs = zip(addresses, losses[::2], losses[1::2], strict=False)
-    probes = [two_sided_probe(*address, plus, minus, epsilon) for address, plus, minus in pairs]
-    if curvature:
-        second_difference = losses[0].loss + losses[1].loss - 2 * losses[-1].loss
-        probes[0] = replace(probes[0], curvature=float32(second_difference / epsilon**2))
-    return probes
+@dataclass(frozen=True)
+class TwoSidedWithCurvature(TwoSided):
+    """`TwoSided` for the methods that need the curvature."""
+
+    curvature: bool = True

@@ -17,10 +17,10 @@ from torch import nn
 from torch.nn import functional
 from torch.utils._pytree import tree_flatten, tree_map, tree_unflatten
 
-from zoray.directions.layout import ParamSpec
+from zoray.directions.layout import ParamSpec, shape_of
 from zoray.forward.rows import RowsInFront, RowsUnclear
 from zoray.forward.slots import Slots
-from zoray.memory.partitioned import gathered, shape_of
+from zoray.memory.partitioned import gathered
 
 Specs = Mapping[nn.Parameter, ParamSpec]
 

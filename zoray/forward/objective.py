@@ -22,7 +22,6 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from zoray.directions.random_signs import Directions
 from zoray.errors import ConfigError, NumericsError, RunError
 from zoray.evaluation import AnswerReport
 from zoray.forward.loss import Batch, RowLosses
@@ -92,9 +91,6 @@ class Objective:
     Args:
         score: what probes maximise in place of minimising the loss.
     """
-
-    engine: Callable[[nn.Module, Directions], Any] | None = None
-    """Makes the prober of a model that runs in another process."""
 
     writes = False
     """Whether passes write text, token by token."""

@@ -73,8 +73,6 @@ def prove(
     Raises:
         ModelError: the model reports a loss that is none that Zoray knows.
     """
-    if objective.engine is not None:
-        return objective.engine(model, directions), Proof(by_row=True, chunked=False, shifted=True)
     plain = evaluator(model, directions, batch, loss, objective)
     losses, plain.objective = plain.run, Objective()  # a proof compares losses, whatever is minimised
     chunked = isinstance(losses, ModelLoss) and losses.head is not None

@@ -11,12 +11,12 @@ import psutil
 import torch
 from torch import nn
 
-from zoray.config import RunConfig
 from zoray.directions.layout import ParamSpec, trainable_parameters
 from zoray.directions.random_signs import Directions
 from zoray.errors import ResourceError
 from zoray.ledger.commits import Commit
 from zoray.memory.partitioned import own_part
+from zoray.schema import RunConfig
 from zoray.update.apply import apply_commits
 from zoray.update.digest import tensor_digest
 from zoray.update.reference import Shard

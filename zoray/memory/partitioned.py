@@ -16,6 +16,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import distributed
 
+from zoray.directions.layout import shape_of as shape_of  # moved
+
 _CONNECT_TIMEOUT = timedelta(minutes=10)
 """Other processes may still be importing their libraries."""
 
@@ -85,11 +87,6 @@ class Part(NamedTuple):
 def is_partitioned(tensor: torch.Tensor | None) -> bool:
     """Whether this process holds only a part of the tensor."""
     return hasattr(tensor, "ds_tensor")
-
-
-def shape_of(tensor: torch.Tensor) -> tuple[int, ...]:
-    """The shape of a parameter, partitioned or not."""
-    return tuple(getattr(tensor, "ds_shape", tensor.shape))
 
 
 def own_part(tensor: Any) -> Part:

@@ -19,10 +19,11 @@ from typing import Any
 import torch
 from torch import distributed, nn
 
+from zoray.directions.layout import shape_of
 from zoray.directions.random_signs import Directions
 from zoray.errors import ConfigError, ModelError, ResourceError
 from zoray.memory.base import Memory
-from zoray.memory.partitioned import gathered, shape_of
+from zoray.memory.partitioned import gathered
 
 _MMAP_THRESHOLD = -3
 """M_MMAP_THRESHOLD in glibc's malloc.h."""

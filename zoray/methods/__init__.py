@@ -1,12 +1,14 @@
 """Published recipes: how the slopes of a step become one coefficient per direction.
 
-| method | paper | what a step does | measured |
-|---|---|---|---|
-| `curvature` | Hutchinson 1989 | SGD scaled by the curvature | one rate for three tasks, near tuned MeZO |
-| `mezo` | Malladi et al. 2023 | SGD; the rate must be tuned | the baseline |
-| `fzoo` | Dang et al. 2025 | SGD on slopes divided by their deviation | lowest loss of all tuned |
-| `evolution` | Qiu et al. 2025 | steps of one length, whatever the rewards' scale | for rewards, see docs/reward.md |
-| `bold_driver` | Vogl et al. 1988 | steps grow while the loss falls | for `trainable: core`, see docs/learning.md |
+| method | paper | what a step does |
+|---|---|---|
+| `curvature` | Hutchinson 1989 | SGD scaled by the curvature |
+| `mezo` | Malladi et al. 2023 | SGD; the rate must be tuned |
+| `fzoo` | Dang et al. 2025 | SGD on slopes divided by their deviation |
+| `evolution` | Qiu et al. 2025 | steps of one length, whatever the scale of the losses |
+| `bold_driver` | Vogl et al. 1988 | steps grow while the loss falls |
+
+docs/methods.md compares them.
 
 A method is a class with one function, `coefficients`. To add one, write a module like `mezo` and add it to `METHODS`.
 These are for SPSA. The sketches of a backward pass become an update in `zoray.methods.muon`.
@@ -22,7 +24,10 @@ from zoray.methods.fzoo import Fzoo
 from zoray.methods.mezo import Mezo
 
 METHODS: dict[str, Method] = {
-    "curvature": Curvature(), "mezo": Mezo(), "fzoo": Fzoo(), "bold_driver": BoldDriver(),
+    "curvature": Curvature(),
+    "mezo": Mezo(),
+    "fzoo": Fzoo(),
+    "bold_driver": BoldDriver(),
     "evolution": Evolution(),
-}  # fmt: skip
+}
 """The values of the configuration's key `method`."""

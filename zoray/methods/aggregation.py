@@ -14,7 +14,7 @@ import numpy.typing as npt
 
 from zoray.ledger.commits import Ranks
 from zoray.methods.muon import Floats, spans_of
-from zoray.protocol.messages import PassSketches
+from zoray.methods.passes import PassSketches
 
 Aggregation = Literal["mean", "trimmed_mean", "median"]
 

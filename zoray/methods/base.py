@@ -37,13 +37,15 @@ class Method(ABC):
     The update is theta <- theta - learning_rate / K * sum_k c_k z_k.
 
     Attributes:
-        estimator: the one that the recipe goes with, by its name in `zoray.estimators.SPSA_ESTIMATORS`.
+        estimator: the one that the recipe goes with, by its name in `zoray.registry.ESTIMATOR_VARIANTS`.
         repeats_batches: compares the losses of steps, which must all have the same examples.
+        least_directions: that a step must have.
         default_learning_rate: None if the user must choose one.
     """
 
     estimator: ClassVar[str] = "two_sided"
     repeats_batches: ClassVar[bool] = False
+    least_directions: ClassVar[int] = 1
     default_learning_rate: ClassVar[float | None] = None
 
     @abstractmethod

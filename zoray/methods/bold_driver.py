@@ -1,6 +1,7 @@
 """The bold driver: descent whose steps grow while the loss falls (Vogl et al. 1988, Battiti 1989).
 
-It needs steps that all measure the loss on the same examples, as those of `trainable: core` do.
+It needs steps that all measure the loss on the same examples, as those of `trainable: head` do. `curvature`
+does not suit a linear probe: along one direction, the curvature can be 1,000 times too small.
 """
 
 from __future__ import annotations
@@ -8,7 +9,10 @@ from __future__ import annotations
 from zoray.ledger.commits import float32
 from zoray.methods.base import Method, Slopes, State
 
-_FASTER, _SLOWER = 1.1, 0.5
+_FASTER = 1.1
+"""Runs end alike from any first rate between 0.1 and 2. Growing by 1.5 is unstable on TREC."""
+
+_SLOWER = 0.5
 
 
 class BoldDriver(Method):

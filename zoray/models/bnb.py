@@ -11,12 +11,12 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from zoray.config import RunConfig
 from zoray.forward.perturbed_model import replaced_forwards
 from zoray.models.source import digest_of, weight_files
+from zoray.schema import RunConfig
 
-_CORE_HEADS = ["classifier", "pre_classifier", "score"]
-_HEADS = [*_CORE_HEADS, "head", r"(.*\.)?(classification_head|pooler|sequence_summary)", "logits_proj"]
+_PLAIN_HEADS = ["classifier", "pre_classifier", "score"]
+_HEADS = [*_PLAIN_HEADS, "head", r"(.*\.)?(classification_head|pooler|sequence_summary)", "logits_proj"]
 """The modules of classifiers that may be new, or trained. They are not quantized."""
 
 _CHECKPOINT = "zoray_checkpoint_digest"
@@ -30,7 +30,7 @@ def quantization_arguments(config: RunConfig, device: str) -> dict[str, Any]:
         return {}
     # It warns of a cast to float16 in each call of each 8-bit layer.
     logging.getLogger("bitsandbytes.autograd._functions").setLevel(logging.ERROR)
-    heads = _HEADS if config.model_rules > 1 else _CORE_HEADS if config.has_core else None
+    heads = _HEADS if config.model_rules > 1 else _PLAIN_HEADS if config.trainable_rule.is_linear_probe else None
     settings = BitsAndBytesConfig(  # type: ignore[no-untyped-call]
         load_in_4bit=config.quantization.bits == 4,
         load_in_8bit=config.quantization.bits == 8,

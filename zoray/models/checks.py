@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import nn
 
-from zoray.config import RunConfig
 from zoray.errors import ConfigError, ModelError, reason, shorten
-from zoray.memory.partitioned import shape_of
 from zoray.models.seq2seq import check_seq2seq, is_seq2seq
-
-if TYPE_CHECKING:
-    from zoray.data.base import Task
+from zoray.schema import RunConfig
 
 
 def require_kind(config: RunConfig, settings: Any, auto: Any) -> None:
@@ -98,17 +94,6 @@ def check_lengths(config: RunConfig, model: nn.Module) -> None:
             f"task.max_length is {config.task.max_length}, but {config.model} takes at most {limit} tokens.",
             where="task.max_length",
             advice=f"Set task.max_length to {limit} or less.",
-        )
-
-
-def check_tokens(task: Task, model: nn.Module) -> None:
-    """Raise ModelError if the data have tokens that the model has no embedding for."""
-    rows = shape_of(model.get_input_embeddings().weight)[0]  # type: ignore[operator]
-    if task.largest_token >= rows:
-        raise ModelError(
-            f"The tokenizer makes token {task.largest_token}, but the model has embeddings for {rows} tokens.",
-            where="model",
-            advice="Use the tokenizer the model was made with, or resize its embeddings.",
         )
 
 

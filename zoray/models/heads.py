@@ -6,9 +6,9 @@ import unicodedata
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
-from zoray.config import RunConfig
 from zoray.errors import shorten
 from zoray.models.source import read_config
+from zoray.schema import RunConfig
 
 if TYPE_CHECKING:
     from torch import nn

@@ -16,7 +16,8 @@ import torch
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from zoray.memory.partitioned import is_partitioned, own_part, shape_of
+from zoray.directions.layout import shape_of
+from zoray.memory.partitioned import is_partitioned, own_part
 
 _USUAL_DEVIATION = 0.02
 

@@ -8,12 +8,12 @@ import torch
 from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 
-from zoray.config import RunConfig
-from zoray.data.base import padding_id
+from zoray.directions.layout import shape_of
 from zoray.forward.loss import IGNORED, Batch
 from zoray.forward.model_loss import ModelLoss
-from zoray.memory.partitioned import shape_of
 from zoray.models.checks import max_positions
+from zoray.models.source import padding_id
+from zoray.schema import RunConfig
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

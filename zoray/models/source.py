@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 from filelock import FileLock
 
 from zoray import stores
-from zoray.config import RunConfig
 from zoray.errors import ModelError, reason, shorten
 from zoray.models.hub import WEIGHTS, cached_commit, find_snapshot
+from zoray.schema import RunConfig
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -102,6 +102,12 @@ def load_tokenizer(config: RunConfig) -> PreTrainedTokenizerBase:
             advice="Save the tokenizer into the folder of the model (tokenizer.save_pretrained).",
         ) from error
     return tokenizer
+
+
+def padding_id(tokenizer: PreTrainedTokenizerBase) -> int:
+    """The token to pad with: the tokenizer's own, else its end of text, else 0. Padding is masked: any token does."""
+    tokens = (tokenizer.pad_token_id, tokenizer.eos_token_id)
+    return int(next((token for token in tokens if token is not None), 0))
 
 
 def local_folder(config: RunConfig) -> Path:

@@ -16,8 +16,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from itertools import combinations
 
+from zoray.methods.passes import PassResult
 from zoray.protocol.assign import discard_results, give, release
-from zoray.protocol.messages import Action, Answer, Avoid, Finish, Item, Kind, PassResult, Rewind, Warn
+from zoray.protocol.messages import Action, Answer, Avoid, Finish, Item, Kind, Rewind, Warn
 from zoray.protocol.state import Phase, Result, State, Unchecked
 from zoray.protocol.tolerance import Tolerance
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 
 from zoray.errors import NumericsError
-from zoray.evaluation import Evaluation
+from zoray.evaluation import LOSS, Evaluation
+from zoray.methods.passes import PassResult
 from zoray.protocol.checks import check_passes, note_unchecked
 from zoray.protocol.digests import awaits_digest, compare_digests, keep_digests
-from zoray.protocol.messages import Action, AppendCommit, Finish, PassResult, Report, StepRecord, Warn
+from zoray.protocol.messages import Action, AppendCommit, Finish, Report, StepRecord, Warn
 from zoray.protocol.state import Phase, State, open_step
 
 MAX_SKIPPED_STEPS = 5
@@ -53,7 +54,8 @@ def committed(state: State, step: int, now: float, actions: list[Action]) -> Non
     note_unchecked(state)
     state.skipped = 0 if commit.applied else state.skipped + 1
     if state.skipped:
-        why = "no answer has a reward" if state.settings.rewards else "none of its losses is finite"
+        metric = state.settings.metric
+        why = "none of its losses is finite" if metric == LOSS else f"no answer has a {metric.name}"
         text = f"step {step} is skipped: {why}"
         actions.append(Warn(f"{text} ({state.skipped} in a row, {MAX_SKIPPED_STEPS} end the run)"))
     state.replay_seconds += record.apply_seconds / max(1, record.processes)
@@ -89,9 +91,10 @@ def give_up(state: State, actions: list[Action]) -> None:
     """End a run whose losses are not finite any more, or never were."""
     step, skipped = state.step, state.skipped
     state.phase = Phase.FINISHED
-    if state.settings.rewards:
-        text = f"no answer had a reward in the last {skipped} steps"
-        advice = "the run's log says why: mend the reward function or what it asks, then resume"
+    metric = state.settings.metric
+    if metric != LOSS:
+        text = f"no answer had a {metric.name} in the last {skipped} steps"
+        advice = f"the run's log says why: fix the {metric.name} function or what it asks, then resume"
     elif skipped >= step:
         text = f"no loss was finite from the first step on ({skipped} steps)"
         advice = "the model gives NaN before any update: try dtype float32 or a smaller epsilon, and check the data"

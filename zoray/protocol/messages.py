@@ -6,20 +6,15 @@ also twice or late.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import IntEnum
 from typing import Literal, NamedTuple
 
 from zoray.errors import ConfigError, ZorayError
 from zoray.evaluation import Evaluation
-from zoray.ledger.commits import Commit, float32
-from zoray.methods.base import mean, mean_square
-from zoray.methods.step import ProbeResult, StepUpdate, quantize
-
-NO_SLOPE = -128
-"""Stands for a slope that is not finite."""
+from zoray.ledger.commits import Commit
+from zoray.methods.passes import PassResult
+from zoray.methods.step import StepUpdate
 
 
 class Kind(IntEnum):
@@ -41,65 +36,6 @@ class Item(NamedTuple):
     def __str__(self) -> str:
         part = {Kind.PASS: f" {self.part}", Kind.EVAL: f" batch {self.part}"}.get(self.kind, "")
         return f"{self.kind.name.lower()}{part} of step {self.step}"
-
-
-@dataclass(frozen=True, slots=True)
-class PassSketches:
-    """The sketches of the gradient of a batch's summed loss.
-
-    Attributes:
-        targets: how many losses were summed. 0 if the loss or the gradient is not finite; the rest is then empty.
-        scales: a float32 for each trained parameter.
-        slopes: int8, in units of their parameter's scale, one sketch after the other.
-    """
-
-    targets: int
-    scales: bytes = field(repr=False)
-    slopes: bytes = field(repr=False)
-
-
-@dataclass(frozen=True, slots=True)
-class PassResult:
-    """Result of a pass; numbers that are unknown are NaN.
-
-    Attributes:
-        slopes: of each direction, one byte, in units of `scale`; `NO_SLOPE` if its loss is not finite.
-        noise: root of the mean square of the directions' noise (see `ProbeResult`).
-        loss: mean of the directions' finite losses.
-        curvature: along the first direction.
-        apply_seconds, probe_seconds: time that applying commits and the pass itself took.
-        sketches: of a backward pass.
-    """
-
-    slopes: tuple[int, ...]
-    scale: float
-    loss: float
-    noise: float = math.nan
-    curvature: float = math.nan
-    apply_seconds: float = 0.0
-    probe_seconds: float = 0.0
-    sketches: PassSketches | None = None
-
-    @staticmethod
-    def of(results: Sequence[ProbeResult], apply_seconds: float = 0.0, probe_seconds: float = 0.0) -> PassResult:
-        """What a replica sends of the results of a pass."""
-        is_finite = [math.isfinite(each.slope) and math.isfinite(each.loss) for each in results]
-        finite = [each for each, known in zip(results, is_finite, strict=True) if known]
-        factors, scale = quantize([each.slope for each in finite])
-        remaining = iter(factors)
-        slopes = tuple(next(remaining) if known else NO_SLOPE for known in is_finite)
-        loss = float32(mean([each.loss for each in finite])) if finite else math.nan
-        noises = [each.noise for each in finite if each.noise is not None and math.isfinite(each.noise)]
-        noise = float32(math.sqrt(mean_square(noises))) if noises and len(noises) == len(finite) else math.nan
-        curvature = math.nan if results[0].curvature is None else results[0].curvature
-        return PassResult(slopes, float32(scale), loss, noise, curvature, apply_seconds, probe_seconds)
-
-    def probes(self, step: int, first: int) -> list[ProbeResult]:
-        """The results of directions `first`, `first` + 1, ... of `step`, as far as the coordinator knows them."""
-        slopes = [math.nan if each == NO_SLOPE else float32(each * self.scale) for each in self.slopes]
-        return [
-            ProbeResult(step, first + k, slope, self.loss, self.noise, self.curvature) for k, slope in enumerate(slopes)
-        ]
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,7 @@ from statistics import median
 from typing import Any, NamedTuple
 
 from zoray.estimators.base import Estimator
+from zoray.evaluation import LOSS, Metric
 from zoray.methods.step import StepUpdate
 from zoray.protocol.messages import Counters, Item, Kind, Payload
 from zoray.protocol.tolerance import Tolerance
@@ -31,7 +32,7 @@ class Settings:
         eval_batches: pieces of one evaluation; 0: there is no evaluation.
         snapshot_patience: a snapshot is not late before this time. Object stores can be slow.
         keeps_batches: every step has the same batches, and a replica that has read one runs it again in no time.
-        rewards: losses are negative rewards.
+        metric: what the loss stands for, in messages.
         compiles: replicas compile passes, once for each shape. That takes minutes.
         check_share, tolerance: of the time that goes into repeating passes, and how far their results may differ.
     """
@@ -45,7 +46,7 @@ class Settings:
     save_steps: int | None = None
     snapshot_patience: float = 0.0
     keeps_batches: bool = False
-    rewards: bool = False
+    metric: Metric = LOSS
     compiles: bool = False
     check_share: float = 0.0
     tolerance: Tolerance = field(default_factory=Tolerance)

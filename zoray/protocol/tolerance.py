@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from zoray.protocol.messages import NO_SLOPE, PassResult, PassSketches
+from zoray.methods.passes import NO_SLOPE, PassResult, PassSketches
 
 _BY_BITS = {32: (1e-5, 0.05), 16: (1e-2, 0.3)}
 """Rounding error of a loss, as a share of the loss or of 1, and that of a pass's slopes, as a share of their norm."""

@@ -21,7 +21,8 @@ from collections.abc import Iterator
 from zoray.errors import RunError
 from zoray.evaluation import Evaluation
 from zoray.ledger.commits import HEADER_SIZE, Commit, float32, read_header
-from zoray.protocol.messages import Answer, DigestValue, Failed, Item, Kind, PassResult, PassSketches, Payload
+from zoray.methods.passes import PassResult, PassSketches
+from zoray.protocol.messages import Answer, DigestValue, Failed, Item, Kind, Payload
 
 _ITEM = struct.Struct("<BII")
 _PASS = struct.Struct("<4f2e")

@@ -2,27 +2,17 @@
 
 from __future__ import annotations
 
+from pkgutil import resolve_name
 from typing import TYPE_CHECKING
 
-from zoray.config import CausalLMTask, GenerationTask, LabelWordsTask, MultipleChoiceTask, RewardTask, RunConfig
 from zoray.data.encoders.base import Encoder
-from zoray.data.encoders.causal import CausalEncoder
-from zoray.data.encoders.choices import ChoicesEncoder
-from zoray.data.encoders.generation import GenerationEncoder
-from zoray.data.encoders.reward import RewardEncoder
+from zoray.schema import RunConfig
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-_ENCODERS: dict[type, type[Encoder]] = {
-    CausalLMTask: CausalEncoder,
-    GenerationTask: GenerationEncoder,
-    LabelWordsTask: ChoicesEncoder,
-    MultipleChoiceTask: ChoicesEncoder,
-    RewardTask: RewardEncoder,
-}
-
 
 def make_encoder(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> Encoder:
     """The encoder of a run's task. That of a classification with a head only reads rows."""
-    return _ENCODERS.get(type(config.task), Encoder)(config, tokenizer)
+    encoder: Encoder = resolve_name(config.task.encoder)(config, tokenizer)
+    return encoder

@@ -6,14 +6,15 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from zoray.config import RunConfig
-from zoray.config.prompt import columns, evaluate, render, sole_expression
 from zoray.data.messages import Chat, is_chat, parsed_chat, plain_texts
+from zoray.data.seq2seq import encode_pairs
 from zoray.data.source import Cells, Row, find_column, read_rows
 from zoray.data.template import ChatTemplate
 from zoray.data.tokens import Example, clipped, clipped_prompt, encode_answers, encode_chats
 from zoray.errors import DataError
-from zoray.models.seq2seq import encode_pairs, is_seq2seq
+from zoray.models.seq2seq import is_seq2seq
+from zoray.schema import RunConfig
+from zoray.schema.prompt import columns, evaluate, render, sole_expression
 from zoray.stores import File
 
 if TYPE_CHECKING:

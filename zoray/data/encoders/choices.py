@@ -8,20 +8,18 @@ from functools import cached_property
 from os.path import commonprefix
 from typing import TYPE_CHECKING, Any
 
-from zoray.config import LabelWordsTask, RunConfig
-from zoray.config.prompt import evaluate
-from zoray.config.schema import CORE
 from zoray.data.encoders.base import Encoder, Pair
 from zoray.data.labels import find_label, number_of_label
 from zoray.data.messages import Chat, alternatives, is_chat, parsed_chat
 from zoray.data.source import Cells, Row, find_files
 from zoray.data.tokens import Example, chunks, clipped, join, token_ids
 from zoray.errors import DataError
+from zoray.schema import LabelWordsTask, RunConfig
+from zoray.schema.prompt import evaluate
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-_CORE_EXAMPLES = 4
 _ROWS = 2000
 """Rows from which examples for the prompt are taken."""
 
@@ -134,7 +132,7 @@ def prompt_with_examples(config: RunConfig, tokenizer: PreTrainedTokenizerBase) 
     There are as many for each label, and at least one. They take at most half of `max_length`.
     """
     task: Any = config.task
-    count = task.examples if task.examples is not None else _CORE_EXAMPLES if config.trainable == CORE else 0
+    count = task.examples if task.examples is not None else config.trainable_rule.few_shot_examples
     chosen = ""
     texts: dict[str, list[str]] = {label: [] for label in task.label_words}
     of_each = -(-count // len(texts))

@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 
-from zoray.config import GenerationTask
-from zoray.config.prompt import evaluate
 from zoray.data.encoders.base import Encoder
 from zoray.data.source import Cells, Row
 from zoray.data.tokens import Example, chunks
 from zoray.errors import DataError
+from zoray.schema import GenerationTask
+from zoray.schema.prompt import evaluate
 
 
 class GenerationEncoder(Encoder):

@@ -18,9 +18,9 @@ import pyarrow as pa
 import pyarrow.parquet
 
 from zoray import stores
-from zoray.config.tasks import CellKind
 from zoray.data.readers.columns import Cells
 from zoray.errors import DataError, reason
+from zoray.schema.tasks import CellKind
 from zoray.stores import File
 
 _COMPRESSED = (".gz", ".bz2", ".zst")

@@ -1,0 +1,25 @@
+"""`kind: causal_lm`, and the batches of any task whose examples are tokens with spans to learn."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import zip_longest
+
+import torch
+
+from zoray.data.base import Task
+from zoray.data.examples import Examples
+from zoray.forward.loss import IGNORED, Batch
+
+
+class CausalLM(Task):
+    """`kind: causal_lm`. Labels are the tokens themselves; the loss shifts them, as in `transformers`."""
+
+    def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:
+        """Tokens, and the labels of those that are trained."""
+        borders = [row.tolist() for row in examples.lists("start", ids)]
+        batch = self.padded(examples.lists("tokens", ids), torch.tensor([row[0] for row in borders]))
+        for labels, row in zip(batch["labels"], borders, strict=True):
+            for end, start in zip_longest(row[1::2], row[2::2]):  # between the assistant's turns
+                labels[end:start] = IGNORED
+        return batch

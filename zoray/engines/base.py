@@ -1,0 +1,41 @@
+"""The default engine, which is also the interface of the others."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from zoray.schema.rules import EngineRules
+
+if TYPE_CHECKING:
+    import psutil
+    from torch import nn
+
+    from zoray.models.checkpoint import Checkpoint
+    from zoray.replica import MakeProber
+
+
+class Engine(EngineRules):
+    """Runs the model with `transformers`, in the replica's own process."""
+
+    def load_base(self, labels: Mapping[str, Any]) -> Checkpoint:
+        """The base model, as far as a replica has it. `labels` are the arguments of `load_checkpoint`."""
+        from zoray.models.checkpoint import load_checkpoint
+
+        return load_checkpoint(self.config, **labels)
+
+    def release_base(self, model: nn.Module) -> None:
+        """Drop what a replica does not need of the base model, once the trained parameters are chosen."""
+
+    def runnable_model(self, model: nn.Module) -> nn.Module:
+        """A replica's model in a form that this process can run, also backward."""
+        return model
+
+    @property
+    def make_prober(self) -> MakeProber | None:
+        """The argument `engine` of a `Replica`; None if the replica runs its model itself."""
+        return None
+
+    def processes(self) -> list[psutil.Process]:
+        """The other processes that compute for this replica."""
+        return []

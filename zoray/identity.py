@@ -1,0 +1,174 @@
+"""What replicas must have in common to share a ledger, and which model, data and configuration a ledger belongs to.
+
+The checks raise a `RunError` or a `LedgerError` that names the first difference.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, replace
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import zoray
+from zoray import __version__
+from zoray.errors import LedgerError, RunError
+from zoray.functions import SOURCE
+from zoray.schema import RunConfig, fixed_keys
+
+if TYPE_CHECKING:
+    # These need torch, and the coordinator does without it.
+    from zoray.data.base import Task
+    from zoray.replica import Replica
+
+
+_WORDS = {
+    "version": "version of Zoray",
+    "code": "code of Zoray",
+    "config": "configuration",
+    "base": "base model",
+    "layout": "set of trainable parameters",
+    "data": "training data",
+    "proof": "way to run the model",
+    "objective": "objective",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """What decides the numbers a replica computes.
+
+    Attributes:
+        version: of Zoray.
+        code: digest (hex) of the sources of `zoray`.
+        config: digest (hex) of the keys of the configuration that change the numbers.
+        base: digest (hex) of the base model with new heads and adapters.
+        layout: digest (hex) of the trainable parameters' names, shapes and dtypes.
+        data: digest (hex) of the tokenised training data.
+        proof: how the model is run, as the JSON of a `zoray.forward.proof.Proof`.
+        objective: what the probes minimise; of a user's function, with a digest of its source.
+    """
+
+    version: str
+    code: str
+    config: str
+    base: str
+    layout: str
+    data: str
+    proof: dict[str, Any]
+    objective: str = "loss"
+
+    def check(self, other: Identity, who: str) -> None:
+        """Refuse the replica `who`, whose identity is `other`, if it differs."""
+        for field, word in _WORDS.items():
+            mine, theirs = getattr(self, field), getattr(other, field)
+            if mine != theirs:
+                raise RunError(
+                    f"{who} has another {word}: {theirs}, not {mine}.",
+                    where=f"handshake, {field}",
+                    advice="every machine must have the same files and the same version of Zoray",
+                )
+
+
+def identify(replica: Replica, data: str, config: RunConfig) -> Identity:
+    """The identity of a replica at step 0, after `Estimator.prepare`; `data` is the digest of the training data."""
+    return Identity(
+        version=__version__,
+        code=code_digest(),
+        config=_config_digest(config),
+        base=f"{replica.base_digest():016x}",
+        layout=replica.layout.identity,
+        data=data,
+        proof=json.loads(json.dumps(asdict(replace(replica.proof, reasons=())))) if replica.proof else {},
+        objective=replica.objective.identity,
+    )
+
+
+def check_newcomer(identity: Identity, config: RunConfig, who: str) -> None:
+    """Refuse a replica whose process has other code or another configuration than this process."""
+    replace(identity, version=__version__, code=code_digest(), config=_config_digest(config)).check(identity, who)
+
+
+@cache
+def code_digest() -> str:
+    """Short digest (hex) of the sources of the package `zoray`."""
+    found, root = hashlib.sha256(), Path(zoray.__file__).parent
+    for path in sorted(root.rglob("*.py")):
+        found.update(path.relative_to(root).as_posix().encode() + b"\0" + path.read_bytes() + b"\0")
+    return found.hexdigest()[:16]
+
+
+def _config_digest(config: RunConfig) -> str:
+    return hashlib.sha256(json.dumps(fixed_keys(config), sort_keys=True).encode()).hexdigest()[:16]
+
+
+def ledger_header(
+    config: RunConfig, identity: Identity, task: Task, core: bytes = b"", prepared: Mapping[str, Any] | None = None
+) -> dict[str, Any]:
+    """The header of a new ledger; `core` is the run's core.safetensors, `prepared` is from `Estimator.prepare`."""
+    return {
+        **(prepared or {}),
+        **({"scale": hashlib.sha256(core).hexdigest()} if core else {}),
+        "run_seed": config.seed,
+        "identity": _recorded(identity),
+        "labels": {"num_labels": task.num_labels, "id2label": task.id2label},
+        "mathematics": fixed_keys(config),
+    }
+
+
+def check_header(header: Mapping[str, Any], identity: Identity, config: RunConfig, where: str) -> None:
+    """Refuse to continue a ledger with another model, other data, or a configuration that changes the numbers."""
+    old = {"estimator": "spsa", **header["mathematics"]}
+    new = {"estimator": config.estimator, **fixed_keys(config)}
+    for key in sorted(old.keys() & new.keys()):
+        if old[key] != new[key]:
+            raise LedgerError(
+                f"The run was made with {key} = {old[key]!r}, not {new[key]!r}; that would change what it computes.",
+                where=f"{where}, {key}",
+                advice=f"resume with {key}={old[key]}, or start a new run",
+            )
+    found = _recorded(identity)
+    _check_recorded(header, {field: found[field] for field in sorted(found.keys() - {"version"})}, where)
+
+
+def _recorded(identity: Identity) -> dict[str, Any]:
+    """What a ledger keeps. Another version of Zoray, or of a user's function, may continue the run."""
+    facts = asdict(identity)
+    del facts["code"], facts["config"]
+    return {**facts, "objective": identity.objective.partition(SOURCE)[0]}
+
+
+def has_base(header: Mapping[str, Any], replica: Replica) -> bool:
+    """Whether a replica at step 0 has the weights that a ledger began with."""
+    return bool(header["identity"]["base"] == f"{replica.base_digest():016x}")
+
+
+def check_base(header: Mapping[str, Any], replica: Replica, where: str) -> None:
+    """Refuse to replay a ledger onto another base model."""
+    _check_recorded(header, {"base": f"{replica.base_digest():016x}", "layout": replica.layout.identity}, where)
+
+
+def _check_recorded(header: Mapping[str, Any], found: Mapping[str, Any], where: str) -> None:
+    for field, value in found.items():
+        if header["identity"][field] != value:
+            raise LedgerError(
+                f"The ledger belongs to another {_WORDS[field]}: {header['identity'][field]}, not {value}.",
+                where=f"{where}, identity.{field}",
+                advice=_advice(header, field),
+            )
+
+
+def _advice(header: Mapping[str, Any], field: str) -> str:
+    advice = "use the model and the data it was made with (see the run's config.yaml), or start a new run"
+    if field != "base":
+        return advice
+    advice += "; model=FOLDER or revision=COMMIT names other files"
+    keys = header.get("mathematics", {})
+    classes = header.get("labels", {}).get("num_labels")
+    has_new_weights = classes or "trainable.lora.r" in keys or "quantization.bits" in keys
+    if "model_rules" not in keys and has_new_weights:
+        advice += ". Its first weights depend on the machine (model_rules: 1): try one of the kind that trained it"
+    return advice

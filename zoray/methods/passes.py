@@ -1,0 +1,73 @@
+"""The result of a pass, as a replica sends it: one byte for each slope."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from zoray.ledger.commits import float32
+from zoray.methods.base import mean, mean_square
+from zoray.methods.step import ProbeResult, quantize
+
+NO_SLOPE = -128
+"""Stands for a slope that is not finite."""
+
+
+@dataclass(frozen=True, slots=True)
+class PassSketches:
+    """The sketches of the gradient of a batch's summed loss.
+
+    Attributes:
+        targets: how many losses were summed. 0 if the loss or the gradient is not finite; the rest is then empty.
+        scales: a float32 for each trained parameter.
+        slopes: int8, in units of their parameter's scale, one sketch after the other.
+    """
+
+    targets: int
+    scales: bytes = field(repr=False)
+    slopes: bytes = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class PassResult:
+    """Result of a pass; numbers that are unknown are NaN.
+
+    Attributes:
+        slopes: of each direction, one byte, in units of `scale`; `NO_SLOPE` if its loss is not finite.
+        noise: root of the mean square of the directions' noise (see `ProbeResult`).
+        loss: mean of the directions' finite losses.
+        curvature: along the first direction.
+        apply_seconds, probe_seconds: time that applying commits and the pass itself took.
+        sketches: of a backward pass.
+    """
+
+    slopes: tuple[int, ...]
+    scale: float
+    loss: float
+    noise: float = math.nan
+    curvature: float = math.nan
+    apply_seconds: float = 0.0
+    probe_seconds: float = 0.0
+    sketches: PassSketches | None = None
+
+    @staticmethod
+    def of(results: Sequence[ProbeResult], apply_seconds: float = 0.0, probe_seconds: float = 0.0) -> PassResult:
+        """What a replica sends of the results of a pass."""
+        is_finite = [math.isfinite(probe.slope) and math.isfinite(probe.loss) for probe in results]
+        finite = [probe for probe, known in zip(results, is_finite, strict=True) if known]
+        factors, scale = quantize([probe.slope for probe in finite])
+        remaining = iter(factors)
+        slopes = tuple(next(remaining) if known else NO_SLOPE for known in is_finite)
+        loss = float32(mean([probe.loss for probe in finite])) if finite else math.nan
+        noises = [probe.noise for probe in finite if probe.noise is not None and math.isfinite(probe.noise)]
+        noise = float32(math.sqrt(mean_square(noises))) if noises and len(noises) == len(finite) else math.nan
+        curvature = math.nan if results[0].curvature is None else results[0].curvature
+        return PassResult(slopes, float32(scale), loss, noise, curvature, apply_seconds, probe_seconds)
+
+    def probes(self, step: int, first: int) -> list[ProbeResult]:
+        """The results of directions `first`, `first` + 1, ... of `step`, as far as the coordinator knows them."""
+        slopes = [math.nan if factor == NO_SLOPE else float32(factor * self.scale) for factor in self.slopes]
+        return [
+            ProbeResult(step, first + k, slope, self.loss, self.noise, self.curvature) for k, slope in enumerate(slopes)
+        ]

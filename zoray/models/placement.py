@@ -1,0 +1,37 @@
+"""Spreads a model that is too large for one GPU over several, for a few passes in one process."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache
+
+import torch
+from torch import nn
+
+from zoray.forward.rows import blocks_of
+from zoray.models.linear import linear_shape
+
+
+def split_across_devices(model: nn.Module, devices: Sequence[str]) -> None:
+    """Divide the blocks' linear layers and experts among devices, and move all else to the first device.
+
+    A layer returns its output to the first device, so other code sees a model on one device.
+    """
+    from accelerate.hooks import AlignDevicesHook, add_hook_to_module
+
+    @cache  # tied weights stay tied
+    def moved(tensor: torch.Tensor, device: str) -> torch.Tensor:
+        return nn.Parameter(tensor.to(device), False) if type(tensor) is nn.Parameter else tensor.to(device)
+
+    blocks = blocks_of(model)
+    device_map: dict[nn.Module, str] = {}
+    for number, block in enumerate(blocks):
+        for module in block.modules():
+            if linear_shape(module) or type(module).__name__.endswith("Experts"):
+                device_map |= dict.fromkeys(module.modules(), devices[number * len(devices) // len(blocks)])
+    for module in model.modules():
+        device = device_map.get(module, devices[0])
+        for name, tensor in [*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)]:
+            setattr(module, name, moved(tensor, device))
+        if device != devices[0]:
+            add_hook_to_module(module, AlignDevicesHook(torch.device(device), io_same_device=True))

@@ -1,0 +1,73 @@
+"""The tasks, trainables, estimators and engines that a run file can name. docs/extending.md shows how to add one.
+
+The classes are named by text, as entry points are, and imported when a run uses them. So `zoray.schema` can ask them
+for their defaults and checks, although they are built on it. Methods depend on nothing: see `zoray.methods.METHODS`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from pkgutil import resolve_name
+from typing import Any
+
+
+class Registry(Mapping[str, Any]):
+    """Classes by name.
+
+    Attributes:
+        paths: `package.module:Class` for each name.
+    """
+
+    def __init__(self, **paths: str) -> None:
+        self.paths = paths
+
+    def __getitem__(self, name: str) -> Any:
+        return resolve_name(self.paths[name])
+
+    def __contains__(self, name: object) -> bool:
+        return name in self.paths
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.paths)
+
+    def __len__(self) -> int:
+        return len(self.paths)
+
+
+TASKS = Registry(
+    causal_lm="zoray.schema.tasks.causal:CausalLMTask",
+    classification="zoray.schema.tasks.classification:ClassificationTask",
+    prompted="zoray.schema.tasks.classification:LabelWordsTask",
+    multiple_choice="zoray.schema.tasks.multiple_choice:MultipleChoiceTask",
+    generation="zoray.schema.tasks.generation:GenerationTask",
+    reward="zoray.schema.tasks.reward:RewardTask",
+)
+"""By `task.kind`. `prompted` is no kind of its own: it stands for a classification with a prompt."""
+
+TRAINABLES = Registry(
+    full="zoray.trainables.weights:Weights",
+    lora="zoray.trainables.lora:Lora",
+    head="zoray.trainables.head:Head",
+    subspace="zoray.trainables.subspace:Subspace",
+)
+"""By `trainable`. Any other text selects weights, as `full` does."""
+
+ESTIMATORS = Registry(
+    spsa="zoray.estimators.spsa:Spsa",
+    backprop="zoray.estimators.backprop:Backprop",
+)
+"""By `estimator`."""
+
+ESTIMATOR_VARIANTS = Registry(
+    two_sided="zoray.estimators.two_sided:TwoSided",
+    two_sided_with_curvature="zoray.estimators.two_sided:TwoSidedWithCurvature",
+    one_sided="zoray.estimators.one_sided:OneSided",
+    hybrid="zoray.estimators.hybrid:Hybrid",
+)
+"""Those that other keys choose: `Method.estimator` for SPSA, and `lower_blocks` for backprop."""
+
+ENGINES = Registry(
+    transformers="zoray.engines.base:Engine",
+    vllm="zoray.engines.vllm:Vllm",
+)
+"""By `task.engine`."""

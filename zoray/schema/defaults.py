@@ -1,0 +1,70 @@
+"""Completes the keys of a run file before they are checked. A run's config.yaml keeps the result."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from zoray.registry import ESTIMATORS, TRAINABLES
+from zoray.schema.section import invalid
+from zoray.schema.tasks import section_of
+from zoray.schema.trainables import trainable_name
+
+_ON_GPU = {"directions_per_pass": 8, "per_pass_batch_size": 8}
+_ON_CPU = {"directions_per_pass": 2, "per_pass_batch_size": 4}
+
+_EPSILON_IN_16_BITS = 3e-3
+"""The rounding of bfloat16 and float16 hides smaller changes. At this one, bfloat16 learns as much as float32."""
+
+
+def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
+    """The keys of a run file, with the defaults of its device, trainable, task and estimator. Later ones win."""
+    task = section_of(given.get("task"))
+    value = given.get("trainable")
+    name = trainable_name(value, classifies=task.classifies, model_rules=given.get("model_rules"))
+    trainable = TRAINABLES[name]
+    if trainable.section and isinstance(value, str):
+        given = given | {"trainable": {value: {}}}
+
+    defaults: dict[str, Any] = dict(_ON_GPU if given.get("gpus_per_replica") else _ON_CPU)
+    if given.get("dtype", "float32") != "float32":
+        defaults["epsilon"] = _EPSILON_IN_16_BITS
+    defaults |= trainable.defaults(given)
+    defaults |= task.defaults(name)
+    if given.get("method") not in (None, defaults.get("method")):
+        defaults.pop("learning_rate", None)  # it belongs to the default method
+    if (estimator := _estimator_name(given)) in ESTIMATORS:
+        defaults |= ESTIMATORS[estimator].defaults(given)
+    return defaults | {key: value for key, value in given.items() if value is not None or key not in defaults}
+
+
+def noise_factor(steps: Any, at_full_rate: int) -> float:
+    """The factor of the learning rate with which so many steps add no more noise than `at_full_rate` steps do."""
+    return math.sqrt(at_full_rate / steps) if isinstance(steps, int | float) and steps > at_full_rate else 1.0
+
+
+def unused_keys(given: Mapping[str, Any]) -> frozenset[str]:
+    """The keys of other estimators than the run's."""
+    of_any = {key for estimator in ESTIMATORS.values() for key in estimator.keys}
+    return frozenset(of_any - ESTIMATORS[_estimator_name(given)].used_keys(given))
+
+
+def without_unused(given: dict[str, Any]) -> dict[str, Any]:
+    """The keys of a run file, without those of another estimator. These must be null: they would have no effect."""
+    estimator = _estimator_name(given)
+    if estimator not in ESTIMATORS:
+        return given  # the key's own check reports it
+    unused = unused_keys(given)
+    for key, value in given.items():
+        if key in unused and value is not None:
+            owner = next(name for name in ESTIMATORS if key in ESTIMATORS[name].keys)
+            nearest = ESTIMATORS[owner].keys[key]
+            advice = f"Did you mean {nearest}? Or" if nearest else "Leave it out, or"
+            what = f"{key} is a key of estimator {owner}, and this run's estimator is {estimator}."
+            raise invalid(key, what, f"{advice} set estimator to {owner}. {key}=null removes it from a file's keys.")
+    return {key: value for key, value in given.items() if key not in unused}
+
+
+def _estimator_name(given: Mapping[str, Any]) -> str:
+    return str(given.get("estimator", "spsa"))

@@ -1,0 +1,148 @@
+"""What a configuration asks of the estimator, the trainable and the engine that it names, before anything is loaded.
+
+`Estimator`, `Trainable` and `Engine` add what a replica asks of them. The coordinator and the command line import
+their modules too, so these import torch only inside of the methods that replicas call.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
+
+from zoray.registry import ENGINES, ESTIMATORS
+from zoray.schema.section import Section
+
+if TYPE_CHECKING:
+    from zoray.schema.run import RunConfig
+
+    EstimatorName = str
+    EngineName = str
+else:
+    EstimatorName = Literal[*ESTIMATORS]
+    EngineName = Literal[*ENGINES]
+
+
+class EstimatorRules(ABC):
+    """The keys of an estimator, and the shape of its steps."""
+
+    keys: ClassVar[Mapping[str, str | None]] = {}
+    """The keys that belong to it and not to all estimators, each with the nearest key of another one."""
+
+    more_passes: ClassVar[str]
+    """What a user changes to give a step more passes."""
+
+    @classmethod
+    @abstractmethod
+    def from_config(cls, config: RunConfig) -> EstimatorRules:
+        """The estimator of a run."""
+
+    @classmethod
+    def used_keys(cls, given: Mapping[str, Any]) -> set[str]:
+        """Which of all estimators' `keys` a run with the given keys reads."""
+        return set(cls.keys)
+
+    @classmethod
+    def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Defaults that depend on the keys of the run file, which are not checked yet. They win over all others."""
+        return {}
+
+    @classmethod  # noqa: B027 (optional)
+    def check(cls, config: RunConfig) -> None:
+        """Raise `invalid` for a run that this estimator cannot train."""
+
+    @property
+    @abstractmethod
+    def passes(self) -> list[range]:
+        """What each pass of a step has: numbers of directions, or of examples."""
+
+    @property
+    @abstractmethod
+    def examples(self) -> int:
+        """Examples that a step reads. One that several directions share counts for each."""
+
+    @property
+    @abstractmethod
+    def rows(self) -> int:
+        """Examples in one batch."""
+
+    @property
+    @abstractmethod
+    def pass_sizes(self) -> dict[str, int]:
+        """The keys that make a pass smaller, with their values; the one to lower first comes first."""
+
+    @property
+    @abstractmethod
+    def commit_bytes(self) -> int:
+        """About how many bytes a step adds to the ledger."""
+
+    @abstractmethod
+    def describe(self) -> str:
+        """A step in a few words, for people."""
+
+    @property
+    def distinct_examples(self) -> int:
+        """Examples by which a step advances in the data."""
+        return self.examples
+
+
+class TrainableRules:
+    """The keys of a kind of trainable, and what it means for the rest of a run."""
+
+    section: ClassVar[type[Section] | None] = None
+    """The class of `trainable: {NAME: {...}}`, with the one field NAME; None if there are no settings."""
+
+    is_adapter: ClassVar[bool] = False
+    """The base weights are frozen. So they may be quantized, and `zoray export --adapter` works."""
+
+    has_file: ClassVar[bool] = False
+    """The first replica computes something from the data, and the run keeps it as core.safetensors."""
+
+    is_linear_probe: ClassVar[bool] = False
+    """Each step has the same examples, the frozen model reads them once, and the output is a logit for each label."""
+
+    compiles: ClassVar[bool] = True
+    """Long runs on GPUs gain from compiled passes."""
+
+    takes_seq2seq: ClassVar[bool] = True
+    """It works with encoder-decoder models."""
+
+    few_shot_examples: ClassVar[int] = 0
+    """The default of `task.examples`."""
+
+    def __init__(self, config: RunConfig) -> None:
+        self.config = config
+
+    @classmethod
+    def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Defaults that depend on the keys of the run file, which are not checked yet."""
+        return {}
+
+    def check(self) -> None:
+        """Raise `invalid` if the run's other keys do not fit."""
+
+    @property
+    def lora_rank(self) -> int | None:
+        """The largest rank of a LoRA adapter that equals what is trained; None if no adapter of the layers does."""
+        return None
+
+    @property
+    def files(self) -> list[str]:
+        """What replicas read besides the model and the data."""
+        return []
+
+
+class EngineRules:
+    """What it means for a run that a certain engine runs its model."""
+
+    is_external: ClassVar[bool] = False
+    """Another process has the base weights. A replica has the adapter alone, on the CPU."""
+
+    title: ClassVar[str] = "transformers"
+    """Its name in messages."""
+
+    def __init__(self, config: RunConfig) -> None:
+        self.config = config
+
+    def check(self) -> None:
+        """Raise `invalid` if the run's other keys do not fit."""

@@ -1,0 +1,378 @@
+"""The top-level keys of a run. The checks that belong to one task, trainable, estimator or engine are in its class."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import (
+    Discriminator,
+    SerializerFunctionWrapHandler,
+    Tag,
+    field_validator,
+    model_serializer,
+    model_validator,
+)
+
+from zoray.ledger.commits import MAX_DIRECTIONS
+from zoray.methods import METHODS
+from zoray.methods.base import Method, Schedule, learning_rate
+from zoray.registry import ENGINES, ESTIMATORS, TRAINABLES
+from zoray.schema.defaults import unused_keys, with_defaults, without_unused
+from zoray.schema.memory import MemoryConfig, QuantizationConfig
+from zoray.schema.rules import EngineRules, EstimatorName, EstimatorRules, TrainableRules
+from zoray.schema.section import Section, invalid, key, refuse_credentials
+from zoray.schema.tasks import FUNCTION, TaskConfig
+from zoray.schema.trainables import TrainableConfig, trainable_name
+from zoray.stores import is_uri
+
+TrackerName = Literal["tensorboard", "wandb", "mlflow", "comet_ml", "aim", "clearml", "dvclive", "swanlab", "trackio"]
+"""An experiment tracker, by its name in Hugging Face's `report_to`: those that `accelerate.tracking` knows."""
+
+_COMPILED_FROM = 2000
+"""Steps of a run from which on its passes are compiled on GPUs."""
+
+
+class RunConfig(Section):
+    """One run."""
+
+    model: str = key(
+        ...,
+        "The base model: a folder, a name on the Hugging Face hub, or a folder of an object store (`s3://...`, "
+        "`gs://...`).",
+        fixed="content",
+        min_length=1,
+    )
+    revision: str | None = key(
+        None,
+        "For a model on the hub: a branch, a tag or a commit. Default: `main`. The run's config.yaml records the "
+        "commit, so that later replicas, `resume` and `export` load the same files.",
+        fixed="content",
+        min_length=1,
+    )
+    model_rules: Literal[1, 2] = key(
+        2,
+        "Version of the rules that turn a checkpoint into the run's first weights (docs/models.md). A run keeps the "
+        "version that it began with; runs of release 0.2.0 have 1.",
+        fixed=True,
+    )
+    dtype: Literal["float32", "bfloat16", "float16"] = key("float32", "Data type of the weights.", fixed=True)
+    layers: int | None = key(
+        None,
+        "Use only the first layers of the model. With `head`, that takes less time, and may learn more or less.",
+        fixed=True,
+        ge=1,
+    )
+    quantization: QuantizationConfig | None = key(
+        None, "Keep the frozen weights in few bits: `{bits: 4}`. For `head` and adapters.", fixed=True
+    )
+    trust_remote_code: bool = key(False, "Run Python code that comes with the model.")
+    trainable: TrainableConfig = key(
+        "full",
+        "What is trained: `full`; `bias_and_norm`; a regular expression for names of parameters; `lora` or "
+        "`subspace` adapters, also with settings: `{lora: {r: 8}}`; or `head`, which in a classification is a linear "
+        "probe. `core` means `head` in a classification, and `subspace` otherwise. With `backprop`, `full` leaves "
+        "embeddings, norms and biases as they are, and `'.*'` trains them too.",
+        fixed=True,
+    )
+    task: TaskConfig = key(..., "The task and its data.", fixed=True)
+    data_rules: Literal[1, 2] = key(
+        2,
+        "Version of the rules that turn files into tokens and labels (docs/data.md). A run keeps the version that it "
+        "began with; runs of release 0.2.0 have 1.",
+        fixed=True,
+    )
+    objective: str = key(
+        "loss",
+        "What is minimized: the `loss`, 1 - `accuracy`, 1 - `f1` (generated text), or the negative of a function "
+        "`package.module:function` (docs/tasks.md).",
+        fixed=True,
+    )
+    estimator: EstimatorName = key(
+        "spsa",
+        "How slopes are measured. `spsa`: zeroth-order, from differences of losses; works for any score. `backprop`: "
+        "from a backward pass; learns far more from each example, and needs a differentiable loss.",
+        fixed=True,
+    )
+    method: str = key(
+        "curvature",
+        "For `spsa`: how losses become an update. `curvature`: SGD scaled by the measured curvature; needs no tuning. "
+        "`mezo`: plain SGD. `fzoo`: one-sided losses on one batch per step, divided by their deviation. `bold_driver` "
+        "and `evolution`: the defaults of `head`, and of `subspace` and rewards.",
+        fixed=True,
+    )
+    learning_rate: float | None = key(
+        None,
+        "`mezo` and `fzoo` need one; `zoray tune` finds it. The other methods have a default, 0.1 with `curvature`. "
+        "`subspace` has 0.01 up to 20 steps and less in longer runs; with rewards, 0.02. With `backprop` it "
+        "is the size of a step relative to the weights, and has a default (docs/backprop.md).",
+        fixed=True,
+        ge=0,
+    )
+    lr_scheduler_type: Schedule = key("linear", "`linear` falls to 0 at `max_steps`.", fixed=True)
+    weight_decay: float = key(0.0, "A step multiplies the weights by 1 - learning rate * this.", fixed=True, ge=0)
+    epsilon: float = key(
+        1e-3, "A probe measures the loss at weights ± epsilon × direction. Default in 16 bits: 0.003.", fixed=True, gt=0
+    )
+    seed: int = key(0, "Fixes directions, order of the data, and new weights.", fixed=True, ge=0, le=2**63 - 1)
+    max_steps: int = key(
+        ...,
+        "Steps of the run. Default: one epoch, at most 1,000 steps; 100 with `head` and `subspace`.",
+        fixed=True,
+        ge=1,
+        lt=2**32,
+    )
+    directions: int = key(
+        16, "For `spsa`: directions per step, whatever the number of replicas.", fixed=True, ge=1, le=MAX_DIRECTIONS
+    )
+    # A direction's gain per example goes as 1 / (batch + gradient noise), so small batches learn most per forward pass:
+    # 4 reach MeZO's loss in 0.6 to 0.8 of the passes that 16 take. 1 learns no more, and is slower on short examples.
+    per_direction_batch_size: int = key(4, "For `spsa`: examples for each direction.", fixed=True, ge=1)
+    directions_per_pass: int = key(
+        None,
+        "For `spsa`: directions in one forward pass. Lower it if a pass does not fit into memory, or if a step has "
+        "fewer passes than there are replicas. Default: 8 with GPUs, 2 on CPUs.",
+        fixed=True,
+        ge=1,
+    )
+    batch_size: int = key(16, "For `backprop`: examples per step, whatever the number of replicas.", fixed=True, ge=1)
+    per_pass_batch_size: int = key(
+        None,
+        "For `backprop`: examples in one backward pass. Lower it if a pass does not fit into memory, or if a step has "
+        "fewer passes than there are replicas. Default: 8 with GPUs, 4 on CPUs.",
+        fixed=True,
+        ge=1,
+    )
+    bytes_per_step: int = key(
+        64_000,
+        "For `backprop`: most bytes of a commit. Each pass sends as many. More bytes learn more from each example.",
+        fixed=True,
+        ge=1,
+        le=2**28,
+    )
+    aggregation: Literal["mean", "trimmed_mean", "median"] = key(
+        "mean",
+        "For `backprop`: how the passes of a step are combined. With `trimmed_mean` and `median`, one bad pass cannot "
+        "wreck a step; they need 3 passes or more.",
+        fixed=True,
+    )
+    backprop_blocks: int | None = key(
+        None, "For `backprop`: backpropagate through the top so many blocks only. Default: all.", fixed=True, ge=1
+    )
+    lower_blocks: Literal["frozen", "spsa"] = key(
+        "frozen", "With `backprop_blocks`: whether the blocks below stay as they are, or learn by SPSA.", fixed=True
+    )
+    gradient_checkpointing: bool = key(
+        True,
+        "For `backprop`: compute each block's activations again in the backward pass. `false` is faster, gives the "
+        "same ledger, and needs resident weights and more memory.",
+    )
+    replicas: int = key(
+        2, "Copies of the model that work on the run, as far as machines have room. `zoray scale` changes it.", ge=1
+    )
+    threads_per_replica: int = key(1, "CPU threads of each process.", ge=1)
+    gpus_per_replica: float = key(0.0, "GPUs of each process; 0: compute on CPUs.", ge=0)
+    memory: MemoryConfig = key(MemoryConfig(), "Where a replica keeps its weights.")
+    coordinator_node: Literal["head", "worker"] = key(
+        "head",
+        "Where the coordinator runs on a cluster. `worker`: on another machine that sees the run's folder, if there is "
+        "one.",
+    )
+    check_share: float | None = key(
+        None,
+        "Share of the time in which replicas repeat each other's passes, to find one that sends wrong slopes. Default: "
+        "0.03; 0 with rewards, other objectives than the loss, and a linear probe (docs/faults.md).",
+        ge=0,
+        le=1,
+    )
+    eval_steps: int | None = key(None, "Evaluate every so many steps. Default: only at the start and the end.", ge=1)
+    max_eval_samples: int | None = key(
+        200, "Held-out examples per evaluation, a fixed random sample; `null`: all. `zoray eval` uses all.", ge=1
+    )
+    save_steps: int | None = key(None, "Save a snapshot every so many steps. Default: when it saves replay time.", ge=1)
+    snapshot_dir: str | None = key(
+        None, "Folder or object store (`s3://...`) for snapshots. Default: the run's own folder.", min_length=1
+    )
+    output_dir: str = key("runs", "Folder for the run's folder.", min_length=1)
+    run_name: str | None = key(None, "Default: the file's name and four random digits.")
+    metrics_port: int = key(0, "Port of `/metrics` and `/status`; 0: any free one.", ge=0, le=65535)
+    report_to: Annotated[
+        Annotated[Literal["none", "all"] | TrackerName, Tag("name")] | Annotated[list[TrackerName], Tag("list")],
+        Discriminator(lambda value: "list" if isinstance(value, list) else "name"),
+    ] = key("none", "Experiment trackers: one, a list, or `all` that are installed.")
+
+    @property
+    def method_rule(self) -> Method:
+        """The method that `method` names."""
+        return METHODS[self.method]
+
+    @property
+    def estimator_rule(self) -> EstimatorRules:
+        """The estimator that `estimator` and its keys describe."""
+        rules: EstimatorRules = ESTIMATORS[self.estimator].from_config(self)
+        return rules
+
+    @property
+    def trainable_name(self) -> str:
+        """The kind of trainable: an entry of `zoray.registry.TRAINABLES`."""
+        return trainable_name(self.trainable, classifies=self.task.classifies, model_rules=self.model_rules)
+
+    @property
+    def trainable_rule(self) -> TrainableRules:
+        """The trainable that `trainable` describes."""
+        rules: TrainableRules = TRAINABLES[self.trainable_name](self)
+        return rules
+
+    @property
+    def engine_rule(self) -> EngineRules:
+        """The engine that runs the model."""
+        rules: EngineRules = ENGINES[self.task.engine_name](self)
+        return rules
+
+    @property
+    def unused_keys(self) -> frozenset[str]:
+        """The keys that are neither written to config.yaml nor recorded in the ledger."""
+        # A ledger without `estimator` has SPSA, so that those of release 0.2.0 stay valid.
+        return unused_keys(vars(self)) | ({"estimator"} if self.estimator == "spsa" else set())
+
+    @property
+    def passes(self) -> list[range]:
+        """The directions or the examples of each pass of a step; the last pass may have fewer than the others."""
+        return self.estimator_rule.passes
+
+    @property
+    def rows_read(self) -> int:
+        """Examples that run together where nothing is perturbed: in evaluations, and for a linear probe."""
+        # Generation goes token by token, which takes little longer for many rows at a time.
+        wide = self.trainable_rule.is_linear_probe or self.task.generates
+        return 16 if wide else 2 * self.estimator_rule.rows
+
+    @property
+    def needs(self) -> dict[str, float]:
+        """CPUs and GPUs of one replica, all of its processes together."""
+        shards = self.memory.shards
+        return {"CPU": float(self.threads_per_replica * shards), "GPU": self.gpus_per_replica * shards}
+
+    @property
+    def files(self) -> list[str]:
+        """What replicas read: the model, the data, and the trainable's files."""
+        paths = (self.model, self.task.train, self.task.eval, *self.trainable_rule.files)
+        return [path for path in paths if path]
+
+    @property
+    def functions(self) -> tuple[str, ...]:
+        """The user's functions that the run calls, as `package.module:function`."""
+        return (self.objective, *self.task.functions) if ":" in self.objective else self.task.functions
+
+    @property
+    def has_adapter(self) -> bool:
+        """Whether the base weights are frozen."""
+        return self.trainable_rule.is_adapter
+
+    @property
+    def minimizes_loss(self) -> bool:
+        """Whether passes measure a differentiable loss, and not a count or a score of generated text."""
+        return self.objective == "loss" and self.task.has_targets
+
+    @property
+    def compiled(self) -> bool:
+        """Whether passes are compiled. It takes minutes, which only long runs on GPUs make up for."""
+        gains = self.max_steps >= _COMPILED_FROM and self.trainable_rule.compiles and self.task.has_targets
+        return self.gpus_per_replica > 0 and self.estimator == "spsa" and gains
+
+    @property
+    def checked_share(self) -> float:
+        """`check_share`, or its default. Generated text and counts differ between honest machines."""
+        if self.check_share is not None:
+            return self.check_share
+        # A linear probe's pass takes no time on the replica that has read its examples, and long on any other.
+        return 0.03 if self.minimizes_loss and not self.trainable_rule.is_linear_probe else 0.0
+
+    def rate_at(self, step: int) -> float:
+        """Learning rate of a step."""
+        start = self.method_rule.default_learning_rate if self.learning_rate is None else self.learning_rate
+        assert start is not None
+        return learning_rate(step, start=start, max_steps=self.max_steps, schedule=self.lr_scheduler_type)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _fill_in_defaults(cls, value: Any) -> Any:
+        return with_defaults(without_unused(value)) if isinstance(value, dict) else value
+
+    @model_serializer(mode="wrap")
+    def _leave_out_unused_keys(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        unused = self.unused_keys
+        return {name: value for name, value in dump(self).items() if name not in unused}
+
+    @field_validator("run_name")
+    @classmethod
+    def _is_a_folder_name(cls, value: str | None) -> str | None:
+        if value is not None and not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]*", value):
+            advice = "Use letters, digits, dots, hyphens and underscores; output_dir names the folder around it."
+            raise invalid("run_name", f"{value!r} cannot be the name of a run's folder.", advice)
+        return value
+
+    @field_validator("output_dir")
+    @classmethod
+    def _is_no_store(cls, value: str) -> str:
+        if is_uri(value):
+            advice = "Name a folder on a disk or a shared volume; snapshot_dir may be on an object store."
+            raise invalid("output_dir", "A run's folder cannot be on an object store.", advice)
+        return value
+
+    @field_validator("objective")
+    @classmethod
+    def _is_an_objective(cls, value: str) -> str:
+        if not re.fullmatch(rf"loss|accuracy|f1|{FUNCTION}", value):
+            advice = "Use loss, accuracy, f1, or a function of your own: package.module:function."
+            raise invalid("objective", f"There is no objective {value!r}.", advice)
+        return value
+
+    @field_validator("method")
+    @classmethod
+    def _is_a_method(cls, value: str) -> str:
+        if value not in METHODS:
+            raise invalid("method", f"There is no method {value!r}.", f"Use one of {', '.join(METHODS)}.")
+        return value
+
+    @field_validator("model", "snapshot_dir")
+    @classmethod
+    def _has_no_credentials(cls, value: str | None, info: Any) -> str | None:
+        return refuse_credentials(value, info.field_name)
+
+    @model_validator(mode="after")
+    def _parts_fit_each_other(self) -> Self:
+        self.engine_rule.check()
+        self.trainable_rule.check()
+        ESTIMATORS[self.estimator].check(self)
+        self.task.check(self)
+        return self
+
+    @model_validator(mode="after")
+    def _weight_decay_leaves_weights(self) -> Self:
+        if self.rate_at(0) * self.weight_decay >= 1:
+            raise invalid("weight_decay", "learning_rate * weight_decay is 1 or more.", "Lower one of them.")
+        return self
+
+    @model_validator(mode="after")
+    def _evaluation_has_data(self) -> Self:
+        if self.eval_steps is not None and self.task.eval is None:
+            what = "eval_steps is given, but task.eval is not."
+            raise invalid("eval_steps", what, "Name held-out data in task.eval.")
+        return self
+
+    @model_validator(mode="after")
+    def _quantized_weights_are_frozen(self) -> Self:
+        if self.quantization and not self.has_adapter:
+            what = "Quantized weights cannot be trained."
+            raise invalid("quantization", what, "Set trainable to {lora: {r: 8}}, or leave quantization out.")
+        if self.quantization and self.memory.kind != "resident":
+            raise invalid("memory.kind", "Quantized weights must be resident.", "Leave memory out.")
+        return self
+
+    @model_validator(mode="after")
+    def _each_shard_has_one_device(self) -> Self:
+        if self.memory.shards > 1 and self.gpus_per_replica not in (0, 1):
+            what = f"Each process of a sharded replica uses one GPU, and gpus_per_replica is {self.gpus_per_replica:g}."
+            raise invalid("gpus_per_replica", what, "Set it to 1, or to 0 to compute on CPUs.")
+        return self

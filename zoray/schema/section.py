@@ -1,0 +1,45 @@
+"""The base of all sections of the configuration.
+
+Types are strict, unknown keys are errors, and every key has a description.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+from pydantic import BaseModel, ConfigDict, Field
+from pydantic_core import PydanticCustomError
+
+from zoray.stores import has_keys, shown
+
+
+class Section(BaseModel):
+    """A part of the configuration."""
+
+    model_config = ConfigDict(extra="forbid", strict=True, frozen=True, allow_inf_nan=False, protected_namespaces=())
+
+
+def key(default: Any, description: str, *, fixed: bool | Literal["content"] = False, **limits: Any) -> Any:
+    """A configuration key.
+
+    Args:
+        default: `...` if the key is required.
+        description: for docs/configuration.md, which is generated.
+        fixed: the key decides what is computed, so it cannot change when a run is resumed. "content": a file that may
+            be moved, but not changed.
+        limits: as for `pydantic.Field`.
+    """
+    return Field(default, description=description, json_schema_extra={"fixed": fixed}, **limits)
+
+
+def invalid(key: str, message: str, advice: str) -> PydanticCustomError:
+    """An error that a validator raises. `zoray.config.load` adds the file and the line of the key."""
+    return PydanticCustomError("invalid", "{message}", {"key": key, "message": message, "advice": advice})
+
+
+def refuse_credentials(address: str | None, key: str) -> str | None:
+    """Return the address, or raise an error if it contains credentials."""
+    if address is not None and has_keys(address):
+        what = f"The address {shown(address)} contains credentials, which config.yaml and logs would show."
+        raise invalid(key, what, "Leave them out: they come from the environment (AWS_ACCESS_KEY_ID, ...) or ~/.aws.")
+    return address

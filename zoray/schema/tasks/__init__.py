@@ -1,0 +1,92 @@
+"""The section `task`: one module for each kind, and the choice between them."""
+
+from __future__ import annotations
+
+from difflib import get_close_matches
+from typing import Annotated, Any
+
+from pydantic import BaseModel, PlainSerializer, PlainValidator
+from pydantic_core import PydanticCustomError
+
+from zoray.registry import TASKS
+from zoray.schema.prompt import TEMPLATES
+from zoray.schema.section import invalid
+from zoray.schema.tasks.base import FUNCTION, CellKind, PromptTask, TaskSection
+from zoray.schema.tasks.causal import CausalLMTask
+from zoray.schema.tasks.classification import ClassificationTask, LabelWordsTask
+from zoray.schema.tasks.generation import GenerationTask
+from zoray.schema.tasks.multiple_choice import MultipleChoiceTask
+from zoray.schema.tasks.reward import RewardTask
+
+__all__ = [
+    "FUNCTION",
+    "TASKS",
+    "CausalLMTask",
+    "CellKind",
+    "ClassificationTask",
+    "GenerationTask",
+    "LabelWordsTask",
+    "MultipleChoiceTask",
+    "PromptTask",
+    "RewardTask",
+    "TaskConfig",
+    "TaskSection",
+    "section_of",
+    "task_tag",
+    "with_template",
+]
+
+
+def task_tag(value: Any) -> str | None:
+    """The entry of `TASKS` that a task asks for; None if it names no kind."""
+    if isinstance(value, BaseModel):
+        return next((tag for tag, section in TASKS.items() if type(value) is section), None)
+    if not isinstance(value, dict):
+        return "causal_lm"  # any section reports that it needs a mapping
+    kind = value.get("kind")
+    if kind == "classification" and value.keys() & {"prompt", "label_words", "template"}:
+        return "prompted"
+    return None if kind is None or kind == "prompted" else str(kind)
+
+
+def with_template(value: Any) -> Any:
+    """The task with the keys of its template filled in; a reward's `prompts` are its training data."""
+    if isinstance(value, dict) and value.get("kind") == "reward" and "prompts" in value and "train" not in value:
+        return {"train" if name == "prompts" else name: given for name, given in value.items()}
+    name = value.get("template") if isinstance(value, dict) else None
+    if not isinstance(name, str):
+        return value
+    if name not in TEMPLATES:
+        close = get_close_matches(name, TEMPLATES, n=1)
+        advice = f"Did you mean {close[0]}?" if close else f"Use one of {', '.join(TEMPLATES)}, or give the prompt."
+        raise invalid("task.template", f"There is no template {name!r}.", advice)
+    kind = TEMPLATES[name]["kind"]
+    if value.get("kind", kind) != kind:
+        what = f"task.kind is {value['kind']!r}, but the template {name} is of kind {kind}."
+        raise invalid("task.kind", what, "Leave task.kind out.")
+    return {**TEMPLATES[name], **value}
+
+
+def section_of(value: Any) -> type[TaskSection]:
+    """The class of a task as it stands in a file; the base class if its kind is unknown."""
+    section: type[TaskSection] = TASKS.get(str(task_tag(with_template(value))), TaskSection)
+    return section
+
+
+def _parse(value: Any) -> TaskSection:
+    if isinstance(value, TaskSection):
+        return value
+    tag = task_tag(with_template(value))
+    if tag is None:
+        raise PydanticCustomError("union_tag_not_found", "kind is missing")
+    if tag not in TASKS:
+        raise PydanticCustomError("union_tag_invalid", "there is no kind {tag}", {"tag": tag})
+    return section_of(value).model_validate(with_template(value))
+
+
+TaskConfig = Annotated[
+    CausalLMTask | ClassificationTask | LabelWordsTask | MultipleChoiceTask | GenerationTask | RewardTask,
+    PlainValidator(_parse),
+    PlainSerializer(lambda task: task.model_dump()),
+]
+"""The union lists Zoray's own sections. The validator takes any entry of `TASKS`."""

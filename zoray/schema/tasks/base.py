@@ -1,0 +1,175 @@
+"""What the sections of all tasks share, and what Zoray asks of a task before any data are read."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
+
+from pydantic import field_validator
+
+from zoray.evaluation import LOSS, Metric
+from zoray.schema.prompt import TEMPLATES, columns, optional_columns, syntax_error
+from zoray.schema.section import Section, invalid, key, refuse_credentials
+
+if TYPE_CHECKING:
+    from zoray.schema.run import RunConfig
+
+FUNCTION = r"[A-Za-z_][\w.]*:[A-Za-z_]\w*"
+"""`package.module:function`."""
+
+
+CellKind = Literal["text", "label", "value", "document"]
+"""What a column must hold: `text` is str, `label` a number or str, `document` str or a list, `value` anything."""
+
+
+CHAT_DESCRIPTION = "Put prompts that are texts into the model's chat template, if it has one. Messages always are."
+
+
+class TaskSection(Section):
+    """The keys of every task."""
+
+    encoder: ClassVar[str] = "zoray.data.encoders.base:Encoder"
+    """The class that turns rows into tokens. It must not import torch, so that `zoray preview` starts soon."""
+
+    implementation: ClassVar[str] = "zoray.data.causal:CausalLM"
+    """The `zoray.data.base.Task` that makes batches and has the objective."""
+
+    metric: ClassVar[Metric] = LOSS
+
+    has_targets: ClassVar[bool] = True
+    """Examples have tokens or labels to learn. Without them there is no gradient, only a score of what is generated."""
+
+    classifies: ClassVar[bool] = False
+    """All examples choose between the same labels, so a linear probe can learn the task."""
+
+    generates: ClassVar[bool] = False
+    """Evaluations generate text."""
+
+    reads_all_columns: ClassVar[bool] = False
+    """Examples keep all columns of their rows, for a function of the user's."""
+
+    kind: str = key(..., "What kind of task. Default: what the columns of the data say (docs/chats.md).", fixed=True)
+    train: str = key(
+        ...,
+        "Training data: a file (JSONL, JSON, CSV, TSV, Parquet, Arrow, XLSX, TXT), a folder, or a data set of the hub "
+        "(docs/data.md).",
+        fixed="content",
+        min_length=1,
+    )
+    eval: str | None = key(None, "Held-out data, of the same form.", min_length=1)
+    max_length: int = key(128, "Longest sequence, in tokens.", fixed=True, ge=2)
+    functions_dir: str | None = key(
+        None, "Folder with the module of the reward or the objective. Default: the run file's folder.", min_length=1
+    )
+
+    @property
+    def architecture(self) -> Literal["causal", "classifier"]:
+        """A causal language model, or a classifier with a head."""
+        return "causal"
+
+    @property
+    def columns(self) -> dict[str, CellKind]:
+        """The columns that each row must have."""
+        raise NotImplementedError
+
+    @property
+    def optional_columns(self) -> frozenset[str]:
+        """The columns that a prompt asks for in a condition. Where a row lacks one, it is null."""
+        return frozenset()
+
+    @property
+    def unrecorded(self) -> frozenset[str]:
+        """Keys that a ledger leaves out, because they have the value that release 0.2.0 ran with."""
+        return frozenset()
+
+    @property
+    def rows_per_example(self) -> int:
+        """Rows of a batch for one example, at most."""
+        return 1
+
+    @property
+    def engine_name(self) -> str:
+        """What runs the model: an entry of `zoray.registry.ENGINES`."""
+        return "transformers"
+
+    @property
+    def functions(self) -> tuple[str, ...]:
+        """The user's functions that the section names, as `package.module:function`."""
+        return ()
+
+    @classmethod
+    def defaults(cls, trainable: str) -> dict[str, Any]:
+        """Defaults of the run's keys for this task and a kind of trainable. They win over the trainable's own."""
+        return {}
+
+    def check(self, config: RunConfig) -> None:
+        """Raise `invalid` if the run's other keys do not fit this task."""
+        if config.objective == "f1" and not self.generates:
+            what = f"f1 compares generated text with answers, and task.kind is {self.kind}."
+            raise invalid("objective", what, "Use accuracy, or task.kind generation.")
+
+    def try_functions(self) -> None:
+        """Raise ConfigError if one of `functions` cannot be imported. It is called before a run starts."""
+
+    @field_validator("train", "eval")
+    @classmethod
+    def _has_no_credentials(cls, value: str | None, info: Any) -> str | None:
+        return refuse_credentials(value, f"task.{info.field_name}")
+
+    @field_validator("prompt", "choice_text", check_fields=False)
+    @classmethod
+    def _is_a_prompt(cls, value: str | None, info: Any) -> str | None:
+        if value is not None and (problem := syntax_error(value)):
+            advice = "Write columns in braces, with _ for spaces and hyphens: '{Review_Text} Answer:'."
+            raise invalid(f"task.{info.field_name}", f"{value!r} is not a valid prompt: {problem}.", advice)
+        return value
+
+    @field_validator("choices", "answer", check_fields=False)
+    @classmethod
+    def _is_an_expression(cls, value: str | list[str], info: Any) -> str | list[str]:
+        for expression in [value] if isinstance(value, str) else value:
+            if problem := syntax_error(f"{{ {expression} }}"):
+                advice = "Write the name of a column, or an expression such as answers.text."
+                what = f"{expression!r} is not a valid expression: {problem}."
+                raise invalid(f"task.{info.field_name}", what, advice)
+        return value
+
+
+class PromptTask(TaskSection):
+    """A prompt puts each row into words, which a causal language model continues."""
+
+    given: ClassVar[frozenset[str]] = frozenset()
+    """Names in expressions that are no columns."""
+
+    template: str | None = key(
+        None, f"Fills in the other keys for a known data set: {', '.join(TEMPLATES)}. Keys that are given win."
+    )
+    prompt: str = key(
+        ...,
+        "What comes before the answer, with columns in braces: `{sentence} It was`. The language is Jinja's with one "
+        "brace. A space follows unless the prompt ends in white space.",
+        fixed=True,
+    )
+    max_length: int = key(512, "Longest sequence, in tokens. Longer prompts lose their beginning.", fixed=True, ge=2)
+
+    @property
+    def columns(self) -> dict[str, CellKind]:
+        """The columns that prompts and expressions need, in alphabetical order."""
+        used = columns("".join(self.expressions)) - self.given - self.optional_columns
+        return dict.fromkeys(sorted(used), "value")
+
+    @property
+    def optional_columns(self) -> frozenset[str]:
+        """See the base class."""
+        return optional_columns("".join(self.expressions)) - self.given
+
+    @property
+    def expressions(self) -> tuple[str, ...]:
+        """Prompts, and expressions in braces."""
+        return (self.prompt,)
+
+
+def require_room(max_new_tokens: int, max_length: int) -> None:
+    """Refuse new tokens that leave no room for a prompt."""
+    if max_new_tokens >= max_length:
+        what = f"{max_new_tokens} new tokens leave no room for a prompt in max_length {max_length}."
+        raise invalid("task.max_new_tokens", what, "Raise task.max_length.")

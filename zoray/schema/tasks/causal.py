@@ -1,0 +1,52 @@
+"""`kind: causal_lm`: documents, completions and chats."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Literal
+
+from zoray.schema.prompt import columns, optional_columns
+from zoray.schema.section import invalid, key
+from zoray.schema.tasks.base import CHAT_DESCRIPTION, CellKind, TaskSection
+
+if TYPE_CHECKING:
+    from zoray.schema.run import RunConfig
+
+
+class CausalLMTask(TaskSection):
+    """Causal language modeling. Without a prompt, documents are packed into sequences of `max_length` tokens."""
+
+    encoder = "zoray.data.encoders.causal:CausalEncoder"
+
+    kind: Literal["causal_lm"] = key(..., "What kind of task.", fixed=True)
+    text_column: str = key("text", "Column with the text, the completion or the chat.", fixed=True, min_length=1)
+    max_length: int = key(512, "Longest sequence, in tokens.", fixed=True, ge=2)
+    prompt: str | None = key(
+        None,
+        "What comes before the completion, with columns in braces: `{question}`. Each row is then one example, and the "
+        "loss is on the completion alone.",
+        fixed=True,
+    )
+    chat: bool = key(False, CHAT_DESCRIPTION, fixed=True)
+
+    @property
+    def columns(self) -> dict[str, CellKind]:
+        """The columns of the prompt, and the text."""
+        cells = dict.fromkeys(sorted(columns(self.prompt or "") - self.optional_columns), "value")
+        return {**cells, self.text_column: "document" if self.prompt is None else "value"}
+
+    @property
+    def optional_columns(self) -> frozenset[str]:
+        """See the base class."""
+        return optional_columns(self.prompt or "")
+
+    @property
+    def unrecorded(self) -> frozenset[str]:
+        """See the base class."""
+        return frozenset() if self.chat else frozenset({"chat"})
+
+    def check(self, config: RunConfig) -> None:
+        """Refuse the objective `accuracy`."""
+        super().check(config)
+        if config.objective == "accuracy":
+            advice = "Use loss, or a function of your own."
+            raise invalid("objective", "A task of kind causal_lm has no accuracy.", advice)

@@ -1,0 +1,81 @@
+"""`kind: classification`: with a new head, or by label words after a prompt."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Literal, Self
+
+from pydantic import field_validator, model_validator
+
+from zoray.schema.prompt import label_text
+from zoray.schema.section import invalid, key
+from zoray.schema.tasks.base import CellKind, PromptTask, TaskSection
+
+if TYPE_CHECKING:
+    pass
+
+
+class ClassificationTask(TaskSection):
+    """Sequence classification of a text, or a pair of texts, with a new head."""
+
+    implementation = "zoray.data.classification:Classification"
+    classifies = True
+
+    kind: Literal["classification"] = key(..., "What kind of task.", fixed=True)
+    text_column: str = key("text", "Column with the text.", fixed=True, min_length=1)
+    text_pair_column: str | None = key(None, "Column with the second text, for pairs.", fixed=True, min_length=1)
+    label_column: str = key("label", "Column with the label: whole numbers or names.", fixed=True, min_length=1)
+
+    @property
+    def architecture(self) -> Literal["causal", "classifier"]:
+        """A classifier with a head."""
+        return "classifier"
+
+    @property
+    def columns(self) -> dict[str, CellKind]:
+        """The texts and the label."""
+        pair: dict[str, CellKind] = {self.text_pair_column: "text"} if self.text_pair_column else {}
+        return {self.text_column: "text", **pair, self.label_column: "label"}
+
+
+class LabelWordsTask(PromptTask):
+    """Classification by the label word that a language model finds most likely after a prompt."""
+
+    encoder = "zoray.data.encoders.choices:ChoicesEncoder"
+    implementation = "zoray.data.choices:Choices"
+    classifies = True
+
+    kind: Literal["classification"] = key(..., "What kind of task.", fixed=True)
+    label_words: dict[str, str] = key(
+        ..., "The word for each label: `{0: terrible, 1: great}`.", fixed=True, min_length=2
+    )
+    label_column: str = key("label", "Column with the label.", fixed=True, min_length=1)
+    examples: int | None = key(
+        None,
+        "Few-shot examples: training rows with their answers, put before every prompt. Default: 4 with "
+        "`trainable: head`, which reads them once; else none. They take at most half of `max_length`.",
+        fixed=True,
+        ge=0,
+    )
+
+    @property
+    def columns(self) -> dict[str, CellKind]:
+        """The columns of the prompt, and the label."""
+        return {**super().columns, self.label_column: "value"}
+
+    @property
+    def rows_per_example(self) -> int:
+        """One row per label word."""
+        return len(self.label_words)
+
+    @field_validator("label_words", mode="before")
+    @classmethod
+    def _labels_are_text(cls, value: Any) -> Any:
+        if not isinstance(value, dict):
+            raise ValueError("write each label of the data with its word: {0: terrible, 1: great}")
+        return {label_text(label): word for label, word in value.items()}
+
+    @model_validator(mode="after")
+    def _words_differ(self) -> Self:
+        if len(set(self.label_words.values())) < len(self.label_words):
+            raise invalid("task.label_words", "Two labels have the same word.", "Give each label a word of its own.")
+        return self

@@ -1,0 +1,51 @@
+"""`kind: multiple_choice`, which also reads preferences."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, ClassVar, Literal
+
+from zoray.schema.section import key
+from zoray.schema.tasks.base import CHAT_DESCRIPTION, PromptTask
+
+if TYPE_CHECKING:
+    pass
+
+
+class MultipleChoiceTask(PromptTask):
+    """The most likely of the choices that come with each row; trained on the right one, as MeZO does."""
+
+    given: ClassVar[frozenset[str]] = frozenset({"choice"})
+    encoder = "zoray.data.encoders.choices:ChoicesEncoder"
+    implementation = "zoray.data.choices:Choices"
+
+    kind: Literal["multiple_choice"] = key(..., "What kind of task.", fixed=True)
+    prompt: str | None = key(  # type: ignore[assignment]
+        ...,
+        "What comes before the choices, with columns in braces. `null`: what all choices begin with, as in "
+        "preferences without a column for the prompt.",
+        fixed=True,
+    )
+    chat: bool = key(False, CHAT_DESCRIPTION, fixed=True)
+    choices: str | list[str] = key(
+        ..., "A list of columns (`[choice1, choice2]`), or an expression for a list.", fixed=True, min_length=1
+    )
+    choice_text: str = key("{choice}", "What continues the prompt for one `{choice}`.", fixed=True)
+    answer: str = key(
+        "label", "Expression for the right choice: its number from 0, or its text.", fixed=True, min_length=1
+    )
+
+    @property
+    def expressions(self) -> tuple[str, ...]:
+        """Prompts, and expressions in braces."""
+        choices = [self.choices] if isinstance(self.choices, str) else self.choices
+        return (self.prompt or "", self.choice_text, *(f"{{ {text} }}" for text in (*choices, self.answer)))
+
+    @property
+    def unrecorded(self) -> frozenset[str]:
+        """See the base class."""
+        return frozenset() if self.chat else frozenset({"chat"})
+
+    @property
+    def rows_per_example(self) -> int:
+        """One row per choice. Two are assumed if the data decide how many there are."""
+        return 2 if isinstance(self.choices, str) else len(self.choices)

@@ -1,0 +1,112 @@
+"""`kind: reward`: completions that a Python function scores."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
+
+from pydantic import Field, field_validator, model_validator
+
+from zoray.evaluation import REWARD
+from zoray.reward_process import RewardProcess
+from zoray.schema.rules import EngineName
+from zoray.schema.section import invalid, key
+from zoray.schema.tasks.base import CHAT_DESCRIPTION, FUNCTION, PromptTask, require_room
+
+if TYPE_CHECKING:
+    from zoray.schema.run import RunConfig
+
+_DEFAULTS = {"method": "evolution", "directions": 32, "directions_per_pass": 8}
+"""Generation costs little more for many rows than for few, so a pass has many directions."""
+
+_DEFAULTS_BY_TRAINABLE = {
+    "lora": {"epsilon": 2e-2, "learning_rate": 4e-2},
+    "subspace": {"epsilon": 1e-2, "learning_rate": 2e-2},
+}
+"""A perturbation must be large enough to change some completions, or all slopes are 0.
+
+With rank-1 LoRA, an epsilon of 0.02 learns about twice as fast as 0.01, and at 0.06 all completions are broken.
+"""
+
+
+class RewardTask(PromptTask):
+    """Completions that a causal language model generates for prompts, scored by a Python function (docs/reward.md).
+
+    `prompts` is another name of `train`.
+    """
+
+    encoder = "zoray.data.encoders.reward:RewardEncoder"
+    implementation = "zoray.data.reward:Reward"
+    metric = REWARD
+    has_targets = False
+    generates = True
+    reads_all_columns = True
+
+    kind: Literal["reward"] = key(..., "What kind of task.", fixed=True)
+    prompt: str = key("{prompt}", "What the model is asked, with columns in braces.", fixed=True)
+    max_length: int = key(512, "Longest prompt with its completion, in tokens.", fixed=True, ge=3)
+    reward: str = key(
+        ..., "The function that scores completions, `package.module:function`; `zoray.rewards` has some.", fixed=True
+    )
+    max_new_tokens: int = key(64, "Most tokens of a completion.", fixed=True, ge=1)
+    stop: list[Annotated[str, Field(min_length=1)]] = key(
+        [], "Texts that end a completion, besides the model's own end.", fixed=True
+    )
+    temperature: float = key(0.0, "0 is greedy decoding; above it, completions are sampled.", fixed=True, ge=0)
+    samples: int = key(1, "Completions for each prompt and direction. Several need a temperature.", fixed=True, ge=1)
+    chat: bool = key(True, CHAT_DESCRIPTION, fixed=True)
+    engine: EngineName = key(
+        "transformers",
+        "What generates completions. `vllm` needs adapters (`lora` or `subspace`), and a vLLM (docs/reward.md).",
+        fixed=True,
+    )
+    engine_args: list[str] = key([], "Further arguments of `vllm serve`, as `--quantization=awq`.", fixed=True)
+    reward_timeout: float = key(60.0, "Seconds after which a call of the function is given up.", gt=0)
+
+    @property
+    def rows_per_example(self) -> int:
+        """One row per completion."""
+        return self.samples
+
+    @property
+    def engine_name(self) -> str:
+        """The key `engine`."""
+        return self.engine
+
+    @property
+    def functions(self) -> tuple[str, ...]:
+        """The reward function."""
+        return (self.reward,)
+
+    @classmethod
+    def defaults(cls, trainable: str) -> dict[str, Any]:
+        """Evolution strategies, with larger perturbations than a loss needs."""
+        return {**_DEFAULTS, **_DEFAULTS_BY_TRAINABLE.get(trainable, {})}
+
+    def check(self, config: RunConfig) -> None:
+        """Refuse what needs a loss."""
+        if config.objective != "loss":
+            what = f"The objective of a reward task is its reward, and objective is {config.objective}."
+            raise invalid("objective", what, "Leave objective out.")
+        if config.method_rule.estimator != "two_sided":
+            what = f"Method {config.method} needs a loss, and the task has rewards."
+            raise invalid("method", what, "Leave method out, or use mezo with a learning_rate.")
+
+    def try_functions(self) -> None:
+        """Import the reward function in a process of its own, as replicas will."""
+        RewardProcess(self.reward, self.reward_timeout, self.functions_dir).close()
+
+    @field_validator("reward")
+    @classmethod
+    def _is_a_function(cls, value: str) -> str:
+        if not re.fullmatch(FUNCTION, value):
+            advice = "Write package.module:function, as in zoray.rewards:valid_json."
+            raise invalid("task.reward", f"{value!r} does not name a function.", advice)
+        return value
+
+    @model_validator(mode="after")
+    def _leaves_room(self) -> Self:
+        if self.samples > 1 and not self.temperature:
+            raise invalid("task.samples", "At temperature 0 all samples are the same.", "Set task.temperature to 1.")
+        require_room(self.max_new_tokens, self.max_length)
+        return self

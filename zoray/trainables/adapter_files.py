@@ -1,0 +1,41 @@
+"""Writes adapters in the format of `peft`, for exports and for vLLM."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors.torch import save_file
+
+from zoray.trainables.subspace_layers import as_lora
+
+
+def save_adapter(model: Any, folder: Path, revision: str | None = None) -> Path:
+    """Write a model's LoRA or subspace adapters, and return the folder. `revision` is the base model's."""
+    from peft import get_peft_model_state_dict
+
+    folder.mkdir(exist_ok=True)
+    if hasattr(model, "peft_config"):
+        settings = model.peft_config["default"]
+        weights = get_peft_model_state_dict(model, save_embedding_layers=False)  # or peft asks the hub each time
+    else:
+        settings, weights = as_lora(model)
+    save_file({name: tensor.contiguous() for name, tensor in weights.items()}, folder / "adapter_model.safetensors")
+    settings.revision = revision
+    settings.save_pretrained(folder)
+    return folder
+
+
+def save_peft_model(model: Any, folder: Path, revision: str | None, is_classifier: bool) -> Mapping[str, torch.Tensor]:
+    """Let a model of `peft` write its adapter, with a model card; returns the adapter's weights."""
+    import peft
+
+    model.peft_config["default"].revision = revision
+    model.save_pretrained(folder, save_embedding_layers=False)  # peft would add the base model's head
+    if is_classifier:  # the files of an adapter have no place for the classes
+        (folder / "id2label.json").write_text(json.dumps(model.config.id2label, indent=2) + "\n")
+    saved: Mapping[str, torch.Tensor] = peft.get_peft_model_state_dict(model, save_embedding_layers=False)
+    return saved

@@ -1,0 +1,94 @@
+"""The interface of a kind of trainable."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from zoray.errors import RunError
+from zoray.schema.rules import TrainableRules
+from zoray.schema.section import invalid
+
+if TYPE_CHECKING:
+    import torch
+    from torch import nn
+
+    from zoray.data.base import Task
+    from zoray.forward.loss import Batch
+    from zoray.trainables.batches import Batches
+
+Logits = Callable[["nn.Module", "Batch"], "torch.Tensor"]
+"""Runs a model on a batch."""
+
+
+class Trainable(TrainableRules):
+    """What a replica and `zoray export` do with the trained parameters. Only `select` must be written.
+
+    A replica calls `select`, `make_file` (the run's first replica alone), `attach` and `batches`, in this order.
+    """
+
+    # Training
+
+    def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
+        """The loaded model, in which exactly the trained parameters require a gradient. It may add some.
+
+        Args:
+            new: names of the parameters that the checkpoint did not have, such as a classification head's.
+        """
+        raise NotImplementedError
+
+    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
+        """The run's core.safetensors, if `has_file`.
+
+        Args:
+            runnable_model: returns the base model with its weights. With an external engine it must load them first.
+        """
+        return b""
+
+    def attach(self, model: nn.Module, file: bytes) -> nn.Module:
+        """The model with the parameters that the run's file describes."""
+        return model
+
+    def batches(self, task: Task, model: nn.Module, device: str = "cpu") -> Batches:
+        """The batches of the run, for the model that `attach` has returned."""
+        from zoray.trainables.batches import Batches
+
+        return Batches(self.config, task, device)
+
+    def inner_model(self, model: nn.Module) -> nn.Module:
+        """The model that reads tokens, if `attach` has wrapped it in one that does not."""
+        return model
+
+    # Export
+
+    def merged(self, model: Any) -> Any:
+        """A plain Hugging Face model on the CPU that computes what the trained one does. That one may be changed."""
+        return model.cpu()
+
+    def check_adapter_export(self, run: str) -> None:
+        """Raise RunError if `zoray export --adapter` cannot work for the run of this name."""
+        if not self.is_adapter:
+            raise RunError(f"{run} has no adapter.", where="--adapter", advice="leave --adapter out")
+
+    def save_adapter(self, model: Any, folder: Path, revision: str | None) -> Mapping[str, torch.Tensor]:
+        """If `is_adapter`: write the adapter as `peft` does, and return its weights. `revision` is the base model's."""
+        raise NotImplementedError
+
+    def compared_logits(self, model: nn.Module) -> Logits:
+        """The logits by which a replica's model and its exports are compared."""
+        from zoray.models.outputs import logits_of
+
+        return logits_of
+
+    # For `check`
+
+    def _require_spsa_and_resident_weights(self) -> None:
+        name = self.config.trainable_name
+        memory = self.config.memory.kind
+        if self.config.estimator == "backprop":
+            what = f"`trainable: {name}` is for spsa, which needs few trained numbers."
+            raise invalid("trainable", what, "Leave trainable out, or set it to {lora: {r: 8}}.")
+        if memory != "resident":
+            what = f"`trainable: {name}` needs all weights in one process, and memory.kind is {memory}."
+            raise invalid("memory.kind", what, "Leave memory out, or use trainable: full.")

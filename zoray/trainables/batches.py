@@ -1,0 +1,91 @@
+"""The batches of a run's passes and evaluations, on the device where its model computes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+import numpy.typing as npt
+
+from zoray.data.base import Task
+from zoray.data.examples import sample_ids
+from zoray.estimators import make_estimator
+from zoray.forward.loss import Batch, joined
+from zoray.schema import RunConfig
+
+
+class Batches:
+    """The batches that the run's estimator asks for."""
+
+    def __init__(self, config: RunConfig, task: Task, device: str = "cpu") -> None:
+        self._config = config
+        self._task = task
+        self._device = device
+        self._estimator = make_estimator(config)
+
+    def first(self) -> Batch:
+        """The batch of a replica's self-check."""
+        return self._on_device(self._estimator.first_batch(self._task))
+
+    def of_pass(self, step: int, number: int) -> list[Batch]:
+        """The batches of a pass. If directions share one, it is the same object."""
+        batches = self._estimator.batches(self._task, step, number)
+        moved = {id(batch): self._on_device(batch) for batch in batches}
+        return [moved[id(batch)] for batch in batches]
+
+    def of_evaluation(self, number: int) -> Batch:
+        """Batch number `number` of an evaluation."""
+        return self._on_device(self._task.eval_batch(number))
+
+    def _on_device(self, batch: Batch) -> Batch:
+        return {name: tensor.to(self._device) for name, tensor in batch.items()}
+
+
+class CachedFeatures(Batches):
+    """The same examples in every step. A frozen model turns each into features once.
+
+    Args:
+        read: runs the frozen model on a batch, and returns the batch of its features.
+    """
+
+    def __init__(self, config: RunConfig, task: Task, device: str, read: Callable[[Batch], Batch]) -> None:
+        super().__init__(config, task, device)
+        self._read = read
+        self._passes: dict[int, Batch] = {}
+        self._evaluations: dict[int, Batch] = {}
+
+    def first(self) -> Batch:
+        """A few examples of the first pass."""
+        return self._features(self._examples(0)[: self._config.rows_read])
+
+    def of_pass(self, step: int, number: int) -> list[Batch]:
+        """One batch, for all directions of the pass."""
+        if number not in self._passes:
+            ids = self._task.longest_first(self._examples(number))
+            rows = self._config.rows_read
+            parts = [self._features(ids[first : first + rows]) for first in range(0, len(ids), rows)]
+            self._passes[number] = joined(parts)
+        return [self._passes[number]] * len(self._estimator.passes[number])
+
+    def of_evaluation(self, number: int) -> Batch:
+        """See the base class."""
+        if number not in self._evaluations:
+            self._evaluations[number] = self._read(super().of_evaluation(number))
+        return self._evaluations[number]
+
+    def _features(self, ids: npt.NDArray[np.int64]) -> Batch:
+        return self._read(self._on_device(self._task.batch(ids)))
+
+    def _examples(self, number: int) -> npt.NDArray[np.int64]:
+        """The examples of a pass. Where there are few, the last pass has some of the first."""
+        passes = len(self._config.passes)
+        count = min(self._task.train_size, passes * self._config.per_direction_batch_size)
+        size = -(-count // passes)
+        ids = sample_ids(self._config.seed, self._task.train_size, 0, count)
+        return ids[np.arange(number * size, (number + 1) * size) % count]
+
+
+def batch_for(task: Task, config: RunConfig, step: int, direction: int) -> Batch:
+    """The batch of one direction of an SPSA run."""
+    part, place = divmod(direction, config.directions_per_pass)
+    return make_estimator(config).batches(task, step, part)[place]

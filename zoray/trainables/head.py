@@ -1,0 +1,108 @@
+"""`trainable: head` in a classification: a linear probe on the frozen model (`zoray.trainables.linear_probe`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from zoray.errors import RunError
+from zoray.schema.section import invalid
+from zoray.trainables.base import Logits, Trainable
+
+if TYPE_CHECKING:
+    import torch
+    from torch import nn
+
+    from zoray.data.base import Task
+    from zoray.trainables.batches import Batches
+
+_DEFAULTS = {
+    "method": "bold_driver",
+    "directions": 256,
+    "directions_per_pass": 32,
+    "per_direction_batch_size": 256,
+    "epsilon": 1e-2,
+    "max_steps": 100,
+}
+"""A step has the same 2,048 examples each time. Their features are cached, so it takes milliseconds.
+
+On TREC, passes of 256 examples learn more than passes of 64. Weight decay helps only with about 100 examples.
+"""
+
+
+class Head(Trainable):
+    """One small matrix before the model's head."""
+
+    is_adapter = True
+    has_file = True
+    is_linear_probe = True
+    compiles = False
+    takes_seq2seq = False
+    # They make the features easier to separate (TREC: from 87 % to 91 %), and their KV cache is computed once.
+    few_shot_examples = 4
+
+    @classmethod
+    def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Many directions, since they cost no forward pass of the model."""
+        return dict(_DEFAULTS)
+
+    def check(self) -> None:
+        """See the base class."""
+        self._require_spsa_and_resident_weights()
+        if self.config.objective != "loss":
+            what = f"A linear probe learns from the loss alone, and objective is {self.config.objective}."
+            raise invalid("objective", what, "Leave objective out, or use trainable: full or lora.")
+
+    def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
+        """Freeze everything. The probe comes with `attach`, when there are data."""
+        return model.requires_grad_(False)
+
+    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
+        """The scale of the features."""
+        from zoray.trainables.linear_probe import measure_scale
+
+        return measure_scale(runnable_model(), task)
+
+    def attach(self, model: nn.Module, file: bytes) -> nn.Module:
+        """The probe, with the model inside."""
+        from zoray.trainables.linear_probe import LinearProbe
+
+        return LinearProbe(model, file)
+
+    def batches(self, task: Task, model: Any, device: str = "cpu") -> Batches:
+        """The same examples in every step, as features."""
+        from zoray.trainables.batches import CachedFeatures
+
+        return CachedFeatures(self.config, task, device, model.read)
+
+    def inner_model(self, model: Any) -> nn.Module:
+        """The frozen model."""
+        frozen: nn.Module = model.model
+        return frozen
+
+    def merged(self, model: Any) -> Any:
+        """See the base class."""
+        from zoray.trainables.linear_probe import unwrap_probe
+
+        return unwrap_probe(model.cpu(), adapter=False)
+
+    def check_adapter_export(self, run: str) -> None:
+        """Only with label words is the probe an adapter."""
+        if self.config.task.architecture == "classifier":
+            what = f"{run} trained a classification head, which cannot be exported as an adapter."
+            raise RunError(what, where="--adapter", advice="leave --adapter out")
+
+    def save_adapter(self, model: Any, folder: Path, revision: str | None) -> Mapping[str, torch.Tensor]:
+        """A LoRA adapter of the language model's head."""
+        from zoray.trainables.adapter_files import save_peft_model
+        from zoray.trainables.linear_probe import unwrap_probe
+
+        return save_peft_model(unwrap_probe(model.cpu(), adapter=True), folder, revision, is_classifier=False)
+
+    def compared_logits(self, model: Any) -> Logits:
+        """Those of the labels alone: a probe computes no others."""
+        from zoray.trainables.linear_probe import label_logits
+
+        return partial(label_logits, model.words.cpu())

@@ -1,0 +1,87 @@
+"""`trainable: {lora: {...}}`: low-rank adapters (Hu et al. 2021), made by `peft`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from zoray.errors import ConfigError, reason, shorten
+from zoray.schema.trainables import LoraConfig, TrainableLora
+from zoray.trainables.base import Trainable
+
+if TYPE_CHECKING:
+    import torch
+    from torch import nn
+
+
+class Lora(Trainable):
+    """LoRA adapters, and a new classification head."""
+
+    section = TrainableLora
+    is_adapter = True
+
+    @property
+    def settings(self) -> LoraConfig:
+        """The keys under `trainable.lora`."""
+        assert isinstance(self.config.trainable, TrainableLora)
+        return self.config.trainable.lora
+
+    @property
+    def lora_rank(self) -> int:
+        """`r`."""
+        return self.settings.r
+
+    def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
+        """The model wrapped by `peft`."""
+        from zoray.models.checkpoint import model_kind
+        from zoray.models.initial import initialize_adapters
+
+        model = add_adapters(model, self.settings, model_kind(self.config), new)
+        if self.config.model_rules > 1:
+            initialize_adapters(model, self.config.seed)
+        return model
+
+    def merged(self, model: Any) -> Any:
+        """See the base class."""
+        from zoray.models.merge import merge_lora
+
+        return merge_lora(model)
+
+    def save_adapter(self, model: Any, folder: Path, revision: str | None) -> Mapping[str, torch.Tensor]:
+        """See the base class."""
+        from zoray.trainables.adapter_files import save_peft_model
+
+        return save_peft_model(model, folder, revision, self.config.task.architecture == "classifier")
+
+
+def add_adapters(model: Any, lora: LoraConfig, architecture: str, new: Sequence[str]) -> nn.Module:
+    """The model with LoRA adapters in its own dtype. The modules of `new` parameters are trained with them.
+
+    Args:
+        architecture: `causal`, `seq2seq` or `classifier`.
+
+    Raises:
+        ConfigError: `target_modules` matches nothing.
+    """
+    import peft
+
+    # The outermost modules of new parameters: `classifier` for a head, the whole path of a pooler.
+    heads = {name.rpartition(".")[0] if ".pooler." in name else name.partition(".")[0] for name in new}
+    adapters = peft.LoraConfig(
+        r=lora.r,
+        lora_alpha=lora.lora_alpha,
+        target_modules=lora.target_modules,
+        task_type={"causal": "CAUSAL_LM", "seq2seq": "SEQ_2_SEQ_LM", "classifier": "SEQ_CLS"}[architecture],
+        modules_to_save=sorted(heads) or None,
+    )
+    try:
+        wrapped: nn.Module = peft.get_peft_model(model, adapters, autocast_adapter_dtype=False)
+    except ValueError as error:
+        matrices = [name.rpartition(".")[0] for name, p in model.named_parameters() if p.dim() == 2]
+        raise ConfigError(
+            f"LoRA adapters cannot be added: {reason(error)}.",
+            where="trainable.lora.target_modules",
+            advice=f"Name endings of modules such as {shorten(matrices)}; or use all-linear.",
+        ) from error
+    return wrapped

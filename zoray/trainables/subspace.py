@@ -1,0 +1,118 @@
+"""`trainable: subspace`: small matrices between fixed bases in the layers (`zoray.trainables.subspace_layers`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from zoray.errors import ConfigError, reason
+from zoray.schema.defaults import noise_factor
+from zoray.schema.section import invalid
+from zoray.schema.trainables import MAX_SUBSPACE_RANK, SubspaceConfig, TrainableSubspace
+from zoray.trainables.base import Trainable
+
+if TYPE_CHECKING:
+    import torch
+    from torch import nn
+
+    from zoray.data.base import Task
+
+
+_RATE = 1e-2
+"""The bases are scaled so that an epsilon of 0.001 changes a token's loss by about 0.1. So one rate suits any model."""
+
+_STEPS = 100
+
+_STEPS_AT_FULL_RATE = 20
+"""Longer runs get a lower rate, because the noise of their steps adds up.
+
+The best rates in a simulation: 0.01 for 20 steps, 0.004 for 100, 0.0025 for 400.
+"""
+
+
+class Subspace(Trainable):
+    """Subspace adapters: a few hundred trained numbers, which is few enough for SPSA to learn quickly."""
+
+    section = TrainableSubspace
+    is_adapter = True
+    has_file = True
+    compiles = False
+    takes_seq2seq = False
+
+    @classmethod
+    def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Steps of a fixed length, at a rate of one digit."""
+        rate = _RATE * noise_factor(given.get("max_steps") or _STEPS, _STEPS_AT_FULL_RATE)
+        return {"method": "evolution", "learning_rate": float(f"{rate:.1g}"), "max_steps": _STEPS}
+
+    @property
+    def settings(self) -> SubspaceConfig:
+        """The keys under `trainable.subspace`, or under its other spelling."""
+        (settings,) = vars(self.config.trainable).values()
+        assert isinstance(settings, SubspaceConfig)
+        return settings
+
+    @property
+    def lora_rank(self) -> int:
+        """See the base class."""
+        return MAX_SUBSPACE_RANK
+
+    @property
+    def files(self) -> list[str]:
+        """The bases of another run."""
+        return [self.settings.file] if self.settings.file else []
+
+    def check(self) -> None:
+        """See the base class."""
+        self._require_spsa_and_resident_weights()
+        if self.config.task.architecture == "classifier":
+            what = "Subspace adapters cannot train a new head, and this classification has no label words."
+            raise invalid("trainable", what, "Write `trainable: head`.")
+
+    def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
+        """Freeze everything. The adapters come with `attach`, when there are data."""
+        return model.requires_grad_(False)
+
+    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
+        """The bases U and V.
+
+        Raises:
+            ZorayError: the model or the data give none, or `trainable.subspace.file` cannot be read.
+        """
+        from safetensors import SafetensorError
+        from safetensors.torch import load_file, save
+
+        from zoray.trainables.subspace_bases import find_bases
+
+        if self.settings.file is None:
+            return save(dict(find_bases(runnable_model(), task, self.settings, self.config.seed)))
+        try:
+            return save(load_file(Path(self.settings.file).expanduser()))
+        except (OSError, SafetensorError) as error:
+            what = f"The bases cannot be read: {reason(error)}."
+            advice = "Name core.safetensors of another run."
+            raise ConfigError(what, where="trainable.subspace.file", advice=advice) from error
+
+    def attach(self, model: nn.Module, file: bytes) -> nn.Module:
+        """See the base class."""
+        from safetensors.torch import load
+
+        from zoray.trainables.subspace_layers import add_subspaces
+
+        add_subspaces(model, load(file))
+        return model
+
+    def merged(self, model: Any) -> Any:
+        """See the base class."""
+        from zoray.trainables.subspace_layers import merge_subspaces
+
+        return merge_subspaces(model)
+
+    def save_adapter(self, model: Any, folder: Path, revision: str | None) -> Mapping[str, torch.Tensor]:
+        """An ordinary LoRA adapter."""
+        from zoray.trainables.adapter_files import save_adapter
+        from zoray.trainables.subspace_layers import as_lora
+
+        save_adapter(model, folder, revision)
+        return as_lora(model)[1]

@@ -1,0 +1,22 @@
+"""`trainable: full`, `bias_and_norm`, or a pattern: the model's own weights."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from zoray.trainables.base import Trainable
+
+if TYPE_CHECKING:
+    from torch import nn
+
+
+class Weights(Trainable):
+    """All weights, or those that are selected by their kind or their name."""
+
+    def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
+        """See the base class."""
+        from zoray.trainables.selection import select
+
+        select(model, str(self.config.trainable), new)
+        return model
