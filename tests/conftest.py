@@ -6,6 +6,9 @@ import gc
 import os
 import secrets
 import signal
+import subprocess
+import sys
+import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -49,6 +52,34 @@ VOCABULARY = 128
 """Rows of the embeddings of every tiny model."""
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--fresh-workers", action="store_true", help="start Ray's workers as Ray does, not as forks")
+
+
+@pytest.fixture(scope="session")
+def forked_workers(request: pytest.FixtureRequest) -> Iterator[None]:
+    """From here on, the workers of every Ray that a test starts skip the import of torch: see tests/fork_server."""
+    if request.config.getoption("--fresh-workers") or sys.platform != "linux":
+        yield
+        return
+    source = Path(__file__).with_name("fork_server")
+    # The path of a socket must be short.
+    with tempfile.TemporaryDirectory(prefix="zoray-") as folder, pytest.MonkeyPatch.context() as patch:
+        address = f"{folder}/socket"
+        patch.setenv("PYTHONPATH", str(source), prepend=os.pathsep)
+        patch.setenv("ZORAY_TEST_FORK_SERVER", address)
+        command = [sys.executable, source / "ray_fork_server.py", address]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
+            assert server.stdout.readline() == "ready\n"
+            yield
+
+
+@pytest.fixture
+def fresh_workers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A Ray that this test starts has workers as a user's has: for tests of imports, signals and namespaces."""
+    monkeypatch.delenv("ZORAY_TEST_FORK_SERVER", raising=False)
+
+
 @dataclass(frozen=True)
 class S3:
     """A server of the S3 protocol in this process, with one bucket per test.
@@ -68,7 +99,7 @@ class S3:
 
     def put(self, place: Path, *names: str) -> str:
         """Upload the files of a folder; returns its URI."""
-        for path in sorted(each for each in place.rglob("*") if each.is_file()):
+        for path in sorted(path for path in place.rglob("*") if path.is_file()):
             self.write(path.read_bytes(), *names, path.relative_to(place).as_posix())
         return self.uri(*names)
 
@@ -78,8 +109,8 @@ class S3:
 
     def names(self, prefix: str = "") -> list[str]:
         """Keys of the bucket that begin so, without the empty ones that stand for folders."""
-        found = self.client.list_objects_v2(Bucket=self.bucket, Prefix=prefix).get("Contents", [])
-        return [each["Key"] for each in found if not each["Key"].endswith("/")]
+        objects = self.client.list_objects_v2(Bucket=self.bucket, Prefix=prefix).get("Contents", [])
+        return [entry["Key"] for entry in objects if not entry["Key"].endswith("/")]
 
     def read(self, *names: str) -> bytes:
         return bytes(self.client.get_object(Bucket=self.bucket, Key="/".join(names))["Body"].read())
@@ -125,9 +156,9 @@ def s3(s3_server: str) -> S3:
     import s3fs
 
     s3fs.S3FileSystem.clear_instance_cache()
-    made = S3(s3_server, f"bucket-{secrets.token_hex(4)}", boto3.client("s3", endpoint_url=s3_server))
-    made.client.create_bucket(Bucket=made.bucket)
-    return made
+    store = S3(s3_server, f"bucket-{secrets.token_hex(4)}", boto3.client("s3", endpoint_url=s3_server))
+    store.client.create_bucket(Bucket=store.bucket)
+    return store
 
 
 class TinyModel(Protocol):

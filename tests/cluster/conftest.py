@@ -24,7 +24,7 @@ from launch.job_server import JobServer
 from tests.conftest import SENTENCES, make_model
 
 ROOT = Path(__file__).parents[2]
-PATIENCE = 240.0
+TIMEOUT = 240.0
 """Seconds in which anything a test waits for must happen, however busy the machine is."""
 
 SLOW = """
@@ -37,13 +37,12 @@ def likelihood(outputs, batch):
 """
 
 
-def until(happened: Callable[[], Any], what: str) -> Any:
-    """Wait until something is true, and return it."""
-    deadline = time.monotonic() + PATIENCE
-    while not (value := happened()):
-        assert time.monotonic() < deadline, f"not within {PATIENCE:g} s: {what}"
+def until(happened: Callable[[], Any], what: str) -> None:
+    """Wait until something is true."""
+    deadline = time.monotonic() + TIMEOUT
+    while not happened():
+        assert time.monotonic() < deadline, f"not within {TIMEOUT:g} s: {what}"
         time.sleep(0.1)
-    return value
 
 
 class Cluster:
@@ -55,19 +54,35 @@ class Cluster:
     """
 
     def __init__(self, folder: Path, model: Path) -> None:
-        self.folder, self.slow = folder, folder / "slow"
+        self.folder = folder
+        self.slow = folder / "slow"
         (folder / "slow_objective.py").write_text(SLOW)
         (folder / "train.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in SENTENCES * 9))
         task = {"kind": "causal_lm", "train": "train.jsonl", "max_length": 16}
-        keys = {"model": str(model), "task": task, "max_steps": 60, "directions": 3, "replicas": 1, "method": "mezo",
-                "learning_rate": 1e-3, "objective": "slow_objective:likelihood"}  # fmt: skip
+        keys = {
+            "model": str(model),
+            "task": task,
+            "max_steps": 60,
+            "directions": 3,
+            "replicas": 1,
+            "method": "mezo",
+            "learning_rate": 1e-3,
+            "objective": "slow_objective:likelihood",
+        }
         (folder / "run.yaml").write_text(yaml.safe_dump(keys))
         kept = {key: value for key, value in os.environ.items() if not key.startswith("RAY_")}
         self._ray = tempfile.TemporaryDirectory(prefix="zoray-")  # a short path, for Ray's sockets
-        self.env = {**kept, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-                    "PYTHONPATH": f"{ROOT}:{folder}", "OMP_NUM_THREADS": "1", "RAY_TMPDIR": self._ray.name,
-                    "RAY_USAGE_STATS_ENABLED": "0", "RAY_worker_niceness": "0", "RAY_AUTH_MODE": "token",
-                    "ZORAY_TEST_SLOW": str(self.slow)}  # fmt: skip
+        self.env = {
+            **kept,
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "PYTHONPATH": os.pathsep.join(filter(None, [str(ROOT), str(folder), os.environ.get("PYTHONPATH")])),
+            "OMP_NUM_THREADS": "1",
+            "RAY_TMPDIR": self._ray.name,
+            "RAY_USAGE_STATS_ENABLED": "0",
+            "RAY_worker_niceness": "0",
+            "RAY_AUTH_MODE": "token",
+            "ZORAY_TEST_SLOW": str(self.slow),
+        }
         self._processes: list[subprocess.Popen[bytes]] = []
 
     def start_head(self, jobs: bool = False, **options: str) -> subprocess.Popen[bytes]:
@@ -95,23 +110,28 @@ class Cluster:
         node.wait()
 
     def start(self, *words: str) -> subprocess.Popen[bytes]:
-        """Start a `zoray` command; `said` is what it prints."""
+        """Start a `zoray` command; `output` returns what it prints."""
         with (self.folder / f"{words[0]}.txt").open("wb") as output:
             command = subprocess.Popen(
-                [sys.executable, "-m", "zoray", *words], cwd=self.folder, env=self.env, stdin=subprocess.DEVNULL,
-                stdout=output, stderr=subprocess.STDOUT, start_new_session=True,
-            )  # fmt: skip
+                [sys.executable, "-m", "zoray", *words],
+                cwd=self.folder,
+                env=self.env,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
+            )
         self._processes.append(command)
         return command
 
-    def said(self, command: str) -> str:
+    def output(self, command: str) -> str:
         """What the latest `zoray COMMAND` has printed."""
         return (self.folder / f"{command}.txt").read_text()
 
     def run(self, *words: str, code: int = 0) -> str:
         """Run a `zoray` command that must end with this exit status; returns what it prints."""
-        assert self.start(*words).wait(PATIENCE) == code, self.said(words[0])
-        return self.said(words[0])
+        assert self.start(*words).wait(TIMEOUT) == code, self.output(words[0])
+        return self.output(words[0])
 
     def state(self, run: str) -> dict[str, Any]:
         """The run's state.json."""
@@ -176,16 +196,16 @@ def free_port() -> int:
 
 
 @pytest.fixture(scope="session")
-def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def model(forked_workers: None, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return make_model("gpt2", tmp_path_factory.mktemp("model"), n_layer=1)
 
 
 @pytest.fixture
 def cluster(model: Path, tmp_path: Path) -> Iterator[Cluster]:
     """A cluster without nodes."""
-    made = Cluster(tmp_path, model)
-    yield made
-    made.close()
+    cluster = Cluster(tmp_path, model)
+    yield cluster
+    cluster.close()
 
 
 @pytest.fixture(scope="session")

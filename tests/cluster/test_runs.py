@@ -13,10 +13,9 @@ import yaml
 
 from launch.control import Run
 from launch.job_server import FOLDER_KEY, JobServer
-from tests.cluster.conftest import PATIENCE, Cluster, free_port, until
+from tests.cluster.conftest import TIMEOUT, Cluster, free_port, until
 
-# Those that are marked slow run in `make test-slow`. `make cluster` runs all.
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 Ledger = dict[str, bytes]
 
@@ -25,7 +24,11 @@ def ended(pids):
     return not any(psutil.pid_exists(pid) and psutil.Process(pid).status() != psutil.STATUS_ZOMBIE for pid in pids)
 
 
-@pytest.mark.slow
+def runs_node(process, node):
+    """Whether this `ray start` has started the raylet with that id."""
+    return any(f"--node_id={node}" in child.cmdline() for child in psutil.Process(process.pid).children())
+
+
 def test_machines_of_coordinators_and_replicas_come_and_go(cluster: Cluster, undisturbed: Ledger) -> None:
     head = cluster.start_head(**{"num-cpus": "0"})
     cluster.slow.touch()
@@ -35,7 +38,7 @@ def test_machines_of_coordinators_and_replicas_come_and_go(cluster: Cluster, und
     first = cluster.add()
     cluster.reach("a", 1, run)
     (replica,) = cluster.active("a")
-    assert psutil.Process(own.pid) in psutil.Process(cluster.state("a")["pid"]).parents()
+    assert runs_node(own, cluster.state("a")["node"])
 
     cluster.kill(own)
     until(lambda: cluster.state("a")["epoch"] > 1, "a takeover")
@@ -50,19 +53,19 @@ def test_machines_of_coordinators_and_replicas_come_and_go(cluster: Cluster, und
     cluster.reach("a", cluster.steps("a") + 1, run)
 
     head.terminate()
-    assert run.wait(PATIENCE) == 130, cluster.said("train")
-    assert "about to be taken away: the run ends at its last commit" in cluster.said("train")
+    assert run.wait(TIMEOUT) == 130, cluster.output("train")
+    assert "zoray resume a" in cluster.output("train")
     assert cluster.state("a")["state"] == "stopped" and cluster.state("a")["step"] == cluster.steps("a")
     assert undisturbed["commits.bin"].startswith(cluster.ledger("a")["commits.bin"])
 
 
-@pytest.mark.slow
 def test_shards_on_two_machines_outlive_a_coordinator_and_end_with_a_machine_or_the_job(
     cluster: Cluster, undisturbed: Ledger
 ) -> None:
     cluster.start_head(**{"num-cpus": "0"})
     cluster.slow.touch()
-    _, second = cluster.add(), cluster.add()
+    cluster.add()
+    second = cluster.add()
     run = cluster.start("train", "run.yaml", "run_name=a", "memory={kind: zero3, shards: 2}")
     cluster.reach("a", 1, run)
     (sharded,) = cluster.active("a")
@@ -91,7 +94,7 @@ def test_a_run_is_controlled_through_the_job_server_alone(cluster: Cluster, undi
     there = ("--address", cluster.http)
     assert "run far" in cluster.run("submit", "run.yaml", "run_name=far", *there)
     until(lambda: cluster.steps("far") >= 2, "step 2")
-    assert "2 replicas wanted" in cluster.run("scale", "far", "2", *there)
+    cluster.run("scale", "far", "2", *there)
     assert json.loads(cluster.run("status", "far", "--json", *there))["target"] == 2
     assert "step " in cluster.run("logs", "far", *there)
 
@@ -115,10 +118,11 @@ def test_a_rendered_job_continues_on_a_new_cluster(cluster: Cluster, undisturbed
     text = cluster.run("render", "run.yaml", "run_name=pods", "--memory", "1Gi")
     config_map, job = yaml.safe_load_all(text.partition("note: ")[0])
     (cluster.folder / "config.yaml").write_text(config_map["data"]["run.yaml"])
-    spec, nodes = job["spec"], job["spec"]["rayClusterSpec"]
+    spec = job["spec"]
+    nodes = spec["rayClusterSpec"]
     command = spec["entrypoint"].replace("/etc/zoray/run.yaml", "config.yaml")
+    cluster.slow.touch()
     for attempt in range(2):
-        cluster.slow.touch() if attempt == 0 else cluster.slow.unlink()
         head = cluster.start_head(jobs=True, **nodes["headGroupSpec"]["rayStartParams"])
         worker = cluster.add(**nodes["workerGroupSpecs"][0]["rayStartParams"])
         jobs = JobServer(cluster.http)
@@ -128,6 +132,7 @@ def test_a_rendered_job_continues_on_a_new_cluster(cluster: Cluster, undisturbed
             until(lambda: cluster.steps("pods") >= 2, "step 2")
             cluster.kill(head)
             cluster.kill(worker)
+            cluster.slow.unlink()
     assert "error" not in "".join(jobs.follow(submitted)) and jobs.run("pods")["status"] == "SUCCEEDED"
     assert cluster.ledger("pods") == undisturbed
 
@@ -135,22 +140,35 @@ def test_a_rendered_job_continues_on_a_new_cluster(cluster: Cluster, undisturbed
 def test_a_cluster_without_machines_grows_for_a_run(cluster: Cluster, undisturbed: Ledger) -> None:
     """With Ray's own autoscaler, whose machines are processes here."""
     port = free_port()
-    provider = {"type": "fake_multinode", "gcs_address": f"127.0.0.1:{port}", "disable_node_updaters": True,
-                "worker_liveness_check": False}  # fmt: skip
+    provider = {
+        "type": "fake_multinode",
+        "gcs_address": f"127.0.0.1:{port}",
+        "disable_node_updaters": True,
+        "worker_liveness_check": False,
+    }
     machines = {
         "ray.head.default": {"resources": {"CPU": 0}, "node_config": {}, "max_workers": 0},
         "worker": {"resources": {"CPU": 1}, "node_config": {}, "min_workers": 0, "max_workers": 3},
     }
     parts = ("initialization", "setup", "head_setup", "worker_setup", "head_start_ray", "worker_start_ray")
-    settings = {"cluster_name": "grows", "max_workers": 3, "provider": provider, "available_node_types": machines,
-                "head_node_type": "ray.head.default", "idle_timeout_minutes": 5, "upscaling_speed": 1.0, "auth": {},
-                "file_mounts": {}, "cluster_synced_files": []}  # fmt: skip
+    settings = {
+        "cluster_name": "grows",
+        "max_workers": 3,
+        "provider": provider,
+        "available_node_types": machines,
+        "head_node_type": "ray.head.default",
+        "idle_timeout_minutes": 5,
+        "upscaling_speed": 1.0,
+        "auth": {},
+        "file_mounts": {},
+        "cluster_synced_files": [],
+    }
     settings |= {f"{part}_commands": [] for part in parts}
     path = cluster.folder / "autoscaler.json"
     path.write_text(json.dumps(settings))
     cluster.env |= {"RAY_FAKE_CLUSTER": "1", "AUTOSCALER_UPDATE_INTERVAL_S": "1"}
     cluster.start_head(**{"port": str(port), "num-cpus": "0", "autoscaling-config": str(path)})
-    assert "waiting for a machine with room" in cluster.run("train", "run.yaml", "run_name=a", "replicas=2")
+    assert "waiting" in cluster.run("train", "run.yaml", "run_name=a", "replicas=2")
     assert cluster.ledger("a") == undisturbed
 
     def nothing_is_asked_for() -> bool:

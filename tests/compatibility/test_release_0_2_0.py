@@ -58,7 +58,8 @@ def test_a_stored_run_verifies_and_exports_the_same_bits(runs, name, tmp_path, c
     verify(name, str(runs))
     assert RUNS[name]["digest"] in capsys.readouterr().out
     export(name, str(tmp_path / "export"), None, "--adapter" in RUNS[name]["export"], str(runs))
-    exported, expected = tensors(tmp_path / "export"), dict(RUNS[name]["tensors"])
+    exported = tensors(tmp_path / "export")
+    expected = dict(RUNS[name]["tensors"])
     if name == "core-label-words":
         check_merged_head(tmp_path / "export")
         del exported["lm_head.weight"], expected["lm_head.weight"]
@@ -87,9 +88,11 @@ def test_a_stored_run_evaluates(runs, name, capsys):
 def test_a_run_file_computes_what_it_did(runs, name):
     """The same header, and the same first step but for the rounding of this CPU."""
     folder, config, ledger = open_run(name, str(runs))
-    replica, task = base_replica(folder, config, ledger), load_task(config, load_tokenizer(config))
+    replica = base_replica(folder, config, ledger)
+    task = load_task(config, load_tokenizer(config))
     replica.objective = task.objective
-    estimator, batches = config.estimator_rule, make_batches(config, task, replica.model)
+    estimator = config.estimator_rule
+    batches = make_batches(config, task, replica.model)
     prepared = estimator.prepare(replica, batches.first())
     identity = replace(identify(replica, task.digest, config), version="0.2.0")
     assert ledger_header(config, identity, task, folder.read_core(ledger), prepared) == ledger.header
@@ -108,7 +111,7 @@ def test_a_method_that_sets_the_flags_of_the_release_gets_its_estimator():
     assert METHODS["fzoo"].one_sided and METHODS["curvature"].measures_curvature and not METHODS["mezo"].one_sided
 
 
-def test_a_stored_run_resumes(runs, capsys):
+def test_a_stored_run_resumes(runs, forked_workers, capsys):
     """The new steps depend on the CPU, so they are verified, and not compared with recorded ones."""
     stored = RUNS["full-float32"]
     end = stored["steps"] + 2
@@ -116,7 +119,7 @@ def test_a_stored_run_resumes(runs, capsys):
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     verify("full-float32", str(runs))
-    digests = dict(re.findall(r"step (\d+): digest (\w+) as on the replicas", capsys.readouterr().out))
+    digests = dict(re.findall(r"step (\d+): digest (\w+)", capsys.readouterr().out))
     assert digests[str(stored["steps"])] == stored["digest"] != digests[str(end)]
 
 

@@ -8,6 +8,7 @@ import inspect
 import json
 import os
 import re
+import signal
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +19,14 @@ import pytest
 from tests.conftest import SENTENCES, make_model
 from zoray.config import RunConfig
 from zoray.runs import RunFolder
+
+LONG = {"max_steps": 24}
+"""Keys of a run that is long enough for several faults."""
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _fork_workers(forked_workers: None) -> None:
+    pass
 
 
 @pytest.fixture(scope="session")
@@ -38,8 +47,8 @@ def pool(local_ray: None) -> Iterator[Any]:
     """The processes of replicas: the next test goes on with those of the last one."""
     from actors.pool import ReplicaPool
 
-    with ReplicaPool(embedded=True) as made:
-        yield made
+    with ReplicaPool(embedded=True) as pool:
+        yield pool
 
 
 @dataclass(frozen=True)
@@ -90,13 +99,17 @@ class Ran:
     @property
     def snapshots_loaded(self) -> list[int]:
         """The steps of the snapshots that replicas started with."""
-        return [int(step) for step in re.findall(r"replica \w+ has loaded the snapshot of step (\d+)", self.log)]
+        return [int(step) for step in re.findall(r"loaded .*snapshot .*step (\d+)", self.log)]
+
+    def logged(self, *facts: str) -> bool:
+        """Whether one line of the log has all of these."""
+        return any(all(fact in line for fact in facts) for line in self.log.splitlines())
 
 
 Launch = Callable[..., Ran]
 
 
-@pytest.fixture
+@pytest.fixture(scope="session")
 def launch(pool: Any) -> Launch:
     """`launch(config, folder=None, at=None)`: run to the end, or resume the run of a folder.
 
@@ -109,33 +122,64 @@ def launch(pool: Any) -> Launch:
         class Observed(Coordinator):
             async def report(self, record: Any) -> None:
                 await super().report(record)
-                if at is not None and inspect.isawaitable(waiting := at(self, record)):
-                    await waiting
+                if at is not None:
+                    await _call(at, self, record)
 
         async def follow() -> Ran:
-            place = folder or RunFolder.create(config, "test")
-            coordinator = Observed(config, str(place.path), pool=pool)
+            run_folder = folder or RunFolder.create(config, "test")
+            coordinator = Observed(config, str(run_folder.path), pool=pool)
             await coordinator.prepare(resume=folder is not None)
-            return Ran(place, await coordinator.run(), coordinator)
+            return Ran(run_folder, await coordinator.run(), coordinator)
 
         return asyncio.run(follow())
 
     return run
 
 
-async def until_active(coordinator: Any, count: int) -> None:
-    """Wait until so many replicas take part in a run."""
-    while sum(each.phase.value == "active" for each in coordinator.fleet.members.replicas.values()) != count:
+@pytest.fixture(scope="session")
+def undisturbed(inputs: Inputs, launch: Launch) -> Ran:
+    """A `LONG` run with one replica to which nothing happens."""
+    return launch(inputs.config(replicas=1, **LONG))
+
+
+def assert_same_result(ran: Ran, reference: Ran) -> None:
+    """Both runs are done, with the same ledger and the same weights."""
+    assert ran.finish.reason == reference.finish.reason == "done", (ran.finish, reference.finish)
+    assert ran.ledger == reference.ledger
+    assert ran.finish.digest == reference.finish.digest
+
+
+def kill(coordinator: Any, name: str) -> None:
+    """kill -9 of a replica."""
+    os.kill(coordinator.fleet.introductions[name].pids[0], signal.SIGKILL)
+
+
+async def until(happened: Callable[[], Any]) -> None:
+    """Wait until something is true. The test's timeout ends a wait in vain."""
+    while not happened():
         await asyncio.sleep(0.02)
 
 
-def after(acts: dict[int, Callable[[Any], Any]]) -> Callable[[Any, Any], Any]:
+async def until_active(coordinator: Any, count: int) -> None:
+    """Wait until so many replicas take part in a run."""
+
+    def active() -> int:
+        return sum(member.phase.value == "active" for member in coordinator.fleet.members.replicas.values())
+
+    await until(lambda: active() == count)
+
+
+def after(actions: dict[int, Callable[[Any], Any]]) -> Callable[[Any, Any], Any]:
     """For `launch(at=...)`: do something when so many steps are committed for the first time."""
 
     async def at(coordinator: Any, record: Any) -> None:
-        if record.update is not None and record.step + 1 in acts:
-            waiting = acts.pop(record.step + 1)(coordinator)
-            if inspect.isawaitable(waiting):
-                await waiting
+        if record.update is not None and record.step + 1 in actions:
+            await _call(actions.pop(record.step + 1), coordinator)
 
     return at
+
+
+async def _call(function: Callable[..., Any], *arguments: Any) -> None:
+    result = function(*arguments)
+    if inspect.isawaitable(result):
+        await result

@@ -42,11 +42,11 @@ def main(report: str, home: str, *command: str) -> None:
     listening = set()
     with subprocess.Popen(command, env={**os.environ, "HOME": home}) as process:
         while process.returncode is None:
-            listening |= {each.laddr for each in psutil.net_connections("tcp") if each.status == "LISTEN"}
+            listening |= {tcp.laddr for tcp in psutil.net_connections("tcp") if tcp.status == "LISTEN"}
             with suppress(subprocess.TimeoutExpired):
                 process.wait(0.5)
-    found = {"control": control, "attempts": attempts() - control, "listening": sorted(listening)}
-    Path(report).write_text(json.dumps(found))
+    observed = {"control": control, "attempts": attempts() - control, "listening": sorted(listening)}
+    Path(report).write_text(json.dumps(observed))
     sys.exit(process.returncode)
 
 

@@ -2,8 +2,7 @@
 
 import pytest
 
-from tests.integration.conftest import after, until_active
-from tests.integration.test_elastic import kill
+from tests.integration.conftest import after, assert_same_result, kill, until_active
 
 KEYS = {
     "estimator": "backprop",
@@ -18,11 +17,6 @@ KEYS = {
 HYBRID = {**KEYS, "backprop_blocks": 1, "lower_blocks": "spsa"}
 
 
-def same(ran, undisturbed):
-    assert ran.finish.reason == "done", ran.finish
-    return (ran.ledger, ran.finish.digest) == (undisturbed.ledger, undisturbed.finish.digest)
-
-
 def test_a_join_and_a_resume_leave_the_ledger_as_it_is(inputs, launch):
     async def grow(coordinator):
         coordinator.scale(2)
@@ -34,7 +28,7 @@ def test_a_join_and_a_resume_leave_the_ledger_as_it_is(inputs, launch):
     assert last["loss"] < first["loss"]
     stopped = launch(config, at=after({3: grow, 6: lambda run: run.stop()}))
     assert stopped.finish.step == 6 and max(row["replicas"] for row in stopped.folder.rows("steps")) == 2
-    assert same(launch(config, stopped.folder), undisturbed)
+    assert_same_result(launch(config, stopped.folder), undisturbed)
 
 
 def test_the_metrics_count_slopes_and_bytes(inputs, launch):
@@ -52,9 +46,9 @@ def test_four_replicas_with_kills_give_the_ledger_of_one(inputs, launch):
         coordinator.scale(4)
         await until_active(coordinator, 4)
 
-    acts = {5: grow, 8: lambda run: kill(run, "r3"), 11: lambda run: kill(run, "r2")}
-    ran = launch(inputs.config(replicas=1, save_steps=4, **KEYS), at=after(acts))
-    assert same(ran, launch(inputs.config(replicas=1, **KEYS)))
+    actions = {5: grow, 8: lambda run: kill(run, "r3"), 11: lambda run: kill(run, "r2")}
+    ran = launch(inputs.config(replicas=1, save_steps=4, **KEYS), at=after(actions))
+    assert_same_result(ran, launch(inputs.config(replicas=1, **KEYS)))
     assert max(row["replicas"] for row in ran.folder.rows("steps")) == 4 and ran.snapshots_loaded[:3] == [4, 4, 4]
 
 
@@ -65,4 +59,6 @@ def test_four_replicas_with_kills_give_the_ledger_of_one(inputs, launch):
     ids=["streamed", "hybrid on zero3"],
 )
 def test_every_weight_store_gives_the_same_ledger(keys, memory, inputs, launch):
-    assert same(launch(inputs.config(replicas=1, memory=memory, **keys)), launch(inputs.config(replicas=1, **keys)))
+    assert_same_result(
+        launch(inputs.config(replicas=1, memory=memory, **keys)), launch(inputs.config(replicas=1, **keys))
+    )

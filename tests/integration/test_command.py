@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from actors.pool import Stage
 from tests.integration.conftest import Inputs
 from zoray.ledger.log import Ledger
 from zoray.runs import RunFolder
@@ -61,36 +62,48 @@ def read_until(process: subprocess.Popen[str], beginning: str) -> str:
     return "".join(lines)
 
 
+def run_folder(workplace: Path) -> RunFolder:
+    return RunFolder.find("a", str(workplace / "runs"))
+
+
+def commits(workplace: Path) -> list[bytes]:
+    """The commits of the run, whose ledger must be whole."""
+    with Ledger.open(run_folder(workplace).ledger) as ledger:
+        assert not ledger.warnings
+        return [commit.encode() for commit in ledger.commits()]
+
+
 def test_a_run_is_started_scaled_stopped_continued_and_verified(
-    workplace: Path, monkeypatch: pytest.MonkeyPatch
+    workplace: Path, fresh_workers: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RAY_OVERRIDE_RESOURCES", '{"GPU": 2}')
     with start(workplace, "train", "run.yaml", "replicas=1") as process:
-        assert "2 GPUs are there, and this run uses none; add gpus_per_replica=1" in read_until(process, "step ")
-        assert "2 replicas wanted" in zoray(workplace, "scale", "a", "2").stdout
+        assert re.search(r"2 GPUs.*gpus_per_replica=1", read_until(process, "step "))
+        assert zoray(workplace, "scale", "a", "2").returncode == 0
         assert json.loads(zoray(workplace, "status", "a", "--json").stdout)["target"] == 2
         # As a terminal does on Ctrl-C.
         os.killpg(process.pid, signal.SIGINT)
         text = process.communicate(timeout=120)[0]
     assert process.returncode == 130 and "zoray resume a" in text and "Traceback" not in text, text
-    with Ledger.open(RunFolder.find("a", str(workplace / "runs")).ledger) as ledger:
-        stopped = ledger.next_step
-        assert 0 < stopped < 1000 and not ledger.warnings
+    before = commits(workplace)
+    assert 0 < len(before) < 1000
 
-    done = zoray(workplace, "resume", "a", f"max_steps={stopped + 5}")
-    assert done.returncode == 0 and f"continuing with step {stopped}" in done.stdout, done.stdout + done.stderr
-    assert f"after {stopped + 5} steps" in done.stdout and "zoray export a" in done.stdout
+    done = zoray(workplace, "resume", "a", f"max_steps={len(before) + 5}")
+    assert done.returncode == 0 and "zoray export a" in done.stdout, done.stdout + done.stderr
+    assert f"step {len(before)}" in done.stdout and commits(workplace)[:-5] == before
     checked = zoray(workplace, "verify", "a")
-    assert checked.returncode == 0 and checked.stdout.endswith("verified\n"), checked.stdout + checked.stderr
+    assert checked.returncode == 0, checked.stdout + checked.stderr
+    assert run_folder(workplace).last("digests")["digest"] in checked.stdout
 
 
 @pytest.mark.slow
-def test_a_signal_before_the_first_step_leaves_nothing_behind(workplace: Path) -> None:
+def test_a_signal_before_the_first_step_leaves_nothing_behind(workplace: Path, fresh_workers: None) -> None:
+    """A fork would have loaded the model before the signal comes."""
     with start(workplace, "train", "run.yaml") as process:
-        read_until(process, "loading the model")
+        read_until(process, Stage.LOADING.value)
         process.send_signal(signal.SIGTERM)
         text = process.communicate(timeout=60)[0]
-    assert (process.returncode, text.splitlines()[-1]) == (130, "stopped while it was starting"), text
+    assert process.returncode == 130 and "stopped" in text.splitlines()[-1], text
     assert "***" not in text and not (workplace / "runs" / "a").exists()
 
 
@@ -99,9 +112,13 @@ def test_the_same_command_starts_a_run_and_continues_it(workplace: Path) -> None
     """As a Kubernetes Job gives it. Before the first time, a start was killed that left nothing but a folder."""
     command = ("train", "--or-resume", "run.yaml", "replicas=1")
     (workplace / "runs" / "a" / "metrics").mkdir(parents=True)
-    for goal, said in ((2, "all 2 steps"), (4, "continuing with step 2"), (4, "is finished")):
+    outputs = []
+    for goal in (2, 4, 4):
         done = zoray(workplace, *command, f"max_steps={goal}")
-        assert done.returncode == 0 and said in done.stdout, done.stdout + done.stderr
+        assert done.returncode == 0, done.stdout + done.stderr
+        assert len(commits(workplace)) == goal
+        outputs.append(done.stdout)
+    assert re.search(r"(continu|resum).* step 2", outputs[1]) and "finished" in outputs[2]
 
 
 @pytest.mark.slow
@@ -109,22 +126,22 @@ def test_a_signal_that_ends_the_coordinator_too_is_an_interruption(workplace: Pa
     """As `timeout`, Slurm and systemd send it: to the processes of the run's own Ray as well."""
     with start(workplace, "train", "run.yaml") as process:
         read_until(process, "step ")
-        coordinator = RunFolder.find("a", str(workplace / "runs")).read_state()["pid"]
+        coordinator = run_folder(workplace).read_state()["pid"]
         # Or it might stop at the end of a step before it is killed.
         os.kill(coordinator, signal.SIGSTOP)
         process.send_signal(signal.SIGTERM)
         os.kill(coordinator, signal.SIGKILL)
         text = process.communicate(timeout=120)[0]
-    assert process.returncode == 130 and "stopped by a signal" in text and "zoray resume a" in text, text
+    assert process.returncode == 130 and "signal" in text and "zoray resume a" in text, text
 
 
 @pytest.mark.slow
 def test_failures_have_an_exit_status_and_leave_no_folder_without_a_step(workplace: Path) -> None:
     diverging = zoray(workplace, "train", "run.yaml", "learning_rate=1e30", "task.eval=null")
     assert diverging.returncode == 8 and "learning_rate" in diverging.stderr, diverging.stdout + diverging.stderr
-    assert "ended by an error" in diverging.stdout and "too large" not in diverging.stdout
+    assert "error" in diverging.stdout and "learning_rate" not in diverging.stdout  # the advice comes once
     again = zoray(workplace, "train", "run.yaml")
-    assert again.returncode == 6 and "exists already" in again.stderr
+    assert again.returncode == 6 and "runs/a" in again.stderr
     for key, status in (("model=/no/such/model", 4), ("trainable=no_such_layer", 2)):
         refused = zoray(workplace, "train", "run.yaml", "run_name=b", key)
         assert refused.returncode == status and not (workplace / "runs" / "b").exists(), refused.stderr

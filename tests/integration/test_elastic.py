@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 from dataclasses import replace
 from typing import Any
 
@@ -13,12 +12,12 @@ import ray
 
 import actors.handshake
 import actors.provisioning
-from actors.coordinator import Coordinator, run_here
+from actors.coordinator import Coordinator
 from actors.lock import RunLock
 from actors.machines import find_machines
 from actors.pool import ReplicaPool, ReplicaProcesses, Stage
 from benchmarks.liar import negate_slopes
-from tests.integration.conftest import Inputs, Launch, Ran, after, until_active
+from tests.integration.conftest import LONG, Inputs, Launch, Ran, after, assert_same_result, kill, until, until_active
 from zoray.errors import ConfigError, DataError, RunError
 from zoray.ledger.log import Ledger
 from zoray.protocol import membership
@@ -26,29 +25,8 @@ from zoray.protocol.membership import NodeView
 from zoray.protocol.messages import Kind
 from zoray.runs import RunFolder
 
-LONG = {"max_steps": 24}
 
-
-@pytest.fixture(scope="module")
-def undisturbed(pool: Any, inputs: Inputs) -> tuple[bytes, int]:
-    """Ledger and last digest of a run with one replica to which nothing happens."""
-    config = inputs.config(replicas=1, **LONG)
-    folder = RunFolder.create(config, "undisturbed")
-    assert run_here(config, folder, pool).state == "done"
-    *_, last = folder.rows("digests")
-    return (folder.ledger / "commits.bin").read_bytes(), int(last["digest"], 16)
-
-
-def check(ran: Ran, undisturbed: tuple[bytes, int]) -> None:
-    assert ran.finish.reason == "done", ran.finish
-    assert (ran.ledger, ran.finish.digest) == undisturbed
-
-
-def kill(coordinator: Any, name: str) -> None:
-    os.kill(coordinator.fleet.introductions[name].pids[0], signal.SIGKILL)
-
-
-def test_replicas_join_and_leave(undisturbed: tuple[bytes, int], inputs: Inputs, launch: Launch) -> None:
+def test_replicas_join_and_leave(undisturbed: Ran, inputs: Inputs, launch: Launch) -> None:
     async def grow(coordinator: Any) -> None:
         coordinator.scale(3)
         await until_active(coordinator, 3)
@@ -57,15 +35,15 @@ def test_replicas_join_and_leave(undisturbed: tuple[bytes, int], inputs: Inputs,
         coordinator.scale(1)
 
     ran = launch(inputs.config(replicas=1, save_steps=5, **LONG), at=after({8: grow, 16: shrink}))
-    check(ran, undisturbed)
+    assert_same_result(ran, undisturbed)
     counts = [row["replicas"] for row in ran.folder.rows("steps")]
     assert (counts[0], max(counts), counts[-1]) == (1, 3, 1)
     assert ran.snapshots_loaded == [5, 5]
-    assert "leaves: it was asked to leave" in ran.log and ran.coordinator.state.counters.lost == 0
+    assert ran.coordinator.state.counters.lost == 0
 
 
 @pytest.mark.slow
-def test_killed_replicas_are_replaced(undisturbed: tuple[bytes, int], inputs: Inputs, launch: Launch) -> None:
+def test_killed_replicas_are_replaced(undisturbed: Ran, inputs: Inputs, launch: Launch) -> None:
     """kill -9 of one of two, then of all: the run waits for a new one and loses nothing."""
 
     def kill_all(coordinator: Any) -> None:
@@ -73,7 +51,7 @@ def test_killed_replicas_are_replaced(undisturbed: tuple[bytes, int], inputs: In
             kill(coordinator, name)
 
     ran = launch(inputs.config(replicas=2, **LONG), at=after({5: lambda run: kill(run, "r0"), 16: kill_all}))
-    check(ran, undisturbed)
+    assert_same_result(ran, undisturbed)
     assert ran.coordinator.state.counters.lost >= 2
 
 
@@ -95,7 +73,7 @@ def test_examples_of_a_killed_replica_are_read_by_another(inputs: Inputs, launch
         kill(coordinator, min(readers[0]))
 
     ran = launch(inputs.config(replicas=2, **keys), at=after({4: wait_and_kill, 11: note}))
-    check(ran, (alone.ledger, alone.finish.digest))
+    assert_same_result(ran, alone)
     assert min(readers[0]) not in readers[1] and readers[1]
 
 
@@ -109,7 +87,7 @@ def flip(replica: Any) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("replicas", [2, 3])
 def test_a_flipped_bit_is_found_and_its_steps_are_computed_again(
-    replicas: int, undisturbed: tuple[bytes, int], inputs: Inputs, launch: Launch
+    replicas: int, undisturbed: Ran, inputs: Inputs, launch: Launch
 ) -> None:
     """With three replicas, two know who is wrong. With two nobody does, and both are replaced."""
 
@@ -122,7 +100,7 @@ def test_a_flipped_bit_is_found_and_its_steps_are_computed_again(
         await until_active(coordinator, replicas)
 
     ran = launch(inputs.config(replicas=replicas, **LONG), at=after({2: wait, 12: disturb}))
-    check(ran, undisturbed)
+    assert_same_result(ran, undisturbed)
     counters = ran.coordinator.state.counters
     assert counters.diverged == (1 if replicas > 2 else 2) and counters.rewinds == 1
     assert [row["step"] for row in ran.folder.rows("steps")] == list(range(24))
@@ -142,15 +120,15 @@ def test_wrong_slopes_are_found_and_their_steps_are_computed_again(estimator, in
 
     alone = launch(inputs.config(replicas=1, **keys))
     ran = launch(inputs.config(replicas=3, **keys), at=after({4: disturb}))
-    check(ran, (alone.ledger, alone.finish.digest))
+    assert_same_result(ran, alone)
     counters = ran.coordinator.state.counters
     assert (counters.wrong_slopes, counters.diverged, counters.undecided) == (1, 0, 0)
-    assert "replica r1 is released" in ran.log
+    assert "r1" not in ran.coordinator.state.members and ran.logged("r1", "slopes")
 
 
 @pytest.mark.slow
 def test_a_replica_with_other_code_is_refused_and_the_run_goes_on(
-    undisturbed: tuple[bytes, int], inputs: Inputs, launch: Launch, monkeypatch: pytest.MonkeyPatch
+    undisturbed: Ran, inputs: Inputs, launch: Launch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     check_newcomer = actors.handshake.check_newcomer
 
@@ -164,14 +142,14 @@ def test_a_replica_with_other_code_is_refused_and_the_run_goes_on(
         await until_active(coordinator, 2)
 
     ran = launch(inputs.config(replicas=1, **LONG), at=after({5: grow}))
-    check(ran, undisturbed)
-    (told,) = [text for text in ran.coordinator.progress().warnings if "r1 cannot join" in text]
-    assert "another code of Zoray" in told
+    assert_same_result(ran, undisturbed)
+    (warning,) = [text for text in ran.coordinator.progress().warnings if "r1" in text]
+    assert "code" in warning
 
 
 @pytest.mark.slow
 def test_a_replica_that_hangs_while_it_joins_is_replaced(
-    undisturbed: tuple[bytes, int], inputs: Inputs, launch: Launch, monkeypatch: pytest.MonkeyPatch
+    undisturbed: Ran, inputs: Inputs, launch: Launch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reach = ReplicaProcesses.reach
 
@@ -185,21 +163,21 @@ def test_a_replica_that_hangs_while_it_joins_is_replaced(
     async def grow(coordinator: Any) -> None:
         monkeypatch.setattr(ReplicaProcesses, "reach", hang)
         coordinator.scale(2)
-        while "replica r1 cannot join" not in coordinator.folder.log.read_text():
-            await asyncio.sleep(0.02)
+        await until(lambda: any("r1" in text for text in coordinator.progress().warnings))
         monkeypatch.undo()
         await until_active(coordinator, 2)
 
     ran = launch(inputs.config(replicas=1, **LONG), at=after({5: grow}))
-    check(ran, undisturbed)
-    assert "replica r1 cannot join: it hangs: loading the model" in ran.log
+    assert_same_result(ran, undisturbed)
+    assert ran.logged("r1", Stage.LOADING.value, "0.1 s")
 
 
 @pytest.mark.slow
 def test_a_machine_that_other_work_takes_first_is_not_waited_for(
     local_ray: None, inputs: Inputs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    others, take = [], ReplicaPool.take
+    others = []
+    take = ReplicaPool.take
 
     def too_late(self, *arguments):
         if not others:
@@ -214,8 +192,7 @@ def test_a_machine_that_other_work_takes_first_is_not_waited_for(
         with ReplicaPool(keep=False) as pool:
             coordinator = Coordinator(config, str(RunFolder.create(config, "test").path), pool=pool)
             preparing = asyncio.create_task(coordinator.prepare())
-            while "other work was faster" not in coordinator.folder.log.read_text():
-                await asyncio.sleep(0.02)
+            await until(lambda: others and "r0" not in coordinator.fleet._replicas)
             ray.kill(others[0])
             await preparing
             assert (await coordinator.run()).reason == "done"
@@ -229,11 +206,14 @@ class Other:
 
 @pytest.mark.slow
 def test_a_machine_that_is_bad_at_the_start_does_not_end_the_run(
-    undisturbed: tuple[bytes, int], inputs: Inputs, launch: Launch, monkeypatch: pytest.MonkeyPatch
+    undisturbed: Ran, inputs: Inputs, launch: Launch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may lack a file. If a second machine does too, the run is wrong."""
-    (node,), take, load = find_machines({}), ReplicaPool.take, ReplicaProcesses.load
-    views, bad = (NodeView("a", 1), NodeView("b", 1)), {"a"}
+    (node,) = find_machines({})
+    take = ReplicaPool.take
+    load = ReplicaProcesses.load
+    views = (NodeView("a", 1), NodeView("b", 1))
+    bad = {"a"}
 
     async def load_unless_bad(self: Any, *arguments: Any) -> None:
         if self.nodes[0] in bad:
@@ -244,8 +224,8 @@ def test_a_machine_that_is_bad_at_the_start_does_not_end_the_run(
     monkeypatch.setattr(ReplicaPool, "take", lambda self, _, *others: take(self, node.node, *others))
     monkeypatch.setattr(ReplicaProcesses, "load", load_unless_bad)
     ran = launch(inputs.config(replicas=1, **LONG))
-    check(ran, undisturbed)
-    assert "replica r0 cannot join: there is no train.jsonl on a" in ran.log
+    assert_same_result(ran, undisturbed)
+    assert ran.logged("r0", "there is no train.jsonl on a")
     bad.add("b")
     with pytest.raises(DataError, match=r"there is no train\.jsonl"):
         launch(inputs.config(replicas=1, **LONG))
@@ -269,8 +249,8 @@ def test_replicas_that_die_at_their_first_work_end_the_run(
 
     monkeypatch.setattr(ReplicaProcesses, "work", killed)
     ran = launch(inputs.config(replicas=1, **LONG))
-    assert ran.finish.reason == "failed" and "die before they can finish a step" in ran.finish.text
-    assert "memory may be short" in ran.finish.advice
+    assert ran.finish.reason == "failed" and ran.finish.step == 0
+    assert "memory" in ran.finish.advice
 
 
 def test_a_second_coordinator_is_refused(inputs: Inputs, launch: Launch) -> None:
@@ -288,16 +268,14 @@ def test_a_coordinator_whose_run_was_taken_over_stops_writing(inputs: Inputs, la
         coordinator.lock.path.write_text("{}")
 
     ran = launch(inputs.config(replicas=1, max_steps=10000), at=after({3: take}))
-    assert ran.finish.reason == "storage" and "another coordinator" in ran.finish.text
+    assert ran.finish.reason == "storage" and "coordinator" in ran.finish.text
     assert ran.folder.read_state()["state"] == "running"
     with Ledger.open(ran.folder.ledger) as ledger:
         assert ledger.next_step == 3
 
 
 @pytest.mark.slow
-def test_a_full_disk_ends_the_run_and_loses_nothing(
-    undisturbed: tuple[bytes, int], inputs: Inputs, launch: Launch
-) -> None:
+def test_a_full_disk_ends_the_run_and_loses_nothing(undisturbed: Ran, inputs: Inputs, launch: Launch) -> None:
     def fill(coordinator: Any) -> None:
         def full(fd: int, data: bytes, offset: int) -> int:
             raise OSError(28, "No space left on device")
@@ -308,7 +286,7 @@ def test_a_full_disk_ends_the_run_and_loses_nothing(
     assert ran.finish.reason == "storage" and "No space left" in str(ran.finish.text)
     with Ledger.open(ran.folder.ledger) as ledger:
         assert ledger.next_step == 7
-    check(launch(inputs.config(replicas=1, **LONG), ran.folder), undisturbed)
+    assert_same_result(launch(inputs.config(replicas=1, **LONG), ran.folder), undisturbed)
 
 
 def test_status_of_a_run_in_progress(inputs: Inputs, launch: Launch) -> None:

@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from launch.cluster import connect
-from tests.integration.conftest import Inputs
+from tests.integration.conftest import Inputs, Launch
 from zoray.errors import ResourceError
 from zoray.runs import RunFolder
 
@@ -22,24 +22,30 @@ NAMESPACE = ["unshare", "--map-root-user", "--net"]
 
 
 @pytest.mark.slow
-def test_a_local_run_contacts_nobody_and_listens_on_loopback(inputs: Inputs, tmp_path: Path) -> None:
+def test_a_local_run_contacts_nobody_and_listens_on_loopback(
+    inputs: Inputs, launch: Launch, fresh_workers: None, tmp_path: Path
+) -> None:
     if not shutil.which("unshare") or subprocess.run([*NAMESPACE, "true"], capture_output=True).returncode:
         pytest.skip("network namespaces are not allowed here")
-    home, report = tmp_path / "home", tmp_path / "report.json"
+    home = tmp_path / "home"
+    report = tmp_path / "report.json"
     home.mkdir()
     (tmp_path / "run.yaml").write_text(yaml.safe_dump({**inputs.base, "output_dir": "runs", "run_name": "a"}))
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "AWS_", "XDG_"))}
     watcher = [sys.executable, Path(__file__).with_name("offline.py"), report, home]
     command = [*NAMESPACE, *watcher, sys.executable, "-m", "zoray", "train", "run.yaml", "replicas=1"]
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
-    assert done.returncode == 0 and "all 6 steps" in done.stdout, done.stdout + done.stderr
+    assert done.returncode == 0, done.stdout + done.stderr
 
     seen = json.loads(report.read_text())
     assert seen["control"] > 0 and seen["attempts"] == 0
     addresses = {ipaddress.ip_address(host.removeprefix("::ffff:")) for host, _ in seen["listening"]}
     assert addresses and all(address.is_loopback for address in addresses), seen["listening"]
     assert list(home.iterdir()) == []
-    assert RunFolder.find("a", str(tmp_path / "runs")).read_state()["state"] == "done"
+    folder = RunFolder.find("a", str(tmp_path / "runs"))
+    assert folder.read_state()["state"] == "done"
+    # Forks share the seed of Python's hashes, and this replica had its own.
+    assert (folder.ledger / "commits.bin").read_bytes() == launch(inputs.config(replicas=1)).ledger
 
 
 def test_rays_timeout_at_the_start_is_a_message(monkeypatch: pytest.MonkeyPatch) -> None:

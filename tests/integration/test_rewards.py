@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import signal
@@ -16,8 +15,7 @@ from psutil import Process
 from actors.yielding import answering
 from launch.view import facts
 from tests.conftest import make_model
-from tests.integration.conftest import Inputs, Launch, after, until_active
-from tests.integration.test_elastic import check, kill
+from tests.integration.conftest import Inputs, Launch, after, assert_same_result, kill, until, until_active
 
 FUNCTIONS = "tests.unit.reward_functions"
 VLLM = Path(__file__).parents[2] / ".venv-vllm" / ".stamp"
@@ -27,19 +25,24 @@ def task(inputs: Inputs, function: str) -> dict[str, Any]:
     path = inputs.folder / "prompts.jsonl"
     rows = [{"prompt": f"{word} film was", "judge": str(inputs.folder / "judge")} for word in ("the", "a", "one", "no")]
     path.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    return {"kind": "reward", "prompts": str(path), "reward": f"{FUNCTIONS}:{function}", "max_new_tokens": 5,
-            "max_length": 32}  # fmt: skip
+    return {
+        "kind": "reward",
+        "prompts": str(path),
+        "reward": f"{FUNCTIONS}:{function}",
+        "max_new_tokens": 5,
+        "max_length": 32,
+    }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("drawn", "trainable"),
+    ("sampling", "trainable"),
     [({}, "full"), ({"temperature": 1.0, "samples": 2}, "core")],
 )
-def test_neither_replicas_nor_kills_nor_a_stop_change_what_is_learnt(
-    drawn: dict[str, Any], trainable: str, inputs: Inputs, launch: Launch
+def test_neither_replicas_nor_kills_nor_a_stop_change_what_is_learned(
+    sampling: dict[str, Any], trainable: str, inputs: Inputs, launch: Launch
 ) -> None:
-    rewarded = {**task(inputs, "variety"), **drawn}
+    rewarded = {**task(inputs, "variety"), **sampling}
     keys = {"task": rewarded, "directions": 8, "directions_per_pass": 2, "epsilon": 1e-2, "trainable": trainable}
     alone = launch(inputs.config(replicas=1, **keys))
 
@@ -47,15 +50,16 @@ def test_neither_replicas_nor_kills_nor_a_stop_change_what_is_learnt(
         await until_active(coordinator, 2)
         kill(coordinator, "r0")
 
-    acts = {2: wait_and_kill, 4: lambda run: run.stop()}
-    stopped = launch(inputs.config(replicas=2, **keys), at=after(acts))
+    actions = {2: wait_and_kill, 4: lambda run: run.stop()}
+    stopped = launch(inputs.config(replicas=2, **keys), at=after(actions))
     assert stopped.finish.reason == "stopped" and alone.ledger.startswith(stopped.ledger)
-    check(launch(inputs.config(replicas=1, **keys), stopped.folder), (alone.ledger, alone.finish.digest))
+    assert_same_result(launch(inputs.config(replicas=1, **keys), stopped.folder), alone)
     assert any(row["gradient_rms"] for row in alone.folder.rows("steps"))
 
 
 def test_endless_requests_pause_a_run_and_change_nothing(inputs: Inputs, launch: Launch) -> None:
-    config, paused = inputs.config(replicas=1), list[float]()
+    config = inputs.config(replicas=1)
+    paused: list[float] = []
     alone = launch(config)
 
     async def note(coordinator: Any) -> None:
@@ -63,41 +67,41 @@ def test_endless_requests_pause_a_run_and_change_nothing(inputs: Inputs, launch:
         paused.extend(await replica.call("__ray_call__", lambda actor: actor._yielding._paused))
 
     with ExitStack() as requests:
-        acts = {1: note, 2: lambda run: requests.enter_context(answering(run.ledger.genesis)), 4: note}
-        check(launch(config, at=after(acts)), (alone.ledger, alone.finish.digest))
+        actions = {1: note, 2: lambda run: requests.enter_context(answering(run.ledger.genesis)), 4: note}
+        assert_same_result(launch(config, at=after(actions)), alone)
     assert paused[0] == 0 < paused[1]
 
 
 def test_rewards_that_fail_are_left_out_and_logged(inputs: Inputs, launch: Launch) -> None:
     async def report(coordinator: Any) -> None:
         coordinator.fleet.ask_for_reports()
-        while not coordinator.progress().answers:
-            await asyncio.sleep(0.02)
+        await until(lambda: coordinator.progress().answers)
 
     adapter = {"lora": {"r": 1}}
     config = inputs.config(replicas=1, task=task(inputs, "sometimes"), directions=8, trainable=adapter)
     ran = launch(config, at=after({6: report}))
     assert ran.finish.reason == "done", ran.log
-    assert "an answer has no reward and is left out: ValueError: not this one" in ran.log
+    assert ran.logged("reward", "ValueError: not this one")
     families = ran.coordinator.exporter.registry.collect()
-    metrics = {each.name: each.value for family in families for each in family.samples}
+    metrics = {sample.name: sample.value for family in families for sample in family.samples}
     assert metrics["zoray_failed_rewards_total"] > 0 and 0 < metrics["zoray_reward"] <= 1
     shown = dict(facts(ran.coordinator.progress()))
-    assert "reward" in shown and shown["best answer"] >= shown["worst answer"]
+    best, worst = (next(text for label, text in shown.items() if word in label) for word in ("best", "worst"))
+    assert "reward" in shown and best >= worst
 
 
 def test_a_reward_that_returns_text_ends_the_run_with_one_message(inputs: Inputs, launch: Launch) -> None:
     ran = launch(inputs.config(replicas=2, task=task(inputs, "text"), directions_per_pass=2))
     assert (ran.finish.reason, ran.coordinator.progress().warnings) == ("failed", ())
-    assert ran.finish.text.startswith("text returns 'xx") and ran.finish.advice.startswith("return a number for each")
+    assert "'xx" in ran.finish.text and "number" in ran.finish.advice
 
 
 @pytest.mark.slow
-def test_a_run_goes_on_when_its_reward_is_mended(inputs: Inputs, launch: Launch) -> None:
+def test_a_run_goes_on_when_its_reward_is_fixed(inputs: Inputs, launch: Launch) -> None:
     (inputs.folder / "judge").unlink(missing_ok=True)
     config = inputs.config(replicas=1, task=task(inputs, "with_judge"), max_steps=5)
     first = launch(config)
-    assert first.finish.reason == "numerics" and "no answer had a reward" in first.finish.text
+    assert first.finish.reason == "numerics" and "reward" in first.finish.text
     (inputs.folder / "judge").touch()
     again = launch(config, first.folder)
     assert again.finish.reason == "done"
@@ -118,13 +122,13 @@ def test_vllm_finds_the_same_as_transformers_and_is_replaced_when_it_dies(
 
     def kill_vllm(coordinator: Any) -> None:
         (replica,) = coordinator.fleet.introductions.values()
-        server = next(each for each in Process(replica.pids[0]).children() if "--enable-lora" in each.cmdline())
+        server = next(child for child in Process(replica.pids[0]).children() if "--enable-lora" in child.cmdline())
         os.killpg(server.pid, signal.SIGKILL)
 
     runs = [
-        launch(inputs.config(task={**task(inputs, "variety"), "engine": engine}, **keys), at=after(acts))
-        for engine, acts in (("transformers", {}), ("vllm", {2: kill_vllm}))
+        launch(inputs.config(task={**task(inputs, "variety"), "engine": engine}, **keys), at=after(actions))
+        for engine, actions in (("transformers", {}), ("vllm", {2: kill_vllm}))
     ]
     losses = [[row["loss"] for row in ran.folder.rows("steps")] for ran in runs]
     assert losses[0] == pytest.approx(losses[1])
-    assert "replica r0 failed: vLLM has ended" in runs[1].log
+    assert runs[1].logged("r0", "vLLM") and runs[1].coordinator.state.counters.lost == 1

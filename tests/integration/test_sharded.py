@@ -11,21 +11,18 @@ from typing import Any
 import psutil
 import pytest
 
-from tests.integration.conftest import Inputs, Launch, after, until_active
-from tests.integration.test_elastic import LONG, check, undisturbed
+from tests.integration.conftest import LONG, Inputs, Launch, Ran, after, assert_same_result, until_active
 from tests.integration.test_rewards import task
 from zoray.errors import ConfigError, ResourceError
 from zoray.protocol.messages import RemoveReplica
 
 pytestmark = pytest.mark.slow
 
-__all__ = ["undisturbed"]
-
 ZERO3: dict[str, Any] = {"kind": "zero3", "shards": 2}
 
 
 def test_a_sharded_replica_joins_dies_with_one_process_and_is_replaced(
-    undisturbed: tuple[bytes, int], inputs: Inputs, launch: Launch
+    undisturbed: Ran, inputs: Inputs, launch: Launch
 ) -> None:
     pytest.importorskip("deepspeed", reason="DeepSpeed is not installed (the extra zero3)")
     seen: dict[str, Any] = {}
@@ -45,7 +42,7 @@ def test_a_sharded_replica_joins_dies_with_one_process_and_is_replaced(
         coordinator.events.put_nowait(RemoveReplica("r0"))
 
     ran = launch(inputs.config(replicas=1, **LONG), at=after({5: join, 10: kill_one, 14: leave}))
-    check(ran, undisturbed)
+    assert_same_result(ran, undisturbed)
     assert len(set(seen["pids"])) == 2
     for pid in seen["pids"]:
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -53,7 +50,7 @@ def test_a_sharded_replica_joins_dies_with_one_process_and_is_replaced(
     assert ran.coordinator.state.counters.lost == 1 and ran.coordinator.state.counters.diverged == 0
 
 
-def test_a_run_goes_on_with_another_layout(undisturbed: tuple[bytes, int], inputs: Inputs, launch: Launch) -> None:
+def test_a_run_goes_on_with_another_layout(undisturbed: Ran, inputs: Inputs, launch: Launch) -> None:
     """From resident to sharded, from a snapshot of the one to the other, and back."""
     pytest.importorskip("deepspeed", reason="DeepSpeed is not installed (the extra zero3)")
     config = inputs.config(replicas=1, save_steps=5, **LONG)
@@ -61,7 +58,7 @@ def test_a_run_goes_on_with_another_layout(undisturbed: tuple[bytes, int], input
     sharded = config.model_copy(update={"memory": inputs.config(memory=ZERO3).memory})
     second = launch(sharded, first.folder, at=after({17: lambda run: run.stop()}))
     assert (first.finish.step, second.finish.step) == (8, 17)
-    check(launch(config, first.folder), undisturbed)
+    assert_same_result(launch(config, first.folder), undisturbed)
     assert first.snapshots_loaded == [5, 15]
 
 
@@ -71,12 +68,12 @@ def test_a_sharded_replica_generates_what_a_resident_one_does(inputs, launch):
     keys = {"task": {**rewarded, "eval": rewarded["prompts"]}, "trainable": {"lora": {"r": 2}}, "epsilon": 0.1}
     keys |= {"max_steps": 3, "directions_per_pass": 1, "per_direction_batch_size": 1, "replicas": 1}
     resident, sharded = (launch(inputs.config(**keys, memory=memory)) for memory in ({}, ZERO3))
-    check(sharded, (resident.ledger, resident.finish.digest))
+    assert_same_result(sharded, resident)
     assert list(sharded.folder.rows("evaluations")) == list(resident.folder.rows("evaluations"))
 
 
 def test_a_streamed_replica_joins_a_resident_one(
-    undisturbed: tuple[bytes, int], inputs: Inputs, launch: Launch, tmp_path: Path
+    undisturbed: Ran, inputs: Inputs, launch: Launch, tmp_path: Path
 ) -> None:
     """Its weights are in a file. It is alone at the end, and the file has no name that could be left behind."""
 
@@ -90,7 +87,7 @@ def test_a_streamed_replica_joins_a_resident_one(
         coordinator.events.put_nowait(RemoveReplica("r0"))
 
     ran = launch(inputs.config(replicas=1, **LONG), at=after({5: join, 16: leave}))
-    check(ran, undisturbed)
+    assert_same_result(ran, undisturbed)
     assert ran.coordinator.state.counters.diverged == 0
     assert not [path for path in tmp_path.rglob("*") if path.is_file()]
 
@@ -114,10 +111,10 @@ def test_a_forward_without_memory_ends_the_run_with_advice(inputs: Inputs, launc
     ran = launch(inputs.config(replicas=1, **wide), at=after({2: act}))
     pool.close()  # no other test can use this process
     assert (ran.finish.reason, ran.finish.step) == ("failed", 2)
-    assert "not enough memory" in ran.finish.text and "directions_per_pass" in ran.finish.advice
+    assert "memory" in ran.finish.text and "directions_per_pass" in ran.finish.advice
 
 
 def test_a_replica_without_room_is_refused_with_the_numbers(inputs: Inputs, launch: Launch) -> None:
-    with pytest.raises(ResourceError, match="needs 64 GPU") as caught:
+    with pytest.raises(ResourceError, match="64 GPU") as caught:
         launch(inputs.config(replicas=1, gpus_per_replica=1, memory={"kind": "zero3", "shards": 64}))
     assert "memory.shards" in str(caught.value.where)

@@ -18,7 +18,8 @@ def test_the_ledger_is_that_of_a_local_run(s3: S3, inputs: Inputs, launch: Launc
         task[part] = s3.write(Path(task[part]).read_bytes(), f"{part}.jsonl")
     model = s3.put(Path(inputs.base["model"]), "model")
     stored = inputs.config(model=model, task=task, max_steps=4, save_steps=2, snapshot_dir=s3.uri("snapshots"))
-    there, here = launch(stored), launch(inputs.config(max_steps=4))
-    assert there.ledger == here.ledger
-    assert stores.list_names(there.folder.snapshots_of(stored)) == ["step-2", "step-4"]
-    assert not any(there.folder.snapshots.iterdir())
+    remote = launch(stored)
+    local = launch(inputs.config(max_steps=4))
+    assert remote.ledger == local.ledger
+    assert stores.list_names(remote.folder.snapshots_of(stored)) == ["step-2", "step-4"]
+    assert not any(remote.folder.snapshots.iterdir())

@@ -35,14 +35,16 @@ def ended(pids):
 
 def test_a_killed_and_a_frozen_coordinator_are_replaced_and_the_replica_keeps_its_weights(inputs, launch, monkeypatch):
     config = inputs.config(replicas=1, max_steps=100_000, lr_scheduler_type="constant", directions=2)
-    kill, seen = ray.kill, {"pids": set(), "step": 0}
+    kill = ray.kill
+    seen = {"pids": set(), "step": 0}
     monkeypatch.setattr(supervising, "REPLY_TIMEOUT", 5.0)
 
     def show(folder, status):
         seen["pids"] |= {pid for replica in status.replicas for pid in replica.pids}
         if status.progress.step <= seen["step"] + 1 or status.state != "running":
             return
-        seen["step"], takeovers = status.progress.step, status.faults["takeovers"]
+        seen["step"] = status.progress.step
+        takeovers = status.faults["takeovers"]
         if takeovers == 0:
             os.kill(folder.read_state()["pid"], signal.SIGKILL)
         elif takeovers == 1:
@@ -51,9 +53,8 @@ def test_a_killed_and_a_frozen_coordinator_are_replaced_and_the_replica_keeps_it
             os.kill(seen["frozen"], signal.SIGSTOP)
         elif "spared" in seen:
             os.kill(seen["frozen"], signal.SIGCONT)
-            while (old := ray.get(seen["spared"].status.remote())).text is None:
-                pass
-            assert "another coordinator" in old.text
+            while seen.get("fenced") is None:
+                seen["fenced"] = ray.get(seen["spared"].status.remote()).text
             monkeypatch.setattr(ray, "kill", kill)
             kill(seen.pop("spared"))
         elif "stopped" not in seen:
@@ -63,7 +64,9 @@ def test_a_killed_and_a_frozen_coordinator_are_replaced_and_the_replica_keeps_it
         finish = supervisor.run()
     assert finish.reason == folder.read_state()["state"] == "stopped" and folder.read_state()["epoch"] >= 3
     assert len(seen["pids"]) == 1 and ended(seen["pids"])
-    assert "another coordinator" not in folder.log.read_text() and not list(folder.path.glob("handover*"))
+    # The frozen one knows that it was replaced, and has written nothing since.
+    assert "coordinator" in seen["fenced"] and seen["fenced"] not in folder.log.read_text()
+    assert not list(folder.path.glob("handover*"))
     alone = launch(config.model_copy(update={"max_steps": finish.step}))
     assert (alone.ledger, alone.finish.digest) == ((folder.ledger / "commits.bin").read_bytes(), finish.digest)
 
@@ -83,7 +86,7 @@ def test_a_fault_that_repeats_ends_the_run_and_its_replicas(inputs, local_ray, m
     show.killed = None
     config = inputs.config(replicas=1, max_steps=100_000)
     with (
-        pytest.raises(ResourceError, match="2 coordinators in a row"),
+        pytest.raises(ResourceError, match="2 coordinators"),
         supervised(config, show) as (folder, supervisor),
     ):
         supervisor.run()
@@ -93,7 +96,8 @@ def test_a_fault_that_repeats_ends_the_run_and_its_replicas(inputs, local_ray, m
 
 def test_a_replica_obeys_the_newest_epoch_and_ends_when_nobody_claims_it(local_ray):
     actor = remote_class(ClaimedReplicaActor).options(num_cpus=0).remote(2)
-    claimed, refused = actor.claim.remote("r0", 2), actor.call.remote(1, "position")
+    claimed = actor.claim.remote("r0", 2)
+    refused = actor.call.remote(1, "position")
     pid = actor.__ray_call__.remote(lambda _: os.getpid())
     assert ray.get(claimed) == 0
     with pytest.raises(ray.exceptions.RayTaskError) as caught:

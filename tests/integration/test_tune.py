@@ -16,7 +16,8 @@ from zoray.runs import RunFolder
 
 @pytest.mark.slow
 def test_a_search(inputs: Inputs, pool: Any, launch: Launch, tmp_path: Path) -> None:
-    config, quiet = inputs.config(method="mezo", learning_rate=0.0), Console(quiet=True)
+    config = inputs.config(method="mezo", learning_rate=0.0)
+    quiet = Console(quiet=True)
     search = Search(config, tmp_path, pool, quiet)
     guess = search.first_guess()
     trials = [Trial(guess, 1e-3), Trial(1e6 * guess, 1e-3), Trial(1e-6 * guess, 1e-3)]
