@@ -9,48 +9,77 @@ export TOKENIZERS_PARALLELISM ?= false
 # DeepSpeed compiles for one environment, so each has its own folder.
 export TORCH_EXTENSIONS_DIR ?= $(CURDIR)/.venv/torch_extensions
 export RAY_USAGE_STATS_ENABLED ?= 0
+# Packages are installed without bytecode. Python writes it for the modules that are used, which are a small part.
+unexport PYTHONDONTWRITEBYTECODE
 
-PYTEST := $(BIN)/python -m pytest -m
-TWO_AT_A_TIME := $(MAKE) --no-print-directory --jobs 2 --keep-going --output-sync=target
+PYTEST = $(BIN)/python -m pytest -o cache_dir=.pytest_cache/$@
+QUICK = $(PYTEST) -m "not slow and not gpu"
+SLOW = $(PYTEST) -m "slow and not gpu"
+# Three jobs keep two cores busy: tests on Ray wait a part of their time.
+IN_PARALLEL := $(MAKE) --no-print-directory --jobs 3 --keep-going --output-sync=target
+
+# The unit tests run as two jobs.
+UNIT_1 := $(sort $(wildcard tests/unit/test_[a-l]*.py))
+UNIT_2 := tests/unit $(addprefix --ignore=,$(UNIT_1))
 
 # Ray lowers the priority of its workers, and they would starve beside the other tests.
 test test-slow cluster: export RAY_worker_niceness = 0
 
-.PHONY: help .venv quickstart test test-ray test-core test-slow lowest vllm cluster soak gpu lint format bench docs clean
+.PHONY: help .venv quickstart test test-slow lowest newest-python vllm cluster kubernetes-image kubernetes soak gpu \
+	lint format bench docs clean
 
 help: ## this list
-	@awk -F ':.*## ' '/^[.a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^[.a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' Makefile
 
 .venv: .venv/.stamp ## the environment in .venv/, with the versions of constraints.txt
 
 .venv/.stamp: pyproject.toml constraints.txt
 	$(PYTHON) -m venv .venv
-	$(BIN)/pip install --quiet --constraint constraints.txt --editable ".[dev,datasets,quantized,zero3,plot,tensorboard,s3]"
+	@# pip's settings choose the build of torch. uv installs the rest in a fifth of pip's time.
+	$(BIN)/pip install --quiet --no-compile --no-deps --constraint constraints.txt torch uv
+	$(BIN)/uv pip install --quiet --no-cache --python $(BIN)/python --constraint constraints.txt \
+		--editable ".[dev,datasets,quantized,zero3,plot,tensorboard,s3]"
+	@# Writes the bytecode that every run needs.
+	@$(BIN)/python -c "import launch.cli, actors.coordinator, peft, ray.dashboard.agent, ray.scripts.scripts"
 	@touch $@
 
 quickstart: .venv/.stamp ## teach a language model to answer in one word, by a reward: four minutes on two cores
 	@$(BIN)/python configs/quickstart/prepare.py
 	@$(BIN)/python configs/quickstart/run.py
 
-test: .venv/.stamp ## the tests of every change: five minutes on two cores
-	+$(TWO_AT_A_TIME) test-ray test-core
+test: .venv/.stamp ## the tests of every change: under five minutes on two cores
+	+$(IN_PARALLEL) quick-ray quick-unit-1 quick-unit-2
 
-test-ray: .venv/.stamp
-	$(PYTEST) "not gpu and not slow" -o cache_dir=.pytest_cache/$@ tests/integration
+quick-ray: .venv/.stamp
+	$(QUICK) tests/integration
 
-test-core: .venv/.stamp
-	$(PYTEST) "not gpu and not slow" -o cache_dir=.pytest_cache/$@ tests/unit tests/simulation
+quick-unit-1: .venv/.stamp
+	$(QUICK) $(UNIT_1)
 
-test-slow: .venv/.stamp ## what takes longer, also several Ray nodes and the lowest versions of the dependencies
-	+$(TWO_AT_A_TIME) slow-integration slow-unit slow-cluster slow-compatibility slow-simulation lowest
+quick-unit-2: .venv/.stamp
+	$(QUICK) $(UNIT_2) tests/simulation tests/compatibility $(wildcard tests/docs)
+
+# The longest jobs come first, so that both cores have work until the end.
+test-slow: .venv/.stamp ## what takes longer, also several Ray nodes, the lowest dependencies and the newest Python
+	+$(IN_PARALLEL) slow-integration slow-cluster slow-unit-2 slow-unit-1 newest-python \
+		slow-simulation $(if $(wildcard tests/docs),slow-docs) slow-compatibility lowest
+
+slow-unit-1: .venv/.stamp
+	$(SLOW) $(UNIT_1)
+
+slow-unit-2: .venv/.stamp
+	$(SLOW) $(UNIT_2)
 
 slow-%: .venv/.stamp
-	$(PYTEST) "slow and not gpu" -o cache_dir=.pytest_cache/$@ tests/$*
+	$(SLOW) tests/$*
 
-lowest: .venv/.stamp
+lowest: .venv/.stamp ## train a step with the lowest versions that pyproject.toml allows
 	.ci/lowest
 
-vllm: .venv-vllm/.stamp ## vLLM for processors in an environment of its own, .venv-vllm/
+newest-python: .venv/.stamp ## train, resume and verify on Python 3.13; needs micromamba
+	.ci/newest-python
+
+vllm: .venv-vllm/.stamp ## vLLM for CPUs in an environment of its own, .venv-vllm/
 
 .venv-vllm/.stamp:
 	$(PYTHON) -m venv .venv-vllm
@@ -59,21 +88,26 @@ vllm: .venv-vllm/.stamp ## vLLM for processors in an environment of its own, .ve
 	.venv-vllm/bin/pip uninstall --quiet --yes torchaudio torchcodec torchvision
 	@touch $@
 
-cluster: .venv/.stamp ## all tests with several Ray nodes, also those of the job server and the autoscaler
-	$(BIN)/python -m pytest tests/cluster
+cluster: slow-cluster ## only the tests with several Ray nodes, the job server and the autoscaler
+
+kubernetes-image: ## the programs of a Kubernetes node and the image of k8s/Dockerfile; as root, on cgroup v1
+	tests/kubernetes/prepare.sh
+
+kubernetes: .venv/.stamp kubernetes-image ## the manifests on real pods of one node
+	$(PYTEST) tests/kubernetes
 
 soak: .venv/.stamp ## half an hour of kills and freezes on a real Ray
 	$(BIN)/python -m benchmarks.elastic soak
 
 gpu: .venv/.stamp ## the tests that need a GPU
-	$(BIN)/python -m pytest -m gpu --timeout 3600 tests/unit tests/integration
+	$(PYTEST) -m gpu --fresh-workers --timeout 3600 tests/unit tests/integration
 
 lint: .venv/.stamp ## ruff (rules and format) and mypy --strict
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 
-format: .venv/.stamp ## let ruff mend what it can
+format: .venv/.stamp ## let ruff fix what it can
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
@@ -86,5 +120,5 @@ docs: .venv/.stamp ## write docs/configuration.md from the configuration's own d
 	mv docs/.configuration.md docs/configuration.md
 
 clean: ## remove what was built; runs/ stays
-	rm -rf .venv build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis configs/quickstart/data configs/quickstart/model
+	rm -rf .venv build dist site *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis configs/quickstart/data configs/quickstart/model
 	find . -name __pycache__ -type d -not -path './.git/*' -prune -exec rm -rf {} +
