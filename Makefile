@@ -39,8 +39,7 @@ help: ## this list
 	$(BIN)/pip install --quiet --no-compile --no-deps --constraint constraints.txt torch uv
 	$(BIN)/uv pip install --quiet --no-cache --python $(BIN)/python --constraint constraints.txt \
 		--editable ".[dev,datasets,quantized,zero3,plot,tensorboard,s3]"
-	@# Writes the bytecode that every run needs.
-	@$(BIN)/python -c "import launch.cli, actors.coordinator, peft, ray.dashboard.agent, ray.scripts.scripts"
+	@$(BIN)/python .ci/bytecode.py
 	@touch $@
 
 quickstart: .venv/.stamp ## teach a language model to answer in one word, by a reward: four minutes on two cores

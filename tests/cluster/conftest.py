@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import secrets
 import socket
 import subprocess
 import sys
@@ -26,6 +27,11 @@ from tests.conftest import SENTENCES, make_model
 ROOT = Path(__file__).parents[2]
 TIMEOUT = 240.0
 """Seconds in which anything a test waits for must happen, however busy the machine is."""
+
+_NODE_STARTS = 3
+"""A raylet aborts if its agents take long to start, as they may on a busy machine."""
+
+TOKEN = secrets.token_hex(32)
 
 SLOW = """
 import os, time
@@ -81,6 +87,7 @@ class Cluster:
             "RAY_USAGE_STATS_ENABLED": "0",
             "RAY_worker_niceness": "0",
             "RAY_AUTH_MODE": "token",
+            "RAY_AUTH_TOKEN": TOKEN,
             "ZORAY_TEST_SLOW": str(self.slow),
         }
         self._processes: list[subprocess.Popen[bytes]] = []
@@ -91,15 +98,18 @@ class Cluster:
         ports = {name: free_port() for name in names}
         self.http = f"127.0.0.1:{ports['dashboard-port']}"
         self.env.pop("RAY_ADDRESS", None)
-        head = self._node("--head", **{**ports, "include-dashboard": jobs, **options})
+        settings = {**ports, "include-dashboard": jobs, **options}
+        head = self._node("--head", **settings)
+        # With `auto`, Ray may choose another of the clusters on this machine.
+        self._gcs = f"127.0.0.1:{settings['port']}"
         if jobs:
             until(self._answers, "the job server")
-        self.env["RAY_ADDRESS"] = "auto"
+        self.env["RAY_ADDRESS"] = self._gcs
         return head
 
     def add(self, **options: str) -> subprocess.Popen[bytes]:
         """Start a node with room for one replica."""
-        return self._node("--address=auto", **{"num-cpus": "1", **options})
+        return self._node(f"--address={self._gcs}", **{"num-cpus": "1", **options})
 
     def kill(self, node: subprocess.Popen[bytes]) -> None:
         """Kill all processes of a node, as the loss of its machine does."""
@@ -171,13 +181,23 @@ class Cluster:
     def _node(self, *words: str, **options: object) -> subprocess.Popen[bytes]:
         options = {"object-store-memory": 100 << 20, **options}
         command = ["ray", "start", "--block", *words, *(f"--{name}={value}" for name, value in options.items())]
-        output = self.folder / f"node-{len(self._processes)}.log"
-        with output.open("wb") as file:
-            node = subprocess.Popen(command, cwd=self.folder, env={**self.env, "PYTHONUNBUFFERED": "1"}, stdout=file)
+        for _ in range(_NODE_STARTS):
+            node, output = self._start_ray(command)
+            if node.poll() is None:
+                return node
+            if "timed out during startup" not in output:
+                break
+        pytest.fail(output)
+
+    def _start_ray(self, command: list[str]) -> tuple[subprocess.Popen[bytes], str]:
+        """Run `ray start` until it has succeeded or failed; returns the process and its output."""
+        log = self.folder / f"node-{len(self._processes)}.log"
+        environment = {**self.env, "PYTHONUNBUFFERED": "1"}
+        with log.open("wb") as file:
+            node = subprocess.Popen(command, cwd=self.folder, env=environment, stdout=file, stderr=subprocess.STDOUT)
         self._processes.append(node)
-        until(lambda: node.poll() is not None or "Ray runtime started" in output.read_text(), "a node")
-        assert node.poll() is None, output.read_text()
-        return node
+        until(lambda: node.poll() is not None or "Ray runtime started" in log.read_text(), "a node")
+        return node, log.read_text()
 
     def _answers(self) -> bool:
         from zoray.errors import ResourceError
@@ -201,8 +221,9 @@ def model(forked_workers: None, tmp_path_factory: pytest.TempPathFactory) -> Pat
 
 
 @pytest.fixture
-def cluster(model: Path, tmp_path: Path) -> Iterator[Cluster]:
+def cluster(model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     """A cluster without nodes."""
+    monkeypatch.setenv("RAY_AUTH_TOKEN", TOKEN)  # for the test's own requests to the job server
     cluster = Cluster(tmp_path, model)
     yield cluster
     cluster.close()

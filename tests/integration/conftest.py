@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from launch.local_ray import start_local_ray
 from tests.conftest import SENTENCES, make_model
 from zoray.config import RunConfig
 from zoray.runs import RunFolder
@@ -37,7 +38,7 @@ def local_ray(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureR
     if importlib.util.find_spec("moto") is not None:
         request.getfixturevalue("s3_server")
     os.environ["ZORAY_CACHE"] = str(tmp_path_factory.mktemp("cache"))
-    ray.init("local", num_cpus=4, include_dashboard=False, log_to_driver=False, logging_level="ERROR")
+    start_local_ray(num_cpus=4, log_to_driver=False, logging_level="ERROR")
     yield
     ray.shutdown()
 

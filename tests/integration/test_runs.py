@@ -180,9 +180,11 @@ def test_a_process_goes_back_to_the_base_weights_for_the_next_run(inputs: Inputs
 def test_metrics_are_served_during_a_run(inputs: Inputs, launch: Launch) -> None:
     pages: list[str] = []
 
-    def scrape(coordinator: Any) -> None:
+    async def scrape(coordinator: Any) -> None:
         port = re.findall(r":(\d+)/", coordinator.progress().metrics_url)[-1]
-        pages.append(urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10).read().decode())
+        # The coordinator replies in this event loop.
+        response = await asyncio.to_thread(urllib.request.urlopen, f"http://127.0.0.1:{port}/metrics", timeout=10)
+        pages.append((await asyncio.to_thread(response.read)).decode())
 
     run = launch(inputs.config(replicas=1), at=after({4: scrape}))
     name = run.folder.name
