@@ -56,12 +56,12 @@ quick-unit-1: .venv/.stamp
 	$(QUICK) $(UNIT_1)
 
 quick-unit-2: .venv/.stamp
-	$(QUICK) $(UNIT_2) tests/simulation tests/compatibility $(wildcard tests/docs)
+	$(QUICK) $(UNIT_2) tests/simulation tests/compatibility tests/docs
 
 # The longest jobs come first, so that both cores have work until the end.
 test-slow: .venv/.stamp ## what takes longer, also several Ray nodes, the lowest dependencies and the newest Python
 	+$(IN_PARALLEL) slow-integration slow-cluster slow-unit-2 slow-unit-1 newest-python \
-		slow-simulation $(if $(wildcard tests/docs),slow-docs) slow-compatibility lowest
+		slow-simulation slow-docs slow-compatibility lowest
 
 slow-unit-1: .venv/.stamp
 	$(SLOW) $(UNIT_1)
@@ -101,23 +101,25 @@ soak: .venv/.stamp ## half an hour of kills and freezes on a real Ray
 gpu: .venv/.stamp ## the tests that need a GPU
 	$(PYTEST) -m gpu --fresh-workers --timeout 3600 tests/unit tests/integration
 
-lint: .venv/.stamp ## ruff (rules and format) and mypy --strict
+lint: .venv/.stamp ## ruff (rules and format), the layers of imports, the manual's links, and mypy --strict
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(BIN)/lint-imports
+	$(BIN)/python -m mkdocs build --strict
 	$(BIN)/mypy
 
 format: .venv/.stamp ## let ruff fix what it can
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-bench: .venv/.stamp ## measure the figures of benchmarks/RESULTS.md
-	for name in core memory cluster checks throughput; do $(BIN)/python -m benchmarks.$$name || exit 1; done
+bench: .venv/.stamp ## measure the figures of benchmarks/RESULTS.md that need no data set
+	for name in spsa cluster checks throughput; do $(BIN)/python -m benchmarks.$$name || exit 1; done
 	$(BIN)/python -m benchmarks.elastic takeover liar shards
 
-docs: .venv/.stamp ## write docs/configuration.md from the configuration's own descriptions
-	$(BIN)/python -m docs.configuration > docs/.configuration.md
-	mv docs/.configuration.md docs/configuration.md
+docs: .venv/.stamp ## write the generated pages (configuration, CLI, API), and build the manual in site/
+	$(BIN)/python -m docs.generate
+	$(BIN)/python -m mkdocs build --strict
 
 clean: ## remove what was built; runs/ stays
-	rm -rf .venv build dist site *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis configs/quickstart/data configs/quickstart/model
+	rm -rf .venv build dist site *.egg-info .mypy_cache .import_linter_cache .ruff_cache .pytest_cache .hypothesis configs/quickstart/data configs/quickstart/model
 	find . -name __pycache__ -type d -not -path './.git/*' -prune -exec rm -rf {} +
