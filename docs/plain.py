@@ -1,4 +1,4 @@
-"""Fine-tune a language model without a cluster and without backpropagation: python docs/plain.py MODEL [STEPS]."""
+"""Fine-tune a language model by SPSA, without Ray: python docs/plain.py MODEL [STEPS]."""
 
 import sys
 from pydoc_data.topics import topics

@@ -1,0 +1,74 @@
+"""The tutorial as a reader types it, with the tiny model and few steps. tests/kubernetes runs its cluster on pods."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import typer
+import yaml
+from safetensors.numpy import load_file
+
+from launch.cli import app
+from tests.docs.pages import DOCS, ROOT, sections, tutorial_commands, tutorial_files
+from zoray.runs import RunFolder
+
+STEPS = 4
+ON_THE_LAPTOP = ("Preview", "Train", "Export")
+ON_THE_CLUSTER = "Train on the cluster"
+CHAT_TEMPLATE = (
+    "{% for message in messages %}{{ message.role }}:\n{{ message.content }}{{ eos_token }}{% endfor %}"
+    "{% if add_generation_prompt %}assistant:\n{% endif %}"
+)
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    """The reader's folder, with the files of the page."""
+    model = shutil.copytree(ROOT / "tests" / "model", tmp_path / "model")
+    (model / "chat_template.jinja").write_text(CHAT_TEMPLATE)
+    files = tutorial_files()
+    run = yaml.safe_load(files["run.yaml"]) | {"model": "model", "max_steps": STEPS}
+    for name, text in (files | {"run.yaml": yaml.safe_dump(run)}).items():
+        (tmp_path / name).write_text(text)
+    return tmp_path
+
+
+def shell(command: str, folder: Path) -> str:
+    """Run a line of the page in this environment; returns what it prints."""
+    environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    environment.pop("RAY_ADDRESS", None)
+    result = subprocess.run(["bash", "-c", command], cwd=folder, env=environment, capture_output=True, text=True)
+    assert result.returncode == 0, f"{command}\n{result.stdout}\n{result.stderr}"
+    return result.stdout
+
+
+def test_every_command_of_zoray_parses() -> None:
+    commands: Any = typer.main.get_command(app).commands  # type: ignore[attr-defined]
+    lines = tutorial_commands(*sections(DOCS / "tutorial.md"))
+    calls = [call for line in lines for call in re.findall(r"(?:^|-- )zoray ([^|]*)", line)]
+    assert len(calls) >= 4
+    for name, *arguments in map(shlex.split, calls):
+        overrides = commands[name].make_context(name, arguments).params.get("overrides") or ()
+        # A command that takes overrides takes an unknown option for one.
+        assert not [override for override in overrides if override.startswith("-")]
+
+
+@pytest.mark.slow
+def test_from_a_csv_file_to_an_exported_model(folder: Path) -> None:
+    printed = {" ".join(line.split()[:2]): shell(line, folder) for line in tutorial_commands(*ON_THE_LAPTOP)}
+    assert "⟦Passed on to billing." in printed["zoray preview"]
+    run = RunFolder(folder / "runs" / "tickets")
+    before, after = run.rows("evaluations")
+    assert after["step"] == STEPS
+    assert after["loss"] < before["loss"]
+    assert run.last("digests")["digest"] in printed["zoray verify"]
+    assert any(name.endswith("c_attn.weight") for name in load_file(folder / "tickets-model" / "model.safetensors"))
+    assert "python ask.py" in printed
