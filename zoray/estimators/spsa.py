@@ -56,8 +56,8 @@ class Spsa(Estimator):
 
     @classmethod
     def from_config(cls, config: RunConfig) -> Spsa:
-        """The variant that the run's method goes with."""
-        variant: type[Spsa] = ESTIMATOR_VARIANTS[config.method_rule.estimator]
+        """This subclass; for `Spsa` itself, the variant that the run's method goes with."""
+        variant: type[Spsa] = ESTIMATOR_VARIANTS[config.method_rule.estimator] if cls is Spsa else cls
         return variant(
             method=config.method_rule,
             directions=config.directions,

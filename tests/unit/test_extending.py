@@ -1,0 +1,54 @@
+"""docs/extending.md, followed to the letter in a copy of the package."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+
+TRAIN = """
+import json, sys
+from pathlib import Path
+from tests.unit.run_builder import build_run, weights
+from launch.cli import app
+from zoray.loading import load_model
+
+keys = {"method": "clipped", "learning_rate": None, "trainable": "attention", "estimator": "one_batch"}
+run = build_run(Path(sys.argv[1]), kind="ending", task={"max_length": 32}, max_steps=2, **keys)
+before, after = weights(load_model(run.config)), weights(run.model)
+for command in (["preview", str(run.folder.config_path)], ["verify", str(run.folder.path)]):
+    app(command, standalone_mode=False)
+print(json.dumps([name for name in before if not before[name].equal(after[name])]))
+"""
+
+
+def follow_the_page(copy: Path) -> None:
+    page = (ROOT / "docs" / "extending.md").read_text()
+    for title, code in re.findall(r'```\w+ title="(.+?)"\n(.*?)```', page, re.DOTALL):
+        if title.endswith(".py"):
+            (copy / title).write_text(code)
+            continue
+        registry = copy / "zoray" / ("methods/__init__.py" if title == "METHODS" else "registry.py")
+        imports = re.findall(r"`(from zoray\.methods\S+ import \w+)`", page) if title == "METHODS" else []
+        (opening,) = re.findall(rf"^{title}\b.*\n", registry.read_text(), re.MULTILINE)
+        registry.write_text(registry.read_text().replace(opening, "\n".join([*imports, opening + code])))
+
+
+@pytest.mark.slow
+def test_a_run_trains_with_what_the_page_adds(tmp_path):
+    copy = tmp_path / "clone"
+    shutil.copytree(ROOT / "zoray", copy / "zoray")
+    follow_the_page(copy)
+    environment = {**os.environ, "PYTHONPATH": f"{copy}{os.pathsep}{ROOT}"}
+    command = [sys.executable, "-c", TRAIN, str(tmp_path / "run")]
+    done = subprocess.run(command, cwd=copy, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    *said, trained = done.stdout.splitlines()
+    assert "verified" in said
+    assert json.loads(trained) and all("attn" in name for name in json.loads(trained))
