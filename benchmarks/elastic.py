@@ -1,6 +1,7 @@
 """Disturb runs on several raylets, and compare their ledgers with an undisturbed run's, byte for byte.
 
     python -m benchmarks.elastic takeover   # scaling and kills, timed; writes docs/elastic.svg. Needs an idle machine
+    python -m benchmarks.elastic pause      # the cheapest part of that: a coordinator is killed three times
     python -m benchmarks.elastic liar       # one of four replicas negates its slopes
     python -m benchmarks.elastic shards     # four shards on two machines, with both estimators
     python -m benchmarks.elastic soak       # half an hour of random kills and freezes
@@ -34,7 +35,8 @@ from benchmarks.timeline import draw
 from launch.control import Run
 from zoray.ledger.log import Ledger
 
-SOAK_SECONDS, SECONDS_BETWEEN_FAULTS = 1800, 30.0
+SOAK_SECONDS = 1800
+SECONDS_BETWEEN_FAULTS = 30.0
 FREEZES = (2.0, 25.0)
 """Least and most seconds of a freeze. A coordinator is replaced after 10."""
 
@@ -51,7 +53,8 @@ def is_undisturbed(job: Job, keys: list[str]) -> bool:
     """Whether one replica, to which nothing happens, writes the same ledger."""
     with Ledger.open(job.path / "ledger") as ledger:
         steps = ledger.next_step
-    name, folder = f"{job.path.name}-alone", job.path.parents[1]
+    name = f"{job.path.name}-alone"
+    folder = job.path.parents[1]
     done = zoray("train", *keys, f"run_name={name}", f"max_steps={steps}", "replicas=1", folder=folder)
     assert done.returncode == 0, done.stderr
     mine, other = ((path / "ledger" / "commits.bin").read_bytes() for path in (job.path, job.path.with_name(name)))
@@ -63,9 +66,40 @@ def same_ledger(what: str, same: bool) -> Row:
     return Row(f"{what}: ledger / undisturbed", "the same file" if same else "another file", "the same file", same)
 
 
+def usual_step(steps: list[dict[str, Any]]) -> float:
+    """Median seconds of a step of two replicas."""
+    return float(statistics.median(row["seconds"] for row in steps if row["replicas"] == 2))
+
+
+def longest_pause(steps: list[dict[str, Any]], faults: list[float], what: str, target: float | None) -> Row:
+    """The row of the longest time from one of some faults to the next commit, less a usual step."""
+    waits = [min(row["time"] for row in steps if row["time"] > fault) - fault for fault in faults]
+    beyond = max(0.0, max(waits) - usual_step(steps))
+    text = f"{beyond:.1f} s, the longest of {len(faults)}" if len(faults) > 1 else f"{beyond:.1f} s"
+    figure = f"{what}: time to the next commit, beyond a step"
+    if target is None:
+        return Row(figure, text, "reported", None)
+    return Row(figure, text, f"≤ {target:g} s", beyond <= target)
+
+
+def pause(folder: Path) -> Iterator[Row]:
+    """Kill the coordinator of a local run three times."""
+    job = Job(folder, "pause", [*settings(folder), "replicas=2"])
+    job.until(lambda: len(job.active()) == 2)
+    kills = []
+    for _ in range(3):
+        job.go_on(8)  # the next standby starts meanwhile
+        kills.append(time.time())
+        psutil.Process(job.coordinator).kill()
+    job.go_on(2)
+    job.stop()
+    yield longest_pause(rows(job.path), kills, "coordinator killed", 3)
+
+
 def takeover(folder: Path) -> Iterator[Row]:
     """Kill and freeze coordinators, the machine of one, and a replica."""
-    keys, happened = settings(folder), list[tuple[float, str]]()
+    keys = settings(folder)
+    happened: list[tuple[float, str]] = []
 
     def note(event: str) -> None:
         happened.append((time.time(), event))
@@ -99,20 +133,12 @@ def takeover(folder: Path) -> Iterator[Row]:
         job.stop()
     steps = rows(job.path)
     draw(steps, happened, ROOT / "docs" / "elastic.svg")
-    usual = statistics.median(row["seconds"] for row in steps if row["replicas"] == 2)
-
-    def pause(kind: str, figure: str, most: float | None) -> Row:
-        times = [at for at, event in happened if event == kind]
-        beyond = max(max(0.0, min(row["time"] for row in steps if row["time"] > at) - at - usual) for at in times)
-        text = f"{beyond:.1f} s" + f", the longest of {len(times)}" * (len(times) > 1)
-        figure = f"{figure}: time to the next commit, beyond a step"
-        return Row(figure, text, "reported" if most is None else f"≤ {most:g} s", most and beyond <= most)
-
-    yield Row("a step of two replicas", f"{usual:.1f} s", "reported", None)
-    yield pause("kill coordinator", "coordinator killed", 3)
-    yield pause("kill machine", "its machine killed", 20)
-    yield pause("freeze coordinator", "coordinator frozen", None)
-    yield pause("kill replica", "one of two replicas killed", None)
+    times = {event: [at for at, kind in happened if kind == event] for _, event in happened}
+    yield Row("a step of two replicas", f"{usual_step(steps):.1f} s", "reported", None)
+    yield longest_pause(steps, times["kill coordinator"], "coordinator killed", 3)
+    yield longest_pause(steps, times["kill machine"], "its machine killed", 20)
+    yield longest_pause(steps, times["freeze coordinator"], "coordinator frozen", None)
+    yield longest_pause(steps, times["kill replica"], "one of two replicas killed", None)
     yield Row("models loaded again in these takeovers", "none" if kept else "some", "none", kept)
     yield same_ledger("after these", is_undisturbed(job, keys))
 
@@ -127,7 +153,7 @@ def liar(folder: Path) -> Iterator[Row]:
         job.until(lambda: len(job.active()) == 4)
         machines = Counter(replica.node for replica in job.active())
         name = next(replica.name for replica in job.active() if machines[replica.node] == 1)
-        corrupt(cluster.address, name)
+        cluster.as_driver(corrupt, name)
         began = job.step
         job.until(lambda: f"replica {name} is released" in job.log)
         (caught,) = map(int, re.findall(rf"replica {name} is released: its pass \d+ of step (\d+)", job.log))
@@ -151,7 +177,7 @@ def shards(folder: Path) -> Iterator[Row]:
             job.go_on(2)
             (replica,) = job.active()
             assert len(set(replica.nodes)) == 2
-            shares += weight_shares(cluster.address)
+            shares += cluster.as_driver(weight_shares)
             job.stop()
         yield same_ledger(f"4 shards on 2 machines, {estimator}, against a resident replica", is_undisturbed(job, keys))
     yield Row("memory of a shard's weights / the model's", f"{max(shares):.3f}", "≤ 0.3", max(shares) <= 0.3)
@@ -175,7 +201,9 @@ def soak(folder: Path) -> Iterator[Row]:
 
     The replicas yield, as they do to `zoray serve`, so that two cores have room to start processes.
     """
-    keys, chance, faults = settings(folder, seed=0), random.Random(0), Counter[str]()
+    keys = settings(folder, seed=0)
+    chance = random.Random(0)
+    faults = Counter[str]()
     with Raylets() as cluster, ExitStack() as yielding:
         for _ in range(3):
             cluster.add(cpus=1)
@@ -183,7 +211,8 @@ def soak(folder: Path) -> Iterator[Row]:
         job.go_on(1)
         with Ledger.open(job.path / "ledger") as ledger:
             yielding.enter_context(answering(ledger.genesis))
-        end, reached, lost = time.monotonic() + SOAK_SECONDS, 0, 0
+        end = time.monotonic() + SOAK_SECONDS
+        reached = lost = 0
         while time.monotonic() < end:
             at = time.monotonic() + chance.expovariate(1 / SECONDS_BETWEEN_FAULTS)
             job.until(lambda at=at: time.monotonic() > at)
@@ -229,7 +258,7 @@ def strike(cluster: Raylets, job: Job, chance: random.Random) -> str:
 
 def main() -> None:
     """Run some parts."""
-    parts = {part.__name__: part for part in (takeover, liar, shards, soak)}
+    parts = {part.__name__: part for part in (takeover, pause, liar, shards, soak)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="+", choices=parts)
     parser.add_argument("--keep", type=Path, help="a folder for the runs; by default they are deleted")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import secrets
 import socket
@@ -10,6 +11,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -56,6 +58,11 @@ class Raylets:
     def add(self, cpus: int) -> psutil.Process:
         """Start a machine, and wait until it has joined."""
         return self._start(f"--address={self.address}", f"--num-cpus={cpus}")
+
+    def as_driver(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Call `function(address, *arguments)` in a new process: Ray reads its token when it is imported."""
+        with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as process:
+            return process.submit(function, self.address, *arguments).result()
 
     def machine_of(self, pid: int) -> psutil.Process | None:
         """The machine on which a process runs; None if that is the head."""
