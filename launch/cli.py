@@ -70,8 +70,8 @@ def _options(
 
 def _job_server(address: str | None) -> str | None:
     """The address of a job server; RAY_ADDRESS counts if it is one."""
-    found = os.environ.get("RAY_ADDRESS", "")
-    return address or (found if found.startswith(("http://", "https://")) else None)
+    default = os.environ.get("RAY_ADDRESS", "")
+    return address or (default if default.startswith(("http://", "https://")) else None)
 
 
 def _on_cluster(address: str | None, output_dir: str, command: str, run: str, *words: str) -> bool:
@@ -89,9 +89,9 @@ def init(
     to: Annotated[Path, typer.Option(help="Folder to write into.")] = Path(),
 ) -> None:
     """Write an example to start from: a run file with its data. No file is overwritten."""
-    from launch.init import init as write
+    import launch.init
 
-    write(example, to)
+    launch.init.init(example, to)
 
 
 @app.command(context_settings=_OVERRIDES_LIKE_OPTIONS)
@@ -104,9 +104,9 @@ def preview(
     ] = None,
 ) -> None:
     """Show what the model will read, with the trained tokens marked."""
-    from launch.preview import preview as show
+    import launch.preview
 
-    show(config, overrides or [], as_json, count)
+    launch.preview.preview(config, overrides or [], as_json, count)
 
 
 @app.command(context_settings=_OVERRIDES_LIKE_OPTIONS)
@@ -118,11 +118,13 @@ def train(
     ] = False,
 ) -> None:
     """Start a run and show it until it ends. Ctrl-C stops it at the last committed step."""
+    import launch.repeat
+    import launch.train
+
     if or_resume:
-        from launch.repeat import train_or_resume as run
+        launch.repeat.train_or_resume(config, overrides or [])
     else:
-        from launch.train import train as run
-    run(config, overrides or [])
+        launch.train.train(config, overrides or [])
 
 
 @app.command(context_settings=_OVERRIDES_LIKE_OPTIONS)
@@ -140,9 +142,9 @@ def tune(
     as_json: Json = False,
 ) -> None:
     """Find the best learning rate by short runs. The same command continues an interrupted search."""
-    from launch.tune import tune as search
+    import launch.tune
 
-    search(config, overrides or [], learning_rates, epsilons, steps, as_json)
+    launch.tune.tune(config, overrides or [], learning_rates, epsilons, steps, as_json)
 
 
 @app.command()
@@ -162,37 +164,37 @@ def resume(
 ) -> None:
     """Continue a run after its last committed step."""
     if server := _job_server(address):
-        from launch.submit import resume as send
+        import launch.submit
 
         flags = {"--break-lock": break_lock, "--repair": repair}
         words = [*(overrides or []), *(flag for flag, given in flags.items() if given)]
-        send(run, words, server, output_dir, follow, working_dir)
+        launch.submit.resume(run, words, server, output_dir, follow, working_dir)
         return
-    from launch.train import resume as again
+    import launch.train
 
-    again(run, overrides or [], output_dir, break_lock, repair)
+    launch.train.resume(run, overrides or [], output_dir, break_lock, repair)
 
 
 @app.command("list")
 def listing(as_json: Json = False, output_dir: Runs = "runs", address: Address = None) -> None:
     """Show all runs."""
     if server := _job_server(address):
-        from launch.job_server import listing as show_submitted
+        import launch.job_server
 
-        show_submitted(server, as_json)
+        launch.job_server.listing(server, as_json, output_dir)
         return
-    from launch.status import listing as show
+    import launch.status
 
-    show(as_json, output_dir)
+    launch.status.listing(as_json, output_dir)
 
 
 @app.command()
 def status(run: Run, as_json: Json = False, output_dir: Runs = "runs", address: Address = None) -> None:
     """Show where a run is, or what came of it."""
     if not _on_cluster(address, output_dir, "status", run, *(["--json"] if as_json else [])):
-        from launch.status import show
+        import launch.status
 
-        show(run, as_json, output_dir)
+        launch.status.show(run, as_json, output_dir)
 
 
 @app.command()
@@ -201,9 +203,9 @@ def watch(run: Run, output_dir: Runs = "runs", address: Address = None) -> None:
     if server := _job_server(address):
         logs(run, server, follow=True)
         return
-    from launch.status import watch as show
+    import launch.status
 
-    show(run, output_dir)
+    launch.status.watch(run, output_dir)
 
 
 @app.command()
@@ -219,18 +221,18 @@ def scale(
     """Change the number of replicas while a run goes on. Its result stays the same."""
     words = ["--memory", memory] if memory else []
     if not _on_cluster(address, output_dir, "scale", run, str(replicas), *words):
-        from launch.status import scale as change
+        import launch.status
 
-        change(run, replicas, output_dir, memory)
+        launch.status.scale(run, replicas, output_dir, memory)
 
 
 @app.command()
 def stop(run: Run, output_dir: Runs = "runs", address: Address = None) -> None:
     """Stop a run at its last committed step. `zoray resume` continues it."""
     if not _on_cluster(address, output_dir, "stop", run):
-        from launch.status import stop as end
+        import launch.status
 
-        end(run, output_dir)
+        launch.status.stop(run, output_dir)
 
 
 @app.command("eval")
@@ -238,9 +240,9 @@ def evaluate(
     run: Run, step: Step = None, as_json: Json = False, output_dir: Runs = "runs", overrides: Places = None
 ) -> None:
     """Evaluate a run's weights on all of its held-out data, in this process."""
-    from launch.restore import evaluate as measure
+    import launch.evaluate
 
-    measure(run, step, as_json, output_dir, overrides or [])
+    launch.evaluate.evaluate(run, step, as_json, output_dir, overrides or [])
 
 
 @app.command()
@@ -251,9 +253,9 @@ def answers(
     overrides: Places = None,
 ) -> None:
     """Show answers to held-out examples that training has changed."""
-    from launch.restore import show_answers
+    import launch.answers
 
-    show_answers(run, count, output_dir, overrides or [])
+    launch.answers.show_answers(run, count, output_dir, overrides or [])
 
 
 @app.command()
@@ -266,9 +268,9 @@ def export(
     overrides: Places = None,
 ) -> None:
     """Write a run's model as a Hugging Face folder for `from_pretrained`."""
-    from launch.restore import export as write
+    import launch.export
 
-    write(run, to, step, adapter, output_dir, overrides or [])
+    launch.export.export(run, to, step, adapter, output_dir, overrides or [])
 
 
 @app.command()
@@ -280,17 +282,17 @@ def serve(
     overrides: Places = None,
 ) -> None:
     """Serve a run's newest weights through OpenAI's API, also while it trains. Ctrl-C ends only the server."""
-    from launch.serve import serve as answer
+    import launch.serve
 
-    answer(run, host, port, output_dir, overrides or [])
+    launch.serve.serve(run, host, port, output_dir, overrides or [])
 
 
 @app.command()
 def verify(run: Run, output_dir: Runs = "runs", overrides: Places = None) -> None:
     """Check the ledger's hashes, then replay it from the base model to every recorded digest."""
-    from launch.restore import verify as check
+    import launch.restore
 
-    check(run, output_dir, overrides or [])
+    launch.restore.verify(run, output_dir, overrides or [])
 
 
 @app.command()
@@ -301,9 +303,9 @@ def migrate(
     output_dir: Runs = "runs",
 ) -> None:
     """Convert a run from before release 0.2.0 into a new run. The original is not changed."""
-    from launch.migrate import migrate as convert
+    import launch.migrate
 
-    convert(run, to, output_dir, overrides or [])
+    launch.migrate.migrate(run, to, output_dir, overrides or [])
 
 
 @app.command()
@@ -315,9 +317,9 @@ def log(
     output_dir: Runs = "runs",
 ) -> None:
     """Show the steps in a run's ledger."""
-    from launch.log import log as show
+    import launch.log
 
-    show(run, as_json, parquet, last, output_dir)
+    launch.log.log(run, as_json, parquet, last, output_dir)
 
 
 @app.command()
@@ -327,9 +329,9 @@ def plot(
     output_dir: Runs = "runs",
 ) -> None:
     """Draw loss, evaluations, gradient size and step time."""
-    from launch.plot import plot as draw
+    import launch.plot
 
-    draw(run, to, output_dir)
+    launch.plot.plot(run, to, output_dir)
 
 
 @app.command()
@@ -340,30 +342,28 @@ def monitor(
     interval: Annotated[float, typer.Option(min=0.1, max=300, help="Seconds between two scrapes.")] = 5.0,
 ) -> None:
     """Start Prometheus, and Grafana if it is installed, for the runs of this machine. Ctrl-C ends them."""
-    from launch.monitor import monitor as watch
+    import launch.monitor
 
-    watch(output_dir, port, grafana_port, interval)
+    launch.monitor.monitor(output_dir, port, grafana_port, interval)
 
 
 @app.command(context_settings=_OVERRIDES_LIKE_OPTIONS)
 def plan(
     config: Config,
     overrides: Overrides = None,
-    device_memory: Annotated[
-        str | None, typer.Option(help="Memory of one accelerator, as 80GiB; by default as here.")
-    ] = None,
+    device_memory: Annotated[str | None, typer.Option(help="Memory of one GPU, as 80GiB; by default as here.")] = None,
     host_memory: Annotated[
         str | None, typer.Option(help="Memory of one machine, as 256GiB; by default what is free here.")
     ] = None,
     devices_per_machine: Annotated[
-        int | None, typer.Option(min=0, help="Accelerators of one machine; by default as many as here.")
+        int | None, typer.Option(min=0, help="GPUs of one machine; by default as many as here.")
     ] = None,
     as_json: Json = False,
 ) -> None:
     """Say what a run will need, and what would fit, before anything is loaded. Exit status 7 if it does not fit."""
-    from launch.plan import plan as foresee
+    import launch.plan
 
-    foresee(config, overrides or [], device_memory, host_memory, devices_per_machine, as_json)
+    launch.plan.plan(config, overrides or [], device_memory, host_memory, devices_per_machine, as_json)
 
 
 for command in (submit, logs, render):
