@@ -12,18 +12,17 @@ import threading
 import time
 from typing import Any
 
-import ray
-from ray.experimental import internal_kv
-
+from actors.progress_notes import ProgressNotes
 from actors.replica import ReplicaActor
 from zoray.errors import RunError
 
 ORPHAN_TIMEOUT = 120
 """Seconds without a call from a coordinator after which a replica that may outlive its coordinator ends."""
 
-_DONE_ONCE = frozenset({"gpus", "share_gpus", "meet", "load", "make_core_file", "introduce", "join"})
+_DONE_ONCE = frozenset({"gpus", "share_gpus", "open_rendezvous", "load", "make_core_file", "handshake", "join"})
+"""The calls of the handshake, whose results are kept."""
 
-_WITHOUT_COLLECTIVES = frozenset({"gpus", "share_gpus", "meet", "report", "position"})
+_WITHOUT_COLLECTIVES = frozenset({"gpus", "share_gpus", "open_rendezvous", "report", "position"})
 """Calls that the processes of a sharded replica need not make together."""
 
 
@@ -46,7 +45,7 @@ class ClaimedReplicaActor(ReplicaActor):
         self._results: dict[str, Any] = {}
         self._busy = False
         self._idle_seconds = 0
-        logging.getLogger("zoray.progress").addHandler(_ProgressNotes())
+        logging.getLogger("zoray.progress").addHandler(ProgressNotes())
         if orphan_timeout is not None:
             threading.Thread(target=self._end_as_orphan, args=(orphan_timeout,), daemon=True, name="orphan").start()
 
@@ -58,7 +57,8 @@ class ClaimedReplicaActor(ReplicaActor):
         """
         if tenant != self._tenant:  # a pool has kept the process for another run
             self._tenant = tenant
-            self._epoch = self._calls = 0
+            self._epoch = 0
+            self._calls = 0
             self._results = {}
         self._obey(epoch)
         return self._calls
@@ -72,7 +72,8 @@ class ClaimedReplicaActor(ReplicaActor):
         self._obey(epoch)
         if method in self._results:
             return self._results[method]
-        self._calls += method not in _WITHOUT_COLLECTIVES
+        if method not in _WITHOUT_COLLECTIVES:
+            self._calls += 1
         self._busy = True
         try:
             result = getattr(self, method)(*arguments)
@@ -101,25 +102,3 @@ class ClaimedReplicaActor(ReplicaActor):
             if self._idle_seconds >= timeout:
                 logging.getLogger(__name__).error("no coordinator has called for %d s: this replica ends", timeout)
                 os._exit(0)
-
-
-class _ProgressNotes(logging.Handler):
-    """Leaves the latest line of progress with Ray's head: a process that is loading answers no call."""
-
-    def emit(self, record: logging.LogRecord) -> None:
-        key = _progress_key(str(ray.get_runtime_context().get_actor_id()))
-        internal_kv._internal_kv_put(key, record.getMessage())
-
-
-def take_progress_note(actor: Any) -> str | None:
-    """What a process has said of its progress since the last call."""
-    key = _progress_key(actor._actor_id.hex())
-    note: bytes | None = internal_kv._internal_kv_get(key)
-    if note is None:
-        return None
-    internal_kv._internal_kv_del(key)
-    return note.decode()
-
-
-def _progress_key(actor_id: str) -> str:
-    return f"zoray/progress/{actor_id}"

@@ -8,7 +8,7 @@
         for step in range(1000):
             probes = []
             for k in range(16):  # hand out passes, and collect their losses
-                replica = replicas[k % 2]  # any replica will do: all of them find the same
+                replica = replicas[k % 2]  # any replica will do: all give the same result
                 probes.append(replica.probe(step, k, batch(step, k), epsilon=1e-3))
             commit = zoray.commit(step, probes, learning_rate=1e-4, after=commit)  # decide
             ledger.write(commit.encode())  # write
@@ -26,33 +26,31 @@ import os
 import secrets
 import socket
 import time
-from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
-from itertools import takewhile
 from pathlib import Path
-from typing import Any
 from urllib.parse import urlsplit
 
 import ray
 
+from actors.describe import describe, describe_progress
 from actors.exporter import Exporter
 from actors.fleet import Events, Fleet
-from actors.handover import Stored, read_handover, remove_handover, write_handover
+from actors.handover import HandoverFile, remove_handover
 from actors.journal import Journal
 from actors.lock import RunLock, Term
 from actors.pool import ReplicaPool
+from actors.replica import HandshakeReply
+from actors.run_ledger import continue_ledger, create_ledger, read_end
 from actors.server import Server, serve, serve_in_place
-from actors.status import Introduction, Progress, RunStatus, describe, first_estimate
+from actors.settings import settings
+from actors.status import Progress, RunStatus
 from actors.trackers import Trackers, require
 from zoray.config import RunConfig, with_memory
 from zoray.errors import LedgerError, StoppedAtStart, ZorayError
-from zoray.estimators import make_estimator
-from zoray.identity import check_header
 from zoray.ledger.log import Ledger
 from zoray.protocol.handover import Handover
-from zoray.protocol.kernel import transition
 from zoray.protocol.membership import check_target
 from zoray.protocol.messages import (
     AppendCommit,
@@ -60,7 +58,6 @@ from zoray.protocol.messages import (
     Avoid,
     CommitDurable,
     Finish,
-    Kind,
     Release,
     Report,
     Rewind,
@@ -70,10 +67,9 @@ from zoray.protocol.messages import (
     Tick,
     Warn,
 )
-from zoray.protocol.state import Phase, Settings, State, initial_state
-from zoray.protocol.tolerance import Tolerance
+from zoray.protocol.state import State, initial_state
+from zoray.protocol.state_machine import transition
 from zoray.runs import RunFolder, storage_error
-from zoray.stores import is_uri
 
 
 class Coordinator:
@@ -86,7 +82,8 @@ class Coordinator:
     """
 
     def __init__(self, config: RunConfig, path: str, embedded: bool = False, pool: ReplicaPool | None = None) -> None:
-        self.config, self.folder = config, RunFolder(Path(path))
+        self.config = config
+        self.folder = RunFolder(Path(path))
         self.lock = RunLock(self.folder.path)
         self.term = self.lock.term
         self.events: Events = asyncio.Queue()
@@ -99,8 +96,7 @@ class Coordinator:
         self.state: State | None = None
         self.finish: Finish | None = None
         self._server: Server | None = None
-        self._stored: Stored | None = None
-        self._memory: str | None = None
+        self._handover_file: HandoverFile | None = None
 
     async def run(self) -> Finish:
         """The training loop: every step from the ledger's end to `max_steps`. `prepare` comes first."""
@@ -166,27 +162,19 @@ class Coordinator:
         try:
             require(self.config, socket.gethostname())
             handover = self._inherit(resume)
-            url = await self._serve(before)
+            url = await self._serve(before.get("metrics_url", ""))
             self._write_state("starting", metrics_url=url)
-            if resume:  # what is wrong with the files is said before the model is loaded
+            if resume:  # before the model is loaded, so that damaged files are reported at once
                 self.ledger = Ledger.open(self.folder.ledger, writable=True, quick=True)
                 self.fleet.core_file = self.folder.read_core(self.ledger)
             first = await self.fleet.start(self.term, handover)
             self.term.check()
-            self.ledger = self._ledger_for(first)
+            if self.ledger is None:
+                self.ledger = create_ledger(self.folder, first, self.fleet.core_file)
+            else:
+                continue_ledger(self.ledger, self.folder, self.config, first, self.term.is_takeover)
             self._announce(first, url, resume)
-            skipped, method_state = self._last_commits(self.ledger)
-            self.state = initial_state(
-                settings(self.config, first.eval_batches, self.ledger.header),
-                self.ledger.next_step,
-                self.ledger.head,
-                skipped=skipped,
-                method_state=method_state,
-                now=time.monotonic(),
-                secret=secrets.token_hex(16),
-            )
-            if handover is not None:
-                self.state = handover.continued(self.state)
+            self.state = self._first_state(self.ledger, first.eval_batches, handover)
             self.fleet.admit(self.ledger)
         except BaseException as error:
             if isinstance(error, ZorayError) and not isinstance(error, StoppedAtStart):
@@ -217,87 +205,84 @@ class Coordinator:
         before = self.status()
         config = None if memory is None else with_memory(self.config, memory)
         check_target(target)
-        self._memory = memory or self._memory
+        if memory and self._handover_file is not None:
+            self._handover_file.memory = memory
         self.fleet.scale(target, config)
         self._warn_of_idle_replicas(target)
         return before
 
     def progress(self) -> Progress:
         """Where the run is, and what it is doing; also while it is being prepared."""
-        known, replicas = self.journal.progress, len(self.fleet.members.staying())
-        remaining = known.remaining
-        if remaining is None and self.state is not None:
-            remaining = first_estimate(self.state, known)
-        return replace(known, activity=self._activity(), replicas=replicas, remaining=remaining)
+        return describe_progress(self.journal.progress, self.fleet.members, self.state, self.fleet.activity)
 
     def status(self) -> RunStatus:
         """Where the run and its replicas are."""
-        fleet, progress = self.fleet, self.progress()
         return describe(
-            self.folder.name, self.finish, fleet.members, self.state, fleet.introductions, progress, time.monotonic()
+            self.folder.name,
+            self.finish,
+            self.fleet.members,
+            self.state,
+            self.fleet.handshakes,
+            self.progress(),
+            time.monotonic(),
         )
 
     async def report(self, record: StepRecord) -> None:
-        """Tell people of a step that is committed; nothing else happens before this returns."""
+        """Log and export a step that is committed. Nothing else happens before this returns."""
         self.term.check()
         self.journal.report(record)
         self.fleet.step_committed()
         if record.update is not None and not record.update.commit.applied:
-            self.fleet.ask_for_reports()  # they may know why nothing was learnt
+            self.fleet.ask_for_reports()  # they may know why nothing was learned
 
     def _inherit(self, resume: bool) -> Handover | None:
-        """What the last coordinator of this job has left; from now on, the same is left for the next."""
+        """What the last coordinator of this job has left. From now on, the same is left for the next."""
         if not self.term.supervised:
             return None
+        self._handover_file = HandoverFile(self.term, self.config.replicas)
         self.fleet.on_change = self._hand_over
-        self._stored = read_handover(self.term)
-        if self._stored is None:
+        handover = self._handover_file.read()
+        if handover is None:
             return None
-        handover, self._memory = self._stored.handover, self._stored.memory
         if not resume:  # without a ledger, nothing says what the replicas have been told
             handover = replace(handover, leaving=tuple(handover.replicas))
-        self.fleet.inherit(handover, self.config if self._memory is None else with_memory(self.config, self._memory))
+        memory = self._handover_file.memory
+        self.fleet.inherit(handover, self.config if memory is None else with_memory(self.config, memory))
         self.journal.carry_on_counting()
         self.exporter.count_faults(handover.counters)  # before the first scrape, or they would seem to happen again
         return handover
 
     def _hand_over(self, stopping: bool = False) -> None:
-        """Write down for a successor what has changed."""
-        if not self.term.supervised or self.finish is not None:
-            return
-        earlier = Handover(self.config.replicas) if self._stored is None else self._stored.handover
-        handover = earlier.with_members(self.fleet.members)
-        handover = handover if self.state is None else handover.with_state(self.state)
-        stored = Stored(self.term.job, replace(handover, stopping=stopping or earlier.stopping), self._memory)
-        if stored != self._stored:
-            write_handover(self.term, stored)
-            self._stored = stored
+        if self._handover_file is not None and self.finish is None:
+            self._handover_file.update(self.fleet.members, self.state, stopping)
 
-    async def _serve(self, before: Mapping[str, Any]) -> str:
+    async def _serve(self, last_url: str) -> str:
         """Start the HTTP server; returns the URL of the metrics. A successor keeps the port if it can."""
         self.term.check()  # the server writes a new token
-        if self.term.epoch == 1:
-            self._server = serve(self, self.config.metrics_port)
+        port = self.config.metrics_port
+        if self.term.is_takeover:
+            self._server = await serve_in_place(self, port or urlsplit(last_url).port or 0, wait=port > 0)
         else:
-            port = self.config.metrics_port or urlsplit(before.get("metrics_url", "")).port or 0
-            self._server = await serve_in_place(self, port, wait=self.config.metrics_port > 0)
-            if self.config.metrics_port not in (0, self._server.server_port):
-                self.journal.warn(f"port {port} is still in use: metrics are on port {self._server.server_port}")
-        # By number: the name of a pod or a laptop may resolve on no other machine.
-        return f"http://{ray.util.get_node_ip_address()}:{self._server.server_port}/metrics"  # type: ignore[no-untyped-call]
+            self._server = serve(self, port)
+        if port not in (0, self._server.server_port):
+            self.journal.warn(f"port {port} is still in use: metrics are on port {self._server.server_port}")
+        return self._server.metrics_url
 
-    def _ledger_for(self, first: Introduction) -> Ledger:
-        """The run's ledger, if the first replica fits it; or a new one."""
-        if self.ledger is None:
-            self.folder.write_core(self.fleet.core_file)
-            return Ledger.create(self.folder.ledger, first.header)
-        check_header(self.ledger.header, first.identity, self.config, str(self.folder.config_path))
-        # A user who resumes has fixed the task's function, so steps that it gave no value for are made again.
-        if self.config.task.functions and self.term.epoch == 1:
-            self.ledger.cut(self.ledger.next_step - self._last_commits(self.ledger)[0])
-        return self.ledger
+    def _first_state(self, ledger: Ledger, eval_batches: int, handover: Handover | None) -> State:
+        end = read_end(ledger)
+        state = initial_state(
+            settings(self.config, eval_batches, ledger.header),
+            ledger.next_step,
+            ledger.head,
+            skipped=end.skipped,
+            method_state=end.method_state,
+            now=time.monotonic(),
+            secret=secrets.token_hex(16),
+        )
+        return state if handover is None else handover.continued(state)
 
-    def _announce(self, first: Introduction, url: str, resume: bool) -> None:
+    def _announce(self, first: HandshakeReply, url: str, resume: bool) -> None:
+        """Say in the log, the metrics and the run's state that training begins."""
         assert self.ledger is not None
         # With a linear probe, only the first step reads text, and no rate can be given.
         examples = 0 if self.config.trainable_rule.is_linear_probe else self.config.estimator_rule.examples
@@ -305,32 +290,23 @@ class Coordinator:
         self.journal.begin(self.ledger.next_step, url, tokens, first.weights, first.trainable)
         self.journal.warn(*self.ledger.warnings)
         self._warn_of_idle_replicas(self.fleet.members.target)
-        how = f"taken over on {socket.gethostname()}" if self.term.epoch > 1 else "resumed" if resume else "started"
-        self.journal.say(f"{how} at step {self.ledger.next_step}")
-        shared = (
-            first.identity.proof.get("by_row") and not self.config.engine_rule.is_external
-        )  # or a warning says why not
-        if shared and self.term.epoch == 1:
-            self.journal.say("proved on the first batch: all directions of a pass can share one forward")
+        if self.term.is_takeover:
+            self.journal.say(f"taken over on {socket.gethostname()} at step {self.ledger.next_step}")
+        else:
+            self.journal.say(f"{'resumed' if resume else 'started'} at step {self.ledger.next_step}")
+            # If they cannot, the replica has warned of it.
+            if first.identity.proof.get("by_row") and not self.config.engine_rule.is_external:
+                self.journal.say("self-check on the first batch: all directions of a pass can share one forward")
         self._write_state("running", metrics_url=url)
 
     def _warn_of_idle_replicas(self, replicas: int) -> None:
-        if replicas > (passes := len(self.config.passes)):
+        passes = len(self.config.passes)
+        if replicas > passes:
             advice = f"in a new run, {self.config.estimator_rule.more_passes}"
             self.journal.warn(f"at most {passes} of {replicas} replicas work at a time, one on each pass; {advice}")
 
-    def _activity(self) -> str:
-        if self.state is None or not self.state.members:
-            return self.fleet.activity
-        done, total = self.state.progress_of(Kind.EVAL)
-        if done < total:
-            return f"evaluating {done}/{total} batches"
-        if self.state.settings.keeps_batches and self.journal.progress.loss is None:
-            return "reading the examples"
-        return "comparing weights" if self.state.phase is Phase.CLOSING else "training"
-
     async def _tick(self) -> None:
-        """Let the kernel look for late answers, ten times a second."""
+        """Let the state machine look for stragglers, ten times a second."""
         while True:
             await asyncio.sleep(0.1)
             self.events.put_nowait(Tick())
@@ -342,14 +318,8 @@ class Coordinator:
         self.ledger.cut(step)
         self.journal.rewind(step)
         self.fleet.restart_joining()
-        skipped, method_state = self._last_commits(self.ledger)
-        self.events.put_nowait(Rewound(step, self.ledger.head, skipped, method_state))
-
-    def _last_commits(self, ledger: Ledger) -> tuple[int, tuple[float, ...]]:
-        """How many null commits the ledger ends with (at most 5), and what the method remembers."""
-        last = list(ledger.commits(max(0, ledger.next_step - 5)))
-        skipped = len(list(takewhile(lambda commit: not commit.applied, reversed(last))))
-        return skipped, last[-1].method_state if last else ()
+        end = read_end(self.ledger)
+        self.events.put_nowait(Rewound(step, self.ledger.head, end.skipped, end.method_state))
 
     def _failure(self, error: OSError | ZorayError) -> Finish:
         step = self.state.step if self.state is not None else 0
@@ -367,85 +337,39 @@ class Coordinator:
     def _write_state(self, state: str, **more: object) -> None:
         """Tell other processes who runs this run and where, or how it ended."""
         self.term.check()
-        node = ray.get_runtime_context().get_node_id()
-        who = {"host": socket.gethostname(), "pid": os.getpid(), "node": node, "epoch": self.term.epoch}
-        at = datetime.now(UTC).isoformat(timespec="seconds")
+        writer = {
+            "host": socket.gethostname(),
+            "pid": os.getpid(),
+            "node": ray.get_runtime_context().get_node_id(),
+            "epoch": self.term.epoch,
+        }
+        now = datetime.now(UTC).isoformat(timespec="seconds")
         trainable = self.journal.progress.trainable
-        self.folder.write_state({"state": state, "at": at, **who, "trainable": trainable, **more})
+        self.folder.write_state({"state": state, "at": now, **writer, "trainable": trainable, **more})
 
     async def _close(self) -> None:
         """End the replicas, write down how the run ended, and release its lock."""
-        async with AsyncExitStack() as last:  # all of these are done, in reverse order, even if one fails
-            last.callback(self.lock.release)
+        holds = self.term.holds()
+        async with AsyncExitStack() as cleanup:  # all of these are done, in reverse order, even if one fails
+            cleanup.callback(self.lock.release)
             if self._server is not None:
-                last.push_async_callback(self._server.close)
+                cleanup.push_async_callback(self._server.close)
             if self.ledger is not None:
-                last.callback(self.ledger.close)
-            if holds := self.term.holds():
-                last.push_async_callback(asyncio.to_thread, self.journal.close)  # trackers may take a while
-                last.callback(remove_handover, self.term)
-            last.push_async_callback(self.fleet.close)
-            finish = self.finish
-            if finish is not None and holds:
+                cleanup.callback(self.ledger.close)
+            if holds:
+                cleanup.push_async_callback(asyncio.to_thread, self.journal.close)  # trackers may take a while
+                cleanup.callback(remove_handover, self.term)
+            cleanup.push_async_callback(self.fleet.close)
+            if self.finish is not None and holds:
                 with suppress(OSError):
-                    self.journal.finish(finish)
-                    self._write_state(finish.reason, step=finish.step, text=finish.text)
+                    self.journal.finish(self.finish)
+                    self._write_state(self.finish.reason, step=self.finish.step, text=self.finish.text)
 
 
-def settings(config: RunConfig, eval_batches: int, header: Mapping[str, Any]) -> Settings:
-    """What the kernel needs of a configuration, and of the header of the run's ledger."""
-    return Settings(
-        max_steps=config.max_steps,
-        estimator=make_estimator(config).for_ledger(header),
-        learning_rate=config.rate_at,
-        weight_decay=config.weight_decay,
-        eval_steps=config.eval_steps,
-        eval_batches=eval_batches,
-        save_steps=config.save_steps,
-        # An object store may be slow. One that does not answer at all is noticed earlier.
-        snapshot_patience=3600.0 if is_uri(config.snapshot_dir or "") else 0.0,
-        keeps_batches=config.trainable_rule.is_linear_probe,
-        metric=config.task.metric,
-        compiles=config.compiled,
-        check_share=config.checked_share,
-        tolerance=tolerance(config, header),
-    )
+def __getattr__(name: str) -> object:  # moved
+    from pkgutil import resolve_name
 
-
-def tolerance(config: RunConfig, header: Mapping[str, Any]) -> Tolerance:
-    """How far two honest results of one of the run's passes may differ."""
-    bits = 32 if config.dtype == "float32" and config.quantization is None else 16
-    return Tolerance(bits, config.epsilon, tuple(left * right for left, right, _ in header.get("sketches", ())))
-
-
-def run_here(
-    config: RunConfig,
-    folder: RunFolder,
-    pool: ReplicaPool,
-    show: Callable[[Progress], None] = lambda progress: None,
-    resume: bool = False,
-) -> RunStatus:
-    """Run a coordinator in this process to the end of the run; see `ReplicaPool` for many short runs.
-
-    Args:
-        show: is called four times a second.
-        resume: go on with the ledger in the folder.
-
-    Raises:
-        ZorayError: the run cannot start. How it ended otherwise is in the status: `state` and `text`.
-    """
-
-    async def follow() -> RunStatus:
-        coordinator = Coordinator(config, str(folder.path), pool=pool)
-
-        async def train() -> None:
-            await coordinator.prepare(resume)
-            await coordinator.run()
-
-        training = asyncio.create_task(train())
-        while not (await asyncio.wait([training], timeout=0.25))[0]:
-            show(coordinator.progress())
-        training.result()
-        return coordinator.status()
-
-    return asyncio.run(follow())
+    moved = {"run_here": "actors.in_process:run_here", "tolerance": "actors.settings:tolerance"}
+    if name not in moved:
+        raise AttributeError(name)
+    return resolve_name(moved[name])

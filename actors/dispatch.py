@@ -34,7 +34,7 @@ async def run_items(
             journal.exchanged(received=received)
             return outcomes
         except ActorUnavailableError:
-            # The request or its answer was lost, or the machine is dead. Ray reports that after 30 seconds.
+            # The request or its reply was lost, or the machine is dead. Ray reports that after 30 seconds.
             if len(replica.actors) > 1:
                 raise
             if not attempt:
@@ -46,16 +46,17 @@ async def run_items(
 
 
 async def collect_report(replica: ReplicaProcesses, journal: Journal) -> None:
-    """Write down how much memory a replica uses, its warnings, and what it has to say of completions."""
+    """Write down how much memory a replica uses, its warnings, and its completions."""
     try:
         reports = await replica.call("report")
     except RayError as error:
-        if isinstance(error, RayTaskError):  # otherwise it has ended, which its next answer shows
+        if isinstance(error, RayTaskError):  # otherwise it has ended, which its next reply shows
             journal.warn(as_zoray_error(error, f"the report of replica {replica.name}").what)
         return
     sizes = [memory for memory, _, _ in reports]
     journal.exporter.memory(replica.name, {kind: sum(size[kind] for size in sizes) for kind in sizes[0]})
-    journal.warn(*reports[0][2])
-    for _, answers, _ in reports:
-        if answers is not None:
-            journal.answered(answers)
+    _, _, warnings = reports[0]  # all shards have the same
+    journal.warn(*warnings)
+    for _, completions, _ in reports:
+        if completions is not None:
+            journal.record_completions(completions)

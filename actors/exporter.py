@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from typing import Any
 
 import psutil
-from prometheus_client import CollectorRegistry, Gauge, Histogram, disable_created_metrics
-from prometheus_client import Counter as Total
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics
 
 from actors.step_times import Split
 from zoray import __version__
@@ -31,7 +29,7 @@ _GAUGES = {
     "eval_loss": "Held-out loss of the latest evaluation; none with rewards.",
     "eval_accuracy_ratio": "Share of held-out examples classified right in the latest evaluation.",
     "eval_score": "Mean score of the latest evaluation: F1 of generated text, or that of a function.",
-    "reward": "Mean reward of the last step's answers.",
+    "reward": "Mean reward of the last step's completions.",
     "eval_reward": "Mean reward of held-out prompts in the latest evaluation.",
     "reward_spread": "Standard deviation of the rewards in a recent pass.",
     "learning_rate": "Learning rate of the last step.",
@@ -53,9 +51,9 @@ _TOTALS = {
     "skipped_steps_total": "Steps without a finite probe.",
     "checks_total": "Passes that another replica has repeated, to check their slopes.",
     "outlier_passes_total": "Backward passes that lay far from the others of their step, with robust aggregation.",
-    "answers_total": "Answers written to prompts.",
-    "answer_tokens_total": "Tokens of these answers.",
-    "failed_rewards_total": "Answers without a reward.",
+    "answers_total": "Completions generated.",
+    "answer_tokens_total": "Tokens of these completions.",
+    "failed_rewards_total": "Completions without a reward.",
 }
 
 
@@ -66,27 +64,30 @@ class Exporter:
         self.registry = CollectorRegistry()
         self._run = run
         self._replicas_updated = -_REPLICA_INTERVAL
-        self._faults, self._memory_sizes = Counters(), dict[str, Mapping[str, int]]()
+        self._faults = Counters()
+        self._memory_sizes: dict[str, Mapping[str, int]] = {}
         make = self._make
         info = make(Gauge, "run_info", "Always 1; says what runs.", "version", "model", "estimator")
         info.labels(run, __version__, model, estimator).set(1)
         self._failure = make(Gauge, "failure_timestamp_seconds", "When the run failed, if it has.", "reason")
         # A gauge has no series before its first value: a loss of 0 would be the best there ever was.
         self._gauges = {name: make(Gauge, name, text) for name, text in _GAUGES.items()}
-        self._totals = {name: make(Total, name, text).labels(run) for name, text in _TOTALS.items()}
+        self._totals = {name: make(Counter, name, text).labels(run) for name, text in _TOTALS.items()}
         self._replicas = make(Gauge, "replicas", "Replicas by state.", "state")
         self._lag = make(Gauge, "replica_lag_steps", "Committed steps a replica is not known to hold.", "replica")
         self._memory = make(Gauge, "replica_memory_bytes", "Memory of a replica, by kind.", "replica", "kind")
-        self._changes = make(Total, "replica_events_total", "Replicas by what became of them.", "event")
-        self._seconds = make(Histogram, "step_duration_seconds", "Duration of a step.").labels(run)
-        self._append = make(Histogram, "ledger_append_seconds", "Time to write a commit to disk.").labels(run)
-        self._phases = make(Total, "step_phase_seconds_total", "Seconds of steps, by what they went to.", "phase")
-        self._bytes = make(Total, "exchanged_bytes_total", "Bytes of requests (sent) and answers (received).", "flow")
-        self._kinds = make(Total, "faults_total", "Faults met, by kind.", "kind")
+        self._replica_events = make(Counter, "replica_events_total", "Replicas by what became of them.", "event")
+        self._step_seconds = make(Histogram, "step_duration_seconds", "Duration of a step.").labels(run)
+        self._append_seconds = make(Histogram, "ledger_append_seconds", "Time to write a commit to disk.").labels(run)
+        self._phase_seconds = make(
+            Counter, "step_phase_seconds_total", "Seconds of steps, by what they went to.", "phase"
+        )
+        self._bytes = make(Counter, "exchanged_bytes_total", "Bytes of requests (sent) and replies (received).", "flow")
+        self._faults_by_kind = make(Counter, "faults_total", "Faults met, by kind.", "kind")
         for counter, values in (
-            (self._changes, ("started", "joined", "left", "lost")),
+            (self._replica_events, ("started", "joined", "left", "lost")),
             (self._bytes, ("sent", "received")),
-            (self._kinds, [kind for kind in Counters.__slots__ if kind != "checks"]),
+            (self._faults_by_kind, [kind for kind in Counters.__slots__ if kind != "checks"]),
         ):
             for value in values:
                 counter.labels(run, value)  # a counter that starts at 0 shows its first increase
@@ -101,9 +102,9 @@ class Exporter:
             return
         self._replicas_updated = now
         self._set(target_replicas=members.target)
-        phases = Counter(replica.phase for replica in members.replicas.values())
+        phases = [replica.phase for replica in members.replicas.values()]
         for phase in ReplicaPhase:
-            self._replicas.labels(self._run, phase.value).set(phases[phase])
+            self._replicas.labels(self._run, phase.value).set(phases.count(phase))
         self._lag.clear()
         self._memory.clear()
         for name, member in state.members.items():
@@ -116,7 +117,7 @@ class Exporter:
         if counters is self._faults:
             return
         for kind, value in asdict(counters).items():
-            counter = self._totals["checks_total"] if kind == "checks" else self._kinds.labels(self._run, kind)
+            counter = self._totals["checks_total"] if kind == "checks" else self._faults_by_kind.labels(self._run, kind)
             counter.inc(value - getattr(self._faults, kind))
         self._faults = counters
 
@@ -134,7 +135,7 @@ class Exporter:
 
     def changed(self, event: str) -> None:
         """A replica was "started", has "joined", has "left" as it was asked to, or was "lost"."""
-        self._changes.labels(self._run, event).inc()
+        self._replica_events.labels(self._run, event).inc()
 
     def memory(self, replica: str, sizes: Mapping[str, int]) -> None:
         """A replica has said how many bytes of memory it uses, by kind."""
@@ -145,21 +146,21 @@ class Exporter:
         self._bytes.labels(self._run, "sent").inc(sent)
         self._bytes.labels(self._run, "received").inc(received)
 
-    def evaluated(self, found: Evaluation, metric: Metric = LOSS) -> None:
+    def evaluated(self, evaluation: Evaluation, metric: Metric = LOSS) -> None:
         """An evaluation is complete."""
-        for name, value in (("eval_accuracy_ratio", found.accuracy), ("eval_score", found.score)):
+        for name, value in (("eval_accuracy_ratio", evaluation.accuracy), ("eval_score", evaluation.score)):
             # A task without an accuracy or a score always reports 0, so a series begins with its first nonzero value.
             if value or any(metric.samples for metric in self._gauges[name].collect()):
                 self._set(**{name: value})
-        self._set_metric("eval_", metric, found.loss)
+        self._set_metric("eval_", metric, evaluation.loss)
 
     def _set_metric(self, prefix: str, metric: Metric, loss: float) -> None:
         """A metric without a gauge of its own is exported as the loss that it stands for."""
         exported = metric if metric.name in self._gauges else LOSS
         self._set(**{prefix + exported.name: exported.value(loss)})
 
-    def answered(self, report: AnswerReport) -> None:
-        """A replica has said what has become of its answers."""
+    def count_completions(self, report: AnswerReport) -> None:
+        """A replica has reported its completions."""
         self._set(reward_spread=report.spread)
         self._totals["answers_total"].inc(report.answers)
         self._totals["answer_tokens_total"].inc(report.tokens)
@@ -179,15 +180,16 @@ class Exporter:
             step_factor=row["step_factor"],
         )
         self._set_metric("", metric, row["loss"])
-        self._seconds.observe(split.total)
-        self._append.observe(split.commit)
+        self._step_seconds.observe(split.total)
+        self._append_seconds.observe(split.commit)
         for phase in ("probe", "commit", "wait"):
-            self._phases.labels(self._run, phase).inc(getattr(split, phase))
+            self._phase_seconds.labels(self._run, phase).inc(getattr(split, phase))
         self._totals["tokens_total"].inc(row["tokens"])
         self._totals["directions_total"].inc(row["directions"])
         self._totals["nonfinite_directions_total"].inc(row["nonfinite"])
         self._totals["outlier_passes_total"].inc(record.update.outliers)
-        self._totals["skipped_steps_total"].inc(not record.update.commit.applied)
+        if not record.update.commit.applied:
+            self._totals["skipped_steps_total"].inc()
         # Data-parallel training sends each gradient as 2 bytes from every replica.
         self._totals["data_parallel_bytes_total"].inc(2 * trainable * record.replicas)
 

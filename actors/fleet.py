@@ -20,10 +20,11 @@ from actors.failures import as_zoray_error
 from actors.handshake import Handshake
 from actors.journal import Journal
 from actors.lock import Term
+from actors.machines import host_names
 from actors.pool import ReplicaPool
 from actors.processes import ProcessFailed, ReplicaProcesses, RoomTaken, Stage
 from actors.provisioning import Provisioning
-from actors.status import Introduction
+from actors.replica import HandshakeReply
 from zoray.config import RunConfig
 from zoray.errors import ResourceError, StoppedAtStart, ZorayError
 from zoray.ledger.log import Ledger
@@ -58,30 +59,35 @@ class Fleet:
 
     Args:
         snapshots: folder or URI where the run keeps its snapshots.
-        events: gets the replicas' answers, and the replicas that join or are lost.
+        events: gets the replicas' replies, and the replicas that join or are lost.
 
     Attributes:
         members: what is known of the replicas and their machines.
-        introductions: by name, of the replicas that have loaded the model.
+        handshakes: the replies of the replicas that have loaded the model, by name.
         core_file: the run's core.safetensors, if it has one.
         on_change: is called when `members` has changed, before anything is done about it.
     """
 
     def __init__(self, config: RunConfig, snapshots: str, journal: Journal, events: Events, pool: ReplicaPool) -> None:
         self.members = Membership(config.replicas, shards=config.memory.shards)
-        self.introductions: dict[str, Introduction] = {}
+        self.handshakes: dict[str, HandshakeReply] = {}
         self.core_file = b""
         self.on_change: Callable[[], None] = lambda: None
-        self._config, self._snapshots, self._journal = config, snapshots, journal
-        self._events, self._pool = events, pool
+        self._config = config
+        self._snapshots = snapshots
+        self._journal = journal
+        self._events = events
+        self._pool = pool
         self._replicas: dict[str, ReplicaProcesses] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._provisioning = Provisioning(pool, journal)
-        self._overtaken = 0
+        self._lost_races = 0  # replicas whose room other work has taken
+
+    introductions = property(lambda self: self.handshakes)  # moved
 
     @property
     def activity(self) -> str:
-        """What the replica that is nearest to joining does, for people."""
+        """What the replica that is nearest to joining does, in words."""
         stages = {replica.stage for replica in self._replicas.values() if replica.joining is not None}
         waiting = "waiting for a machine with room" if self.members.nodes else Stage.STARTING.value
         return next((stage.value for stage in reversed(Stage) if stage in stages), waiting)
@@ -90,9 +96,10 @@ class Fleet:
         """Go on with the replicas of an earlier coordinator, and start new ones with this configuration."""
         self._config = config
         self.members = handover.members(config.memory.shards, time.monotonic())
+        self.members.hosts = host_names()  # replicas may be adopted before the first look at the machines
         self._provisioning.requested = True
 
-    async def start(self, term: Term, handover: Handover | None = None) -> Introduction:
+    async def start(self, term: Term, handover: Handover | None = None) -> HandshakeReply:
         """Start the first replicas, or adopt those of the handover, and wait until one of them has the model.
 
         Raises:
@@ -100,7 +107,8 @@ class Fleet:
         """
         self._term = term
         self._handshake = Handshake(self._snapshots, self._journal)
-        self._handshake.core_file, self.introductions = self.core_file, self._handshake.introductions
+        self._handshake.core_file = self.core_file
+        self.handshakes = self._handshake.replies
         if handover is not None:
             self._adopt(handover)
         self._run(self._watch_machines())
@@ -131,7 +139,7 @@ class Fleet:
         self._rebalance(ScaleRequested(target, self._config.memory.shards))
 
     def assign(self, name: str, items: tuple[Item, ...], commits: bytes) -> None:
-        """Send items to a replica, with the commits that it lacks. Its answers become events."""
+        """Send items to a replica, with the commits that it lacks. Its replies become events."""
         # It may have ended a moment ago. That is among the events too.
         if name in self._replicas:
             self._run(self._work(self._replicas[name], items, commits))
@@ -152,7 +160,7 @@ class Fleet:
         """
         if name in self._replicas:
             self._replicas.pop(name).end(healthy=not fault)
-            self._events.put_nowait(ReplicaLost(name, reason))  # without effect if the kernel has released it
+            self._events.put_nowait(ReplicaLost(name, reason))  # without effect if the state machine has released it
             self._journal.exporter.changed("lost" if fault else "left")
             if not fault:
                 self._journal.say(f"replica {name} leaves: {reason}")
@@ -176,7 +184,7 @@ class Fleet:
             self._provisioning.withdraw(self._config)
 
     def ask_for_reports(self) -> None:
-        """Let the replicas say how they are, which also keeps them from ending as orphans."""
+        """Ask the replicas for their reports, which also keeps them from ending as orphans."""
         for replica in self._replicas.values():
             if replica.joining is None:
                 self._run(collect_report(replica, self._journal))
@@ -187,12 +195,12 @@ class Fleet:
         missing = []
         for name, nodes in handover.replicas.items():
             replica = ReplicaProcesses(name, nodes, self._config, self._pool, self._term)
-            found = replica.find()
+            is_alive = replica.find()
             if name in handover.leaving:
                 replica.end(healthy=False)
                 continue
             self._replicas[name] = replica
-            if found:
+            if is_alive:
                 replica.joining = self._run(self._join(replica, handover))
             else:
                 missing.append(name)
@@ -209,7 +217,7 @@ class Fleet:
             self._term.check()
             if seen is not None and config is self._config:
                 self._rebalance(seen)
-                if self.members.launched == self._overtaken:
+                if self.members.launched == self._lost_races:  # no replica has had a machine yet
                     self._provisioning.wait_for_first_machine(config)
             self._provisioning.request(self._config, self.members)
             self._provisioning.report_missing(self._config, self.members)
@@ -231,7 +239,7 @@ class Fleet:
             # Until the next look at the machines, these count as full.
             full = tuple(replace(view, room=0) if view.node in replica.nodes else view for view in self.members.nodes)
             self._rebalance(NodesSeen(full, self.members.seen))
-            self._overtaken += 1
+            self._lost_races += 1
             self.end(name, "other work was faster to take its machine", fault=False)
             return
         except Exception as error:
@@ -279,12 +287,7 @@ class Fleet:
         for action in actions:
             match action:
                 case Launch(name, node, others):
-                    self._term.check()
-                    replica = ReplicaProcesses(name, (node, *others), self._config, self._pool, self._term)
-                    self._replicas[name] = replica
-                    replica.start()
-                    replica.joining = self._run(self._join(replica))
-                    self._journal.exporter.changed("started")
+                    self._launch(name, (node, *others))
                 case Leave(name):
                     self._events.put_nowait(RemoveReplica(name))
                 case Cancel(name):
@@ -292,11 +295,22 @@ class Fleet:
                 case Note(text):
                     self._journal.say(text)
                 case GiveUp(text):
-                    if self._handshake.first.done():
-                        advice = "see the log; if machines died, memory may be short. Then resume: nothing is lost"
-                        self._fail(ResourceError(text, where=str(self._journal.folder.log), advice=advice))
-                    else:  # such a run leaves no folder behind
-                        self._fail(ResourceError(text, advice="fix the cause, and start the run again"))
+                    self._give_up(text)
+
+    def _launch(self, name: str, nodes: tuple[str, ...]) -> None:
+        self._term.check()
+        replica = ReplicaProcesses(name, nodes, self._config, self._pool, self._term)
+        self._replicas[name] = replica
+        replica.start()
+        replica.joining = self._run(self._join(replica))
+        self._journal.exporter.changed("started")
+
+    def _give_up(self, text: str) -> None:
+        if self._handshake.first.done():
+            advice = "see the log; if machines died, memory may be short. Then resume: nothing is lost"
+            self._fail(ResourceError(text, where=str(self._journal.folder.log), advice=advice))
+        else:  # such a run leaves no folder behind
+            self._fail(ResourceError(text, advice="fix the cause, and start the run again"))
 
     def _fail(self, error: ZorayError) -> None:
         """End the run with an error."""
@@ -314,5 +328,6 @@ class Fleet:
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
+        error = None if task.cancelled() else task.exception()
+        if error is not None:
             self._fail(as_zoray_error(error, "the coordinator"))

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from pydantic import TypeAdapter
 
 from actors.lock import Term
 from zoray.protocol.handover import Handover
+from zoray.protocol.membership import Membership
+from zoray.protocol.state import State
 
 NAME = "handover.json"
 
@@ -29,6 +31,44 @@ class Stored:
 
 
 _JSON = TypeAdapter(Stored)
+
+
+class HandoverFile:
+    """The file during one coordinator's term.
+
+    Args:
+        target: how many replicas a new run should have.
+
+    Attributes:
+        memory: see `Stored`. It is written with the next `update`.
+    """
+
+    def __init__(self, term: Term, target: int) -> None:
+        self.memory: str | None = None
+        self._term = term
+        self._empty = Handover(target)
+        self._stored: Stored | None = None
+
+    def read(self) -> Handover | None:
+        """What the last coordinator of this job has left, if anything."""
+        self._stored = read_handover(self._term)
+        if self._stored is None:
+            return None
+        self.memory = self._stored.memory
+        return self._stored.handover
+
+    def update(self, members: Membership, state: State | None, stopping: bool) -> None:
+        """Write what the coordinator knows now, if that has changed."""
+        handover = self._empty if self._stored is None else self._stored.handover
+        handover = handover.with_members(members)
+        if state is not None:
+            handover = handover.with_state(state)
+        if stopping:
+            handover = replace(handover, stopping=True)
+        stored = Stored(self._term.job, handover, self.memory)
+        if stored != self._stored:
+            write_handover(self._term, stored)
+            self._stored = stored
 
 
 def read_handover(term: Term) -> Stored | None:

@@ -6,16 +6,19 @@ import asyncio
 from collections.abc import Awaitable
 from dataclasses import replace
 
-from actors.claims import take_progress_note
 from actors.journal import Journal
 from actors.processes import ReplicaProcesses, Stage
-from actors.status import Introduction
+from actors.progress_notes import take_progress_note
+from actors.replica import HandshakeReply
 from zoray.errors import ResourceError
 from zoray.identity import check_newcomer
 from zoray.ledger.log import Ledger
 
 _COMMITS_AT_ONCE = 512
 """Commits sent at a time to a replica that joins."""
+
+_COMMITS_WITH_FIRST_REQUEST = 2
+"""So few commits need no call of their own."""
 
 _PROGRESS_INTERVAL = 3.0
 """Seconds between two looks at what a replica that loads says of its progress."""
@@ -28,18 +31,19 @@ class Handshake:
         snapshots: folder or URI where the run keeps its snapshots.
 
     Attributes:
-        first: what the first replica that has loaded the model says of itself. All others must be like it.
+        first: the reply of the first replica that has loaded the model. All others must have its identity.
         ledger: replicas wait for it before they replay. In a new run it is made from `first`.
-        introductions: by name, of the replicas that have loaded the model.
+        replies: by name, of the replicas that have loaded the model.
         core_file: the run's core.safetensors. In a new run, the first replica makes it.
     """
 
     def __init__(self, snapshots: str, journal: Journal) -> None:
-        self.first: asyncio.Future[Introduction] = asyncio.get_running_loop().create_future()
+        self.first: asyncio.Future[HandshakeReply] = asyncio.get_running_loop().create_future()
         self.ledger: asyncio.Future[Ledger] = asyncio.get_running_loop().create_future()
-        self.introductions: dict[str, Introduction] = {}
+        self.replies: dict[str, HandshakeReply] = {}
         self.core_file = b""
-        self._snapshots, self._journal = snapshots, journal
+        self._snapshots = snapshots
+        self._journal = journal
         self._making_core = asyncio.Lock()
 
     async def bring_in(self, replica: ReplicaProcesses) -> int:
@@ -49,35 +53,36 @@ class Handshake:
             ZorayError: it cannot load the model or the data, differs from the others, or hangs.
             RayError: it has died.
         """
-        await self._introduce(replica)
+        await self._load_and_compare(replica)
         ledger = await asyncio.shield(self.ledger)
         agreed = self._journal.folder.agreed_digests(ledger)
         joining = replica.call("join", ledger.header, ledger.genesis, agreed)
-        loaded, warnings = (await replica.reach(Stage.REPLAYING, joining))[0]
+        snapshot_step, warnings = (await replica.reach(Stage.REPLAYING, joining))[0]
         self._journal.warn(*warnings)
         step, head = (await replica.reach(Stage.REPLAYING, replica.call("position")))[0]
         if step > ledger.next_step or head != ledger.hash_before(step):
             raise ResourceError("it has applied commits that were removed from the ledger")
-        if loaded and loaded == step:
+        if snapshot_step and snapshot_step == step:
             self._journal.say(f"replica {replica.name} has loaded the snapshot of step {step}")
         return await self._replay(replica, ledger, step)
 
-    async def _introduce(self, replica: ReplicaProcesses) -> None:
-        config, who = replica.config, f"replica {replica.name}"
+    async def _load_and_compare(self, replica: ReplicaProcesses) -> None:
+        config = replica.config
+        who = f"replica {replica.name}"
         loading = replica.reach(Stage.LOADING, replica.load(replica.name, config, self._snapshots))
         await self._with_progress(replica, loading)
         async with self._making_core:  # if this replica dies meanwhile, the next one makes the file
             if config.trainable_rule.has_file and not self.core_file:
                 (self.core_file,) = await replica.reach(Stage.CORE, replica.call("make_core_file"))
         stage = Stage.VLLM if config.engine_rule.is_external else Stage.CHECKING
-        by_rank = await replica.reach(stage, replica.call("introduce", self.core_file))
-        introduction = replace(by_rank[0], pids=tuple(pid for process in by_rank for pid in process.pids))
-        check_newcomer(introduction.identity, config, who)
+        by_rank = await replica.reach(stage, replica.call("handshake", self.core_file))
+        reply = replace(by_rank[0], pids=tuple(pid for process in by_rank for pid in process.pids))
+        check_newcomer(reply.identity, config, who)
         if not self.first.done():
-            self.first.set_result(introduction)
-        self.first.result().identity.check(introduction.identity, who)
-        self.introductions[replica.name] = introduction
-        self._journal.warn(*introduction.warnings)
+            self.first.set_result(reply)
+        self.first.result().identity.check(reply.identity, who)
+        self.replies[replica.name] = reply
+        self._journal.warn(*reply.warnings)
 
     async def _with_progress(self, replica: ReplicaProcesses, loading: Awaitable[None]) -> None:
         async def follow() -> None:
@@ -94,7 +99,7 @@ class Handshake:
             following.cancel()
 
     async def _replay(self, replica: ReplicaProcesses, ledger: Ledger, step: int) -> int:
-        while ledger.next_step - step > 2:
+        while ledger.next_step - step > _COMMITS_WITH_FIRST_REQUEST:
             stop = min(ledger.end_of_chunk(step), step + _COMMITS_AT_ONCE)
             is_last = stop == ledger.next_step
             commits = ledger.records(step, stop)

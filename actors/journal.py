@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from dataclasses import asdict, fields, replace
 
 import numpy as np
 
+from actors.curve import Curve
 from actors.exporter import Exporter
 from actors.lock import Term
-from actors.status import Curve, Progress
+from actors.run_log import file_logger
+from actors.status import Progress
 from actors.step_times import Split, StepTimes
 from actors.trackers import Trackers
 from zoray.evaluation import LOSS, AnswerReport, Evaluation, Metric
+from zoray.methods.step import StepUpdate
 from zoray.protocol.messages import Finish, StepRecord
 from zoray.runs import RunFolder
 
@@ -22,9 +24,9 @@ _KEPT_WARNINGS = 100
 """The latest ones, which are not repeated. A run of weeks may have thousands."""
 
 _MOST_WARNINGS = 10
-"""Beyond them, answers without a reward are in the log alone."""
+"""Once a run has so many warnings, completions without a reward are only logged."""
 
-_EVALUATION_KEYS = tuple(each.name for each in fields(Evaluation))
+_EVALUATION_KEYS = tuple(field.name for field in fields(Evaluation))
 
 
 class Journal:
@@ -40,13 +42,17 @@ class Journal:
     def __init__(
         self, folder: RunFolder, exporter: Exporter, max_steps: int, trackers: Trackers, metric: Metric = LOSS
     ) -> None:
-        self.folder, self.exporter, self.progress = folder, exporter, Progress(0, max_steps, metric=metric)
+        self.folder = folder
+        self.exporter = exporter
+        self.progress = Progress(0, max_steps, metric=metric)
         self._trackers = trackers
         self._curve = Curve()
         self._step_times = StepTimes()
         self._first_step = 0
-        self._tokens = self._step_factor = 0.0
-        self._sent = self._received = 0
+        self._tokens = 0.0
+        self._step_factor = 0.0
+        self._sent = 0
+        self._received = 0
         self._log = file_logger(folder)
 
     def write_during(self, term: Term) -> None:
@@ -90,7 +96,8 @@ class Journal:
 
     def warn(self, *texts: str) -> None:
         """Write warnings in the log, and show them to the user; each text once, however many replicas say it."""
-        for text in (" ".join(text.split()) for text in texts):  # in one line, as `launch.view` reads them
+        for original in texts:
+            text = " ".join(original.split())  # in one line, as `actors.run_log` reads them
             if text not in self.progress.warnings:
                 self._log.warning(text)
                 self.progress = replace(self.progress, warnings=(*self.progress.warnings, text)[-_KEPT_WARNINGS:])
@@ -100,20 +107,24 @@ class Journal:
         self._sent += sent
         self._received += received
 
-    def answered(self, report: AnswerReport) -> None:
-        """Note what has become of answers, and write down why some have no reward."""
+    def record_completions(self, report: AnswerReport) -> None:
+        """Count a replica's completions, keep the best and the worst, and log why some have no reward."""
         if report.answers:
-            self.exporter.answered(report)
+            self.exporter.count_completions(report)
             if math.isfinite(report.best[0]):  # none of an evaluation, or without rewards
                 self.progress = replace(self.progress, answers=(report.best, report.worst))
         for reason in report.reasons:
             text = f"an answer has no reward and is left out: {reason}"
             # A function may fail in many ways. The log has them all.
-            (self.warn if len(self.progress.warnings) < _MOST_WARNINGS else self.say)(text)
+            if len(self.progress.warnings) < _MOST_WARNINGS:
+                self.warn(text)
+            else:
+                self.say(text)
 
     def report(self, record: StepRecord) -> None:
         """Record a committed step, or the evaluation after the last one."""
-        if (evaluation := record.evaluation) is not None:
+        evaluation = record.evaluation
+        if evaluation is not None:
             row = {"step": record.step, "loss": evaluation.loss, "standard_error": evaluation.standard_error}
             row |= {"accuracy": evaluation.accuracy, "score": evaluation.score, **asdict(evaluation)}
             self.folder.append("evaluations", row)
@@ -148,26 +159,22 @@ class Journal:
         self.folder.append("digests", {"step": step, "digest": f"{digest:016x}"})
 
     def _count_bytes(self) -> None:
-        sent, received = self.progress.sent + self._sent, self.progress.received + self._received
+        sent = self.progress.sent + self._sent
+        received = self.progress.received + self._received
         self.exporter.exchanged(self._sent, self._received)
         self.progress = replace(self.progress, sent=sent, received=received)
-        self._sent = self._received = 0
+        self._sent = 0
+        self._received = 0
 
     def _committed(self, record: StepRecord) -> None:
         assert record.update is not None
-        total, commit = record.durable - record.opened, record.durable - record.decided
+        total = record.durable - record.opened
+        commit = record.durable - record.decided
         probe = (record.probe_seconds + record.apply_seconds) / max(record.processes, 1)
         split = Split(total, probe, commit, max(0.0, total - probe - commit))
         self._step_times.add(split, record.processes)
         self._count_bytes()
-        factor = record.update.step_factor
-        if factor < self._step_factor:
-            self.warn(f"step {record.step}: the loss has risen, so steps are {factor:g} times as long from here on")
-        self._step_factor = factor
-        if (left_out := record.update.share_left_out) and record.update.commit.applied:
-            self.warn(f"step {record.step} leaves out {left_out:.0%} of its passes: loss or gradient are not finite")
-        if outliers := record.update.outliers:
-            self.warn(f"step {record.step}: {outliers} of its passes lie far from the others")
+        self._warn_of_update(record.step, record.update)
         row = self._step_row(record, split)
         self.folder.append("steps", row)
         self.exporter.committed(record, split, row, self.progress.trainable, self.progress.metric)
@@ -188,6 +195,18 @@ class Journal:
             curve=self._curve.points,
             remaining=remaining,
         )
+
+    def _warn_of_update(self, step: int, update: StepUpdate) -> None:
+        if update.step_factor < self._step_factor:
+            self.warn(
+                f"step {step}: the loss has risen, so steps are {update.step_factor:g} times as long from here on"
+            )
+        self._step_factor = update.step_factor
+        if update.share_left_out and update.commit.applied:
+            share = f"{update.share_left_out:.0%}"
+            self.warn(f"step {step} leaves out {share} of its passes: loss or gradient are not finite")
+        if update.outliers:
+            self.warn(f"step {step}: {update.outliers} of its passes lie far from the others")
 
     def _step_row(self, record: StepRecord, split: Split) -> dict[str, float]:
         assert record.update is not None
@@ -212,13 +231,3 @@ class Journal:
             "received": self.progress.received,
             "time": round(time.time(), 3),
         }
-
-
-def file_logger(folder: RunFolder, writer: str = "coordinator") -> logging.Logger:
-    """A logger that appends to the run's log."""
-    logger = logging.Logger(f"zoray.run.{folder.name}.{writer}")
-    logger.setLevel(logging.INFO)
-    handler = logging.FileHandler(folder.log)
-    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)-7s %(message)s"))
-    logger.addHandler(handler)
-    return logger

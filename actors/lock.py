@@ -1,8 +1,8 @@
 """The lock of a run: two coordinators never write one ledger.
 
-`<run>/lock` is locked with flock while the job lives. The system releases it when the process ends, however
+`<run>/lock` is locked with flock while the job lives. The kernel releases it when the process ends, however
 that happens. Some shared volumes do not tell other machines of a flock. For these, the file says who has the run (JSON:
-host, pid, since, run, job, epoch), and a thread renews its time of change every 5 seconds. The file is emptied and
+host, pid, since, run, job, epoch), and a thread renews its mtime every 5 seconds. The file is emptied and
 never deleted, because a lock on a deleted file keeps nobody out.
 
 Within a job, each coordinator has a `Term`, and reads the file before it writes anything. A higher epoch ends the term.
@@ -51,6 +51,11 @@ class Term:
     epoch: int
     supervised: bool = False
 
+    @property
+    def is_takeover(self) -> bool:
+        """Whether another coordinator of this job came before."""
+        return self.epoch > 1
+
     def holds(self) -> bool:
         """Whether the term lasts."""
         try:
@@ -77,10 +82,12 @@ class RunLock:
     """
 
     def __init__(self, folder: Path) -> None:
-        self.path, self.lost = folder.absolute() / "lock", False
+        self.path = folder.absolute() / "lock"
+        self.lost = False
         self.term = Term(self.path, b"", "", 0)
         self._fd = -1
-        self._guard, self._released = threading.Lock(), threading.Event()
+        self._guard = threading.Lock()
+        self._released = threading.Event()
 
     def acquire(self, break_lock: bool = False) -> RunLock:
         """Take the run, or refuse at once; returns itself.
@@ -96,7 +103,8 @@ class RunLock:
         fd = -1
         try:
             fd = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o644)
-            held, owner = _is_held(fd, fcntl.LOCK_EX), _read_owner(fd)
+            held = _is_held(fd, fcntl.LOCK_EX)
+            owner = _read_owner(fd)
             if not os.path.samestat(os.fstat(fd), os.stat(self.path)):
                 raise OSError(errno.ESTALE, "its folder was replaced at this moment")
             if held or (owner and not break_lock and _seems_alive(fd, held, owner)):
@@ -108,7 +116,9 @@ class RunLock:
             if isinstance(error, OSError):
                 raise storage_error(error, self.path.parent) from error
             raise
-        self._fd, self.lost, self._released = fd, False, threading.Event()
+        self._fd = fd
+        self.lost = False
+        self._released = threading.Event()
         threading.Thread(target=self._keep_renewing, args=(self._released,), daemon=True, name="lock").start()
         return self
 
@@ -132,7 +142,8 @@ class RunLock:
     def release(self) -> None:
         """Give the run back. Releasing twice does nothing."""
         with self._guard:
-            fd, self._fd = self._fd, -1
+            fd = self._fd
+            self._fd = -1
             if fd < 0:
                 return
             self._released.set()
@@ -164,7 +175,9 @@ class RunLock:
         return Term(self.path, claim, job, epoch)
 
     def _refusal(self, owner: dict[str, Any], age: float | None) -> RunError:
-        run, pid, host = self.path.parent.name, owner.get("pid", "unknown"), owner.get("host", "unknown")
+        run = self.path.parent.name
+        pid = owner.get("pid", "unknown")
+        host = owner.get("host", "unknown")
         if age is None:
             what = f"The run {run} is being written by process {pid} on {host}."
             advice = f"stop it with `zoray stop {run}`; if that process hangs, end it: pid {pid} on host {host}"
@@ -187,7 +200,7 @@ def held_by(folder: Path) -> dict[str, Any] | None:
 
 
 def _is_held(fd: int, kind: int) -> bool | None:
-    """Try to lock a file; returns whether another process has it, or None if the volume has no flock."""
+    """Take the flock if it is free; returns whether another process has it, or None if the volume has no flock."""
     for attempt in range(10):
         try:
             fcntl.flock(fd, kind | fcntl.LOCK_NB)
@@ -215,8 +228,10 @@ def _age(fd: int) -> float:
 def _read_owner(fd: int) -> dict[str, Any] | None:
     """Content of the file; None if it is empty. Content that cannot be read may be half written by another machine."""
     content = os.pread(fd, 1 << 16, 0)
-    try:
-        owner = json.loads(content or b"null")
-    except ValueError:
-        owner = {}
-    return owner if isinstance(owner, dict) and owner else ({"host": "unknown", "pid": "unknown"} if content else None)
+    if not content:
+        return None
+    with suppress(ValueError):
+        owner = json.loads(content)
+        if isinstance(owner, dict) and owner:
+            return owner
+    return {"host": "unknown", "pid": "unknown"}

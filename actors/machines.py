@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Any
 
 import ray
 
-from actors.failures import as_zoray_error as explain  # noqa: F401  # moved
-from zoray.errors import ResourceError, reason
+from zoray.errors import ResourceError
 from zoray.protocol.membership import NodeView
 
 _HEAD = "node:__internal_head__"
@@ -24,10 +22,7 @@ def find_machines(needs: Mapping[str, float]) -> tuple[NodeView, ...]:
     Args:
         needs: CPUs and GPUs of one process, by Ray's names. Kinds of which it needs none do not count.
     """
-    # Ray has no public function for these two. They take milliseconds for a cluster of any size.
-    from ray._private.state import available_resources_per_node
-
-    free: dict[str, dict[str, float]] = available_resources_per_node()  # type: ignore[no-untyped-call]
+    free = free_resources()
     draining = draining_nodes()
     views = []
     for node in ray.nodes():  # type: ignore[no-untyped-call]
@@ -39,10 +34,9 @@ def find_machines(needs: Mapping[str, float]) -> tuple[NodeView, ...]:
     return tuple(views)
 
 
-def host_name(node: str) -> str:
-    """The name of a machine for the user: its host name, which on Kubernetes is the name of its pod."""
-    hosts = {known["NodeID"]: known["NodeManagerHostname"] for known in ray.nodes()}  # type: ignore[no-untyped-call]
-    return str(hosts.get(node, node[:8]))
+def host_names() -> dict[str, str]:
+    """The host name of each live or dead machine, by its id. On Kubernetes it is the name of the pod."""
+    return {node["NodeID"]: node["NodeManagerHostname"] for node in ray.nodes()}  # type: ignore[no-untyped-call]
 
 
 def head_node() -> str:
@@ -54,9 +48,18 @@ def head_node() -> str:
 
 def worker_nodes() -> list[str]:
     """Ids of the other live machines that are not about to be taken away."""
-    nodes, draining = ray.nodes(), draining_nodes()  # type: ignore[no-untyped-call]
+    nodes = ray.nodes()  # type: ignore[no-untyped-call]
+    draining = draining_nodes()
     workers = (node["NodeID"] for node in nodes if node["Alive"] and _HEAD not in node["Resources"])
     return sorted(node for node in workers if node not in draining)
+
+
+def free_resources() -> dict[str, dict[str, float]]:
+    """What is free on each machine, by its id."""
+    # Ray has no public function for this, or for `draining_nodes`. Both take milliseconds for a cluster of any size.
+    from ray._private.state import available_resources_per_node
+
+    return dict(available_resources_per_node())  # type: ignore[no-untyped-call]
 
 
 def draining_nodes() -> Collection[str]:
@@ -68,56 +71,26 @@ def draining_nodes() -> Collection[str]:
 
 def _room(free: float, need: float) -> int:
     """How often a need fits into what is free. Several may share a GPU, but none takes parts of two."""
-    whole, rest = divmod(free, 1.0) if need < 1 else (0.0, free)
-    return int(whole) * int(1 / need + 1e-9) + int(rest / need + 1e-9)
+    slack = 1e-9  # 0.3 / 0.1 is just below 3
+    if need >= 1:
+        return int(free / need + slack)
+    whole, fraction = divmod(free, 1.0)
+    return int(whole) * int(1 / need + slack) + int(fraction / need + slack)
 
 
-def request_machines(needs: Mapping[str, float], missing: int, avoided: Collection[str] = ()) -> str | None:
-    """Ask Ray's autoscaler for room for more processes, beside all that runs now; 0 withdraws the request.
-
-    The cluster has one request, which each call replaces. So a run repeats its own as long as replicas are missing.
-
-    Args:
-        needs, missing: CPUs and GPUs of one process, and the number of processes.
-        avoided: machines that count as full.
-
-    Returns:
-        A warning for the run's log if the request fails.
-    """
-    from ray._private.state import available_resources_per_node
-    from ray.autoscaler.sdk import request_resources
-
-    try:
-        wanted = [{kind: need for kind, need in needs.items() if need > 0}] * missing
-        if missing:
-            free = available_resources_per_node()  # type: ignore[no-untyped-call]
-            leaving = draining_nodes()
-            for node in ray.nodes():  # type: ignore[no-untyped-call]
-                if node["NodeID"] in leaving:
-                    continue
-                total, left = node["Resources"], {} if node["NodeID"] in avoided else free.get(node["NodeID"], {})
-                used = {kind: total.get(kind, 0) - left.get(kind, 0) for kind in ("CPU", "GPU")}
-                wanted.append({kind: amount for kind, amount in used.items() if node["Alive"] and amount > 0})
-        request_resources(bundles=[_whole_as_int(bundle) for bundle in wanted if bundle])
-    except Exception as error:  # a cluster without an autoscaler works all the same
-        return f"Ray's autoscaler cannot be asked for machines, so it adds none: {reason(error)}."
-    return None
-
-
-def _whole_as_int(bundle: Mapping[str, float]) -> dict[str, Any]:
-    """Whole amounts as integers, which every version of the autoscaler takes."""
-    return {kind: int(amount) if amount == int(amount) else amount for kind, amount in bundle.items()}
+def describe_needs(needs: Mapping[str, float]) -> str:
+    """CPUs and GPUs in words, as in "4 CPU and 1 GPU"; empty if there are none."""
+    return " and ".join(f"{need:g} {kind}" for kind, need in needs.items() if need > 0)
 
 
 def no_room(needs: Mapping[str, float], shards: int = 1) -> ResourceError:
     """The error that there is no room for a single replica, with the numbers."""
-    wanted = [(kind, need) for kind, need in needs.items() if need > 0]
+    kinds = [kind for kind, need in needs.items() if need > 0]
     nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]
-    totals = sorted((", ".join(f"{node.get(kind, 0):g} {kind}" for kind, _ in wanted) for node in nodes), reverse=True)
+    totals = sorted((", ".join(f"{node.get(kind, 0):g} {kind}" for kind in kinds) for node in nodes), reverse=True)
     lack = "no machine of the cluster has" if shards == 1 else "the cluster's machines together do not have"
     return ResourceError(
-        f"A replica needs {' and '.join(f'{need:g} {kind}' for kind, need in wanted)}, which {lack} free; "
-        f"their totals are: {'; '.join(totals)}.",
+        f"A replica needs {describe_needs(needs)}, which {lack} free; their totals are: {'; '.join(totals)}.",
         where="threads_per_replica, gpus_per_replica, memory.shards",
         advice="ask for less per replica, wait for other work to end, or add machines",
     )

@@ -4,17 +4,25 @@ from __future__ import annotations
 
 from collections import defaultdict
 from types import TracebackType
-from typing import Any
+from typing import Any, NamedTuple
 
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from actors.claims import ORPHAN_TIMEOUT, ClaimedReplicaActor
-from actors.processes import NAMESPACE, ProcessFailed, ReplicaProcesses, Stage
+from actors.processes import NAMESPACE
+from actors.processes import ReplicaProcesses as ReplicaProcesses  # moved
+from actors.processes import Stage as Stage  # moved
 from actors.remote import remote_class
 from zoray.config import RunConfig
 
-__all__ = ["ProcessFailed", "ReplicaPool", "ReplicaProcesses", "Stage"]
+
+class _Slot(NamedTuple):
+    """A machine, and what a process reserves on it."""
+
+    node: str
+    cpus: float
+    gpus: float
 
 
 class ReplicaPool:
@@ -29,12 +37,13 @@ class ReplicaPool:
 
     Args:
         keep: keep processes between runs.
-        embedded: Ray was started for this program alone. Replicas may then share processor cores.
+        embedded: Ray was started for this program alone. Replicas may then share CPU cores.
     """
 
     def __init__(self, *, keep: bool = True, embedded: bool = False) -> None:
-        self.keep, self.embedded = keep, embedded
-        self._idle: defaultdict[tuple[str, float, float], list[Any]] = defaultdict(list)
+        self.keep = keep
+        self.embedded = embedded
+        self._idle: defaultdict[_Slot, list[Any]] = defaultdict(list)
 
     def needs(self, config: RunConfig) -> dict[str, float]:
         """CPUs and GPUs that a new replica reserves."""
@@ -46,7 +55,7 @@ class ReplicaPool:
 
     def idle(self, node: str, config: RunConfig) -> int:
         """Number of processes kept on a machine that suit this configuration."""
-        return len(self._idle[self._key(node, config)])
+        return len(self._idle[self._slot(node, config)])
 
     def take(self, node: str, config: RunConfig, place: Any = None, name: str | None = None) -> Any:
         """A process on this machine: one that was kept, or a new one.
@@ -55,12 +64,12 @@ class ReplicaPool:
             place: Ray's scheduling strategy, if room is reserved for the process.
             name: under which other coordinators find it. It then outlives this process.
         """
-        key = self._key(node, config)
-        if self._idle[key] and place is None and name is None:
-            return self._idle[key].pop()
+        slot = self._slot(node, config)
+        if self._idle[slot] and place is None and name is None:
+            return self._idle[slot].pop()
         options = {
-            "num_cpus": key[1],
-            "num_gpus": key[2],
+            "num_cpus": slot.cpus,
+            "num_gpus": slot.gpus,
             "max_restarts": 0,
             "max_task_retries": 0,
             # If other work has just taken the machine, the run must look for another one, and not wait for this one.
@@ -68,13 +77,14 @@ class ReplicaPool:
         }
         if name is not None:
             options |= {"name": name, "namespace": NAMESPACE, "lifetime": "detached"}
-        return remote_class(ClaimedReplicaActor).options(**options).remote(None if name is None else ORPHAN_TIMEOUT)
+        orphan_timeout = None if name is None else ORPHAN_TIMEOUT
+        return remote_class(ClaimedReplicaActor).options(**options).remote(orphan_timeout)
 
     def give_back(self, node: str, config: RunConfig, actor: Any, *, healthy: bool) -> None:
         """Keep a healthy process for the next run, or kill it."""
         # DeepSpeed takes one model per process.
         if self.keep and healthy and config.memory.kind != "zero3":
-            self._idle[self._key(node, config)].append(actor)
+            self._idle[self._slot(node, config)].append(actor)
         else:
             ray.kill(actor)
 
@@ -91,5 +101,6 @@ class ReplicaPool:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         self.close()
 
-    def _key(self, node: str, config: RunConfig) -> tuple[str, float, float]:
-        return node, 0.0 if self.embedded else float(config.threads_per_replica), config.gpus_per_replica
+    def _slot(self, node: str, config: RunConfig) -> _Slot:
+        cpus = 0.0 if self.embedded else float(config.threads_per_replica)
+        return _Slot(node, cpus, config.gpus_per_replica)

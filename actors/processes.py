@@ -16,21 +16,26 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from actors.gpus import gpus_to_share
 from zoray.config import RunConfig
 from zoray.errors import ResourceError
-from zoray.protocol.messages import Answer, Failed, Item, Kind
-from zoray.protocol.wire import decode_answer
+from zoray.protocol.messages import Failed, Item, Kind, Reply
+from zoray.protocol.wire import decode_reply
 
 if TYPE_CHECKING:
     from actors.lock import Term
     from actors.pool import ReplicaPool
 
-Outcome = Answer | Failed
+Outcome = Reply | Failed
+"""What comes back for an item."""
+
 _T = TypeVar("_T")
 
 NAMESPACE = "zoray"
 """Ray's namespace of the processes that outlive their coordinator."""
 
-_START_TIMEOUT, _STAGE_TIMEOUT = 360.0, 3600.0
-"""Seconds for a process to start, and for each later stage of joining."""
+_START_TIMEOUT = 360.0
+"""Seconds for a process to start."""
+
+_STAGE_TIMEOUT = 3600.0
+"""Seconds for each later stage of joining."""
 
 _RESERVE_TIMEOUT = 15.0
 """Seconds for Ray to reserve room that was free a moment ago."""
@@ -65,8 +70,8 @@ class RoomTaken(Exception):
 class ReplicaProcesses:
     """The processes of one replica. If it is sharded, each of them holds a part of its weights.
 
-    `start` and `find` make one. Under a supervisor, the processes are named and outlive their coordinator. On a cluster
-    they are in a placement group, which ends them when the job ends.
+    `start` makes them, and `find` adopts them. Under a supervisor, the processes are named and outlive their
+    coordinator. On a cluster they are in a placement group, which ends them when the job ends.
 
     Attributes:
         name: of the replica.
@@ -77,11 +82,14 @@ class ReplicaProcesses:
     """
 
     def __init__(self, name: str, nodes: tuple[str, ...], config: RunConfig, pool: ReplicaPool, term: Term) -> None:
-        self.name, self.nodes, self.config = name, nodes, config
+        self.name = name
+        self.nodes = nodes
+        self.config = config
         self.actors: list[Any] = []
         self.joining: asyncio.Task[None] | None = None
         self.stage = Stage.STARTING
-        self._pool, self._term = pool, term
+        self._pool = pool
+        self._term = term
         self._tenant = f"zoray-{term.job}-{name}"
         self._group: PlacementGroup | None = None
 
@@ -93,7 +101,7 @@ class ReplicaProcesses:
             machines = [{"ray.io/node-id": node} for node in self.nodes]
             self._group = placement_group([bundle] * len(machines), name=self._tenant, bundle_label_selector=machines)
         for rank, node in enumerate(self.nodes):
-            place = self._group and PlacementGroupSchedulingStrategy(self._group, rank)
+            place = None if self._group is None else PlacementGroupSchedulingStrategy(self._group, rank)
             name = f"{self._tenant}-{rank}" if supervised else None
             self.actors.append(self._pool.take(node, self.config, place, name))
 
@@ -158,12 +166,12 @@ class ReplicaProcesses:
         """Load the model; the arguments are those of `ReplicaActor.load`."""
         if config.gpus_per_replica and len(self.actors) > 1:
             await self._share_gpus()
-        # The address for torch.distributed.
-        address = self._send(self.actors[0], "meet") if config.memory.kind == "zero3" else None
-        ranks = enumerate(self.actors)
-        await asyncio.gather(
-            *(self._send(actor, "load", name, config, snapshots, rank, address) for rank, actor in ranks)
-        )
+        rendezvous = self._send(self.actors[0], "open_rendezvous") if config.memory.kind == "zero3" else None
+        calls = [
+            self._send(actor, "load", name, config, snapshots, rank, rendezvous)
+            for rank, actor in enumerate(self.actors)
+        ]
+        await asyncio.gather(*calls)
 
     async def call(self, method: str, *arguments: Any) -> list[Any]:
         """Call a method of `ReplicaActor` in each process.
@@ -173,7 +181,7 @@ class ReplicaProcesses:
         return list(await asyncio.gather(*(self._send(actor, method, *arguments) for actor in self.actors)))
 
     async def work(self, name: str, requests: Sequence[tuple[Item, bytes]]) -> tuple[list[Outcome], int]:
-        """Send one request to each process; returns the outcomes and the size of the answers in bytes.
+        """Send one request to each process; returns the outcomes and the size of the replies in bytes.
 
         If there are fewer requests than processes, the remaining processes get the last request too: each of them
         holds a part of the weights.
@@ -188,7 +196,7 @@ class ReplicaProcesses:
             nonlocal received
             data = await self._send(actor, "work", request)
             received += len(data)
-            outcome = decode_answer(name, item, data)
+            outcome = decode_reply(name, item, data)
             # If a snapshot cannot be written, all processes fail together, and none waits.
             if isinstance(outcome, Failed) and len(self.actors) > 1 and outcome.item.kind is not Kind.SNAPSHOT:
                 raise ProcessFailed(outcome)
@@ -197,7 +205,8 @@ class ReplicaProcesses:
         if len(self.actors) == 1:
             return [await send(self.actors[0], *requests[0])], received
         requests_by_rank = [requests[min(rank, len(requests) - 1)] for rank in range(len(self.actors))]
-        outcomes = await asyncio.gather(*map(send, self.actors, *zip(*requests_by_rank, strict=True)))
+        calls = [send(actor, *request) for actor, request in zip(self.actors, requests_by_rank, strict=True)]
+        outcomes = await asyncio.gather(*calls)
         if failures := [outcome for outcome in outcomes if isinstance(outcome, Failed)]:
             reasons = dict.fromkeys(failure.reason for failure in failures)
             return [replace(failures[0], reason="; ".join(reasons))], received

@@ -6,8 +6,9 @@ import asyncio
 import time
 from dataclasses import replace
 
+from actors.autoscaler import request_machines
 from actors.journal import Journal
-from actors.machines import find_machines, no_room, request_machines
+from actors.machines import describe_needs, find_machines, no_room
 from actors.pool import ReplicaPool
 from actors.status import describe_replicas
 from zoray.config import RunConfig
@@ -16,8 +17,11 @@ from zoray.protocol.membership import Membership, NodesSeen, ReplicaPhase
 _VIEW_LAG = 2.0
 """Seconds until a new process shows in Ray's view of its machine."""
 
-_WARN_AFTER, _MACHINE_TIMEOUT = 30.0, 1800.0
-"""Seconds that a run waits for a first machine with room, before it says so and before it ends. A cluster may grow."""
+_WARN_AFTER = 30.0
+"""Seconds that a run waits for a first machine with room before it warns."""
+
+_MACHINE_TIMEOUT = 1800.0
+"""Seconds that it waits before it ends. A cluster may grow."""
 
 _REQUEST_INTERVAL = 5.0
 """Seconds between two requests for machines, while replicas are missing."""
@@ -33,15 +37,19 @@ _REPORT_INTERVAL = 300.0
 
 
 class Provisioning:
-    """The machines of one run. `zoray.protocol.membership` decides which of them get replicas."""
+    """The machines of one run. `zoray.protocol.membership` decides which of them get replicas.
+
+    Attributes:
+        requested: the autoscaler may have a request of this run. After a takeover, it may be the last coordinator's.
+    """
 
     def __init__(self, pool: ReplicaPool, journal: Journal) -> None:
-        self._pool, self._journal = pool, journal
+        self._pool = pool
+        self._journal = journal
         self._began = time.monotonic()
         self._next_request = 0.0
         self._missing = ""
         self._next_report = 0.0
-        # On a cluster that is taken over, the last coordinator's request may still stand.
         self.requested = False
 
     async def look(self, config: RunConfig) -> NodesSeen | None:
@@ -76,8 +84,10 @@ class Provisioning:
         self._next_request = now + _REQUEST_INTERVAL
         missing = max(0, members.target - len(members.staying()))
         # Ray's autoscaler adds all machines or none. So the request is halved again and again, then begins in full.
-        halvings = int((now - self._began) / _HALVING_INTERVAL) % max(1, missing.bit_length())
-        self._ask(config, missing >> halvings, members.avoided)
+        intervals = int((now - self._began) / _HALVING_INTERVAL)
+        sizes_to_try = max(1, missing.bit_length())
+        halvings = intervals % sizes_to_try
+        self._ask(config, missing // 2**halvings, members.avoided)
 
     def report_missing(self, config: RunConfig, members: Membership) -> None:
         """Say in the log that replicas wait for a machine: soon after their number has changed, and then regularly."""
@@ -93,7 +103,7 @@ class Provisioning:
         if not missing or now < self._next_report:
             return
         self._next_report = now + _REPORT_INTERVAL
-        needs = " and ".join(f"{need:g} {kind}" for kind, need in self._pool.needs(config).items() if need > 0)
+        needs = describe_needs(self._pool.needs(config))
         self._journal.say(f"{missing} with {needs} free" if needs else missing)
 
     def withdraw(self, config: RunConfig) -> None:
@@ -103,6 +113,7 @@ class Provisioning:
     def _ask(self, config: RunConfig, missing: int, avoided: frozenset[str]) -> None:
         if self._pool.embedded or not (missing or self.requested):
             return
-        if warning := request_machines(self._pool.needs_of_process(config), missing * config.memory.shards, avoided):
+        warning = request_machines(self._pool.needs_of_process(config), missing * config.memory.shards, avoided)
+        if warning is not None:
             self._journal.warn(warning)
         self.requested = missing > 0

@@ -14,22 +14,21 @@ import resource
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import psutil
 
 from actors.gpus import make_visible, own_gpus
-from actors.status import Introduction
 from actors.yielding import Yielding
 from zoray.config import RunConfig
 from zoray.engines import make_engine
 from zoray.errors import EngineEnded, ResourceError, RunError
 from zoray.estimators import make_estimator
 from zoray.evaluation import AnswerReport
-from zoray.identity import identify, ledger_header
-from zoray.protocol.messages import Answer, DigestValue, Failed, Item, Kind, Payload
-from zoray.protocol.wire import decode_request, encode_answer, missing_commits
+from zoray.identity import Identity, identify, ledger_header
+from zoray.protocol.messages import DigestValue, Failed, Item, Kind, Payload, Reply
+from zoray.protocol.wire import decode_request, encode_reply, missing_commits
 
 if TYPE_CHECKING:
     from zoray.replica import Replica
@@ -38,6 +37,30 @@ if TYPE_CHECKING:
 
 _SNAPSHOTS_KEPT = 2
 """Older snapshots are deleted; replay gives the weights of any step."""
+
+
+@dataclass(frozen=True, slots=True)
+class HandshakeReply:
+    """What a replica tells the coordinator of itself when it has loaded the model.
+
+    Attributes:
+        identity: compared with that of the other replicas and of the ledger.
+        header: of the ledger, if this is a new run.
+        weights, trainable: number of weights of the model, and of those that are trained.
+        eval_batches, tokens_per_example: of the task.
+        warnings: what the user should know about the model and the data.
+        host, pids: of the replica's processes.
+    """
+
+    identity: Identity
+    header: dict[str, object]
+    weights: int
+    trainable: int
+    eval_batches: int
+    tokens_per_example: float
+    warnings: tuple[str, ...]
+    host: str
+    pids: tuple[int, ...]
 
 
 class ReplicaActor:
@@ -64,24 +87,24 @@ class ReplicaActor:
         """See `actors.gpus.make_visible`. It comes before all that imports torch."""
         self._gpu_index = make_visible(gpus)
 
-    def meet(self) -> str:
-        """Open the address at which the processes of a sharded replica find each other; asked of the first of them."""
+    def open_rendezvous(self) -> str:
+        """Open the rendezvous of a sharded replica's processes, in rank 0; returns its address."""
         _import_libraries()
         import ray
 
         from zoray.memory.partitioned import Meeting
 
-        self._meeting = Meeting(str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
-        return self._meeting.place
+        self._rendezvous = Meeting(str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
+        return self._rendezvous.place
 
-    def load(self, name: str, config: RunConfig, snapshots: str, rank: int = 0, meeting: str | None = None) -> None:
+    def load(self, name: str, config: RunConfig, snapshots: str, rank: int = 0, rendezvous: str | None = None) -> None:
         """Load the model and the data. A process that did so before goes back to the base weights, in any run.
 
         Args:
             name: of the replica, for messages.
             snapshots: folder or URI where the run keeps its snapshots.
             rank: of this process among those of the replica.
-            meeting: where the processes of a sharded replica find each other.
+            rendezvous: the address from `open_rendezvous`, if the replica is sharded.
 
         Raises:
             ZorayError: the model, the data or the configuration do not fit each other, or there is too little memory.
@@ -97,9 +120,14 @@ class ReplicaActor:
         from zoray.models.checks import check_lengths
         from zoray.models.source import load_tokenizer
 
-        self.replica = self._batches = self._model = self._reference = None
+        self.replica = None
+        self._batches = None
+        self._model = None
+        self._reference = None
         gc.collect()  # frees the model of the run before
-        self.name, self.config, self._snapshots = name, config, snapshots
+        self.name = name
+        self.config = config
+        self._snapshots = snapshots
         shards = config.memory.shards
         self._who = f"replica {name}" + (f", process {rank} of {shards}" if shards > 1 else "")
         torch.set_num_threads(config.threads_per_replica)
@@ -107,8 +135,8 @@ class ReplicaActor:
         with self._explained("loading the model"):
             if self._gpu_index is not None:
                 torch.cuda.set_device(self._gpu_index)
-            if meeting is not None:
-                form(meeting, rank, shards, accelerator=self._device == "cuda")
+            if rendezvous is not None:
+                form(rendezvous, rank, shards, accelerator=self._device == "cuda")
             tokenizer = load_tokenizer(config)
             self.task = load_task(config, tokenizer)
             self._reference = Reference(config, tokenizer, self._device)
@@ -117,7 +145,8 @@ class ReplicaActor:
             )
             check_lengths(config, model)
             check_tokens(self.task, model)
-            self._model, self._make_memory = model, memory
+            self._model = model
+            self._make_memory = memory
 
     def make_core_file(self) -> bytes:
         """See `zoray.loading.make_trainable_file`."""
@@ -126,7 +155,7 @@ class ReplicaActor:
         with self._explained("preparing the core"):
             return make_trainable_file(self.config, self._model, self.task)
 
-    def introduce(self, core_file: bytes) -> Introduction:
+    def handshake(self, core_file: bytes) -> HandshakeReply:
         """Add the run's core if it has one, find the model's fast paths on the first batch, and describe the replica.
 
         Raises:
@@ -145,7 +174,7 @@ class ReplicaActor:
         with self._explained("its first forwards"):
             self._reference.check(self.replica)  # last, so that it covers all that has touched the weights
         weights = sum(math.prod(shape_of(parameter)) for parameter in self.replica.model.parameters())
-        return Introduction(
+        return HandshakeReply(
             identity=identity,
             header=ledger_header(self.config, identity, self.task, core_file, prepared),
             weights=weights,
@@ -156,6 +185,8 @@ class ReplicaActor:
             host=os.uname().nodename,
             pids=(os.getpid(),),
         )
+
+    introduce = handshake  # moved
 
     def join(self, header: dict[str, Any], genesis: bytes, agreed: Agreed) -> tuple[int, tuple[str, ...]]:
         """Load the newest snapshot that is right, if there is one; returns the step of the weights and warnings.
@@ -188,9 +219,9 @@ class ReplicaActor:
         return self.replica.step
 
     def work(self, request: bytes) -> bytes:
-        """Apply the commits that came along, run the item, and answer (see `zoray.protocol.wire`).
+        """Apply the commits that came along, run the item, and reply (see `zoray.protocol.wire`).
 
-        An error of the item is an answer too: the coordinator gives the item to others, or ends the run.
+        An error of the item is a reply too: the coordinator gives the item to others, or ends the run.
 
         Raises:
             ResourceError: this replica cannot go on.
@@ -206,7 +237,7 @@ class ReplicaActor:
                 applied = time.perf_counter() - started
                 if step != item.step:
                     raise RunError(f"the replica is at step {step}, and the item belongs to step {item.step}")
-                return encode_answer(Answer(self.name, item, self._run_item(item, applied)))
+                return encode_reply(Reply(self.name, item, self._run_item(item, applied)))
         except Exception as error:
             logging.getLogger(__name__).exception("%s", item)
             # These say nothing about the item, and another replica will run it.
@@ -214,12 +245,12 @@ class ReplicaActor:
             gpu_failed = type(error).__name__ == "AcceleratorError"  # from then on, this process can use none
             if engine_ended or gpu_failed or self.replica.incomplete_update or lost_touch(error.__cause__ or error):
                 raise
-            return encode_answer(Failed.of(self.name, item, error))
+            return encode_reply(Failed.of(self.name, item, error))
 
     def report(self) -> tuple[dict[str, int], AnswerReport | None, tuple[str, ...]]:
-        """Bytes of memory by kind; of a reward task, what has become of its answers since the last call; warnings."""
-        answers = self.task.objective.report() if self.replica is not None else None
-        return self._memory(), answers, self._warnings.take()
+        """Bytes of memory by kind; of a reward task, its completions since the last call; warnings."""
+        completions = self.task.objective.report() if self.replica is not None else None
+        return self._memory(), completions, self._warnings.take()
 
     def _memory(self) -> dict[str, int]:
         """Bytes this process uses: `resident` now, `peak` so far, and `reserved` on an accelerator."""
@@ -250,7 +281,7 @@ class ReplicaActor:
 
     @contextmanager
     def _explained(self, doing: str) -> Iterator[None]:
-        """Say in the user's terms that memory is short, or that another process of this replica has died."""
+        """Turn out-of-memory errors, and the death of another shard, into errors with advice."""
         from zoray.memory.base import explain, out_of_memory
         from zoray.memory.partitioned import lost_touch
 
@@ -262,7 +293,8 @@ class ReplicaActor:
                 loading = doing == "loading the model"
                 raise explain(cause, self.config, f"{self._who}, {doing}", loading=loading) from cause
             if self.config.memory.shards > 1 and lost_touch(cause):
-                what, advice = f"{self._who} has lost the others: {cause}", "the log of the one that died says why"
+                what = f"{self._who} has lost the others: {cause}"
+                advice = "the log of the one that died says why"
                 raise ResourceError(what, where="memory", advice=advice) from cause
             raise
 
@@ -290,5 +322,6 @@ class _Warnings(logging.Handler):
 
     def take(self) -> tuple[str, ...]:
         """The warnings since the last call."""
-        texts, self._texts = tuple(self._texts), []
+        texts = tuple(self._texts)
+        self._texts = []
         return texts

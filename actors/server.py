@@ -60,6 +60,11 @@ class Server:
         self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=1.0)
         self._starting = asyncio.create_task(self._start(listener))
 
+    @property
+    def metrics_url(self) -> str:
+        """Where Prometheus finds the run. By IP address: the name of a pod may resolve on no other machine."""
+        return f"http://{ray.util.get_node_ip_address()}:{self.server_port}/metrics"  # type: ignore[no-untyped-call]
+
     async def wait_for_scrape(self) -> None:
         """If Prometheus watches the run, wait until it has read the metrics once more."""
         self._scraped.clear()

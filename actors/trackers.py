@@ -50,7 +50,8 @@ class Trackers:
     """Logs a run to the trackers that `report_to` names."""
 
     def __init__(self, config: RunConfig, folder: RunFolder) -> None:
-        self._config, self._folder = config, folder
+        self._config = config
+        self._folder = folder
         self._rows: list[Mapping[str, float]] = []
         self._counters = Counters()
         self._faults: dict[str, str] = {}
@@ -74,11 +75,14 @@ class Trackers:
         if (int(row["step"]) + 1) % _EVERY == 0:
             self._log_rows()
 
-    def evaluation(self, step: int, found: Evaluation) -> None:
+    def evaluation(self, step: int, evaluation: Evaluation) -> None:
         """Log an evaluation of the weights at `step`."""
-        values = {"eval/loss": found.loss, "eval/standard_error": found.standard_error}
-        values |= {"eval/accuracy": found.accuracy} if found.correct else {}
-        self._log(step, values | ({"eval/score": found.score} if found.score_sum else {}))
+        values = {"eval/loss": evaluation.loss, "eval/standard_error": evaluation.standard_error}
+        if evaluation.correct:
+            values["eval/accuracy"] = evaluation.accuracy
+        if evaluation.score_sum:
+            values["eval/score"] = evaluation.score
+        self._log(step, values)
 
     def close(self) -> None:
         """Log what is left, and let the trackers finish, for 30 seconds at most."""
@@ -92,7 +96,8 @@ class Trackers:
 
     def dropped(self) -> list[str]:
         """A warning for each tracker that has failed since the last call."""
-        faults, self._faults = self._faults, {}
+        faults = self._faults
+        self._faults = {}
         return [f"{name} gets no more values of this run: {fault}" for name, fault in faults.items()]
 
     def _log_rows(self) -> None:
@@ -141,7 +146,8 @@ class Trackers:
 
         with _opening:
             PartialState(cpu=True)  # the trackers ask it whether this is the main process
-        run, path = self._folder.name, self._folder.path
+        run = self._folder.name
+        path = self._folder.path
         id_file = path / "trackers" / name  # by which W&B and MLflow continue a resumed run
         run_id = id_file.read_text() if id_file.exists() else None
         options: dict[str, dict[str, Any]] = {

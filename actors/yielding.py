@@ -1,7 +1,8 @@
-"""Training yields to requests: while `zoray serve` answers, the run's replicas on the same machine pause.
+"""Training yields to requests: while `zoray serve` generates, the run's replicas on the same machine pause.
 
 The server holds a file lock for the time of a request. The lock ends with its process, so a killed server holds nobody
 up. Process priorities would not do: GPUs ignore them, and Linux compares them only within one terminal's session.
+With Ray's low priority alone, a request takes about 1.3 times as long beside a run.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _PAUSE_FACTOR = 4.0
 
 
 @contextmanager
-def answering(genesis: bytes) -> Iterator[None]:
+def serving_request(genesis: bytes) -> Iterator[None]:
     """Pause this machine's replicas of a run during the block. `genesis` is the hash of its ledger's header."""
     file = os.open(_lock_path(genesis), os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     try:
@@ -35,8 +36,8 @@ def answering(genesis: bytes) -> Iterator[None]:
         os.close(file)
 
 
-def is_answering(genesis: bytes) -> bool:
-    """Whether a server of this run answers a request on this machine."""
+def is_serving(genesis: bytes) -> bool:
+    """Whether a server of this run works on a request on this machine."""
     try:
         with open(_lock_path(genesis), "rb") as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -54,48 +55,56 @@ class Yielding:
     """Pauses one replica for requests. Under constant requests, it still computes a fifth of the time.
 
     Args:
-        genesis: see `answering`.
+        genesis: see `serving_request`.
         modules: the replica can pause before each of them runs.
         engine: vLLM's processes, if they compute for the replica. They are suspended.
     """
 
     def __init__(self, genesis: bytes, modules: Sequence[Any], engine: Sequence[psutil.Process]) -> None:
-        self._genesis, self._engine = genesis, engine
+        self._genesis = genesis
+        self._engine = engine
         self._computed: dict[Kind, float] = {}
-        self._allowed = self._paused = 0.0
+        self._allowed = 0.0  # seconds that the current item may pause
+        self._paused = 0.0
         for module in modules:
             module.register_forward_pre_hook(self._pause)
 
     @contextmanager
     def during(self, kind: Kind) -> Iterator[None]:
         """Allow pauses in the block, which runs one item. The first item of a kind is only timed."""
-        self._allowed, self._paused = _PAUSE_FACTOR * self._computed.get(kind, 0.0), 0.0
-        started, done = time.monotonic(), threading.Event()
+        self._allowed = _PAUSE_FACTOR * self._computed.get(kind, 0.0)
+        self._paused = 0.0
+        started = time.monotonic()
+        done = threading.Event()
 
         def watch() -> None:
             while not done.wait(_POLL_SECONDS):
                 self._pause()
 
-        with ExitStack() as end:
+        with ExitStack() as cleanup:
             if self._engine:
                 watcher = threading.Thread(target=watch, daemon=True)
                 watcher.start()
-                end.callback(watcher.join)
-                end.callback(done.set)
-                end.callback(setattr, self, "_allowed", 0.0)  # a finished item does not wait for a pause to end
+                cleanup.callback(watcher.join)
+                cleanup.callback(done.set)
+                cleanup.callback(setattr, self, "_allowed", 0.0)  # a finished item does not wait for a pause to end
             yield
         # A reward function goes on during a pause, so the difference alone may be near 0.
         seconds = time.monotonic() - started
         self._computed[kind] = max(seconds - self._paused, seconds / (1 + _PAUSE_FACTOR))
 
     def _pause(self, *_: Any) -> None:
-        if self._paused >= self._allowed or not is_answering(self._genesis):
+        if self._paused >= self._allowed or not is_serving(self._genesis):
             return
         started = time.monotonic()
-        with suppress(psutil.NoSuchProcess), ExitStack() as end:  # the pass reports an engine that has died
+        with suppress(psutil.NoSuchProcess), ExitStack() as cleanup:  # the pass reports an engine that has died
             for process in self._engine:
                 process.suspend()
-                end.callback(process.resume)
-            while time.monotonic() - started < self._allowed - self._paused and is_answering(self._genesis):
+                cleanup.callback(process.resume)
+            while time.monotonic() - started < self._allowed - self._paused and is_serving(self._genesis):
                 time.sleep(_POLL_SECONDS)
         self._paused += time.monotonic() - started
+
+
+answering = serving_request  # moved
+is_answering = is_serving  # moved

@@ -151,7 +151,8 @@ def main() -> None:
     """Draw the dashboard of the run that the command line names."""
     run = RunFolder.find(sys.argv[1])
     times = [row["time"] for row in run.rows("steps")]
-    board, picture = ROOT / "k8s" / "monitoring" / "zoray-run.json", ROOT / "docs" / "monitoring-run.png"
+    board = ROOT / "k8s" / "monitoring" / "zoray-run.json"
+    picture = ROOT / "docs" / "monitoring-run.png"
     draw(board, Api("http://127.0.0.1:9090"), run.name, times[0], times[-1], picture)
 
 

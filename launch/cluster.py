@@ -11,9 +11,7 @@ from typing import Any
 from unittest.mock import patch
 
 from launch.local_ray import start_local_ray
-from zoray.config import RunConfig
 from zoray.errors import ResourceError, reason
-from zoray.runs import RunFolder
 
 
 def connect() -> bool:
@@ -25,6 +23,7 @@ def connect() -> bool:
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
     # For the replicas of a Ray that starts here: malloc's thread cache keeps freed activations from being reused.
+    # All of Ray's processes get it, which costs no time. A `runtime_env` for the replicas would slow their start.
     os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0")
     warnings.filterwarnings("ignore", category=FutureWarning, module="ray")
     import ray
@@ -85,22 +84,3 @@ def _no_ray(address: str | None, error: Exception) -> ResourceError:
         where=os.path.join(temporary, "ray", "session_latest", "logs"),
         advice="if the machine is busy or short of memory, try again when it is not; RAY_TMPDIR moves Ray's folder",
     )
-
-
-def start_coordinator(folder: RunFolder, config: RunConfig, embedded: bool, node: str | None = None) -> Any:
-    """Start a coordinator of a run, as an actor. It dies with this process.
-
-    Args:
-        folder, config: of the run.
-        embedded: what `connect` returned.
-        node: id of its machine; by default the head.
-    """
-    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
-    from actors.coordinator import Coordinator
-    from actors.machines import head_node
-    from actors.remote import remote_class
-
-    place = NodeAffinitySchedulingStrategy(node or head_node(), soft=False)
-    options = {"num_cpus": 0, "scheduling_strategy": place, "max_concurrency": 64}
-    return remote_class(Coordinator).options(**options).remote(config, str(folder.path), embedded)

@@ -23,8 +23,11 @@ from zoray.runs import RunFolder
 if TYPE_CHECKING:
     from actors.status import RunStatus
 
-_TIMEOUT, _REQUEST_TIMEOUT = 30.0, 15.0
-"""Seconds for a reply, which leave time for a takeover; and for that of one coordinator."""
+_TIMEOUT = 30.0
+"""Seconds for a reply, which leave time for a takeover."""
+
+_REQUEST_TIMEOUT = 15.0
+"""Seconds for the reply of one coordinator."""
 
 _RETRY_SECONDS = 0.2
 
@@ -48,7 +51,7 @@ class Run:
 
         Raises:
             RunError: it is not in progress.
-            ResourceError: its coordinator does not answer.
+            ResourceError: its coordinator does not reply.
         """
         return self._ask("/status")
 
@@ -105,10 +108,10 @@ class Run:
 
         from actors.status import RunStatus
 
-        head = {"Authorization": f"Bearer {self.folder.token_path.read_text()}"} if with_token else {}
+        headers = {"Authorization": f"Bearer {self.folder.token_path.read_text()}"} if with_token else {}
         # An HTTP proxy would not find the machines of a cluster.
-        with build_opener(ProxyHandler({})).open(Request(url, headers=head), timeout=_REQUEST_TIMEOUT) as answer:
-            return TypeAdapter(RunStatus).validate_json(answer.read())
+        with build_opener(ProxyHandler({})).open(Request(url, headers=headers), timeout=_REQUEST_TIMEOUT) as response:
+            return TypeAdapter(RunStatus).validate_json(response.read())
 
     def _unavailable(self, reason: str) -> ZorayError:
         """The error for a coordinator that cannot be asked: its run has ended, or there is another `reason`."""

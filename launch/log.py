@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 from rich.table import Table
 
+from launch.console import plain_console
 from launch.summary import in_progress, to_json
-from launch.view import plain_console
 from zoray.errors import RunError
 from zoray.ledger.log import Ledger
 from zoray.runs import RunFolder
@@ -31,7 +31,8 @@ def log(run: str, as_json: bool, parquet: Path | None, last: int | None, output_
         RunError: there is no such run, or the Parquet file cannot be written.
         LedgerError: its ledger is damaged.
     """
-    folder, console = RunFolder.find(run, output_dir), plain_console()
+    folder = RunFolder.find(run, output_dir)
+    console = plain_console()
     ledger = open_ledger(folder)
     rows = _rows(ledger, max(0, ledger.next_step - last) if last else 0, folder)
     if parquet is not None:
@@ -89,10 +90,11 @@ def _write_parquet(rows: Iterator[dict[str, Any]], path: Path) -> int:
     import pyarrow.parquet
 
     def next_table() -> Any:
-        some = islice(rows, _ROWS_AT_ONCE)
-        return pa.Table.from_pylist([{**row, "coefficients": row["coefficients"].astype(np.int64)} for row in some])
+        batch = islice(rows, _ROWS_AT_ONCE)
+        return pa.Table.from_pylist([{**row, "coefficients": row["coefficients"].astype(np.int64)} for row in batch])
 
-    table, count = next_table(), 0
+    table = next_table()
+    count = 0
     try:
         with pa.parquet.ParquetWriter(path, table.schema) as writer:
             while len(table):

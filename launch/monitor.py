@@ -19,8 +19,8 @@ from urllib.request import ProxyHandler, build_opener
 
 import yaml
 
+from launch.console import plain_console
 from launch.summary import in_progress
-from launch.view import plain_console
 from zoray.errors import ResourceError
 from zoray.runs import RunFolder
 
@@ -39,9 +39,12 @@ def monitor(output_dir: str, port: int, grafana_port: int, interval: float) -> N
     Raises:
         ResourceError: Prometheus is not installed, or a server ends by itself.
     """
-    runs, console = Path(output_dir).absolute(), plain_console()
-    folder, url = runs / ".monitor", f"http://127.0.0.1:{port}"
-    prometheus, grafana = find_prometheus(), find_grafana()
+    runs = Path(output_dir).absolute()
+    console = plain_console()
+    folder = runs / ".monitor"
+    url = f"http://127.0.0.1:{port}"
+    prometheus = find_prometheus()
+    grafana = find_grafana()
     write_settings(folder, url, interval)
     write_targets(folder, runs)
     # The end of the terminal, or of a job, is like Ctrl-C.
@@ -60,7 +63,8 @@ def monitor(output_dir: str, port: int, grafana_port: int, interval: float) -> N
             console.print(f"Grafana     http://127.0.0.1:{grafana_port}/d/zoray-fleet, ready in a few seconds")
         shown = None
         while True:
-            if (names := write_targets(folder, runs)) != shown:
+            names = write_targets(folder, runs)
+            if names != shown:
                 console.print(f"runs        {', '.join(names) or f'none in progress in {runs}'}")
                 shown = names
             for server in servers:
@@ -77,7 +81,8 @@ class Server:
     """A process that runs until `end`; its output goes to a log in its folder."""
 
     def __init__(self, name: str, command: list[str], folder: Path, environment: dict[str, str] | None = None) -> None:
-        self.name, self.log = name, folder / f"{name}.log"
+        self.name = name
+        self.log = folder / f"{name}.log"
         with self.log.open("wb") as log:
             # In a session of its own, because Ctrl-C is for this command, which ends its servers in order.
             self._process = subprocess.Popen(
@@ -92,12 +97,13 @@ class Server:
 
     def check(self) -> None:
         """Raises ResourceError, with the last line of its log, if the process has ended."""
-        if (status := self._process.poll()) is not None:
-            said = (self.log.read_text(errors="replace").strip() or "nothing").splitlines()[-1]
-            raise ResourceError(f"{self.name} has ended with status {status}: {said}", where=str(self.log))
+        status = self._process.poll()
+        if status is not None:
+            last_line = (self.log.read_text(errors="replace").strip() or "nothing").splitlines()[-1]
+            raise ResourceError(f"{self.name} has ended with status {status}: {last_line}", where=str(self.log))
 
     def wait_until_ready(self, url: str) -> None:
-        """Wait until the process answers at `url`. Raises ResourceError if it ends instead."""
+        """Wait until the process replies at `url`. Raises ResourceError if it ends instead."""
         direct = build_opener(ProxyHandler({}))  # a proxy does not know this machine's own address
         while True:
             self.check()
@@ -145,25 +151,23 @@ def write_settings(folder: Path, url: str, interval: float) -> None:
 
 def write_targets(folder: Path, runs: Path) -> list[str]:
     """Tell Prometheus of the runs in progress below a folder; returns their names."""
-    found = {
-        run.name: urlsplit(url).netloc
-        for run in RunFolder.all(str(runs))
-        if in_progress(run) and (url := run.read_state().get("metrics_url"))
-    }
+    urls = {run.name: run.read_state().get("metrics_url") for run in RunFolder.all(str(runs)) if in_progress(run)}
+    targets = {name: urlsplit(url).netloc for name, url in urls.items() if url}
     labels = {"cluster": "local", "namespace": runs.name}
-    content = json.dumps([{"targets": [target], "labels": labels} for target in found.values()])
+    content = json.dumps([{"targets": [target], "labels": labels} for target in targets.values()])
     path = folder / "targets.json"
     if not path.exists() or path.read_text() != content:
         # Renamed, because Prometheus reads the file as soon as it changes.
         temporary = path.with_suffix(".tmp")
         temporary.write_text(content)
         temporary.replace(path)
-    return list(found)
+    return list(targets)
 
 
 def find_prometheus() -> str:
     """Path of the program. Raises ResourceError if it is not installed."""
-    if (program := shutil.which("prometheus")) is None:
+    program = shutil.which("prometheus")
+    if program is None:
         advice = "`apt-get install prometheus` or `brew install prometheus`; `zoray watch` and `plot` work without it"
         raise ResourceError("There is no program `prometheus` on the PATH.", advice=advice)
     return program

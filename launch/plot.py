@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import Any
 
-from launch.view import plain_console
+from launch.console import plain_console
 from zoray.errors import ConfigError, RunError
 from zoray.runs import RunFolder
 
@@ -24,7 +25,8 @@ def plot(run: str, to: Path | None, output_dir: str) -> None:
         ConfigError: matplotlib is not installed.
     """
     folder = RunFolder.find(run, output_dir)
-    steps, evaluations = list(folder.rows("steps")), list(folder.rows("evaluations"))
+    steps = list(folder.rows("steps"))
+    evaluations = list(folder.rows("evaluations"))
     if not steps:
         raise RunError(f"{folder.name} has no step to draw yet.", where=str(folder.path))
     try:
@@ -53,17 +55,19 @@ def plot(run: str, to: Path | None, output_dir: str) -> None:
 def smooth(values: list[float], share: float = 0.02) -> list[float]:
     """Exponential moving average over about `share` of the values; NaNs are passed over."""
     rate = 1 / max(1.0, share * len(values))
-    level, out = float("nan"), []
+    average = math.nan
+    averages = []
     for value in values:
-        if value == value:
-            level = value if level != level else level + rate * (value - level)
-        out.append(level)
-    return out
+        if not math.isnan(value):
+            average = value if math.isnan(average) else average + rate * (value - average)
+        averages.append(average)
+    return averages
 
 
 def _draw_curve(axis: Any, rows: list[dict[str, Any]], key: str, title: str, color: str) -> None:
     """A noisy quantity of each step, and its moving average."""
-    x, y = [row["step"] for row in rows], [row[key] for row in rows]
+    x = [row["step"] for row in rows]
+    y = [row[key] for row in rows]
     # One point has no line.
     axis.plot(x, y, color=color, alpha=0.3, linewidth=1, marker="o" if len(rows) == 1 else None)
     axis.plot(x, smooth(y), color=color, linewidth=2)
@@ -77,9 +81,11 @@ def _draw_evaluations(axis: Any, rows: list[dict[str, Any]]) -> None:
     if not rows:
         axis.text(0.5, 0.5, "no held-out data", ha="center", va="center", transform=axis.transAxes)
         return
-    x, y, error = ([row[key] for row in rows] for key in ("step", "loss", "standard_error"))
+    x = [row["step"] for row in rows]
+    y = [row["loss"] for row in rows]
     axis.plot(x, y, color="#54a24b", marker="o", markersize=4)
-    low, high = ([a + sign * b for a, b in zip(y, error, strict=True)] for sign in (-1, 1))
+    low = [row["loss"] - row["standard_error"] for row in rows]
+    high = [row["loss"] + row["standard_error"] for row in rows]
     axis.fill_between(x, low, high, color="#54a24b", alpha=0.25, linewidth=0)
     if any(row["correct"] for row in rows):
         twin = axis.twinx()
@@ -94,7 +100,8 @@ def _draw_time(axis: Any, rows: list[dict[str, Any]]) -> None:
     parts = [[row[key] for row in rows] for key, *_ in _PHASES]
     if len(rows) == 1:
         # A stack over one point has no area.
-        x, parts = [x[0] - 0.5, x[0] + 0.5], [part * 2 for part in parts]
+        x = [x[0] - 0.5, x[0] + 0.5]
+        parts = [part * 2 for part in parts]
     axis.stackplot(x, *parts, labels=[label for _, label, _ in _PHASES], colors=[color for *_, color in _PHASES])
     typical = sorted(row["seconds"] for row in rows)[int(0.98 * (len(rows) - 1))]
     axis.set(title="seconds per step", xlabel="step", ylim=(0, 1.3 * typical or 1))

@@ -40,7 +40,8 @@ def check_inputs(config: RunConfig) -> None:
         check_seq2seq(config)
     if isinstance(config.task, PromptTask | CausalLMTask):
         _check_prompt(config.task.prompt or "", isinstance(config.task, LabelWordsTask | GenerationTask))
-    task, rules = config.task, config.data_rules
+    task = config.task
+    rules = config.data_rules
     for path, held_out in ((task.train, False), (task.eval, True)):
         if path is None:
             continue
@@ -120,15 +121,18 @@ def check_port(port: int, where: str = "metrics_port") -> None:
 
 def _check_memory(config: RunConfig) -> None:
     """Refuse more replicas than free memory holds even without activations, if the model is a local folder."""
-    if config.layers is not None or not (shapes := stored_shapes(Path(config.model))):
+    shapes = stored_shapes(Path(config.model)) if config.layers is None else None
+    if not shapes:
         return
     sizes = needs(config, shapes).host
-    each = config.memory.shards * (sum(sizes.values()) - sizes["activations"])
+    per_replica = config.memory.shards * (sum(sizes.values()) - sizes["activations"])
     free = psutil.virtual_memory().available
-    if config.replicas * each > free:
+    if config.replicas * per_replica > free:
         raise ResourceError(
-            f"{config.replicas} replicas need {config.replicas * each / 2**30:.1f} GiB of memory, and "
+            f"{config.replicas} replicas need {config.replicas * per_replica / 2**30:.1f} GiB of memory, and "
             f"{free / 2**30:.1f} GiB are free.",
             where="replicas",
-            advice=f"use at most {free // each}, or see `zoray plan`" if free >= each else "see `zoray plan`",
+            advice=f"use at most {free // per_replica}, or see `zoray plan`"
+            if free >= per_replica
+            else "see `zoray plan`",
         )

@@ -7,18 +7,26 @@ import time
 from pathlib import Path
 
 from actors.lock import RunLock, held_by
+from launch.console import plain_console
 from launch.train import Stopped, continue_run, train
-from launch.view import plain_console
 from zoray.config import changed, load, with_rules_of
 from zoray.errors import ConfigError, RunError
 from zoray.runs import RunFolder, require_writable
 
-PATIENCE = 180.0
+LOCK_TIMEOUT = 180.0
 """Seconds to wait for another process that still has the run, as a pod that is being ended."""
 
 _MADE_BEFORE_FIRST_STEP = {
-    *("config.yaml", "core.safetensors", "ledger", "metrics", "snapshots", "log.txt", "state.json", "token", "lock"),
+    "config.yaml",
+    "core.safetensors",
     "handover.json",
+    "ledger",
+    "lock",
+    "log.txt",
+    "metrics",
+    "snapshots",
+    "state.json",
+    "token",
 }
 
 
@@ -55,7 +63,7 @@ def train_or_resume(config_path: str, overrides: list[str]) -> None:
                 )
             continue_run(folder, config)
         else:
-            if _is_remains(folder.path):
+            if _is_abandoned(folder.path):
                 with RunLock(folder.path):
                     aside = folder.set_aside()
                 shutil.rmtree(aside, ignore_errors=True)
@@ -65,20 +73,21 @@ def train_or_resume(config_path: str, overrides: list[str]) -> None:
             raise
 
 
-def _is_remains(path: Path) -> bool:
+def _is_abandoned(path: Path) -> bool:
     """Whether a folder is what a run leaves that is killed before its first step, and contains nothing else."""
     if not path.is_dir():
         return False
-    names = {each.name for each in path.iterdir() if not each.name.startswith(".") and each.suffix != ".tmp"}
+    names = {entry.name for entry in path.iterdir() if not entry.name.startswith(".") and entry.suffix != ".tmp"}
     return names <= _MADE_BEFORE_FIRST_STEP
 
 
 def _wait_for_other(folder: RunFolder) -> None:
-    """Wait until no other process has the run, but not for ever: the lock then refuses, and says why."""
-    deadline, said = time.monotonic() + PATIENCE, False
-    while (owner := held_by(folder.path)) is not None and time.monotonic() < deadline:
-        if not said:
-            who = f"process {owner['pid']} on {owner['host']}"
-            plain_console().print(f"{folder.name} is run by {who}: waiting up to {PATIENCE:g} s for it to end")
-            said = True
+    """Wait until no other process has the run, but not forever: the lock then refuses, and says why."""
+    owner = held_by(folder.path)
+    if owner is None:
+        return
+    who = f"process {owner['pid']} on {owner['host']}"
+    plain_console().print(f"{folder.name} is run by {who}: waiting up to {LOCK_TIMEOUT:g} s for it to end")
+    deadline = time.monotonic() + LOCK_TIMEOUT
+    while held_by(folder.path) is not None and time.monotonic() < deadline:
         time.sleep(1.0)

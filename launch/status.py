@@ -9,9 +9,12 @@ from pathlib import Path
 
 from rich.table import Table
 
+from launch.console import plain_console
 from launch.control import Run
-from launch.summary import Summary, in_progress, outcome, summarize, to_json
-from launch.view import Display, plain_console, view
+from launch.display import Display
+from launch.outcome import outcome
+from launch.summary import Summary, in_progress, summarize, to_json
+from launch.view import view
 from zoray.errors import ResourceError, RunError
 from zoray.runs import RunFolder
 
@@ -43,11 +46,11 @@ def show(run: str, as_json: bool, output_dir: str) -> None:
 
     Raises:
         RunError: there is no such run.
-        ResourceError: its coordinator does not answer.
+        ResourceError: its coordinator does not reply.
     """
-    found = Run(run, output_dir)
+    control = Run(run, output_dir)
     console = plain_console()
-    shown = found.status() if in_progress(found.folder) else summarize(found.folder)
+    shown = control.status() if in_progress(control.folder) else summarize(control.folder)
     if as_json:
         print(to_json(shown))
     elif isinstance(shown, Summary):
@@ -76,9 +79,12 @@ def next_commands(summary: Summary) -> list[str]:
     if summary.state == "damaged":
         return []
     name = summary.reference
-    export = f"zoray export {name} --to DIR" + (" --adapter" if summary.adapter_only else "")
-    resume = [] if summary.state == "done" else [f"zoray resume {name}"]
-    return resume + [export] * bool(summary.step)
+    commands = []
+    if summary.state != "done":
+        commands.append(f"zoray resume {name}")
+    if summary.step:
+        commands.append(f"zoray export {name} --to DIR" + (" --adapter" if summary.adapter_only else ""))
+    return commands
 
 
 def watch(run: str, output_dir: str) -> None:
@@ -87,15 +93,15 @@ def watch(run: str, output_dir: str) -> None:
     Raises:
         RunError: there is no such run, or its job was killed.
     """
-    found = Run(run, output_dir)
+    control = Run(run, output_dir)
     try:
-        with Display(found.folder) as display:
-            show_until_end(found, display)
+        with Display(control.folder) as display:
+            show_until_end(control, display)
     except KeyboardInterrupt:
-        name = found.folder.reference
+        name = control.folder.reference
         plain_console().print(f"{name} goes on; `zoray stop {name}` ends it")
         return
-    summary = summarize(found.folder)
+    summary = summarize(control.folder)
     if summary.state == "lost":
         advice = f"nothing that was committed is lost: continue with `zoray resume {summary.reference}`"
         raise RunError(f"{summary.name} is lost: {summary.text}.", where=summary.path, advice=advice)
@@ -130,9 +136,9 @@ def stop(run: str, output_dir: str) -> None:
     Raises:
         RunError, ResourceError: as `launch.control.Run.stop`.
     """
-    found = Run(run, output_dir)
-    found.stop()
-    name = found.folder.reference
-    begun = (found.folder.ledger / "commits.bin").exists()
+    control = Run(run, output_dir)
+    control.stop()
+    name = control.folder.reference
+    begun = (control.folder.ledger / "commits.bin").exists()
     later = f"at its last committed step; `zoray resume {name}` continues it" if begun else "before its first step"
     plain_console().print(f"{name} stops {later}")

@@ -4,20 +4,21 @@ from __future__ import annotations
 
 import os
 import shutil
-import signal
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from actors.lock import RunLock
 from launch.cluster import connect
+from launch.console import clock, plain_console
+from launch.display import Display
 from launch.preflight import check_inputs, check_machine, check_snapshots
+from launch.signals import on_signal
 from launch.status import show_summary
 from launch.summary import summarize
-from launch.view import Display, clock, exchanged, plain_console
+from launch.view import exchanged
 from zoray.config import RunConfig, changed, load
 from zoray.errors import LedgerError, NumericsError, RunError, StoppedAtStart, ZorayError
 from zoray.ledger.log import Ledger
@@ -115,10 +116,11 @@ def _run(folder: RunFolder, config: RunConfig, lock: RunLock, resume: bool = Fal
     """Start or join Ray, keep a coordinator at work, and show the run until it ends."""
     import ray
 
-    from actors.machines import request_machines
+    from actors.autoscaler import request_machines
     from launch.supervisor import Supervisor
 
-    console, before = plain_console(), folder.read_state()
+    console = plain_console()
+    before = folder.read_state()
     console.print(f"run {folder.reference}: {config.model}, {config.max_steps} steps")
     if not os.environ.get("RAY_ADDRESS") and must_be_downloaded(config):
         console.print("the model is downloaded first; later runs find it on this machine")
@@ -138,7 +140,7 @@ def _run(folder: RunFolder, config: RunConfig, lock: RunLock, resume: bool = Fal
         os._exit(STOPPED)
 
     with Display(folder) as display, ExitStack() as job:
-        with _on_signal(exit_now):
+        with on_signal(exit_now):
             display.say("starting Ray")
             embedded = connect()
             gpus = ray.cluster_resources().get("GPU")  # type: ignore[no-untyped-call]
@@ -146,14 +148,14 @@ def _run(folder: RunFolder, config: RunConfig, lock: RunLock, resume: bool = Fal
                 display.console.print(f"{gpus:g} GPUs are there, and this run uses none; add gpus_per_replica=1")
             supervisor = job.enter_context(Supervisor(folder, config, lock, embedded, display.show))
             try:
-                display.console.print(_introduction(config, supervisor.prepare()))
+                display.console.print(_describe_run(config, supervisor.prepare()))
             except StoppedAtStart as stopped:
                 console.print(stopped.what)
                 raise Stopped(by_signal=supervisor.interrupted) from None
         if resume:
             folder.write_config(config)
         began = time.monotonic()
-        with _on_signal(supervisor.stop):
+        with on_signal(supervisor.stop):
             finish = supervisor.run()
         if supervisor.interrupted and supervisor.without_coordinator and embedded:
             # `timeout`, Slurm and systemd send a signal to every process of a command, so to this run's Ray too.
@@ -169,11 +171,11 @@ def _run(folder: RunFolder, config: RunConfig, lock: RunLock, resume: bool = Fal
     _raise_unless_done(finish, folder, supervisor.interrupted)
 
 
-def _introduction(config: RunConfig, progress: Progress) -> str:
+def _describe_run(config: RunConfig, progress: Progress) -> str:
     trained = "all" if progress.trainable == progress.weights else f"{progress.trainable:,}"
     step = config.estimator_rule.describe()
     first = f", continuing with step {progress.step}" if progress.step else ""
-    replicas = f"{progress.replicas} replica" + "s" * (progress.replicas != 1)
+    replicas = "1 replica" if progress.replicas == 1 else f"{progress.replicas} replicas"
     return f"{progress.weights:,} weights, {trained} of them trained; {step}; {replicas}{first}"
 
 
@@ -187,27 +189,3 @@ def _raise_unless_done(finish: Finish, folder: RunFolder, interrupted: bool) -> 
 def _delete_unless_started(folder: RunFolder) -> None:
     if not (folder.ledger / "commits.bin").exists():
         shutil.rmtree(folder.set_aside(), ignore_errors=True)
-
-
-@contextmanager
-def _on_signal(action: Callable[[], None]) -> Iterator[None]:
-    """During a block, call `action` on Ctrl-C, on SIGTERM, and once when the terminal is closed.
-
-    The action must not raise: an exception in the middle of Ray's C++ code aborts the process.
-    """
-
-    def on_closed_terminal(*_: object) -> None:
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)
-        nowhere = os.open(os.devnull, os.O_WRONLY)  # what is printed from now on would be an error
-        os.dup2(nowhere, 1)
-        os.dup2(nowhere, 2)
-        action()
-
-    before = {number: signal.signal(number, lambda *_: action()) for number in (signal.SIGINT, signal.SIGTERM)}
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as under nohup
-        before[signal.SIGHUP] = signal.signal(signal.SIGHUP, on_closed_terminal)
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)

@@ -55,9 +55,14 @@ class RunFolder:
     """
 
     def __init__(self, path: Path) -> None:
-        self.path, self.name = path, path.name
-        self.config_path, self.ledger, self.snapshots = path / "config.yaml", path / "ledger", path / "snapshots"
-        self.log, self.state_path, self.token_path = path / "log.txt", path / "state.json", path / "token"
+        self.path = path
+        self.name = path.name
+        self.config_path = path / "config.yaml"
+        self.ledger = path / "ledger"
+        self.snapshots = path / "snapshots"
+        self.log = path / "log.txt"
+        self.state_path = path / "state.json"
+        self.token_path = path / "token"
 
     @property
     def reference(self) -> str:
@@ -228,11 +233,9 @@ class RunFolder:
     def _read(self, table: Table, tail: int | None = None) -> Iterator[dict[str, Any]]:
         """The rows in their order; with `tail`, those in the last so many bytes."""
         with suppress(FileNotFoundError), self._table(table).open("rb") as file:
-            if tail and file.seek(0, os.SEEK_END) > tail:
+            if tail and os.fstat(file.fileno()).st_size > tail:
                 file.seek(-tail, os.SEEK_END)
-                file.readline()
-            elif tail:
-                file.seek(0)
+                file.readline()  # the rest of a row
             for line in file:
                 with suppress(ValueError):  # a crash cut the line short
                     yield json.loads(line)
@@ -240,7 +243,10 @@ class RunFolder:
 
 def new_name(config: RunConfig, stem: str) -> str:
     """The name of a new run: `run_name`, or `stem` (the configuration file's) and four hexadecimal digits."""
-    return config.run_name or f"{re.sub(r'[^A-Za-z0-9._-]+', '-', stem).strip('-.') or 'run'}-{secrets.token_hex(2)}"
+    if config.run_name:
+        return config.run_name
+    prefix = re.sub(r"[^A-Za-z0-9._-]+", "-", stem).strip("-.")
+    return f"{prefix or 'run'}-{secrets.token_hex(2)}"
 
 
 def require_writable(path: Path) -> None:

@@ -31,8 +31,15 @@ def _fetch(cache: Path) -> None:
     shutil.rmtree(work, ignore_errors=True)
     for part in ("lists/partial", "archives/partial"):
         (work / part).mkdir(parents=True)
-    options = ["-qq", "-o", f"Dir::State::lists={work / 'lists'}", "-o", f"Dir::Cache={work}",
-               "-o", "APT::Sandbox::User="]  # fmt: skip
+    options = [
+        "-qq",
+        "-o",
+        f"Dir::State::lists={work / 'lists'}",
+        "-o",
+        f"Dir::Cache={work}",
+        "-o",
+        "APT::Sandbox::User=",
+    ]
     for command in (
         ["apt-get", *options, "update"],
         ["apt-get", *options, "download", "prometheus"],

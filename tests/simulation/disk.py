@@ -12,7 +12,8 @@ from pathlib import Path
 from zoray.ledger.log import Files, Ledger
 
 FOLDER = Path("simulated-run")
-_FILE, _DIRECTORY = 3, 4
+_FILE = 3
+_DIRECTORY = 4
 
 
 class PowerCutError(BaseException):
@@ -34,7 +35,8 @@ class Disk:
     """
 
     def __init__(self, rng: random.Random, *, fsync_works: bool = True) -> None:
-        self._rng, self._fsync_works = rng, fsync_works
+        self._rng = rng
+        self._fsync_works = fsync_works
         self.durable = empty_ledger()
         self._cached = bytearray(self.durable)
         self._unsynced: list[tuple[int, bytes] | int] = []
@@ -45,10 +47,14 @@ class Disk:
     def files(self) -> Files:
         """The system calls of this disk."""
         return Files(
-            open=self._open, size=lambda fd: len(self._cached), write=self._write, truncate=self._truncate,
-            read=lambda fd, count, offset: bytes(self._cached[offset : offset + count]), fsync=self._fsync,
+            open=self._open,
+            size=lambda fd: len(self._cached),
+            write=self._write,
+            truncate=self._truncate,
+            read=lambda fd, count, offset: bytes(self._cached[offset : offset + count]),
+            fsync=self._fsync,
             close=lambda fd: None,
-        )  # fmt: skip
+        )
 
     def power_cut(self) -> None:
         """Lose what was not synced, except for a random first part of it."""
@@ -65,8 +71,10 @@ class Disk:
                     # The length reached the disk, the content did not.
                     content = bytes(len(content))
             _put(data, offset, content)
-        self.durable, self._cached = bytes(data), data
-        self._unsynced, self.fault_in = [], None
+        self.durable = bytes(data)
+        self._cached = data
+        self._unsynced = []
+        self.fault_in = None
 
     def _open(self, path: Path, flags: int) -> int:
         self._finish(self._call())
@@ -89,7 +97,8 @@ class Disk:
     def _fsync(self, fd: int) -> None:
         faulty = self._call()
         if self._fsync_works and fd == _FILE:
-            self.durable, self._unsynced = bytes(self._cached), []
+            self.durable = bytes(self._cached)
+            self._unsynced = []
         self._finish(faulty)
 
     def _call(self) -> bool:

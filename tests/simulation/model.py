@@ -64,7 +64,9 @@ class Problem:
         return PassResult.of([self.probe(weight, step, k) for k in directions]).probes(step, directions.start)
 
     def probe(self, weight: float, step: int, k: int) -> ProbeResult:
-        data, epsilon, method = _hash(step, k) % 256 / 256, 0.01, self.settings.estimator.method
+        data = _hash(step, k) % 256 / 256
+        epsilon = 0.01
+        method = self.settings.estimator.method
         broken = step in self.nan_steps or (self.nan_every and _hash(step, k) % self.nan_every == 0)
 
         def loss(side: int) -> MeanLoss:
@@ -91,8 +93,11 @@ class Undisturbed:
 
 def undisturbed(problem: Problem) -> Undisturbed:
     """Run the problem one probe after the other."""
-    settings, run, skipped = problem.settings, Undisturbed(ledger=empty_ledger()), 0
-    previous, state = run.ledger[-HASH_SIZE:], tuple[float, ...]()
+    settings = problem.settings
+    run = Undisturbed(ledger=empty_ledger())
+    skipped = 0
+    previous = run.ledger[-HASH_SIZE:]
+    state = tuple[float, ...]()
     run.ends.append(len(run.ledger))
     passes = len(settings.estimator.passes)
     for step in range(settings.max_steps + 1):
@@ -112,7 +117,8 @@ def undisturbed(problem: Problem) -> Undisturbed:
             method=settings.estimator.method,
             state=state,
         ).commit
-        previous, state = commit.hash, commit.method_state
+        previous = commit.hash
+        state = commit.method_state
         run.weights.append(apply(weight, commit))
         run.ledger += commit.encode()
         run.ends.append(len(run.ledger))

@@ -25,7 +25,7 @@ from zoray.protocol import kernel, membership
 from zoray.protocol import messages as m
 from zoray.protocol.handover import Handover
 from zoray.protocol.state import Settings, initial_state
-from zoray.protocol.wire import decode_answer, decode_request, encode_answer, encode_request, missing_commits
+from zoray.protocol.wire import decode_reply, decode_request, encode_reply, encode_request, missing_commits
 from zoray.registry import ESTIMATOR_VARIANTS
 
 CALM_AFTER = 600.0
@@ -66,24 +66,39 @@ class Faults:
 
 def draw(rng: random.Random) -> tuple[Problem, Faults]:
     """A random run and random faults."""
-    steps, pick = rng.choice([0, 1, 4, 6, 8]), rng.choice
+    steps = rng.choice([0, 1, 4, 6, 8])
+    pick = rng.choice
     step = {"directions": pick([1, 2, 4, 7]), "directions_per_pass": pick([1, 1, 3])}
     method = METHODS[pick(list(METHODS))]
     settings = Settings(
-        max_steps=steps, estimator=ESTIMATOR_VARIANTS[method.estimator](**step, method=method),
+        max_steps=steps,
+        estimator=ESTIMATOR_VARIANTS[method.estimator](**step, method=method),
         learning_rate=lambda step: 0.1 / (1 + step),
-        weight_decay=pick([0.0, 0.1]), eval_steps=pick([None, 2, 3]), eval_batches=pick([0, 1, 3]),
-        save_steps=pick([None, 2]), keeps_batches=pick([False, False, True]), check_share=pick([0.0, 0.3, 1.0]),
-    )  # fmt: skip
+        weight_decay=pick([0.0, 0.1]),
+        eval_steps=pick([None, 2, 3]),
+        eval_batches=pick([0, 1, 3]),
+        save_steps=pick([None, 2]),
+        keeps_batches=pick([False, False, True]),
+        check_share=pick([0.0, 0.3, 1.0]),
+    )
     first = rng.randint(0, steps)
     nan_steps = range(first, first + rng.choice([1, 3, 5])) if rng.random() < 0.2 else range(0)
     faults = Faults(
-        replicas=pick([1, 2, 3, 5, 8]), message_lost=pick([0.0, 0.0, 0.05, 0.3]), message_doubled=pick([0.0, 0.1, 0.5]),
-        delay=pick([0.01, 3.0, 30.0]), item_fails=pick([0.0, 0.0, 0.05]), crash_every=pick([NEVER, 100.0, 30.0, 10.0]),
-        freeze_every=pick([NEVER, 100.0]), scale_every=pick([NEVER, 80.0]), stop_every=pick([NEVER, NEVER, 200.0]),
-        disk_fault=pick([0.0, 0.5, 1.0]), power_cut=pick([0.0, 0.02, 0.05]), shards=pick([1, 1, 2, 5]),
-        takeover_every=pick([NEVER, 200.0, 50.0]), killed_in_action=pick([0.0, 0.0, 0.03]),
-    )  # fmt: skip
+        replicas=pick([1, 2, 3, 5, 8]),
+        message_lost=pick([0.0, 0.0, 0.05, 0.3]),
+        message_doubled=pick([0.0, 0.1, 0.5]),
+        delay=pick([0.01, 3.0, 30.0]),
+        item_fails=pick([0.0, 0.0, 0.05]),
+        crash_every=pick([NEVER, 100.0, 30.0, 10.0]),
+        freeze_every=pick([NEVER, 100.0]),
+        scale_every=pick([NEVER, 80.0]),
+        stop_every=pick([NEVER, NEVER, 200.0]),
+        disk_fault=pick([0.0, 0.5, 1.0]),
+        power_cut=pick([0.0, 0.02, 0.05]),
+        shards=pick([1, 1, 2, 5]),
+        takeover_every=pick([NEVER, 200.0, 50.0]),
+        killed_in_action=pick([0.0, 0.0, 0.03]),
+    )
     return Problem(settings, pick([0, 0, 0, 5]), nan_steps), faults
 
 
@@ -118,17 +133,29 @@ class Simulation:
     fsync_works = True
 
     def __init__(
-        self, seed: int, problem: Problem | None = None, faults: Faults | None = None, *,
-        corrupt: dict[str, int] | None = None, disk_fault: tuple[int, str] | None = None, power_cut: int = 0,
+        self,
+        seed: int,
+        problem: Problem | None = None,
+        faults: Faults | None = None,
+        *,
+        corrupt: dict[str, int] | None = None,
+        disk_fault: tuple[int, str] | None = None,
+        power_cut: int = 0,
         liars: dict[str, int] | None = None,
-    ) -> None:  # fmt: skip
-        self.seed, self.rng = seed, random.Random(seed)
+    ) -> None:
+        self.seed = seed
+        self.rng = random.Random(seed)
         drawn = draw(self.rng)
-        self.problem, self.faults = problem or drawn[0], faults or drawn[1]
+        self.problem = problem or drawn[0]
+        self.faults = faults or drawn[1]
         self.expected = undisturbed(self.problem)
-        self.corrupt, self.disk_fault, self.power_cut_at = dict(corrupt or {}), disk_fault, power_cut
+        self.corrupt = dict(corrupt or {})
+        self.disk_fault = disk_fault
+        self.power_cut_at = power_cut
         self.disk = Disk(self.rng, fsync_works=self.fsync_works)
-        self.now, self.finished, self.wrong = 0.0, False, False
+        self.now = 0.0
+        self.finished = False
+        self.wrong = False
         self.acknowledged = 0
         self.happened: Counter[str] = Counter()
         self.ends: list[m.Finish] = []
@@ -155,7 +182,8 @@ class Simulation:
         Raises:
             InvariantError: it does not end as the undisturbed run.
         """
-        faults, rng = self.faults, self.rng
+        faults = self.faults
+        rng = self.rng
         self._every(faults.crash_every, lambda c: c.crash(rng.choice(list(c.replicas)), rng.choice([1.0, 1.0, 30.0])))
         self._every(
             faults.freeze_every, lambda c: c.replicas[rng.choice(list(c.replicas))].freeze(rng.uniform(10, 200))
@@ -197,9 +225,11 @@ class Simulation:
     def start_coordinator(self) -> None:
         """Start or resume the run from what is on disk."""
         if self.disk_fault is not None:
-            (self.disk.fault_in, self.disk.fault), self.disk_fault = self.disk_fault, None
+            (self.disk.fault_in, self.disk.fault) = self.disk_fault
+            self.disk_fault = None
         elif self.stormy and self.rng.random() < self.faults.disk_fault:
-            self.disk.fault_in, self.disk.fault = self.rng.randint(1, 40), self.rng.choice(["cut", "torn", "full"])
+            self.disk.fault_in = self.rng.randint(1, 40)
+            self.disk.fault = self.rng.choice(["cut", "torn", "full"])
         try:
             ledger = Ledger.open(FOLDER, writable=True, files=self.disk.files())
         except LedgerError as error:
@@ -217,7 +247,8 @@ class Simulation:
     def take_over(self, frozen_for: float) -> None:
         """The coordinator dies, or wakes up after so many seconds. The replicas live on, and another one starts."""
         assert self.coordinator is not None
-        self.coordinator.frozen_until, self.coordinator = self.now + frozen_for, None
+        self.coordinator.frozen_until = self.now + frozen_for
+        self.coordinator = None
         self.epoch += 1
         self.at(self.now + self.rng.uniform(0.1, 10.0), self.start_coordinator)
 
@@ -228,8 +259,10 @@ class Simulation:
             self.coordinator.frozen_until = NEVER
         for replica in self.replicas.values():
             replica.dead = True
-        self.handover, self.replicas = None, {}
-        self.coordinator, self.disk.fault_in = None, None
+        self.handover = None
+        self.replicas = {}
+        self.coordinator = None
+        self.disk.fault_in = None
         if not self.finished:
             self.at(self.now + self.rng.uniform(1.0, 50.0), self.start_coordinator)
 
@@ -268,7 +301,8 @@ class Coordinator:
     """Does what the kernels say, as `actors.coordinator` does."""
 
     def __init__(self, world: Simulation, ledger: Ledger) -> None:
-        self.world, self.ledger = world, ledger
+        self.world = world
+        self.ledger = ledger
         skipped, state = self._end_of_ledger()
         settings = world.problem.settings
         self.state = initial_state(
@@ -442,7 +476,8 @@ class Coordinator:
 
     def _check_items(self, name: str, items: tuple[m.Item, ...]) -> None:
         """Processes of one replica run in parallel only what takes the same number of forwards."""
-        problem, first = self.world.problem, m.Item(m.Kind.PASS, items[0].step)
+        problem = self.world.problem
+        first = m.Item(m.Kind.PASS, items[0].step)
         alone = problem.settings.estimator.method.measures_curvature and first in items
         together = {item.kind for item in items} in ({m.Kind.PASS}, {m.Kind.EVAL}) and not alone
         if items[0].kind is m.Kind.PASS:
@@ -481,11 +516,17 @@ class Replica:
     """Does what `actors.replica` does: apply the commits it lacks, run the items, answer. Requests wait in line."""
 
     def __init__(self, coordinator: Coordinator, name: str, nodes: tuple[str, ...], dead: bool = False) -> None:
-        self.coordinator, self.world, self.name, self.nodes = coordinator, coordinator.world, name, nodes
-        self.speed, self.width = self.world.rng.choice([1.0, 1.0, 1.3, 5.0]), self.world.rng.choice([1, 1, 2, 4])
+        self.coordinator = coordinator
+        self.world = coordinator.world
+        self.name = name
+        self.nodes = nodes
+        self.speed = self.world.rng.choice([1.0, 1.0, 1.3, 5.0])
+        self.width = self.world.rng.choice([1, 1, 2, 4])
         if name in self.world.speeds:
-            self.speed, self.width = self.world.speeds[name], 1
-        self.dead, self.busy = dead, False
+            self.speed = self.world.speeds[name]
+            self.width = 1
+        self.dead = dead
+        self.busy = False
         self.joined: Coordinator | None = None
         self.frozen_until = 0.0
         self._requests: list[tuple[Coordinator, list[bytes]]] = []
@@ -497,7 +538,8 @@ class Replica:
         if self.busy and not self.dead:
             coordinator.later(1.0, lambda: self.claim(coordinator, proven))
             return
-        self.coordinator, ledger = coordinator, coordinator.ledger
+        self.coordinator = coordinator
+        ledger = coordinator.ledger
         if self.dead or (self.joined and (self.step > ledger.next_step or self.head != ledger.hash_before(self.step))):
             coordinator.gone(self.name, "it cannot be adopted", fault=True)
         elif self.joined:
@@ -510,7 +552,8 @@ class Replica:
         """Start from a snapshot whose digest was agreed on, replay the ledger, and be ready."""
         if self.dead or self.joined or self.world.coordinator is not self.coordinator:
             return
-        world, ledger = self.world, self.coordinator.ledger
+        world = self.world
+        ledger = self.coordinator.ledger
         usable = [each for each in world.snapshots if world.agreed.get(each[0]) == digest(each[1])]
         self.step, self.weight, self.head = world.rng.choice(usable)
         self._apply(ledger.commits(self.step, max(self.step, ledger.next_step - world.rng.randint(0, 2))))
@@ -533,19 +576,20 @@ class Replica:
         if self.busy or self.dead or not self._requests:
             return
         sender, encoded = self._requests.pop(0)
-        self.busy, requests = True, [decode_request(data) for data in encoded]
+        self.busy = True
+        requests = [decode_request(data) for data in encoded]
         item, records = requests[0]
         self._apply(missing_commits(records, self.step, self.head))
         outcomes = [self._run(each) for each, _ in requests]
         # What keeps one process from its item keeps the others waiting, and is reported once.
-        sent = [each for each in outcomes if not isinstance(each, m.Answer)][:1] or outcomes
-        answers = [(each.item, encode_answer(each)) for each in sent]
-        if item.kind is m.Kind.SNAPSHOT and isinstance(outcomes[0], m.Answer):
+        sent = [each for each in outcomes if not isinstance(each, m.Reply)][:1] or outcomes
+        answers = [(each.item, encode_reply(each)) for each in sent]
+        if item.kind is m.Kind.SNAPSHOT and isinstance(outcomes[0], m.Reply):
             self.world.snapshots.append((self.step, self.weight, self.head))
         seconds = self.speed * self.world.rng.uniform(5.0, 15.0) * (0.01 if item.kind is m.Kind.DIGEST else 1.0)
         self.world.at(self.world.now + seconds, lambda: self._answer(sender, answers))
 
-    def _run(self, item: m.Item) -> m.Answer | m.Failed:
+    def _run(self, item: m.Item) -> m.Reply | m.Failed:
         if self.step != item.step:
             return m.Failed(self.name, item, f"the replica is at step {self.step}")
         if self.world.stormy and self.world.rng.random() < self.world.faults.item_fails:
@@ -555,7 +599,7 @@ class Replica:
         if isinstance(payload, m.PassResult) and item.step >= lies_from:
             self.world.wrong = True
             payload = replace(payload, slopes=tuple(max(-slope, -127) for slope in payload.slopes))
-        return m.Answer(self.name, item, payload)
+        return m.Reply(self.name, item, payload)
 
     def _answer(self, sender: Coordinator, answers: list[tuple[m.Item, bytes]]) -> None:
         if self.dead:
@@ -565,19 +609,23 @@ class Replica:
             return
         self.busy = False
         for item, data in answers:
-            event = decode_answer(self.name, item, data)
+            event = decode_reply(self.name, item, data)
             self.world.send(lambda event=event: sender.when_awake(lambda: sender.feed(event)))
             if isinstance(event, m.Failed) and self.width > 1 and event.item.step == self.step:
                 sender.crash(self.name, reason=event.reason)
         self._work()
 
     def _apply(self, commits: Iterable[Commit]) -> None:
-        world, expected = self.world, self.world.expected
+        world = self.world
+        expected = self.world.expected
         for commit in commits:
-            self.weight, self.head, self.step = apply(self.weight, commit), commit.hash, self.step + 1
+            self.weight = apply(self.weight, commit)
+            self.head = commit.hash
+            self.step = self.step + 1
             if world.corrupt.get(self.name) == self.step:
                 del world.corrupt[self.name]
-                self.weight, world.wrong = -self.weight, True
+                self.weight = -self.weight
+                world.wrong = True
             if world.wrong:
                 continue
             if self.weight != expected.weights[self.step]:

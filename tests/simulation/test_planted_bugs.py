@@ -12,13 +12,16 @@ from actors.lock import Term
 from tests.simulation import simulator
 from tests.simulation.simulator import InvariantError, Simulation, with_a_liar
 from zoray.methods.passes import PassResult
-from zoray.protocol import checks, decide, kernel
+from zoray.protocol import checks, decide, state_machine
 from zoray.protocol.handover import Handover
 from zoray.protocol.tolerance import Tolerance
 
 ENOUGH = 100
-accept, apply_commits = kernel._accept, simulator.Replica._apply
-members_of, continued, convict = Handover.members, Handover.continued, checks._convict
+accept = state_machine._accept
+apply_commits = simulator.Replica._apply
+members_of = Handover.members
+continued = Handover.continued
+convict = checks._convict
 
 
 def accept_results_of_other_steps(state: Any, event: Any, now: float) -> None:
@@ -56,10 +59,10 @@ def blame_the_majority(state, item, wrong, right, actions):
 @pytest.mark.parametrize(
     ("place", "name", "bug"),
     [
-        (kernel, "_accept", accept_results_of_other_steps),
-        (kernel, "_accept", let_results_depend_on_the_replica),
-        (kernel, "_tick", lambda *_: None),
-        (kernel, "remove", lambda state, name: state.members.pop(name, None)),
+        (state_machine, "_accept", accept_results_of_other_steps),
+        (state_machine, "_accept", let_results_depend_on_the_replica),
+        (state_machine, "_tick", lambda *_: None),
+        (state_machine, "remove", lambda state, name: state.members.pop(name, None)),
         (simulator.Coordinator, "_end_of_ledger", forget_the_method_on_resume),
         (simulator.Replica, "_apply", apply_twice),
         (simulator.Simulation, "fsync_works", False),

@@ -33,10 +33,25 @@ def test_every_schedule_ends_in_the_same_ledger_and_every_fault_happens() -> Non
     for seed in SEEDS:
         happened += Simulation(seed).run().happened
     expected = {
-        "power cuts", "messages lost", "crashes", "finished: done", "finished: stopped", "finished: numerics",
-        "finished: storage", "lost", "late", "overdue", "duplicates", "stale", "failed",
-        "takeovers", "adopted", "fenced", "checks", "spread replicas",
-    }  # fmt: skip
+        "power cuts",
+        "messages lost",
+        "crashes",
+        "finished: done",
+        "finished: stopped",
+        "finished: numerics",
+        "finished: storage",
+        "lost",
+        "late",
+        "overdue",
+        "duplicates",
+        "stale",
+        "failed",
+        "takeovers",
+        "adopted",
+        "fenced",
+        "checks",
+        "spread replicas",
+    }
     assert len(SEEDS) < 100 or expected <= set(+happened), expected - set(+happened)
 
 
@@ -48,7 +63,8 @@ def test_many_more_schedules_end_in_the_same_ledger() -> None:
 
 
 def test_seed_repeats_a_schedule() -> None:
-    first, second = Simulation(3).run(), Simulation(3).run()
+    first = Simulation(3).run()
+    second = Simulation(3).run()
     assert (first.now, first.happened) == (second.now, second.happened) != (Simulation(4).run().now, {})
 
 
@@ -118,6 +134,7 @@ def test_slow_replica_hardly_makes_steps_longer() -> None:
     seconds = []
     for speeds in ([1.0, 1.0, 1.0], [1.0, 1.0, 1.0, 5.0]):
         simulation = Simulation(1, Problem(settings), Faults(replicas=len(speeds)))
-        simulation.speeds, simulation.tick = {f"r{i}": speed for i, speed in enumerate(speeds)}, 0.5
+        simulation.speeds = {f"r{i}": speed for i, speed in enumerate(speeds)}
+        simulation.tick = 0.5
         seconds.append(simulation.run().now)
     assert seconds[1] < 1.3 * seconds[0]

@@ -9,8 +9,8 @@ import pytest
 from zoray.estimators.two_sided import TwoSided
 from zoray.methods.aggregation import add_sketches, aggregate
 from zoray.protocol import messages as m
-from zoray.protocol.kernel import transition
 from zoray.protocol.state import Settings, initial_state
+from zoray.protocol.state_machine import transition
 from zoray.protocol.tolerance import Tolerance
 
 HONEST = m.PassResult((100,), 0.1, 2.0)
@@ -30,7 +30,7 @@ def play(machines, steps, share, liars=(), secret="secret"):
             elif isinstance(action, m.Assign):
                 (item,) = action.items
                 result = replace(HONEST, slopes=(-100,)) if action.replica in liars else HONEST
-                events.append(m.Answer(action.replica, item, result if item.kind is m.Kind.PASS else m.DigestValue(1)))
+                events.append(m.Reply(action.replica, item, result if item.kind is m.Kind.PASS else m.DigestValue(1)))
     return state, done
 
 

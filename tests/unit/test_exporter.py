@@ -51,9 +51,15 @@ def test_a_step(exporter: Exporter) -> None:
     # A loss of 0 would be the best there ever was.
     assert [value(exporter, name) for name in names] == [None] * len(names)
     row = {
-        "loss": 2.5, "learning_rate": 0.5, "gradient_rms": 3.0, "gradient_noise": 0.1, "step_factor": 1.0,
-        "tokens": 80.0, "directions": 2, "nonfinite": 1,
-    }  # fmt: skip
+        "loss": 2.5,
+        "learning_rate": 0.5,
+        "gradient_rms": 3.0,
+        "gradient_noise": 0.1,
+        "step_factor": 1.0,
+        "tokens": 80.0,
+        "directions": 2,
+        "nonfinite": 1,
+    }
     for step in (4, 5):
         exporter.committed(record(step), Split(2.0, 1.5, 0.25, 0.25), row, trainable=1000)
     assert (value(exporter, "committed_steps"), value(exporter, "loss")) == (6, 2.5)

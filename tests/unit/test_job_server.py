@@ -15,7 +15,8 @@ from typing import Any
 import pytest
 
 from launch import status
-from launch.job_server import FOLDER_KEY, listing, logs
+from launch.job_client import FOLDER_KEY
+from launch.remote import listing, logs
 from tests.unit.test_runs import config
 from zoray.errors import ResourceError
 from zoray.runs import RunFolder

@@ -9,9 +9,10 @@ from typing import Any
 
 import pytest
 
+from actors.describe import first_estimate
 from actors.exporter import Exporter
 from actors.journal import Journal
-from actors.status import Progress, first_estimate
+from actors.status import Progress
 from actors.trackers import Trackers
 from zoray.config import RunConfig
 from zoray.estimators.two_sided import TwoSided
@@ -29,10 +30,20 @@ def record(step: int = 0, slopes: tuple[float, ...] = (3.0, -4.0), **keys: Any) 
     probes = [ProbeResult(step, k, slope, 2.5, noise=1.0) for k, slope in enumerate(slopes)]
     update = decide_commit(step, probes, directions=len(slopes), learning_rate=0.5, previous=bytes(32))
     whole = StepRecord(
-        step=step, update=update, learning_rate=0.5, evaluation=None, digest=None, replicas=2, processes=2,
-        opened=10.0, decided=11.5, durable=12.0, probe_seconds=2.0, apply_seconds=1.0,
+        step=step,
+        update=update,
+        learning_rate=0.5,
+        evaluation=None,
+        digest=None,
+        replicas=2,
+        processes=2,
+        opened=10.0,
+        decided=11.5,
+        durable=12.0,
+        probe_seconds=2.0,
+        apply_seconds=1.0,
         counters=Counters(),
-    )  # fmt: skip
+    )
     return replace(whole, **keys)
 
 

@@ -13,7 +13,7 @@ from ray.exceptions import RayTaskError
 
 from actors.failures import as_zoray_error
 from actors.machines import _room
-from actors.pool import ReplicaProcesses, Stage
+from actors.processes import ReplicaProcesses, Stage
 from actors.replica import ReplicaActor
 
 

@@ -16,10 +16,8 @@ from zoray.methods.mezo import Mezo
 from zoray.methods.passes import NO_SLOPE, PassResult
 from zoray.methods.step import ProbeResult
 from zoray.protocol.assign import deadline
-from zoray.protocol.kernel import transition
 from zoray.protocol.messages import (
     Action,
-    Answer,
     AppendCommit,
     Assign,
     CommitDurable,
@@ -33,6 +31,7 @@ from zoray.protocol.messages import (
     Release,
     RemoveReplica,
     ReplicaReady,
+    Reply,
     Report,
     Rewind,
     Rewound,
@@ -40,6 +39,7 @@ from zoray.protocol.messages import (
     Tick,
 )
 from zoray.protocol.state import Member, Settings, State, initial_state
+from zoray.protocol.state_machine import transition
 from zoray.registry import ESTIMATOR_VARIANTS
 
 T = TypeVar("T", bound=Action)
@@ -79,7 +79,7 @@ class Run:
     def answer(
         self, assign: Assign, digest: int = 7, slope: float = 1.0, now: float | None = None, applying: float = 0.0
     ) -> list[Assign]:
-        """Answer all items of an assignment, and write the commit if there is one; returns what is assigned next."""
+        """Reply all items of an assignment, and write the commit if there is one; returns what is assigned next."""
         actions = list[Action]()
         for item in assign.items:
             payload: Payload = DigestValue(digest)
@@ -88,13 +88,13 @@ class Run:
                 payload = PassResult.of([ProbeResult(0, 0, slope, slope, 0.25, 0.5)] * size, applying)
             elif item.kind is Kind.EVAL:
                 payload = Evaluation(4.0, 9.0, 2, 1)
-            actions += self.feed(Answer(assign.replica, item, payload), now)
+            actions += self.feed(Reply(assign.replica, item, payload), now)
         for commit in of(AppendCommit, actions):
             actions += self.feed(CommitDurable(commit.commit.step))
         return of(Assign, actions)
 
     def play(self, assigned: Iterable[Assign], digests: dict[str, int] | None = None, **answer: Any) -> None:
-        """Answer everything until nothing is left to do."""
+        """Reply everything until nothing is left to do."""
         todo = list(assigned)
         while todo:
             assign = todo.pop(0)
@@ -178,11 +178,11 @@ def test_only_work_that_reads_a_batch_may_take_a_minute() -> None:
     run = Run(keeps_batches=True, max_steps=1)
     todo = run.join("a", "b")
     assert {assign.items[0].kind for assign in todo} >= {Kind.PASS}
-    assert run.state.members["a"].patience == 60.0
+    assert run.state.members["a"].timeout == 60.0
     run.play(todo)
     assert run.end.reason == "done" and all(kind in (Kind.PASS, Kind.EVAL) for kind, _ in run.state.readers)
     digests = [assign for assign in of(Assign, run.log) if assign.items[0].kind is Kind.DIGEST]
-    assert digests and run.state.members["b"].patience == 0.0
+    assert digests and run.state.members["b"].timeout == 0.0
 
 
 def test_silent_replica_is_asked_again_and_then_released() -> None:
@@ -191,7 +191,7 @@ def test_silent_replica_is_asked_again_and_then_released() -> None:
     for now in range(0, 10_000, 10):
         run.feed(Tick(), now)
     assert len(of(Assign, run.log)) == 5 and [(r.replica, r.fault) for r in of(Release, run.log)] == [("a", True)]
-    assert "no answer to 5 assignments" in of(Release, run.log)[0].reason
+    assert "5 assignments" in of(Release, run.log)[0].reason
 
 
 def test_a_gpu_may_compile_for_minutes_in_any_step() -> None:
@@ -346,7 +346,7 @@ def test_each_slope_belongs_to_its_direction() -> None:
     run = Run(directions=5, directions_per_pass=2)
     run.join("a")
     for part, slopes in ((2, (5,)), (0, (1, 2)), (1, (3, NO_SLOPE))):
-        run.feed(Answer("a", Item(Kind.PASS, 0, part), PassResult(slopes, 0.5, 1.0)))
+        run.feed(Reply("a", Item(Kind.PASS, 0, part), PassResult(slopes, 0.5, 1.0)))
     assert run.state.update is not None
     assert str(run.state.update.slopes) == "(0.5, 1.0, 1.5, nan, 2.5)"
 
@@ -354,8 +354,8 @@ def test_each_slope_belongs_to_its_direction() -> None:
 def test_a_first_direction_without_a_finite_loss_does_not_end_the_run() -> None:
     run = Run(method=METHODS["curvature"])
     run.join("a")
-    run.feed(Answer("a", Item(Kind.PASS, 0, 0), PassResult((NO_SLOPE,), 0.0, math.nan)))
-    run.feed(Answer("a", Item(Kind.PASS, 0, 1), ONE))
+    run.feed(Reply("a", Item(Kind.PASS, 0, 0), PassResult((NO_SLOPE,), 0.0, math.nan)))
+    run.feed(Reply("a", Item(Kind.PASS, 0, 1), ONE))
     assert [action.commit.step for action in of(AppendCommit, run.log)] == [0]
 
 
@@ -370,7 +370,7 @@ def test_work_for_an_answer_does_not_grow_with_the_replicas() -> None:
 
         sys.setprofile(profile)
         try:
-            transition(run.state, Answer("r0", first.items[0], ONE), 1.0)
+            transition(run.state, Reply("r0", first.items[0], ONE), 1.0)
         finally:
             sys.setprofile(None)
         return count
@@ -379,5 +379,5 @@ def test_work_for_an_answer_does_not_grow_with_the_replicas() -> None:
 
 
 def test_kernel_imports_neither_torch_nor_ray() -> None:
-    code = "import sys, zoray.protocol.kernel; assert not {'torch', 'ray', 'transformers'} & set(sys.modules)"
+    code = "import sys, zoray.protocol.state_machine; assert not {'torch', 'ray', 'transformers'} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -81,7 +81,7 @@ def test_two_commands_of_one_name_do_not_start_the_same_run(
     new: RunFolder, built: BuiltRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     command = str(built.folder.config_path), ["run_name=a", f"output_dir={new.path.parent}"]
-    monkeypatch.setattr(repeat, "PATIENCE", 0.0)
+    monkeypatch.setattr(repeat, "LOCK_TIMEOUT", 0.0)
     with RunLock(new.path), pytest.raises(RunError, match="is being written by process"):
         repeat.train_or_resume(*command)
     assert new.config_path.is_file()
@@ -95,7 +95,7 @@ def test_a_run_that_is_just_starting_is_not_taken_for_an_abandoned_one(
 ) -> None:
     """It has no lock for an instant: before it takes one, and when it hands that to the coordinator."""
     lock = RunLock(new.path)
-    monkeypatch.setattr(repeat, "PATIENCE", 0.0)
+    monkeypatch.setattr(repeat, "LOCK_TIMEOUT", 0.0)
     monkeypatch.setattr(time, "sleep", lambda seconds: seconds < 1.0 or lock.acquire())
     with pytest.raises(RunError, match="is being written by process"):
         repeat.train_or_resume(str(built.folder.config_path), ["run_name=a", f"output_dir={new.path.parent}"])

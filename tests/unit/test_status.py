@@ -17,8 +17,10 @@ from actors.lock import RunLock
 from actors.status import Progress, ReplicaStatus, RunStatus, Split
 from launch import status as commands
 from launch.control import Run
-from launch.summary import outcome, summarize
-from launch.view import Display, chart
+from launch.display import Display
+from launch.outcome import outcome
+from launch.summary import summarize
+from launch.view import chart
 from tests.unit.run_builder import BuiltRun, build_run
 from zoray.errors import ResourceError, RunError
 from zoray.evaluation import Evaluation
@@ -26,10 +28,22 @@ from zoray.runs import RunFolder
 
 BEFORE, AFTER = Evaluation(40.0, 170.0, 10, 5, 0.0, (4.1, 3.9)), Evaluation(30.0, 95.0, 10, 8, 0.0, (3.1, 2.9))
 PROGRESS = Progress(
-    step=100, max_steps=400, activity="training", loss=2.0, first=BEFORE, last=AFTER, tokens_per_second=1234.0,
-    split=Split(2.0, 1.5, 0.1, 0.4), replicas=2, sent=1000, received=24, remaining=3661.0, replica_steps=200,
-    trainable=1_000_000, curve=tuple((float(step), 4.0 - step / 50) for step in range(100)),
-)  # fmt: skip
+    step=100,
+    max_steps=400,
+    activity="training",
+    loss=2.0,
+    first=BEFORE,
+    last=AFTER,
+    tokens_per_second=1234.0,
+    split=Split(2.0, 1.5, 0.1, 0.4),
+    replicas=2,
+    sent=1000,
+    received=24,
+    remaining=3661.0,
+    replica_steps=200,
+    trainable=1_000_000,
+    curve=tuple((float(step), 4.0 - step / 50) for step in range(100)),
+)
 REPLICAS = tuple(
     ReplicaStatus(f"r{i}", "active", "abcdef0123456789", "host", (77,), 100, 0, "pass 3 of step 100", 5.0)
     for i in range(64)
@@ -229,7 +243,16 @@ def test_status_and_list_as_json(folder: RunFolder, capsys: pytest.CaptureFixtur
     assert evaluated is not None
     assert listed == {
         "metric": {"name": "loss", "sign": 1},
-        "name": "tiny", "path": str(folder.path), "reference": str(folder.path), "state": "stopped", "step": 6,
-        "max_steps": 6, "loss": None, "text": "stopped at step 6", "rewards": False, "adapter_only": False,
-        "held_out_loss": evaluated["loss"], "held_out_accuracy": evaluated["accuracy"],
-    }  # fmt: skip
+        "name": "tiny",
+        "path": str(folder.path),
+        "reference": str(folder.path),
+        "state": "stopped",
+        "step": 6,
+        "max_steps": 6,
+        "loss": None,
+        "text": "stopped at step 6",
+        "rewards": False,
+        "adapter_only": False,
+        "held_out_loss": evaluated["loss"],
+        "held_out_accuracy": evaluated["accuracy"],
+    }

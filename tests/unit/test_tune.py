@@ -9,7 +9,8 @@ from random import Random
 
 import pytest
 
-from launch.tune import Losses, Result, Trial, _load, compare, halve
+from launch.halving import Losses, Result, Trial, compare, halve
+from launch.tune import _load
 
 
 def losses(trial: Trial, steps: int) -> Losses:

@@ -11,16 +11,16 @@ from zoray.evaluation import Evaluation
 from zoray.ledger.commits import Commit, make_commit
 from zoray.methods.passes import NO_SLOPE, PassResult
 from zoray.methods.step import ProbeResult
-from zoray.protocol.messages import Answer, DigestValue, Failed, Item, Kind
-from zoray.protocol.wire import decode_answer, decode_request, encode_answer, encode_request, missing_commits
+from zoray.protocol.messages import DigestValue, Failed, Item, Kind, Reply
+from zoray.protocol.wire import decode_reply, decode_request, encode_reply, encode_request, missing_commits
 
 PASS = Item(Kind.PASS, 2**32 - 1, 15)
 ANSWERS = [
-    Answer("r1", PASS, PassResult((-127, 3, NO_SLOPE), 0.5, 2.0, 0.25, 3.0, 0.125, 2.0)),
-    Answer("r1", PASS, PassResult((NO_SLOPE,), 0.0, math.nan, apply_seconds=65504.0)),
-    Answer("r1", Item(Kind.EVAL, 3, 7), Evaluation(0.1, 0.2, 3, 2, 0.3)),
-    Answer("r1", Item(Kind.SNAPSHOT, 3), DigestValue(2**64 - 1)),
-    Answer("r1", Item(Kind.DIGEST, 0), DigestValue(0)),
+    Reply("r1", PASS, PassResult((-127, 3, NO_SLOPE), 0.5, 2.0, 0.25, 3.0, 0.125, 2.0)),
+    Reply("r1", PASS, PassResult((NO_SLOPE,), 0.0, math.nan, apply_seconds=65504.0)),
+    Reply("r1", Item(Kind.EVAL, 3, 7), Evaluation(0.1, 0.2, 3, 2, 0.3)),
+    Reply("r1", Item(Kind.SNAPSHOT, 3), DigestValue(2**64 - 1)),
+    Reply("r1", Item(Kind.DIGEST, 0), DigestValue(0)),
     Failed("r1", PASS, "RuntimeError: größer als erlaubt"),
 ]
 
@@ -34,16 +34,16 @@ def chain(count: int) -> list[Commit]:
 
 
 @pytest.mark.parametrize("answer", ANSWERS, ids=str)
-def test_messages_arrive_as_they_were_sent(answer: Answer | Failed) -> None:
-    found = decode_answer("r1", answer.item, encode_answer(answer))
+def test_messages_arrive_as_they_were_sent(answer: Reply | Failed) -> None:
+    found = decode_reply("r1", answer.item, encode_reply(answer))
     assert repr(found) == repr(answer), "as text, because NaN differs from itself"
     assert decode_request(encode_request(answer.item, b"records")) == (answer.item, b"records")
 
 
 @pytest.mark.parametrize("directions", [1, 16])
 def test_a_pass_takes_one_byte_per_direction_and_30_more(directions: int) -> None:
-    answer = Answer("r1", PASS, PassResult((-127,) * directions, 0.5, 2.0))
-    assert len(encode_request(PASS)) + len(encode_answer(answer)) == 30 + directions
+    answer = Reply("r1", PASS, PassResult((-127,) * directions, 0.5, 2.0))
+    assert len(encode_request(PASS)) + len(encode_reply(answer)) == 30 + directions
 
 
 def test_slopes_are_rounded_to_a_byte_and_the_rest_is_averaged() -> None:
@@ -63,9 +63,9 @@ def test_slopes_of_any_size_fit(slopes: tuple[float, ...]) -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"\0" * 12, b"\2" + b"\0" * 25, bytes([9]) + bytes(36)])
-def test_nonsense_is_no_answer(data: bytes) -> None:
-    with pytest.raises(RunError, match="not a valid answer"):
-        decode_answer("r1", PASS, data)
+def test_nonsense_is_no_reply(data: bytes) -> None:
+    with pytest.raises(RunError, match="bytes from replica r1"):
+        decode_reply("r1", PASS, data)
 
 
 def test_replica_takes_the_commits_it_lacks_in_order() -> None:

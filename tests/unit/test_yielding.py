@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from actors import yielding
-from actors.yielding import Yielding, answering, is_answering
+from actors.yielding import Yielding, is_serving, serving_request
 from zoray.protocol.messages import Kind
 
 RUN = os.urandom(32)
@@ -45,7 +45,7 @@ def test_a_pass_of_a_second_waits_for_its_runs_request_but_four_seconds_at_most(
         clock.now += 1
     for _ in range(2):  # a pause does not make the next one longer
         with ExitStack() as request, replica.during(Kind.PASS):
-            request.enter_context(answering(served))
+            request.enter_context(serving_request(served))
             started = clock.now
             clock.then = lambda end=started + seconds, request=request: clock.now >= end and request.close()
             block(block(0))
@@ -54,7 +54,7 @@ def test_a_pass_of_a_second_waits_for_its_runs_request_but_four_seconds_at_most(
 
 
 def test_an_engine_is_suspended_and_goes_on_when_the_server_is_killed() -> None:
-    code = f"from actors.yielding import answering\nwith answering({RUN!r}): print(flush=True); input()"
+    code = f"from actors.yielding import serving_request\nwith serving_request({RUN!r}): print(flush=True); input()"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with (
         subprocess.Popen(["cat"], **pipes) as engine,
@@ -67,4 +67,4 @@ def test_an_engine_is_suspended_and_goes_on_when_the_server_is_killed() -> None:
             assert os.WIFSTOPPED(os.waitpid(engine.pid, os.WUNTRACED)[1])
             server.kill()
             assert os.WIFCONTINUED(os.waitpid(engine.pid, os.WCONTINUED)[1])
-    assert not is_answering(RUN)
+    assert not is_serving(RUN)

@@ -1,5 +1,8 @@
 """The decisions of a run as pure functions: (state, event, time) -> (state, actions).
 
-`transition` (kernel.py) decides what is computed and by which replica. `rebalance` (membership.py) decides how many
-replicas there are, and on which machines.
+`state_machine.transition` decides what is computed, and by which replica. `membership.rebalance` decides how many
+replicas there are, and on which machines. The coordinator (`actors.coordinator`) carries out the actions of both.
+
+Read `messages` and `state` first, then `state_machine`. It leaves to `assign` who runs what, to `digests` and `checks`
+whether a replica is wrong, and to `decide` the commit.
 """

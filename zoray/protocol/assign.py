@@ -1,4 +1,4 @@
-"""Which replica runs what: assigning items, taking them back, and noticing when an answer is late."""
+"""Which replica runs what: assigning items, taking them back, and covering for stragglers."""
 
 from __future__ import annotations
 
@@ -14,8 +14,14 @@ from zoray.protocol.state import Member, State
 _RECENT = 31
 """Times of a kind of item over which the median is taken."""
 
-_LATE_FACTOR, _EARLIEST_DEADLINE, _FIRST_DEADLINE = 3.0, 1.0, 60.0
-"""An item is late after 3 times the median time of its kind, and after 60 s while nothing is known."""
+_LATE_FACTOR = 3.0
+"""An item is late, and its replica a straggler, after so many times the median time of its kind."""
+
+_EARLIEST_DEADLINE = 1.0
+"""Seconds before which no item is late."""
+
+_FIRST_DEADLINE = 60.0
+"""Seconds after which an item is late while the time of its kind is not known."""
 
 _WORTH_REPEATING = 1.5
 """An idle replica runs a pass too if the one that has it will need this many median times more."""
@@ -43,7 +49,7 @@ def _without(queue: tuple[Item, ...], items: tuple[Item, ...]) -> tuple[Item, ..
 
 
 def assign_late_items(state: State, now: float, actions: list[Action]) -> None:
-    """Let idle replicas run what others are late with, or too slow for. The first answer counts."""
+    """Let idle replicas run the items of stragglers too. The first reply counts."""
     ends: dict[Item, float] = {}
     for member in state.members.values():
         for item in member.items:
@@ -60,8 +66,8 @@ def give(state: State, name: str, items: tuple[Item, ...], now: float, actions: 
     """Assign items to an idle replica, with the commits that it lacks."""
     member = state.members[name]
     del state.idle[name]
-    reads = _keeps_batch(state, items[0]) and state.readers.get((items[0].kind, items[0].part)) != name
-    state.members[name] = replace(member, items=items, since=now, patience=_FIRST_DEADLINE if reads else 0.0)
+    must_read = _keeps_batch(state, items[0]) and state.readers.get((items[0].kind, items[0].part)) != name
+    state.members[name] = replace(member, items=items, since=now, timeout=_FIRST_DEADLINE if must_read else 0.0)
     actions.append(Assign(name, items, min(member.held, items[0].step)))
 
 
@@ -117,22 +123,22 @@ def deadline(state: State, kind: Kind) -> float:
     """Seconds after which an item of this kind is late."""
     known = kind in state.durations
     usual = max(_LATE_FACTOR * _median_time(state, kind), _EARLIEST_DEADLINE) if known else _FIRST_DEADLINE
-    return max(usual, state.settings.snapshot_patience) if kind is Kind.SNAPSHOT else usual
+    return max(usual, state.settings.snapshot_timeout) if kind is Kind.SNAPSHOT else usual
 
 
-def patience(state: State, member: Member) -> float:
+def timeout(state: State, member: Member) -> float:
     """Seconds after which the items of a busy replica are late."""
     assert member.kind is not None
-    return max(deadline(state, member.kind), member.patience)
+    return max(deadline(state, member.kind), member.timeout)
 
 
 def is_late(state: State, member: Member, now: float) -> bool:
-    """Whether a replica should have answered by now."""
-    return bool(member.items) and now - member.since > patience(state, member)
+    """Whether a replica should have replied by now."""
+    return bool(member.items) and now - member.since > timeout(state, member)
 
 
 def _expected_end(state: State, member: Member, now: float) -> float:
-    """When a busy replica will answer, judged by its last pass: never if it is late, and 0 if that is not known."""
+    """When a busy replica will reply, judged by its last pass: never if it is late, and 0 if that is not known."""
     if is_late(state, member, now):
         return math.inf
     # An idle replica would first have to read a batch that this one keeps.
@@ -146,7 +152,7 @@ def _median_time(state: State, kind: Kind) -> float:
 
 def note_duration(state: State, kind: Kind, seconds: float) -> None:
     """Remember how long an item of this kind took, with the commits applied before it."""
-    state.durations[kind] = (*state.durations.get(kind, ())[-_RECENT + 1 :], seconds)
+    state.durations[kind] = (*state.durations.get(kind, ()), seconds)[-_RECENT:]
 
 
 def note_reader(state: State, name: str, item: Item) -> None:
@@ -170,8 +176,8 @@ def _next_items(state: State, name: str, now: float) -> tuple[Item, ...]:
     # A snapshot comes first: no step waits for it, so it would be left out if all replicas had passes to run.
     own = (item for item, reader in readers.items() if reader is state.members[name] or item.kind is Kind.SNAPSHOT)
     free = (item for item, reader in readers.items() if reader is None or is_late(state, reader, now))
-    found = next(own, None) or next(free, None)
-    return () if found is None else (found,)
+    item = next(own, None) or next(free, None)
+    return () if item is None else (item,)
 
 
 def _front_items(state: State, width: int) -> tuple[Item, ...]:

@@ -18,7 +18,7 @@ from itertools import combinations
 
 from zoray.methods.passes import PassResult
 from zoray.protocol.assign import discard_results, give, release
-from zoray.protocol.messages import Action, Answer, Avoid, Finish, Item, Kind, Rewind, Warn
+from zoray.protocol.messages import Action, Avoid, Finish, Item, Kind, Reply, Rewind, Warn
 from zoray.protocol.state import Phase, Result, State, Unchecked
 from zoray.protocol.tolerance import Tolerance
 
@@ -54,7 +54,7 @@ def check_passes(state: State, now: float, actions: list[Action]) -> bool:
     return state.phase is Phase.PROBING and not state.votes and state.missing == 0
 
 
-def take_vote(state: State, event: Answer) -> bool:
+def take_vote(state: State, event: Reply) -> bool:
     """Note the result of a repeated pass; returns whether the event is one."""
     if state.repeating.get(event.replica) != event.item or event.item not in state.votes:
         return False
@@ -118,18 +118,19 @@ def _ask(state: State, name: str, item: Item, now: float, actions: list[Action])
     give(state, name, (item,), now, actions)
     # No other replica can stand in for it, so it is late only by its own measure.
     member = state.members[name]
-    state.members[name] = replace(member, patience=max(member.patience, _SLOWDOWN * member.pass_seconds))
+    state.members[name] = replace(member, timeout=max(member.timeout, _SLOWDOWN * member.pass_seconds))
 
 
 def _is_repeating(state: State, name: str, item: Item) -> bool:
-    """Whether a result may still come. The kernel takes an item away from a replica that is overdue."""
+    """Whether a result may still come. The state machine takes an item away from a replica that is overdue."""
     member = state.members.get(name)
     return member is not None and item in member.items
 
 
 def _settle(state: State, item: Item, now: float, actions: list[Action]) -> None:
     """End the check of a pass, or ask one more replica."""
-    votes, tolerance = state.votes[item], state.settings.tolerance
+    votes = state.votes[item]
+    tolerance = state.settings.tolerance
     independent = _independence(state)
     pairs = ((one, other) for one, other in combinations(votes, 2) if independent(one.replica, other.replica))
     right = next((pair for pair in pairs if _agree(tolerance, *pair)), None)
@@ -145,7 +146,9 @@ def _settle(state: State, item: Item, now: float, actions: list[Action]) -> None
         names = ", ".join(_voters(votes))
         advice = "a third machine can tell which is wrong; if results are not repeatable, set check_share to 0"
         actions.append(Warn(f"replicas {names} disagree on the {item}, and no two agree: {advice}"))
-    elif wrong := [vote.replica for vote in votes if not any(_agree(tolerance, vote, other) for other in right)]:
+        return
+    wrong = [vote.replica for vote in votes if not any(_agree(tolerance, vote, other) for other in right)]
+    if wrong:
         _convict(state, item, wrong, right, actions)
     elif isinstance(right[0].payload, PassResult) and tolerance.is_telling(right[0].payload):
         state.convictions = 0

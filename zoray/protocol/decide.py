@@ -22,7 +22,8 @@ def decide(state: State, now: float, actions: list[Action]) -> None:
         return
     if not check_passes(state, now, actions):
         return
-    settings, step = state.settings, state.step
+    settings = state.settings
+    step = state.step
     payloads = (result.payload for _, result in sorted(state.results.items()))
     try:
         state.update = settings.estimator.decide(
@@ -37,14 +38,16 @@ def decide(state: State, now: float, actions: list[Action]) -> None:
         state.phase = Phase.FINISHED
         actions.append(Finish("numerics", step, error.what, error.advice))
         return
-    state.phase, state.decided = Phase.COMMITTING, now
+    state.phase = Phase.COMMITTING
+    state.decided = now
     actions.append(AppendCommit(state.update.commit))
 
 
 def committed(state: State, step: int, now: float, actions: list[Action]) -> None:
     """The commit is on disk: report the step and open the next one."""
     assert state.phase is Phase.COMMITTING and state.update is not None and step == state.step
-    commit, record = state.update.commit, _record(state, now)
+    commit = state.update.commit
+    record = _record(state, now)
     actions.append(Report(record))
     for result in state.results.values():
         state.unproven.setdefault(result.replica, step)
@@ -60,7 +63,9 @@ def committed(state: State, step: int, now: float, actions: list[Action]) -> Non
         actions.append(Warn(f"{text} ({state.skipped} in a row, {MAX_SKIPPED_STEPS} end the run)"))
     state.replay_seconds += record.apply_seconds / max(1, record.processes)
     keep_digests(state)
-    state.step, state.previous, state.method_state = step + 1, commit.hash, commit.method_state
+    state.step = step + 1
+    state.previous = commit.hash
+    state.method_state = commit.method_state
     open_step(state, now)
 
 
@@ -89,7 +94,8 @@ def close(state: State, now: float, actions: list[Action]) -> None:
 
 def give_up(state: State, actions: list[Action]) -> None:
     """End a run whose losses are not finite any more, or never were."""
-    step, skipped = state.step, state.skipped
+    step = state.step
+    skipped = state.skipped
     state.phase = Phase.FINISHED
     metric = state.settings.metric
     if metric != LOSS:
@@ -123,7 +129,7 @@ def _record(state: State, now: float) -> StepRecord:
         opened=state.opened,
         decided=state.decided,
         durable=now,
-        probe_seconds=math.fsum(each.probe_seconds for each in passes),
-        apply_seconds=math.fsum(each.apply_seconds for each in passes),
+        probe_seconds=math.fsum(result.probe_seconds for result in passes),
+        apply_seconds=math.fsum(result.apply_seconds for result in passes),
         counters=state.counters,
     )

@@ -84,13 +84,13 @@ def _majority(state: State, step: int, digests: dict[str, int]) -> list[str]:
         for name in right:
             if state.unproven.get(name, step) < step:
                 state.unproven[name] = step
-            if (member := state.members.get(name)) is not None:
-                state.members[name] = replace(member, proven=True)
+            if name in state.members:
+                state.members[name] = replace(state.members[name], proven=True)
     return right
 
 
 def _undo(state: State, step: int, wrong: list[str], right: int, actions: list[Action]) -> None:
-    """Release replicas with wrong weights, and go back to the first step that they may have spoilt."""
+    """Release replicas with wrong weights, and go back to the first step that they may have spoiled."""
     first = min((state.unproven[name] for name in wrong if name in state.unproven), default=state.step)
     if first < state.step:
         # This comes first: it must not be lost in a crash.

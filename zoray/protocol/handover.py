@@ -52,7 +52,7 @@ class Handover:
         )
 
     def with_state(self, state: State) -> Handover:
-        """With what the kernel knows now."""
+        """With what the state machine knows now."""
         awaited = (name for name in self.proven if name in state.expected)
         released = (name for name in self.replicas if name in state.machines and name not in state.members)
         return replace(
@@ -84,7 +84,8 @@ class Handover:
         state.unproven = {name: min(last, self.unproven.get(name, last)) for name in (*self.replicas, *self.unproven)}
         if self.disputed and self.step == state.step:
             state.digests = dict(self.disputed)
-            state.comparing = state.comparing_all = True
+            state.comparing = True
+            state.comparing_all = True
         state.expected = frozenset(self.replicas.keys() - {*self.joining, *self.leaving})
         if state.settings.check_share:
             unchecked = {name: Unchecked(last, nodes) for name, nodes in self.replicas.items()} | self.unchecked

@@ -15,14 +15,20 @@ from enum import Enum
 from zoray.errors import ConfigError
 from zoray.protocol.messages import Avoid
 
-_FIRST_DELAY, _LONGEST_DELAY = 1.0, 60.0
-"""Seconds before the third replica in a row is started on a machine on which two have failed; and the most."""
+_FIRST_DELAY = 1.0
+"""Seconds before the third replica in a row is started on a machine on which two have failed."""
+
+_LONGEST_DELAY = 60.0
+"""Seconds beyond which the delay does not double."""
 
 _HEALTHY_AFTER = 10.0
 """Seconds of work after which a replica shows that its machine is fine."""
 
-_MAX_FAILURES, _MAX_TRYING = 10, 180.0
-"""Failures of the oldest replica without a step in between, and seconds of trying, that end the run."""
+_MAX_FAILURES = 10
+"""Failures of the oldest replica, without a step in between, that end the run."""
+
+_MAX_TRYING = 180.0
+"""Seconds from the first of those failures before which the run does not end."""
 
 
 class ReplicaPhase(Enum):
@@ -243,7 +249,9 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
             state.seen = at
             in_use = {node: state.host(node) for place in state.replicas.values() for node in place.nodes}
             state.hosts = in_use | {view.node: view.host for view in nodes}
-            state.failing = {node: machine for node, machine in state.failing.items() if _fails(state, node, now)}
+            state.failing = {
+                node: machine for node, machine in state.failing.items() if _is_still_failing(state, node, now)
+            }
             for view in nodes:
                 if view.draining:
                     _leave(state, view.node, now, actions)
@@ -259,7 +267,9 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
         case StepCommitted():
             state.failures = 0
         case ScaleRequested(target, shards):
-            state.target, state.failures, state.failing = target, 0, {}
+            state.target = target
+            state.failures = 0
+            state.failing = {}
             state.shards = shards or state.shards
         case Avoid(machines):
             state.avoided |= frozenset(machines)
@@ -274,7 +284,7 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
     return state, tuple(actions)
 
 
-def _fails(state: Membership, node: str, now: float) -> bool:
+def _is_still_failing(state: Membership, node: str, now: float) -> bool:
     """Whether no replica that was started on a machine after its last failure has worked for a while."""
     worked = any(
         place.started >= state.failing[node].retry_at and now - place.since >= _HEALTHY_AFTER
@@ -286,7 +296,8 @@ def _fails(state: Membership, node: str, now: float) -> bool:
 
 def _leave(state: Membership, node: str, now: float, actions: list[MembershipAction]) -> None:
     """End the replicas on a machine that is about to be taken away."""
-    if names := [name for name, place in state.staying().items() if node in place.nodes]:
+    names = [name for name, place in state.staying().items() if node in place.nodes]
+    if names:
         actions.append(Note(f"machine {state.host(node)} is about to be taken away: {', '.join(names)} must leave it"))
         for name in names:
             _end(state, name, now, actions)
@@ -300,18 +311,27 @@ def _record_failure(
         # Replicas that were started before the last failure may have had the same cause, and count as one.
         if before is None or place.started >= before.retry_at:
             failures = 1 if before is None else before.failures + 1
-            delay = 0.0 if failures == 1 else min(_FIRST_DELAY * 2.0 ** min(failures - 2, 30), _LONGEST_DELAY)
+            delay = _backoff(failures)
             state.failing[node] = FailingMachine(failures, now + delay)
             if delay:
                 text = f"{failures} replicas in a row failed on machine {state.host(node)}, the last one with: {reason}"
                 actions.append(Note(f"{text}; the next one is started there in {delay:g} s"))
     if all(other.started > place.started for other in state.staying().values()):
-        state.trying_since = state.trying_since if state.failures else now
+        if not state.failures:
+            state.trying_since = now
         state.failures += 1
     if state.failures >= _MAX_FAILURES and now - state.trying_since >= _MAX_TRYING:
         state.over = True
         text = f"replicas die before they can finish a step, {state.failures} times in a row"
         actions.append(GiveUp(f"{text}; the last one with: {reason}"))
+
+
+def _backoff(failures: int) -> float:
+    """Seconds before the next replica starts on a machine on which so many have failed in a row."""
+    if failures == 1:
+        return 0.0
+    doublings = min(failures - 2, 30)  # no overflow
+    return min(_FIRST_DELAY * 2.0**doublings, _LONGEST_DELAY)
 
 
 def _approach_target(state: Membership, now: float, actions: list[MembershipAction]) -> None:

@@ -1,4 +1,4 @@
-"""What goes in and out of the kernel: work items, their results, events and actions.
+"""What goes in and out of the state machine: work items, their results, events and actions.
 
 A work item of step t runs on the weights at step t, and its result depends on nothing else. So any replica may run it,
 also twice or late.
@@ -78,7 +78,7 @@ class ReplicaLost:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class Reply:
     """A replica ran `item`."""
 
     replica: str
@@ -91,7 +91,7 @@ class Failed:
     """Running `item` raised an error; the replica itself is fine.
 
     Attributes:
-        reason: what went wrong, for people.
+        reason: what went wrong, for the user.
         advice: what to do about it, if that is known.
         fatal: the configuration is at fault, so every replica would fail alike.
     """
@@ -151,9 +151,7 @@ class RemoveReplica:
     replica: str
 
 
-Event = (
-    Answer | Tick | CommitDurable | ReplicaReady | ReplicaLost | Failed | StopRequested | RemoveReplica | Rewound
-)  # fmt: skip
+Event = Reply | Tick | CommitDurable | ReplicaReady | ReplicaLost | Failed | StopRequested | RemoveReplica | Rewound
 
 
 # Actions
@@ -189,9 +187,9 @@ class Counters:
     Attributes:
         lost: replicas that died.
         late: items given to a second replica because the first took too long.
-        overdue: assignments without any answer.
-        duplicates: second answers to one item.
-        stale: answers that came after their step, or from a replica that had been released.
+        overdue: assignments without any reply.
+        duplicates: second replies to one item.
+        stale: replies that came after their step, or from a replica that had been released.
         failed: items that raised an error.
         diverged: replicas released because their weights were wrong.
         rewinds: times that steps were computed again because of that, or because of wrong slopes.
@@ -286,3 +284,5 @@ class Finish:
 
 
 Action = Assign | AppendCommit | Rewind | Report | Release | Avoid | Warn | Finish
+
+Answer = Reply  # moved

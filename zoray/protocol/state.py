@@ -24,13 +24,13 @@ _LEAST_REPLAY = 5.0
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """What the kernel needs of the configuration. Times are in seconds.
+    """What the state machine needs of the configuration. Times are in seconds.
 
     Attributes:
         estimator: divides a step into passes, and makes its commit.
         learning_rate: of a step.
         eval_batches: pieces of one evaluation; 0: there is no evaluation.
-        snapshot_patience: a snapshot is not late before this time. Object stores can be slow.
+        snapshot_timeout: a snapshot is not late before this time. Object stores can be slow.
         keeps_batches: every step has the same batches, and a replica that has read one runs it again in no time.
         metric: what the loss stands for, in messages.
         compiles: replicas compile passes, once for each shape. That takes minutes.
@@ -44,7 +44,7 @@ class Settings:
     eval_steps: int | None = None
     eval_batches: int = 0
     save_steps: int | None = None
-    snapshot_patience: float = 0.0
+    snapshot_timeout: float = 0.0
     keeps_batches: bool = False
     metric: Metric = LOSS
     compiles: bool = False
@@ -79,7 +79,7 @@ class Member:
         draining: it was asked to leave.
         proven: its digest has agreed with another replica's since it joined.
         width: how many items it can run at the same time.
-        patience: its items are not late before this time.
+        timeout: its items are not late before this time.
         pass_seconds: how long its last pass took; 0 before the first.
     """
 
@@ -90,7 +90,7 @@ class Member:
     draining: bool = False
     proven: bool = False
     width: int = 1
-    patience: float = 0.0
+    timeout: float = 0.0
     pass_seconds: float = 0.0
 
     @property
@@ -210,14 +210,14 @@ class State:
         """Number of results that the step still waits for. Only the end of a run waits for a snapshot."""
         snapshot = Item(Kind.SNAPSHOT, self.step)
         optional = self.phase is not Phase.CLOSING and snapshot in self.work and snapshot not in self.results
-        return len(self.work) - len(self.results) - optional
+        return len(self.work) - len(self.results) - int(optional)
 
     def progress_of(self, kind: Kind) -> tuple[int, int]:
         """Items of this step and this kind that are done, and all of them."""
         return sum(item.kind is kind for item in self.results), sum(item.kind is kind for item in self.work)
 
 
-_values_of = attrgetter(*(each.name for each in fields(State)))
+_values_of = attrgetter(*(attribute.name for attribute in fields(State)))
 
 
 def initial_state(
@@ -239,7 +239,7 @@ def initial_state(
         method_state: of the last commit.
         secret: see `State`.
     """
-    state = State(settings, next_step, previous, skipped, method_state, next_step, secret=secret)
+    state = State(settings, next_step, previous, skipped, method_state, started=next_step, secret=secret)
     open_step(state, now)
     return state
 
@@ -249,7 +249,8 @@ def open_step(state: State, now: float) -> None:
 
     After the last step, and when the run is stopped, there are no passes, and every replica gives its digest.
     """
-    settings, step = state.settings, state.step
+    settings = state.settings
+    step = state.step
     closing = state.stopping or step >= settings.max_steps
     items: list[Item] = []
     if not state.stopping and settings.evaluates(step):
@@ -264,13 +265,21 @@ def open_step(state: State, now: float) -> None:
     # New replicas will start from a snapshot, so it must not be that of one replica that is wrong.
     state.comparing_all = closing or saving or _comparison_is_due(state, now)
     state.comparing = state.comparing_all or has_newcomers(state)
-    state.agreed, state.update = None, None
-    state.compared = now if state.comparing_all else state.compared
+    state.agreed = None
+    state.update = None
+    if state.comparing_all:
+        state.compared = now
     state.opened = now
-    state.queue, state.work = tuple(items), frozenset(items)
-    state.results, state.failures, state.digests = {}, {}, {}
-    state.checked, state.due = False, frozenset()
-    state.votes, state.asked, state.repeating = {}, {}, {}
+    state.queue = tuple(items)
+    state.work = frozenset(items)
+    state.results = {}
+    state.failures = {}
+    state.digests = {}
+    state.checked = False
+    state.due = frozenset()
+    state.votes = {}
+    state.asked = {}
+    state.repeating = {}
 
 
 def has_newcomers(state: State) -> bool:
@@ -280,7 +289,8 @@ def has_newcomers(state: State) -> bool:
 
 
 def _snapshot_is_due(state: State) -> bool:
-    settings, step = state.settings, state.step
+    settings = state.settings
+    step = state.step
     members = state.members.values()
     writing = any(member.kind is Kind.SNAPSHOT for member in members)
     unconfirmed = sum(not member.misses for member in members) < min(2, len(members))  # the others hang

@@ -10,8 +10,11 @@ import numpy.typing as npt
 
 from zoray.methods.passes import NO_SLOPE, PassResult, PassSketches
 
-_BY_BITS = {32: (1e-5, 0.05), 16: (1e-2, 0.3)}
-"""Rounding error of a loss, as a share of the loss or of 1, and that of a pass's slopes, as a share of their norm."""
+_LOSS_ERROR = {32: 1e-5, 16: 1e-2}
+"""Rounding error of a loss, as a share of the loss or of 1, by the bits that the model computes with."""
+
+_SLOPE_ERROR = {32: 0.05, 16: 0.3}
+"""The same of a pass's slopes, as a share of their norm."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +33,7 @@ class Tolerance:
 
     def agree(self, one: PassResult, other: PassResult) -> bool:
         """Whether both can be honest."""
-        _, share = _BY_BITS[self.bits]
+        share = _SLOPE_ERROR[self.bits]
         rounding = max(self._rounding(one), self._rounding(other))
         if not _close(np.array([one.loss]), np.array([other.loss]), 0.0, 10 * rounding):
             return False
@@ -53,15 +56,16 @@ class Tolerance:
 
     def _rounding(self, result: PassResult) -> float:
         size = abs(result.loss) if math.isfinite(result.loss) else 0.0
-        return _BY_BITS[self.bits][0] * max(1.0, size)
+        return _LOSS_ERROR[self.bits] * max(1.0, size)
 
     def _slope_rounding(self, result: PassResult, rounding: float) -> float:
         return math.sqrt(len(result.slopes)) * rounding / self.epsilon
 
     def _share(self, result: PassResult) -> float:
         """Near a loss of 0, a gradient is proportional to the loss, and has its relative error."""
-        rounding, share = _BY_BITS[self.bits]
-        return share + min(2.0, rounding / abs(result.loss)) if result.loss else 2.0
+        if not result.loss:
+            return 2.0
+        return _SLOPE_ERROR[self.bits] + min(2.0, _LOSS_ERROR[self.bits] / abs(result.loss))
 
     def _values(self, sketches: PassSketches) -> npt.NDArray[np.float64]:
         if not sketches.targets:
@@ -79,6 +83,7 @@ def _close(one: npt.NDArray[np.float64], other: npt.NDArray[np.float64], share: 
     finite = np.isfinite(one)
     if not np.array_equal(finite, np.isfinite(other)):
         return False
-    one, other = one[finite], other[finite]
+    one = one[finite]
+    other = other[finite]
     size = max(float(np.linalg.norm(one)), float(np.linalg.norm(other)))
     return float(np.linalg.norm(one - other)) <= share * size + amount

@@ -1,7 +1,7 @@
-"""Requests and answers as bytes, little endian, without padding.
+"""Requests and replies as bytes, little endian, without padding.
 
     request:  u8 kind | u32 step | u32 part | records of the commits that the replica lacks
-    answer:   u8 1 if the item failed, 2 for a backward pass, else 0 | result
+    reply:    u8 1 if the item failed, 2 for a backward pass, else 0 | result
         pass:              f32 scale, loss, noise, curvature; f16 seconds of applying commits, seconds of the pass;
                            i8 slope of each direction, in units of the scale
         backward pass:     u32 targets, bytes of scales, bytes of slopes; f32 scale of each parameter;
@@ -10,7 +10,7 @@
         snapshot, digest:  u64 digest
         failed:            u8 1 if it is fatal, else 0; reason and advice in UTF-8, with a 0 between them
 
-A pass takes 30 bytes and one for each of its directions, request and answer together.
+A pass takes 30 bytes and one for each of its directions, request and reply together.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from zoray.errors import RunError
 from zoray.evaluation import Evaluation
 from zoray.ledger.commits import HEADER_SIZE, Commit, float32, read_header
 from zoray.methods.passes import PassResult, PassSketches
-from zoray.protocol.messages import Answer, DigestValue, Failed, Item, Kind, Payload
+from zoray.protocol.messages import DigestValue, Failed, Item, Kind, Payload, Reply
 
 _ITEM = struct.Struct("<BII")
 _PASS = struct.Struct("<4f2e")
@@ -62,19 +62,20 @@ def missing_commits(records: bytes, held: int, head: bytes) -> Iterator[Commit]:
             return
         if step == held:
             commit = Commit.decode(records[at : at + length], head)
-            held, head = held + 1, commit.hash
+            held = held + 1
+            head = commit.hash
             yield commit
         at += length
 
 
-def encode_answer(answer: Answer | Failed) -> bytes:
+def encode_reply(reply: Reply | Failed) -> bytes:
     """What a replica sends back. Its name and the item are not sent: the coordinator knows whom it asked for what."""
-    if isinstance(answer, Failed):
-        texts = (text.replace("\0", " ").encode(errors="replace") for text in (answer.reason, answer.advice or ""))
-        return bytes((1, answer.fatal)) + b"\0".join(text[:_LONGEST_REASON] for text in texts)
-    match answer.payload:
+    if isinstance(reply, Failed):
+        texts = (text.replace("\0", " ").encode(errors="replace") for text in (reply.reason, reply.advice or ""))
+        return bytes((1, reply.fatal)) + b"\0".join(text[:_LONGEST_REASON] for text in texts)
+    match reply.payload:
         case PassResult(slopes, scale, loss, noise, curvature, applying, probing, sketches):
-            seconds = (min(each, _MOST_SECONDS) for each in (applying, probing))
+            seconds = (min(duration, _MOST_SECONDS) for duration in (applying, probing))
             body = _PASS.pack(*map(float32, (scale, loss, noise, curvature)), *seconds)
             body += struct.pack(f"{len(slopes)}b", *slopes)
             if sketches is not None:
@@ -87,11 +88,11 @@ def encode_answer(answer: Answer | Failed) -> bytes:
     return b"\0" + body
 
 
-def decode_answer(replica: str, item: Item, data: bytes) -> Answer | Failed:
-    """The event that the bytes stand for which `replica` has sent when asked for `item`.
+def decode_reply(replica: str, item: Item, data: bytes) -> Reply | Failed:
+    """The event for the bytes that `replica` has sent when it was asked for `item`.
 
     Raises:
-        RunError: these bytes are not an answer.
+        RunError: these bytes are not a reply.
     """
     try:
         form = data[:1]
@@ -99,12 +100,12 @@ def decode_answer(replica: str, item: Item, data: bytes) -> Answer | Failed:
             reason, advice = data[2:].decode(errors="replace").split("\0")
             return Failed(replica, item, reason, advice or None, bool(data[1]))
         if form == b"\2" and item.kind is Kind.PASS:
-            return Answer(replica, item, _decode_backward_pass(data))
+            return Reply(replica, item, _decode_backward_pass(data))
         if form != b"\0":
             raise ValueError
-        return Answer(replica, item, _decode_payload(item.kind, data[1:]))
+        return Reply(replica, item, _decode_payload(item.kind, data[1:]))
     except (struct.error, ValueError) as error:
-        what = f"{len(data)} bytes from replica {replica} are not a valid answer"
+        what = f"{len(data)} bytes from replica {replica} are not a valid reply"
         raise RunError(what, advice="run the same version of Zoray everywhere") from error
 
 
@@ -128,3 +129,7 @@ def _decode_payload(kind: Kind, body: bytes) -> Payload:
     if kind is Kind.EVAL:
         return Evaluation(*_EVALUATION.unpack(body))
     return DigestValue(*_DIGEST.unpack(body))
+
+
+encode_answer = encode_reply  # moved
+decode_answer = decode_reply  # moved

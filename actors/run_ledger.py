@@ -1,0 +1,52 @@
+"""The ledger of a run when a coordinator begins: creates it or checks it, and reads where it ends."""
+
+from __future__ import annotations
+
+from itertools import takewhile
+from typing import NamedTuple
+
+from actors.replica import HandshakeReply
+from zoray.config import RunConfig
+from zoray.identity import check_header
+from zoray.ledger.log import Ledger
+from zoray.protocol.decide import MAX_SKIPPED_STEPS
+from zoray.runs import RunFolder
+
+
+class LedgerEnd(NamedTuple):
+    """What the state machine needs of the last commits.
+
+    Attributes:
+        skipped: null commits in a row, up to the number that ends a run.
+        method_state: of the last commit.
+    """
+
+    skipped: int
+    method_state: tuple[float, ...]
+
+
+def read_end(ledger: Ledger) -> LedgerEnd:
+    """How a ledger ends."""
+    last = list(ledger.commits(max(0, ledger.next_step - MAX_SKIPPED_STEPS)))
+    skipped = list(takewhile(lambda commit: not commit.applied, reversed(last)))
+    return LedgerEnd(len(skipped), last[-1].method_state if last else ())
+
+
+def create_ledger(folder: RunFolder, first: HandshakeReply, core_file: bytes) -> Ledger:
+    """The ledger of a new run, with the header that its first replica has made."""
+    folder.write_core(core_file)
+    return Ledger.create(folder.ledger, first.header)
+
+
+def continue_ledger(
+    ledger: Ledger, folder: RunFolder, config: RunConfig, first: HandshakeReply, takeover: bool
+) -> None:
+    """Make the ledger of a run ready for its next step.
+
+    Raises:
+        ZorayError: the first replica has another model, data or configuration than the ledger.
+    """
+    check_header(ledger.header, first.identity, config, str(folder.config_path))
+    # A user who resumes has fixed the task's function, so the steps that it gave no value for are made again.
+    if config.task.functions and not takeover:
+        ledger.cut(ledger.next_step - read_end(ledger).skipped)

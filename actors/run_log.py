@@ -1,0 +1,46 @@
+"""log.txt in a run's folder: one line for each thing that happened, with date, time and level."""
+
+from __future__ import annotations
+
+import logging
+from typing import NamedTuple
+
+from zoray.runs import RunFolder
+
+
+def file_logger(folder: RunFolder, writer: str = "coordinator") -> logging.Logger:
+    """A logger that appends to the run's log."""
+    logger = logging.Logger(f"zoray.run.{folder.name}.{writer}")
+    logger.setLevel(logging.INFO)
+    handler = logging.FileHandler(folder.log)
+    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)-7s %(message)s"))
+    logger.addHandler(handler)
+    return logger
+
+
+class LogLine(NamedTuple):
+    """A line of the log, without its date and time."""
+
+    level: str
+    text: str
+
+
+class LogReader:
+    """Follows the log of a run, which another process writes."""
+
+    def __init__(self, folder: RunFolder) -> None:
+        self._path = folder.log
+        self._position = 0
+
+    def new_lines(self) -> list[LogLine]:
+        """The whole lines that were added since the last call."""
+        try:
+            with self._path.open("rb") as file:
+                file.seek(self._position)
+                added = file.read()
+        except FileNotFoundError:
+            return []
+        whole = added[: added.rfind(b"\n") + 1]
+        self._position += len(whole)
+        lines = (line.split(maxsplit=3) for line in whole.decode(errors="replace").splitlines())
+        return [LogLine(level=fields[2], text=fields[3]) for fields in lines if len(fields) == 4]

@@ -1,0 +1,40 @@
+"""The settings of the state machine, from a run's configuration and the header of its ledger."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from zoray.config import RunConfig
+from zoray.estimators import make_estimator
+from zoray.protocol.state import Settings
+from zoray.protocol.tolerance import Tolerance
+from zoray.stores import is_uri
+
+_STORE_TIMEOUT = 3600.0
+"""Seconds for a snapshot on an object store, which may be slow. One that does not reply at all is noticed earlier."""
+
+
+def settings(config: RunConfig, eval_batches: int, header: Mapping[str, Any]) -> Settings:
+    """What the state machine needs to know of a run, whose evaluations have `eval_batches` batches."""
+    return Settings(
+        max_steps=config.max_steps,
+        estimator=make_estimator(config).for_ledger(header),
+        learning_rate=config.rate_at,
+        weight_decay=config.weight_decay,
+        eval_steps=config.eval_steps,
+        eval_batches=eval_batches,
+        save_steps=config.save_steps,
+        snapshot_timeout=_STORE_TIMEOUT if is_uri(config.snapshot_dir or "") else 0.0,
+        keeps_batches=config.trainable_rule.is_linear_probe,
+        metric=config.task.metric,
+        compiles=config.compiled,
+        check_share=config.checked_share,
+        tolerance=tolerance(config, header),
+    )
+
+
+def tolerance(config: RunConfig, header: Mapping[str, Any]) -> Tolerance:
+    """How far two honest results of one of the run's passes may differ."""
+    bits = 32 if config.dtype == "float32" and config.quantization is None else 16
+    return Tolerance(bits, config.epsilon, tuple(left * right for left, right, _ in header.get("sketches", ())))

@@ -1,0 +1,29 @@
+"""How commands print: plain text, sizes and durations."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+from rich.console import Console
+
+
+def plain_console(*, stderr: bool = False) -> Console:
+    """A console that prints text as it is: no colors for numbers, no line breaks of its own."""
+    console = Console(stderr=stderr, highlight=False, soft_wrap=True, markup=False)
+    if not console.is_terminal:
+        console.width = 200  # tables in a file or a pipe are not cut
+    return console
+
+
+def size(count: float) -> str:
+    """A number of bytes, as in 1.5 MiB."""
+    for unit in ("B", "KiB", "MiB"):
+        if count < 1024:
+            return f"{count:.0f} B" if unit == "B" else f"{count:.1f} {unit}"
+        count /= 1024
+    return f"{count:.1f} GiB"
+
+
+def clock(seconds: float) -> str:
+    """Hours, minutes and seconds."""
+    return str(timedelta(seconds=round(seconds)))

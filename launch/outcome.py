@@ -1,0 +1,64 @@
+"""What a run has learned, in words: its scores before and after."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import fields
+from statistics import fmean, stdev
+
+from zoray.evaluation import LOSS, Evaluation, Metric
+from zoray.runs import RunFolder
+
+
+def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
+    """What training has achieved up to a step, in words: the held-out scores after and before."""
+    evaluations = {
+        int(row["step"]): Evaluation(*(row[field.name] for field in fields(Evaluation)))
+        for row in folder.rows("evaluations")
+    }
+    if not evaluations:
+        return _training_loss(folder, metric)
+    first = evaluations[min(evaluations)]
+    last = evaluations[max(evaluations)]
+    when = f"after {max(evaluations)} steps" if max(evaluations) else "before the first step"
+    if first is last:
+        lines = [f"held-out {last.text(metric)} {when}, on {last.count} examples"]
+    else:
+        before = f"{metric.value(first.loss):.4f} before"
+        lines = [f"held-out {metric.text(last.loss)} {when}, {before}: {_change(first, last, metric)}"]
+        for name, form in (("accuracy", ".1%"), ("score", ".4f")):
+            new_score = getattr(last, name)
+            old_score = getattr(first, name)
+            if new_score or old_score:
+                text = f"held-out {name} {new_score:{form}} {when}, {old_score:{form}} before, on {last.count} examples"
+                lines.insert(0, text)
+    if max(evaluations) < step:
+        lines.append(f"not evaluated after {step} steps: `zoray eval {folder.reference}` does it")
+    return lines
+
+
+def _change(first: Evaluation, last: Evaluation, metric: Metric) -> str:
+    """By how much the metric has changed, with the standard error of differences on equal batches."""
+    # Resumed with other held-out data, it has other batches; and a batch whose scores all failed has no loss.
+    same = len(first.part_losses) == len(last.part_losses)
+    falls = [before - after for before, after in zip(first.part_losses, last.part_losses, strict=False)]
+    falls = [fall for fall in falls if same and math.isfinite(fall)]
+    fall = first.loss - last.loss
+    way = "lower" if (fall >= 0) == (metric.sign > 0) else "higher"
+    if len(falls) < 2:
+        return f"{abs(fall):.4f} {way}"
+    error = stdev(falls) / math.sqrt(len(falls))
+    chance = ", which may be chance" if abs(fall) < 2 * error else ""
+    return f"{abs(fall):.4f} ± {error:.4f} {way}{chance}"
+
+
+def _training_loss(folder: RunFolder, metric: Metric) -> list[str]:
+    losses = [row["loss"] for row in folder.rows("steps") if math.isfinite(row["loss"])]
+    if not losses:
+        return []
+    if len(losses) < 20:
+        return [f"training {metric.text(losses[-1])} in the last step; no held-out data"]
+    last = fmean(losses[-10:])
+    first = fmean(losses[:10])
+    early = metric.value(first)
+    return [f"training {metric.text(last)} in the last 10 steps, {early:.4f} in the first 10; no held-out data"]
