@@ -1,38 +1,53 @@
-# The image of head, workers and submitter: Zoray, Ray and everything pinned in constraints.txt. From the root of the tree:
+# The image of all pods: Zoray, Ray and the versions of constraints.txt. From the root of the tree:
 #   docker build -f k8s/Dockerfile -t zoray:0.2.0 .
-# Without GPUs, a few gigabytes smaller:
-#   docker build -f k8s/Dockerfile -t zoray:0.2.0 --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cpu .
-FROM python:3.11-slim-bookworm
+#
+# PyPI's torch is built for CUDA 13, which needs NVIDIA driver 580 or later on the nodes. For other builds:
+#   --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu126   older drivers
+#   --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cpu     no GPUs, and a few gigabytes smaller
+# `--target zoray` leaves out the model and the data of k8s/overlays/cpu (270 MB).
 
-# KubeRay starts Ray by bash, and asks Rays before 2.53 for their health by wget.
+# Any Debian with `python` 3.11 or later and its `pip`.
+ARG BASE=python:3.11-slim-bookworm
+
+
+# The dependencies as a list, so that other changes of pyproject.toml do not install them again.
+FROM $BASE AS requirements
+ARG EXTRAS=datasets,zero3,quantized,s3,gs,tensorboard,mlflow,wandb
+COPY pyproject.toml /
+RUN python -c "import sys, tomllib; \
+project = tomllib.load(open('/pyproject.toml', 'rb'))['project']; \
+extras = [project['optional-dependencies'][name] for name in sys.argv[1].split(',') if name]; \
+print(*sum(extras, project['dependencies']), sep='\n')" "$EXTRAS" > /requirements.txt
+
+
+FROM $BASE AS zoray
+
 # Triton needs a C compiler to make the kernels of GPUs.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends gcc libc6-dev wget \
+    && apt-get install --yes --no-install-recommends gcc libc6-dev \
     && rm -rf /var/lib/apt/lists/* \
     && useradd --uid 1000 --create-home zoray
 
-# GKE puts the driver of its GPUs there.
-ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64
-ENV PYTHONUNBUFFERED=1 PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
-WORKDIR /opt/zoray
-
-# In a layer of its own: only a change of the dependencies downloads them again.
+# A pod cannot write bytecode, and each of its processes would compile what it imports. So it is compiled here, also the
+# standard library, which Docker's Python images ship without bytecode. A few files are not Python 3, and may fail.
 ARG TORCH_INDEX=
-COPY constraints.txt ./
-RUN PIP_EXTRA_INDEX_URL=$TORCH_INDEX pip install --constraint constraints.txt "ray[default]" torch transformers peft accelerate
+COPY --from=requirements /requirements.txt /opt/zoray/
+COPY constraints.txt /opt/zoray/
+RUN pip install --no-cache-dir --no-compile ${TORCH_INDEX:+--extra-index-url "$TORCH_INDEX"} \
+        --constraint /opt/zoray/constraints.txt --requirement /opt/zoray/requirements.txt setuptools \
+    && (python -m compileall -qq -j 0 -x '/tests?/' /usr/local/lib || true)
 
-COPY pyproject.toml README.md LICENSE ./
-COPY zoray zoray
-COPY actors actors
-COPY launch launch
-# launch/ has links to it.
-COPY k8s k8s
-RUN PIP_EXTRA_INDEX_URL=$TORCH_INDEX pip install --constraint constraints.txt \
-    ".[datasets,zero3,quantized,s3,gs,tensorboard,mlflow,wandb]"
+COPY . /opt/zoray
+RUN pip install --no-cache-dir --no-deps --no-build-isolation /opt/zoray && rm -rf /opt/zoray/build
+
+# GKE puts the driver of its GPUs there.
+ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64 PYTHONUNBUFFERED=1
+# By number, for runAsNonRoot to see that it is not root.
+USER 1000:1000
+
 
 # The first run of k8s/overlays/cpu needs nothing but what is here.
-COPY configs configs
-RUN python configs/quickstart/prepare.py && chmod -R a+rX configs
-
-# By number, for runAsNonRoot to see that it is not root.
+FROM zoray
+USER root
+RUN python /opt/zoray/configs/quickstart/prepare.py && chmod -R a+rX /opt/zoray/configs
 USER 1000:1000
