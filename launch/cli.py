@@ -21,9 +21,8 @@ from launch.cluster_commands import (
     Runs,
     Step,
     WorkingDir,
+    add_commands,
     logs,
-    render,
-    submit,
 )
 from zoray import __version__
 from zoray.errors import ZorayError
@@ -366,8 +365,7 @@ def plan(
     launch.plan.plan(config, overrides or [], device_memory, host_memory, devices_per_machine, as_json)
 
 
-for command in (submit, logs, render):
-    app.command()(command)
+add_commands(app)
 
 
 if __name__ == "__main__":

@@ -1,37 +1,33 @@
-"""`zoray render`: a run as a KubeRay job, filled into `k8s/base/run/rayjob.yaml`, which explains its fields."""
+"""`zoray render`: a run as Kubernetes objects, filled into `k8s/base/run/rayjob.yaml`, which explains its fields."""
 
 from __future__ import annotations
 
-import math
 import re
+import shlex
 import sys
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any
 
-import yaml
-
+from launch.kubernetes.options import check_options
+from launch.kubernetes.plain import plain_objects
+from launch.kubernetes.sizing import size_workers, worker_memory
+from launch.kubernetes.spot import avoid_spot, prefer_spot
+from launch.kubernetes.templates import (
+    METRICS_PORT,
+    VOLUME,
+    Object,
+    container,
+    head_group,
+    read_ray_job,
+    read_template,
+    to_yaml,
+    worker_group,
+)
+from launch.local_files import local_files, with_cluster_paths
+from launch.local_files import paths_relative_to as paths_relative_to  # moved
 from zoray.config import RunConfig, dump, load
-from zoray.errors import ConfigError, ModelError
+from zoray.errors import ConfigError
 from zoray.runs import new_name
-from zoray.stores import exists
-
-TEMPLATE = Path(__file__).with_name("rayjob.yaml")
-METRICS_PORT = 9464
-UNKNOWN_MEMORY = "8Gi"
-GPU = "nvidia.com/gpu"
-SPOT_LABELS = {
-    "cloud.google.com/gke-spot": "true",
-    "eks.amazonaws.com/capacityType": "SPOT",
-    "karpenter.sh/capacity-type": "spot",
-    "kubernetes.azure.com/scalesetpriority": "spot",
-}
-OPTION_FORMATS = {
-    "--image": (r"(?![/:])[^\s\\]*[^\s\\/:]", "set --image or ZORAY_IMAGE to a name such as registry.example/zoray:1"),
-    "--storage-claim": (r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?", "write a name that `kubectl get pvc` lists"),
-    "--memory": (r"\d*\.?\d+(k|Ki|[MGT]i?)", "write a number and a unit, such as 16Gi or 2500Mi"),
-}
-"""The pattern that an option must match, and the advice if it does not."""
 
 
 def render(
@@ -46,80 +42,42 @@ def render(
     queue: str | None,
     auth: bool,
     retries: int,
-    ttl: int,
+    ttl: int | None,
     pods_per_replica: int = 1,
+    plain: bool = False,
+    network_policy: bool = True,
 ) -> None:
-    """Print a ConfigMap with the configuration and the RayJob that runs it.
+    """Print a ConfigMap with the configuration, a network policy, and the RayJob or the plain objects that run it.
 
     `zoray render --help` describes the arguments. The image must have the version of Ray that is installed here.
 
     Raises:
-        ConfigError: an option or the configuration is wrong, or run_name cannot name a RayJob.
+        ConfigError: an option or the configuration is wrong, or run_name cannot name Kubernetes objects.
     """
-    check_options({"--image": image, "--storage-claim": claim, "--memory": memory or None})
-    config = load(config_path, overrides)
-    name = job_name(config, Path(config_path).stem)
-    if re.search("[$`]", config.output_dir):
-        # KubeRay puts the job's metadata into a shell command, in double quotes, and escapes neither.
-        what = f"KubeRay's shell would expand {config.output_dir!r}."
-        raise ConfigError(what, where="output_dir", advice="name a folder without $ and `")
-    if config.memory.shards % pods_per_replica:
-        what = f"A replica's {config.memory.shards} shards cannot be divided among {pods_per_replica} pods."
-        raise ConfigError(what, where="--pods-per-replica", advice="give a number that divides memory.shards")
-    memory = memory or worker_memory(config, pods_per_replica)
-    for folder in (Path(config_path).resolve().parent, Path.cwd()):
-        config = paths_relative_to(folder, config)
-    config = config.model_copy(update={"run_name": name, "metrics_port": METRICS_PORT})
+    check_options({"--image": image, "--namespace": namespace, "--storage-claim": claim, "--memory": memory or None})
+    local = load(config_path, overrides)
+    _check_combination(local, plain, queue, pods_per_replica)
+    name = job_name(local, Path(config_path).stem)
+    config = with_cluster_paths(local, config_path).model_copy(update={"run_name": name, "metrics_port": METRICS_PORT})
 
-    text = TEMPLATE.read_text().replace("first-run", name).replace("claimName: zoray", f"claimName: {claim!r}")
-    text = re.sub("image: .*", f"image: {image!r}", text)
-    job = yaml.safe_load(text)
-    spec, cluster = job["spec"], job["spec"]["rayClusterSpec"]
-    spec |= {"backoffLimit": retries, "ttlSecondsAfterFinished": ttl}
-    spec["metadata"]["zoray_run"] = f"{config.output_dir}/{name}"
-    cluster["rayVersion"] = version("ray")
-    (group,) = cluster["workerGroupSpecs"]
-    size_workers(group, config, memory, pods_per_replica)
-    if spot:
-        prefer_spot(group["template"]["spec"])
-        avoid_spot(cluster["headGroupSpec"]["template"]["spec"])
-    if auth:
-        cluster["authOptions"] = {"mode": "token"}
-    if queue:
-        # Kueue admits a fixed number of pods.
-        job["metadata"]["labels"] = {**job["metadata"]["labels"], "kueue.x-k8s.io/queue-name": queue}
-        spec["suspend"], cluster["enableInTreeAutoscaling"] = True, False
-        del cluster["autoscalerOptions"]
-        group["replicas"] = group["minReplicas"] = group["maxReplicas"]
-    job["metadata"]["namespace"] = namespace
-    config_map = {
-        "apiVersion": "v1",
-        "kind": "ConfigMap",
-        "metadata": {"name": name, "namespace": namespace},
-        "data": {"run.yaml": dump(config)},
-    }
-    print(yaml.dump_all([config_map, job], Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=120), end="")
-    if not config.gpus_per_replica:
-        print("note: the replicas use processors; add gpus_per_replica=1 for GPUs", file=sys.stderr)
-    if config.replicas > (passes := len(config.passes)):
-        advice = config.estimator_rule.more_passes
-        print(f"note: only {passes} of {config.replicas} replicas work at a time: {advice}", file=sys.stderr)
-    modules = [f"{each.partition(':')[0].replace('.', '/')}.py" for each in config.functions]
-    own = [module for module in modules if not module.startswith("zoray/")]
-    for path in (*config.files, *own):
-        if any(exists(place / path) for place in (Path(config_path).parent, Path.cwd())):
-            where = f"must be on the cluster's volume, as {Path('/zoray', path)}"
-            if Path(path).is_absolute() and not Path(path).is_relative_to("/zoray"):
-                where = "is only on this machine: move it beside the configuration, and render again"
-            print(f"note: {path} {where}", file=sys.stderr)
-
-
-def check_options(given: dict[str, str | None]) -> None:
-    """Raise a ConfigError for a value in the wrong format. Kubernetes would accept `16` as 16 bytes of memory."""
-    for option, value in given.items():
-        pattern, advice = OPTION_FORMATS[option]
-        if value is not None and not re.fullmatch(pattern, value):
-            raise ConfigError(f"{value!r} has the wrong format.", where=option, advice=advice)
+    job = read_ray_job(name, image, claim)
+    labels = dict(job["metadata"]["labels"])
+    _fill_pods(job, config, memory or worker_memory(local, pods_per_replica), pods_per_replica, spot)
+    objects = [_config_map(name, config)]
+    if network_policy:
+        objects += read_template("network-policy.yaml", name)
+    if plain:
+        objects += plain_objects(job, auth=auth, retries=retries, ttl=ttl, pods_per_replica=pods_per_replica)
+    else:
+        _fill_ray_job(job, config, auth, retries, ttl)
+        if queue:
+            _put_in_queue(job, queue)
+        objects.append(job)
+    for described in objects:
+        described["metadata"]["namespace"] = namespace
+        described["metadata"].setdefault("labels", labels)
+    print(to_yaml(objects), end="")
+    _print_notes(local, config_path, overrides)
 
 
 def job_name(config: RunConfig, stem: str) -> str:
@@ -131,99 +89,77 @@ def job_name(config: RunConfig, stem: str) -> str:
     name = new_name(config, re.sub("[^a-z0-9]+", "-", stem.lower())[:40])
     if not re.fullmatch("[a-z]([-a-z0-9]{0,45}[a-z0-9])?", name):
         raise ConfigError(
-            f"{name!r} cannot be the name of a RayJob.",
+            f"{name!r} cannot name Kubernetes objects.",
             where="run_name",
             advice="use at most 47 lower-case letters, digits and '-', beginning with a letter",
         )
     return name
 
 
-def paths_relative_to(folder: Path, config: RunConfig) -> RunConfig:
-    """The configuration with the paths of model, data and functions inside `folder` relative to it."""
-
-    def moved(path: str | None) -> str | None:
-        return str(Path(path).relative_to(folder)) if path and Path(path).is_relative_to(folder) else path
-
-    paths = {key: moved(getattr(config.task, key)) for key in ("train", "eval", "functions_dir")}
-    task = config.task.model_copy(update=paths)
-    if config.trainable_rule.files:
-        ((name, settings),) = vars(config.trainable).items()
-        section = type(config.trainable)(**{name: settings.model_copy(update={"file": moved(settings.file)})})
-        config = config.model_copy(update={"trainable": section})
-    return config.model_copy(update={"model": moved(config.model), "task": task})
+def _check_combination(config: RunConfig, plain: bool, queue: str | None, pods_per_replica: int) -> None:
+    if not plain and re.search("[$`]", config.output_dir):
+        # KubeRay puts the job's metadata into a shell command, in double quotes, and escapes neither.
+        what = f"KubeRay's shell would expand {config.output_dir!r}."
+        raise ConfigError(what, where="output_dir", advice="name a folder without $ and `")
+    if plain and queue:
+        what = "Kueue would admit the head and the workers of a plain run separately."
+        raise ConfigError(what, where="--queue", advice="leave out --plain or --queue")
+    if config.memory.shards % pods_per_replica:
+        what = f"A replica's {config.memory.shards} shards cannot be divided among {pods_per_replica} pods."
+        raise ConfigError(what, where="--pods-per-replica", advice="give a number that divides memory.shards")
 
 
-def replicas_per_pod(config: RunConfig) -> int:
-    """One, or as many as share a GPU: a pod has whole GPUs."""
-    gpus = config.needs["GPU"]
-    return int(1 / gpus + 1e-9) if 0 < gpus < 1 else 1
+def _config_map(name: str, config: RunConfig) -> Object:
+    data = {"run.yaml": dump(config), "ray_bootstrap_config.yaml": "{}"}
+    return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data}
 
 
-def worker_memory(config: RunConfig, pods_per_replica: int = 1) -> str:
-    """Memory of a worker pod, with 20 % and 1 GiB to spare: for errors of the estimate and for Ray's own processes."""
-    from zoray.planning import host_bytes
-
-    try:
-        need = 1.2 * replicas_per_pod(config) * host_bytes(config) / pods_per_replica
-    except ModelError as error:
-        print(
-            f"note: --memory is {UNKNOWN_MEMORY}, because the model cannot be read here: {error.what}", file=sys.stderr
-        )
-        return UNKNOWN_MEMORY
-    return f"{math.ceil(need / 2**20) + 1024}Mi"
+def _fill_pods(job: Object, config: RunConfig, memory: str, pods_per_replica: int, spot: bool) -> None:
+    """Fill in the pod templates, which the RayJob and the plain objects share."""
+    workers = worker_group(job)
+    size_workers(workers, config, memory, pods_per_replica)
+    if config.coordinator_node == "worker":
+        container(workers["template"])["ports"] = [{"name": "zoray-metrics", "containerPort": METRICS_PORT}]
+    if spot:
+        prefer_spot(workers["template"]["spec"])
+        avoid_spot(head_group(job)["template"]["spec"])
 
 
-def size_workers(group: dict[str, Any], config: RunConfig, memory: str, pods_per_replica: int = 1) -> None:
-    """Let the worker group grow to all replicas, and give each pod what its replicas, or its shards of one, need."""
-    share = replicas_per_pod(config) if pods_per_replica == 1 else 1
-    gpus = math.ceil(config.needs["GPU"] / pods_per_replica)
-    cpus = share * int(config.needs["CPU"]) // pods_per_replica
-    group["maxReplicas"] = math.ceil(config.replicas / share) * pods_per_replica
-    group["rayStartParams"]["num-cpus"] = str(cpus)
-    amounts = {"cpu": str(cpus), "memory": memory}
-    pod = group["template"]["spec"]
-    if gpus:
-        group["rayStartParams"]["num-gpus"] = amounts[GPU] = str(gpus)
-        pod["tolerations"] = [tolerate(GPU)]
-    # One processor more for Ray's own processes.
-    pod["containers"][0]["resources"] = {"requests": amounts, "limits": {**amounts, "cpu": str(cpus + 1)}}
+def _fill_ray_job(job: Object, config: RunConfig, auth: bool, retries: int, ttl: int | None) -> None:
+    spec = job["spec"]
+    spec["backoffLimit"] = retries
+    if ttl is not None:
+        spec["ttlSecondsAfterFinished"] = ttl
+    spec["metadata"]["zoray_run"] = f"{config.output_dir}/{config.run_name}"
+    spec["rayClusterSpec"]["rayVersion"] = version("ray")
+    if not auth:
+        del spec["rayClusterSpec"]["authOptions"]
 
 
-def prefer_spot(pod: dict[str, Any]) -> None:
-    """Let a pod run on the spot machines of GKE, EKS, Karpenter and AKS, and prefer them."""
-    pod["tolerations"] = [*pod.get("tolerations", []), *map(tolerate, SPOT_LABELS)]
-    pod["affinity"] = {
-        "nodeAffinity": {
-            "preferredDuringSchedulingIgnoredDuringExecution": [
-                {"weight": 100, "preference": {"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]}}
-                for key, value in SPOT_LABELS.items()
-            ]
-        }
-    }
+def _put_in_queue(job: Object, queue: str) -> None:
+    """Let Kueue admit the job. It admits a fixed number of pods, so there is no autoscaler."""
+    job["metadata"]["labels"]["kueue.x-k8s.io/queue-name"] = queue
+    job["spec"]["suspend"] = True
+    cluster = job["spec"]["rayClusterSpec"]
+    cluster["enableInTreeAutoscaling"] = False
+    del cluster["autoscalerOptions"]
+    workers = worker_group(job)
+    workers["replicas"] = workers["minReplicas"] = workers["maxReplicas"]
 
 
-def avoid_spot(pod: dict[str, Any]) -> None:
-    """Keep a pod off the spot machines."""
-    others = [{"key": key, "operator": "NotIn", "values": [value]} for key, value in SPOT_LABELS.items()]
-    needed = {"nodeSelectorTerms": [{"matchExpressions": others}]}
-    pod["affinity"] = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": needed}}
-
-
-def tolerate(taint: str) -> dict[str, str]:
-    """Lets a pod run on machines with this taint."""
-    return {"key": taint, "operator": "Exists", "effect": "NoSchedule"}
-
-
-class _Dumper(yaml.SafeDumper):
-    def ignore_aliases(self, data: Any) -> bool:
-        """Write repeated parts out."""
-        return True
-
-
-def _text(dumper: _Dumper, text: str) -> yaml.Node:
-    # PyYAML leaves `y` and `1e3` unquoted, and kubectl would read them as a truth value and a number.
-    quote = "'" if re.fullmatch(r"[yYnN]|\d[-\d.eE]*", text) else None
-    return dumper.represent_scalar("tag:yaml.org,2002:str", text, style="|" if "\n" in text else quote)
-
-
-_Dumper.add_representer(str, _text)
+def _print_notes(config: RunConfig, config_path: str, overrides: list[str]) -> None:
+    notes = []
+    if not config.gpus_per_replica:
+        notes.append("the replicas use CPUs; add gpus_per_replica=1 for GPUs")
+    passes = len(config.passes)
+    if config.replicas > passes:
+        notes.append(f"only {passes} of {config.replicas} replicas work at a time: {config.estimator_rule.more_passes}")
+    files = local_files(config, config_path)
+    outside = [path for path in files if not (VOLUME / path).is_relative_to(VOLUME)]
+    for path in outside:
+        notes.append(f"{path} is only on this machine: move it beside the configuration, and render again")
+    if files and not outside:
+        upload = shlex.join(["zoray", "upload", config_path, *overrides])
+        notes.append(f"the cluster's volume must have {', '.join(files)}; `{upload}` copies them")
+    for note in notes:
+        print(f"note: {note}", file=sys.stderr)

@@ -14,7 +14,7 @@ from pathlib import Path, PurePath
 from typing import Any
 
 from launch.job_server import ENDED, FOLDER_KEY, JobServer, print_output
-from launch.render import paths_relative_to
+from launch.local_files import paths_relative_to
 from zoray.config import RunConfig, load
 from zoray.errors import RunError
 from zoray.runs import new_name
@@ -41,7 +41,8 @@ def submit(
     server = JobServer(address)
     config = load(config_path, overrides)
     name = new_name(config, Path(config_path).stem)
-    if name in (runs := server.runs()) and runs[name]["status"] != "FAILED":
+    runs = server.runs()
+    if name in runs and runs[name]["status"] != "FAILED":
         raise RunError(f"The cluster has a run {name} already.", where=server.address, advice="choose another run_name")
     config = config.model_copy(update={"run_name": name})
     if working_dir is not None:
@@ -89,8 +90,8 @@ def resume(
         ResourceError, SystemExit: as `submit`.
     """
     server = JobServer(address)
-    runs = server.runs()
-    if (job := runs.get(PurePath(run).name)) and job["status"] not in ENDED:
+    job = server.runs().get(PurePath(run).name)
+    if job and job["status"] not in ENDED:
         raise RunError(
             f"The run {run} is in progress.", where=server.address, advice=f"stop it with `zoray stop {run}`"
         )

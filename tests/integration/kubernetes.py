@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 VERSION = "1.34"
-PATIENCE = 120
+TIMEOUT = 120
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class Kubectl:
 
     def attempt(self, *words: str | Path, stdin: str = "") -> subprocess.CompletedProcess[str]:
         """Run a command that may fail."""
-        return subprocess.run([*self.command, *words], input=stdin, capture_output=True, text=True, timeout=PATIENCE)
+        return subprocess.run([*self.command, *words], input=stdin, capture_output=True, text=True, timeout=TIMEOUT)
 
     def __call__(self, *words: str | Path, stdin: str = "") -> str:
         """The output of a command that must succeed without a warning."""
@@ -37,7 +37,7 @@ class Kubectl:
 
     def retry(self, *words: str) -> None:
         """Run a command until it succeeds."""
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT
         while (done := self.attempt(*words)).returncode:
             assert time.monotonic() < deadline, done.stderr
             time.sleep(0.2)
@@ -61,7 +61,8 @@ def install() -> Path:
 @contextmanager
 def api_server(folder: Path) -> Iterator[Kubectl]:
     """Run the API server and its database, etcd, with their files in `folder`."""
-    programs, token = install(), secrets.token_hex()
+    programs = install()
+    token = secrets.token_hex()
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     (folder / "tokens").write_text(f"{token},admin,1,system:masters\n")

@@ -1,4 +1,7 @@
-"""A real Kubernetes API server accepts k8s/ and what `zoray render` prints, and the pods that they describe."""
+"""A real Kubernetes API server accepts the RayJobs of k8s/ and of `zoray render`, and the pods that they describe.
+
+tests/kubernetes runs such pods, and the plain form.
+"""
 
 from __future__ import annotations
 
@@ -16,22 +19,24 @@ from tests.integration.kubernetes import Kubectl, api_server
 
 ROOT = Path(__file__).resolve().parents[2]
 K8S = ROOT / "k8s"
-CRDS = Path(os.environ.get("ZORAY_CRDS") or ROOT.parent / "shared" / "crds")
-"""The custom resource definitions of KubeRay and of the Prometheus operator."""
+CRDS = os.environ.get("ZORAY_CRDS", "")
+HAS_CRDS = os.path.isdir(CRDS)
+NO_CRDS = (
+    "set ZORAY_CRDS to a folder with the definitions of RayJob, PodMonitor and PrometheusRule. No package has them: "
+    "they are in the repositories of KubeRay and of the Prometheus operator (k8s/README.md, 'Tests')"
+)
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.timeout(600),
-    pytest.mark.skipif(not CRDS.is_dir(), reason=f"no folder {CRDS}: set ZORAY_CRDS"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+needs_crds = pytest.mark.skipif(not HAS_CRDS, reason=NO_CRDS)
 
 
 @pytest.fixture(scope="module")
 def kubectl(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubectl]:
     """A server with the namespace `zoray`, which warns of every pod that is below the strictest security level."""
     with api_server(tmp_path_factory.mktemp("kubernetes")) as kubectl:
-        kubectl("create", "-f", CRDS)
-        kubectl.retry("get", "rayjobs,podmonitors,prometheusrules")
+        if HAS_CRDS:
+            kubectl("create", "-f", CRDS)
+            kubectl.retry("get", "rayjobs,podmonitors,prometheusrules")
         kubectl("apply", "-f", K8S / "base" / "cluster" / "namespace.yaml")
         yield kubectl
 
@@ -51,31 +56,33 @@ def dry_run(kubectl: Kubectl, manifest: str) -> Any:
 def accepted_kinds(kubectl: Kubectl, manifest: str) -> list[str]:
     """The sorted kinds of the objects. Pod templates are also submitted as pods, to be checked in full."""
     objects = dry_run(kubectl, manifest)["items"]
-    for spec in [each["spec"] for each in objects if each["kind"] == "RayJob"]:
+    for spec in [job["spec"] for job in objects if job["kind"] == "RayJob"]:
         groups = [spec["rayClusterSpec"]["headGroupSpec"], *spec["rayClusterSpec"]["workerGroupSpecs"]]
         for template in (spec["submitterPodTemplate"], *(group["template"] for group in groups)):
             template["metadata"]["name"] = "pod"
             objects.append(dry_run(kubectl, json.dumps({"apiVersion": "v1", "kind": "Pod", **template})))
-    return sorted(each["kind"] for each in objects)
+    return sorted(accepted["kind"] for accepted in objects)
 
 
+@needs_crds
 @pytest.mark.parametrize(
     "options",
     [
-        "gpus_per_replica=0.5 --spot --auth",
-        "gpus_per_replica=1 --queue team --image registry:5000/zoray:a --ttl 0",
+        "gpus_per_replica=0.5 --spot",
+        "gpus_per_replica=1 --queue team --image registry:5000/zoray:a --ttl 0 --no-auth",
         "run_name=y --storage-claim 2024 --queue 1e3",  # texts that look like a truth value and numbers
     ],
 )
 def test_a_rendered_job_is_accepted(kubectl: Kubectl, options: str) -> None:
-    assert accepted_kinds(kubectl, render(*options.split())) == ["ConfigMap", "Pod", "Pod", "Pod", "RayJob"]
+    assert accepted_kinds(kubectl, render(*options.split())) == ["ConfigMap", "NetworkPolicy", *["Pod"] * 3, "RayJob"]
 
 
+@needs_crds
 @pytest.mark.parametrize(
     ("folder", "kinds"),
     [
         ("base/cluster", "Namespace PersistentVolumeClaim"),
-        ("overlays/cpu", "ConfigMap Namespace PersistentVolumeClaim Pod Pod Pod RayJob"),
+        ("overlays/cpu", "ConfigMap Namespace NetworkPolicy PersistentVolumeClaim Pod Pod Pod RayJob"),
         ("monitoring", "ConfigMap PodMonitor PrometheusRule"),
     ],
 )
@@ -83,10 +90,15 @@ def test_a_folder_is_accepted(kubectl: Kubectl, folder: str, kinds: str) -> None
     assert accepted_kinds(kubectl, kubectl("kustomize", K8S / folder)) == kinds.split()
 
 
-def test_the_network_policy_is_accepted(kubectl: Kubectl) -> None:
-    assert dry_run(kubectl, (K8S / "network-policy.yaml").read_text())["kind"] == "NetworkPolicy"
+@pytest.mark.parametrize(
+    "options", ["gpus_per_replica=0.5 --spot --ttl 0", "run_name=y --storage-claim 2024 --no-auth"]
+)
+def test_the_plain_form_is_accepted(kubectl: Kubectl, options: str) -> None:
+    kinds = "ConfigMap Deployment Job NetworkPolicy Role RoleBinding Service ServiceAccount"
+    assert accepted_kinds(kubectl, render("--plain", *options.split())) == kinds.split()
 
 
+@needs_crds
 @pytest.mark.parametrize(
     ("right", "wrong", "complaint"),
     [

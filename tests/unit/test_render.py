@@ -33,12 +33,22 @@ def write(tmp_path: Path) -> Write:
     return make
 
 
+def objects(*words: str) -> dict[str, Any]:
+    """What `zoray render` prints, by kind."""
+    done = CliRunner().invoke(app, ["render", *words], catch_exceptions=False)
+    return {described["kind"]: described for described in yaml.safe_load_all(done.stdout)}
+
+
 def render(*words: str) -> tuple[dict[str, Any], dict[str, Any]]:
     """The RayJob and the configuration inside the ConfigMap."""
-    done = CliRunner().invoke(app, ["render", *words], catch_exceptions=False)
-    config_map, job = yaml.safe_load_all(done.stdout)
-    assert config_map["metadata"] == {key: job["metadata"][key] for key in ("name", "namespace")}
-    return job, yaml.safe_load(config_map["data"]["run.yaml"])
+    rendered = objects(*words)
+    assert list(rendered) == ["ConfigMap", "NetworkPolicy", "RayJob"]
+    assert rendered["ConfigMap"]["metadata"]["name"] == rendered["RayJob"]["metadata"]["name"]
+    return rendered["RayJob"], yaml.safe_load(rendered["ConfigMap"]["data"]["run.yaml"])
+
+
+def environment(pod: dict[str, Any]) -> dict[str, str | None]:
+    return {variable["name"]: variable.get("value") for variable in pod["spec"]["containers"][0]["env"]}
 
 
 def workers(job: dict[str, Any]) -> dict[str, Any]:
@@ -111,7 +121,8 @@ def test_a_worker_has_memory_for_its_replica(write: Write) -> None:
 def test_your_own_function_belongs_on_the_volume(write: Write, tmp_path: Path) -> None:
     (tmp_path / "mine.py").touch()
     asked = ["render", write(objective="mine:score", method="mezo", learning_rate=1e-3), "--memory", "1Gi"]
-    assert "mine.py must be on the cluster's volume, as /zoray/mine.py" in CliRunner().invoke(app, asked).stderr
+    notes = CliRunner().invoke(app, asked).stderr
+    assert "mine.py" in notes and "train.jsonl" in notes and f"zoray upload {tmp_path / 'run.yaml'}" in notes
 
 
 def test_a_name_that_yaml_reads_as_a_truth_value(write: Write) -> None:
@@ -119,12 +130,21 @@ def test_a_name_that_yaml_reads_as_a_truth_value(write: Write) -> None:
 
 
 def test_a_name_that_kubernetes_refuses_is_an_error(write: Write) -> None:
-    with pytest.raises(ConfigError, match="cannot be the name of a RayJob"):
+    with pytest.raises(ConfigError, match=r"'SST2\.a'"):
         render(write(run_name="SST2.a"))
 
 
 @pytest.mark.parametrize(
-    "option", ["--memory=16", "--memory=500m", "--memory=16GB", "--image=zoray:", "--image=/z:1", "--storage-claim=A_b"]
+    "option",
+    [
+        "--memory=16",
+        "--memory=500m",
+        "--memory=16GB",
+        "--image=zoray:",
+        "--image=/z:1",
+        "--storage-claim=A_b",
+        "--namespace=a.b",
+    ],
 )
 def test_an_option_in_the_wrong_format_is_an_error(write: Write, option: str) -> None:
     with pytest.raises(ConfigError, match=f"'{option.partition('=')[2]}' has the wrong format"):
@@ -146,3 +166,63 @@ def test_a_folder_that_kuberays_shell_would_expand_is_refused(write: Write, fold
     with pytest.raises(ConfigError) as raised:
         render(write(output_dir=folder))
     assert raised.value.where == "output_dir"
+
+
+def test_a_run_is_closed_unless_it_is_opened(write: Write) -> None:
+    closed = objects(write(run_name="a"), "--memory=1Gi", "--namespace=team")
+    assert closed["RayJob"]["spec"]["rayClusterSpec"]["authOptions"] == {"mode": "token"}
+    labels = workers(closed["RayJob"])["template"]["metadata"]["labels"]
+    policy = closed["NetworkPolicy"]["spec"]
+    assert policy["podSelector"]["matchLabels"] == labels and labels["app.kubernetes.io/instance"] == "a"
+    assert [rule["from"] for rule in policy["ingress"] if "ports" not in rule] == [
+        [{"podSelector": policy["podSelector"]}]
+    ]
+    assert {described["metadata"]["namespace"] for described in closed.values()} == {"team"}
+
+    opened = objects(write(), "--memory=1Gi", "--no-auth", "--no-network-policy")
+    assert "NetworkPolicy" not in opened and "authOptions" not in opened["RayJob"]["spec"]["rayClusterSpec"]
+    for flag, mode in (("--auth", "token"), ("--no-auth", "disabled")):
+        plain = objects(write(), "--memory=1Gi", "--plain", flag)
+        for kind in ("Job", "Deployment"):
+            assert environment(plain[kind]["spec"]["template"])["RAY_AUTH_MODE"] == mode
+
+
+def test_the_plain_form_has_the_pods_of_the_ray_job(write: Write) -> None:
+    words = [write(run_name="a", gpus_per_replica=1.0), "--memory=9Gi", "--spot", "--storage-claim=mine"]
+    cluster = objects(*words)["RayJob"]["spec"]["rayClusterSpec"]
+    plain = objects(*words, "--plain")
+    assert plain == objects(*words, "--plain")  # so it has no secret, and can be applied again
+    assert not any("ray.io" in described["apiVersion"] for described in plain.values())
+    assert "replicas" not in plain["Deployment"]["spec"] and "ttlSecondsAfterFinished" not in plain["Job"]["spec"]
+    for kind, group in (("Job", cluster["headGroupSpec"]), ("Deployment", cluster["workerGroupSpecs"][0])):
+        pod, shared = plain[kind]["spec"]["template"], group["template"]
+        for key in ("securityContext", "volumes", "affinity", "terminationGracePeriodSeconds"):
+            assert pod["spec"][key] == shared["spec"][key]
+        container = pod["spec"]["containers"][0]
+        for key in ("image", "resources", "securityContext", "volumeMounts", "envFrom", "readinessProbe"):
+            assert container[key] == shared["spec"]["containers"][0][key]
+        assert environment(pod).items() >= environment(shared).items()
+        assert {f"--ray=--{key}={value}" for key, value in group["rayStartParams"].items()} <= set(container["command"])
+
+
+def test_kueue_is_refused_for_the_plain_form(write: Write) -> None:
+    with pytest.raises(ConfigError) as raised:
+        objects(write(), "--plain", "--queue=team")
+    assert raised.value.where == "--queue"
+
+
+def test_workers_that_may_have_the_coordinator_are_scraped(write: Write) -> None:
+    for node, ports in (("head", None), ("worker", [{"name": "zoray-metrics", "containerPort": 9464}])):
+        job, _ = render(write(coordinator_node=node), "--memory=1Gi")
+        assert workers(job)["template"]["spec"]["containers"][0].get("ports") == ports
+
+
+@pytest.mark.parametrize("model", [str(ROOT / "tests" / "model"), "/zoray/unknown"])
+def test_a_worker_has_memory_for_cuda(write: Write, model: str) -> None:
+    def gibibytes(gpus: float) -> float:
+        job, _ = render(write(model=model, gpus_per_replica=gpus))
+        memory = workers(job)["template"]["spec"]["containers"][0]["resources"]["limits"]["memory"]
+        return int(memory[:-2]) / {"Mi": 1024, "Gi": 1}[memory[-2:]]
+
+    assert gibibytes(1.0) > gibibytes(0.0) + 2
+    assert gibibytes(0.5) > gibibytes(1.0) + 2  # two replicas share the pod

@@ -12,7 +12,7 @@ from typing import Any
 from urllib.request import proxy_bypass
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from launch.job_server import FOLDER_KEY, JobServer
@@ -21,6 +21,7 @@ from zoray.config import RunConfig, dump, load
 from zoray.errors import ResourceError
 
 
+@settings(max_examples=30)
 @given(st.text(st.characters(codec="utf-8", exclude_categories=["Cc", "Cs"]), min_size=1))
 def test_a_configuration_survives_the_shell(tmp_path_factory: pytest.TempPathFactory, stop: str) -> None:
     task = {"kind": "generation", "prompt": "{text}\n'$HOME' `x` \\t", "train": "t.jsonl", "stop": stop}

@@ -4,3 +4,4 @@ kind: Kustomization
 namespace: zoray
 resources:
   - rayjob.yaml
+  - network-policy.yaml

@@ -1,4 +1,4 @@
-# The RayJob of a run. `zoray render` fills another configuration in.
+# The RayJob of a run. `zoray render` fills another configuration in, and `--plain` takes its pods from here too.
 apiVersion: ray.io/v1
 kind: RayJob
 metadata:
@@ -60,6 +60,8 @@ spec:
 
   rayClusterSpec:
     rayVersion: 2.60.0         # of the image
+    authOptions:
+      mode: token              # KubeRay makes the token, in a Secret with the name of the RayCluster
     enableInTreeAutoscaling: true
     autoscalerOptions:
       version: v2
@@ -80,6 +82,11 @@ spec:
         num-cpus: "0"          # no replica runs on the head
         dashboard-host: 0.0.0.0
         object-store-memory: "104857600"
+        # A raylet waits for its agents to choose any port that is not given here, and aborts if they are slow to start.
+        metrics-export-port: "8080"
+        dashboard-agent-grpc-port: "8081"
+        runtime-env-agent-port: "8082"
+        dashboard-agent-listen-port: "52365"
       template:
         metadata:
           labels: *labels
@@ -105,6 +112,8 @@ spec:
                   value: "30"
                 - name: RAY_USAGE_STATS_ENABLED
                   value: "0"
+                - name: RAY_USAGE_STATS_REPORT_URL # or Ray reports that statistics are off
+                  value: ""
               envFrom: &secrets # such as HF_TOKEN or the keys of an object store
                 - secretRef:
                     name: zoray-env
@@ -126,33 +135,45 @@ spec:
                   containerPort: 10001
                 - name: zoray-metrics
                   containerPort: 9464 # metrics_port in run.yaml
-              readinessProbe: &ready
-                httpGet:
+              startupProbe: &started # ends a pod whose Ray is not up after two minutes
+                httpGet: &health
                   path: /api/healthz
                   port: 52365
                 timeoutSeconds: 5
-                periodSeconds: 10
-                initialDelaySeconds: 10
+                periodSeconds: 2
+                failureThreshold: 60
+              readinessProbe: &ready
+                httpGet: *health
+                timeoutSeconds: 5
+                periodSeconds: 5
                 failureThreshold: 6
               livenessProbe: &live
-                httpGet:
-                  path: /api/healthz
-                  port: 52365
+                httpGet: *health
                 timeoutSeconds: 5
                 periodSeconds: 10
-                initialDelaySeconds: 60
                 failureThreshold: 12
               volumeMounts:
                 - name: tmp
                   mountPath: /tmp
+                - name: shared-memory
+                  mountPath: /dev/shm
                 - name: zoray
                   mountPath: /zoray
                 - name: config
                   mountPath: /etc/zoray
                   readOnly: true
+                # Without this file in its home, Ray asks the clouds' metadata addresses where it runs.
+                - name: config
+                  subPath: ray_bootstrap_config.yaml
+                  mountPath: /tmp/ray_bootstrap_config.yaml
+                  readOnly: true
           volumes:
             - name: tmp
               emptyDir: {}
+            - &shared-memory # for Ray's object store, NCCL and vLLM; a container has 64 MiB otherwise
+              name: shared-memory
+              emptyDir:
+                medium: Memory
             - name: zoray
               persistentVolumeClaim:
                 claimName: zoray
@@ -168,6 +189,10 @@ spec:
         rayStartParams:
           num-cpus: "1"        # threads_per_replica in run.yaml
           object-store-memory: "104857600"
+          metrics-export-port: "8080"
+          dashboard-agent-grpc-port: "8081"
+          runtime-env-agent-port: "8082"
+          dashboard-agent-listen-port: "52365"
         template:
           metadata:
             labels: *labels
@@ -190,16 +215,20 @@ spec:
                     cpu: "2"   # one more for Ray's own processes
                     memory: 2500Mi
                 securityContext: *security
+                startupProbe: *started
                 readinessProbe: *ready
                 livenessProbe: *live
                 volumeMounts:
                   - name: tmp
                     mountPath: /tmp
+                  - name: shared-memory
+                    mountPath: /dev/shm
                   - name: zoray
                     mountPath: /zoray
             volumes:
               - name: tmp
                 emptyDir: {}
+              - *shared-memory
               - name: zoray
                 persistentVolumeClaim:
                   claimName: zoray

@@ -9,6 +9,8 @@ configMapGenerator:
   - name: first-run
     files:
       - run.yaml
+    literals:
+      - ray_bootstrap_config.yaml={}
 generatorOptions:
   disableNameSuffixHash: true
 patches:

@@ -1,0 +1,76 @@
+"""Lets a plain run have as many replicas as fit on the pods of its Deployment."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import NoReturn
+
+from launch.control import Run
+from launch.kubernetes.api import RunObjects
+from launch.kubernetes.sizing import pods_for, replicas_on
+from zoray.config import RunConfig
+from zoray.errors import ZorayError
+
+_INTERVAL = 1.0
+
+
+class PodFollower:
+    """Runs beside `zoray train` in the head's pod.
+
+    Args:
+        started_job: a file on the volume, with the uid of the last Job that has started the workers.
+    """
+
+    def __init__(self, objects: RunObjects, config: RunConfig, pods_per_replica: int, started_job: Path) -> None:
+        self._objects = objects
+        self._config = config
+        self._pods_per_replica = pods_per_replica
+        self._started_job = started_job
+        self._has_started = False
+        self._target = config.replicas
+
+    def run(self) -> NoReturn:
+        """Follow the Deployment for ever. The run goes on while the API server fails."""
+        warned = False
+        while True:
+            try:
+                self.look()
+                warned = False
+            except (ZorayError, OSError) as error:
+                if not warned:
+                    print(f"warning: the run cannot follow its pods: {error}", file=sys.stderr)
+                warned = True
+            time.sleep(_INTERVAL)
+
+    def look(self) -> None:
+        """Pass a change of the number of pods on to the run.
+
+        Raises:
+            ResourceError: the API server has failed.
+        """
+        if not self._has_started:
+            self._start_workers()
+            self._has_started = True
+        target = max(1, replicas_on(self._objects.workers(), self._config, self._pods_per_replica))
+        if target == self._target:
+            return
+        with suppress(ZorayError):  # the run is starting or ending
+            run = Run(str(Path(self._config.output_dir, self._config.run_name or "")))
+            # Kubernetes chooses which pods go. Until their replicas have left, a lower target might end other ones.
+            if run.status().progress.replicas <= target:
+                run.scale(target)
+                self._target = target
+
+    def _start_workers(self) -> None:
+        """In a Job's first head, ask for the configuration's replicas. Later heads keep the number that they find."""
+        job = os.environ["ZORAY_JOB_UID"]
+        if self._started_job.exists() and self._started_job.read_text() == job:
+            return
+        # A new Deployment has 1 pod, and that of a finished run 0. Any other number is the user's.
+        if self._objects.workers() <= 1:
+            self._objects.scale_workers(pods_for(self._config, self._pods_per_replica))
+        self._started_job.write_text(job)

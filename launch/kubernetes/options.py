@@ -1,0 +1,23 @@
+"""Checks of the options that name Kubernetes objects and amounts."""
+
+from __future__ import annotations
+
+import re
+
+from zoray.errors import ConfigError
+
+OPTION_FORMATS = {
+    "--image": (r"(?![/:])[^\s\\]*[^\s\\/:]", "set --image or ZORAY_IMAGE to a name such as registry.example/zoray:1"),
+    "--namespace": (r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?", "write a name that `kubectl get namespaces` lists"),
+    "--storage-claim": (r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?", "write a name that `kubectl get pvc` lists"),
+    "--memory": (r"\d*\.?\d+(k|Ki|[MGT]i?)", "write a number and a unit, such as 16Gi or 2500Mi"),
+}
+"""The pattern that an option must match, and the advice if it does not."""
+
+
+def check_options(given: dict[str, str | None]) -> None:
+    """Raise a ConfigError for a value in the wrong format. Kubernetes would accept `16` as 16 bytes of memory."""
+    for option, value in given.items():
+        pattern, advice = OPTION_FORMATS[option]
+        if value is not None and not re.fullmatch(pattern, value):
+            raise ConfigError(f"{value!r} has the wrong format.", where=option, advice=advice)

@@ -1,0 +1,61 @@
+"""A run as built-in kinds: the pods of its RayJob in a Job and a Deployment. `launch/plain.yaml` has the rest.
+
+What KubeRay's operator would do for the pods, `launch.kubernetes.head` and `launch.kubernetes.worker` do in them.
+"""
+
+from __future__ import annotations
+
+import shlex
+
+from launch.kubernetes.templates import VOLUME, Object, container, head_group, read_template, worker_group
+
+# The head has no dashboard, and so no job server: its pod runs the command itself.
+_UNUSED_PORTS = ("dashboard", "client")
+
+
+def plain_objects(ray_job: Object, *, auth: bool, retries: int, ttl: int | None, pods_per_replica: int) -> list[Object]:
+    """The objects that run what a RayJob would. They take its pod templates over, and change them."""
+    name = ray_job["metadata"]["name"]
+    objects = read_template("plain.yaml", name)
+    spec_of = {described["kind"]: described["spec"] for described in objects if "spec" in described}
+
+    train = shlex.split(ray_job["spec"]["entrypoint"])
+    head = _pod(head_group(ray_job), name, "head", auth)
+    container(head)["command"] += [f"--config={train[-1]}", f"--pods-per-replica={pods_per_replica}", "--", *train]
+    container(head)["ports"] = [port for port in container(head)["ports"] if port["name"] not in _UNUSED_PORTS]
+    container(head)["env"] += [
+        {"name": "RAY_ADDRESS", "value": "auto"},
+        _field("ZORAY_JOB_UID", "metadata.labels['batch.kubernetes.io/controller-uid']"),
+    ]
+    # The run's lock names its host. So a new head need not wait for the lock of a killed one to grow stale.
+    head["spec"]["hostname"] = f"{name}-head"
+    spec_of["Job"].update(backoffLimit=retries, template=head)
+    if ttl is not None:
+        spec_of["Job"]["ttlSecondsAfterFinished"] = ttl
+
+    worker = _pod(worker_group(ray_job), name, "worker", auth)
+    worker["spec"]["restartPolicy"] = "Always"
+    # A worker has no Ray while it waits for a head. It watches its raylet itself.
+    del container(worker)["startupProbe"], container(worker)["livenessProbe"]
+    spec_of["Deployment"]["template"] = worker
+    return objects
+
+
+def _pod(group: Object, name: str, role: str, auth: bool) -> Object:
+    """A group's pod template, which runs `zoray pod ROLE` with the group's options of `ray start`."""
+    pod: Object = group["template"]
+    pod["metadata"]["labels"]["app.kubernetes.io/component"] = role
+    pod["spec"].update(serviceAccountName=f"{name}-pods", automountServiceAccountToken=True)
+    options = {**group["rayStartParams"], "node-ip-address": "$(POD_IP)"}
+    container(pod)["command"] = ["zoray", "pod", role, name, *(f"--ray=--{key}={options[key]}" for key in options)]
+    environment = container(pod)["env"]
+    environment.append(_field("POD_IP", "status.podIP"))
+    environment.append({"name": "RAY_AUTH_MODE", "value": "token" if auth else "disabled"})
+    if auth:
+        # The head makes the token, so no manifest contains it. Whoever mounts the volume can change the run anyway.
+        environment.append({"name": "RAY_AUTH_TOKEN_PATH", "value": str(VOLUME / ".pods" / name / "token")})
+    return pod
+
+
+def _field(variable: str, path: str) -> Object:
+    return {"name": variable, "valueFrom": {"fieldRef": {"fieldPath": path}}}

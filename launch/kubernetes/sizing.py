@@ -1,0 +1,71 @@
+"""How many worker pods a run has, and the CPUs, GPUs and memory of each."""
+
+from __future__ import annotations
+
+import math
+import sys
+
+from launch.kubernetes.spot import tolerate
+from launch.kubernetes.templates import Object, container
+from zoray.config import RunConfig
+from zoray.errors import ModelError
+
+GPU = "nvidia.com/gpu"
+UNKNOWN_MEMORY = "8Gi"
+"""Of a worker pod on CPUs, if the model cannot be read."""
+
+_UNKNOWN_GIB_PER_PROCESS = 16
+"""The same for each process that has CUDA or vLLM, whose libraries alone take up to 10 GiB."""
+
+
+def replicas_per_pod(config: RunConfig) -> int:
+    """One, or as many as share a GPU: a pod has whole GPUs."""
+    gpus = config.needs["GPU"]
+    return int(1 / gpus + 1e-9) if 0 < gpus < 1 else 1
+
+
+def pods_for(config: RunConfig, pods_per_replica: int) -> int:
+    """The worker pods that the configuration's replicas need."""
+    return math.ceil(config.replicas / _sharing(config, pods_per_replica)) * pods_per_replica
+
+
+def replicas_on(pods: int, config: RunConfig, pods_per_replica: int) -> int:
+    """The replicas that fit on some worker pods."""
+    return pods * _sharing(config, pods_per_replica) // pods_per_replica
+
+
+def worker_memory(config: RunConfig, pods_per_replica: int = 1) -> str:
+    """Memory of a worker pod, with 20 % and 1 GiB to spare: for errors of the estimate and for Ray's own processes."""
+    from zoray.planning import host_bytes
+
+    replicas = _sharing(config, pods_per_replica) / pods_per_replica
+    try:
+        need = 1.2 * replicas * host_bytes(config)
+    except ModelError as error:
+        memory = UNKNOWN_MEMORY
+        if config.gpus_per_replica or config.engine_rule.is_external:
+            processes = replicas * max(config.memory.shards, config.needs["GPU"])
+            memory = f"{math.ceil(processes * _UNKNOWN_GIB_PER_PROCESS)}Gi"
+        print(f"note: --memory is {memory}, because the model cannot be read here: {error.what}", file=sys.stderr)
+        return memory
+    return f"{math.ceil(need / 2**20) + 1024}Mi"
+
+
+def size_workers(group: Object, config: RunConfig, memory: str, pods_per_replica: int = 1) -> None:
+    """Let the worker group grow to all replicas, and give each pod what its replicas, or its shards of one, need."""
+    gpus = math.ceil(config.needs["GPU"] / pods_per_replica)
+    cpus = _sharing(config, pods_per_replica) * int(config.needs["CPU"]) // pods_per_replica
+    group["maxReplicas"] = pods_for(config, pods_per_replica)
+    group["rayStartParams"]["num-cpus"] = str(cpus)
+    requests = {"cpu": str(cpus), "memory": memory}
+    if gpus:
+        requests[GPU] = str(gpus)
+        group["rayStartParams"]["num-gpus"] = str(gpus)
+        group["template"]["spec"]["tolerations"] = [tolerate(GPU)]
+    # One CPU more for Ray's own processes.
+    container(group["template"])["resources"] = {"requests": requests, "limits": {**requests, "cpu": str(cpus + 1)}}
+
+
+def _sharing(config: RunConfig, pods_per_replica: int) -> int:
+    """The replicas that have processes in one pod."""
+    return replicas_per_pod(config) if pods_per_replica == 1 else 1

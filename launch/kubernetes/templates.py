@@ -1,0 +1,79 @@
+"""The YAML templates of a run's objects, and the way objects are printed."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+Object = dict[str, Any]
+"""A Kubernetes object, or a part of one."""
+
+VOLUME = Path("/zoray")
+"""Where pods mount the shared volume. It is their working directory."""
+
+METRICS_PORT = 9464
+"""The port `zoray-metrics` of the templates."""
+
+TEMPLATE = Path(__file__).parents[1] / "rayjob.yaml"
+"""A link to k8s/base/run/rayjob.yaml. The other templates are beside it."""
+
+
+def read_template(file: str, name: str) -> list[Object]:
+    """The objects of a template in `launch/`, for the run of this name."""
+    text = TEMPLATE.with_name(file).read_text().replace("first-run", name)
+    # Through JSON, so that parts that YAML's anchors share can be changed one by one.
+    return list(json.loads(json.dumps(list(yaml.safe_load_all(text)))))
+
+
+def read_ray_job(name: str, image: str, claim: str) -> Object:
+    """The RayJob of `k8s/base/run/rayjob.yaml`, with this image and volume claim in all its pods."""
+    (job,) = read_template(TEMPLATE.name, name)
+    for group in (head_group(job), worker_group(job)):
+        container(group["template"])["image"] = image
+        for volume in group["template"]["spec"]["volumes"]:
+            if "persistentVolumeClaim" in volume:
+                volume["persistentVolumeClaim"]["claimName"] = claim
+    container(job["spec"]["submitterPodTemplate"])["image"] = image
+    return job
+
+
+def head_group(job: Object) -> Object:
+    """The head of a RayJob: its pod template and its options of `ray start`."""
+    group: Object = job["spec"]["rayClusterSpec"]["headGroupSpec"]
+    return group
+
+
+def worker_group(job: Object) -> Object:
+    """The workers of a RayJob: their number, their pod template and their options of `ray start`."""
+    group: Object = job["spec"]["rayClusterSpec"]["workerGroupSpecs"][0]
+    return group
+
+
+def container(pod: Object) -> Object:
+    """The one container of a pod or a pod template."""
+    only: Object = pod["spec"]["containers"][0]
+    return only
+
+
+def to_yaml(objects: list[Object]) -> str:
+    """Objects as documents for `kubectl apply`."""
+    return yaml.dump_all(objects, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=120)
+
+
+class _Dumper(yaml.SafeDumper):
+    def ignore_aliases(self, data: Any) -> bool:
+        """Write repeated parts out."""
+        return True
+
+
+def _represent_text(dumper: _Dumper, text: str) -> yaml.Node:
+    # PyYAML leaves `y` and `1e3` unquoted, and kubectl would read them as a truth value and a number.
+    quote = "'" if re.fullmatch(r"[yYnN]|\d[-\d.eE]*", text) else None
+    return dumper.represent_scalar("tag:yaml.org,2002:str", text, style="|" if "\n" in text else quote)
+
+
+_Dumper.add_representer(str, _represent_text)
