@@ -1,0 +1,94 @@
+"""How soon a plain run works on real pods: after `kubectl apply`, `kubectl scale`, and the deletion of its head.
+
+    python -m benchmarks.kubernetes
+
+It starts the node of tests/kubernetes, so it needs what `make kubernetes` does. The node has the image already.
+"""
+
+from __future__ import annotations
+
+import statistics
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from tests.kubernetes.cluster import Cluster, obstacle, running_cluster, wait_for
+
+REPEATS = 3
+TARGETS = {
+    "`kubectl apply` to the first commit": 45,
+    "`kubectl scale` from 1 to 2, to the new replica's first pass": 25,
+    "head pod deleted, to the next commit, with no command": 45,
+}
+_POLL_SECONDS = 0.25
+
+
+def time_apply(cluster: Cluster, run: str) -> float:
+    """Seconds until a new run has a commit."""
+    objects = cluster.render(f"run.yaml run_name={run} --plain")
+    began = time.monotonic()
+    cluster.apply(*objects)
+    wait_for(lambda: cluster.commits(run), "the first commit", _POLL_SECONDS)
+    return time.monotonic() - began
+
+
+def time_scale(cluster: Cluster, run: str) -> float:
+    """Seconds until a second replica has run a pass, while the first goes on at full speed. Then it leaves again."""
+
+    def step_of_second() -> int:
+        replicas = (cluster.status(run) or {}).get("replicas", ())
+        return next((replica["step"] for replica in replicas[1:] if replica["state"] == "active"), 0)
+
+    began = time.monotonic()
+    cluster.run(f"kubectl -n zoray scale deployment/{run}-workers --replicas=2")
+    joined = wait_for(step_of_second, "a second replica", _POLL_SECONDS)
+    wait_for(lambda: step_of_second() > joined, "its first pass", _POLL_SECONDS)
+    seconds = time.monotonic() - began
+    cluster.run(f"kubectl -n zoray scale deployment/{run}-workers --replicas=1")
+    wait_for(lambda: (cluster.status(run) or {}).get("target") == 1, "one replica")
+    return seconds
+
+
+def time_new_head(cluster: Cluster, run: str) -> float:
+    """Seconds until the next head has a commit. Kubernetes waits 10 s before it replaces a Job's first pod."""
+    began = time.monotonic()
+    cluster.run(f"kubectl -n zoray delete pod -l job-name={run}")
+    before = cluster.commits(run)
+    wait_for(lambda: cluster.commits(run) > before, "the next commit", _POLL_SECONDS)
+    return time.monotonic() - began
+
+
+def measure(cluster: Cluster) -> list[list[float]]:
+    """For each of several runs, one after the other, the seconds of each figure."""
+    cluster.write_run(max_steps=100_000)
+    cluster.run("zoray upload run.yaml")
+    times = []
+    for repeat in range(REPEATS):
+        run = f"timed-{repeat}"
+        times.append([timer(cluster, run) for timer in (time_apply, time_scale, time_new_head)])
+        print(", ".join(f"{seconds:.1f} s" for seconds in times[-1]), flush=True)
+        cluster.run(f"kubectl -n zoray delete job/{run} deployment/{run}-workers --cascade=foreground")
+    return times
+
+
+def main() -> None:
+    """Measure, and write the section of RESULTS.md."""
+    if reason := obstacle():
+        sys.exit(reason)
+    with tempfile.TemporaryDirectory() as laptop, running_cluster(Path(laptop)) as cluster:
+        times = measure(cluster)
+
+    from benchmarks.common import Row, write_section
+
+    rows = []
+    for (figure, target), seconds in zip(TARGETS.items(), zip(*times, strict=True), strict=True):
+        median = statistics.median(seconds)
+        value = f"{median:.0f} s ({min(seconds):.0f} to {max(seconds):.0f})"
+        rows.append(Row(figure, value, f"≤ {target} s", median <= target))
+    title = "Kubernetes: a plain run of the tests' tiny model, with the cluster and all pods on one machine"
+    write_section("kubernetes", title, "python -m benchmarks.kubernetes", rows)
+
+
+if __name__ == "__main__":
+    main()

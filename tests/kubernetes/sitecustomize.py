@@ -1,0 +1,29 @@
+"""Lies on the tests' volume, which is on the PYTHONPATH of all pods."""
+
+import os
+import socket
+import time
+from importlib.machinery import SourceFileLoader
+
+_exec_module = SourceFileLoader.exec_module
+_fsync = os.fsync
+
+
+def exec_module(loader, module):
+    """Ray finds its own address by looking up the route to a public DNS server. Here it looks up that to its pod."""
+    _exec_module(loader, module)
+    if module.__name__ == "ray._common.network_utils":
+        find = module.node_ip_address_from_perspective
+        own = socket.gethostbyname(socket.gethostname())
+        module.node_ip_address_from_perspective = lambda address=None: find(address or f"{own}:53")
+
+
+def fsync(descriptor):
+    """While the file `slow` exists, a commit takes long: the run lasts, and leaves the CPUs to pods that start."""
+    if os.path.exists("/zoray/slow") and os.readlink(f"/proc/self/fd/{descriptor}").endswith("commits.bin"):
+        time.sleep(1.5)
+    _fsync(descriptor)
+
+
+SourceFileLoader.exec_module = exec_module
+os.fsync = fsync

@@ -1,0 +1,224 @@
+"""The rendered manifests on real pods. The tests are the steps of one story, with the commands of k8s/README.md."""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+from typing import Any
+
+import numpy as np
+import pytest
+import yaml
+from safetensors.numpy import load_file
+
+from benchmarks.dashboards import Api, unanswered
+from tests.kubernetes.cluster import IMAGE, ROOT, WORK, Cluster, wait_for
+from tests.kubernetes.kuberay import pod_of
+from tests.kubernetes.prometheus import start_prometheus
+
+STEPS = 300
+RUN = "run.yaml run_name=first --plain"
+LEDGER = "ledger/commits.bin"
+
+JOIN_RAY = (
+    "import sys, ray._raylet; print(len(ray._raylet.GcsClient(address=sys.argv[1]).get_all_node_info()), 'nodes')"
+)
+ABORT_RAYLET = """
+import os, signal, time, psutil
+
+def raylets():
+    return {process.pid for process in psutil.process_iter(["name"]) if process.info["name"] == "raylet"}
+
+while not raylets():
+    time.sleep(0.005)
+os.kill(raylets().pop(), signal.SIGABRT)
+"""
+KILL_RAY = """
+import psutil
+for process in psutil.Process(1).children(recursive=True):
+    process.kill()
+"""
+
+pytestmark = pytest.mark.timeout(1800)  # the first test may have to build the image
+
+
+@pytest.fixture(scope="module")
+def prometheus(node: Cluster) -> Api:
+    return start_prometheus(node)
+
+
+def name_of(pod: Any) -> str:
+    return pod["metadata"]["name"]
+
+
+def workers(cluster: Cluster, run: str = "first") -> int:
+    return cluster.get(f"deployment/{run}-workers")["spec"]["replicas"]
+
+
+def wait_for_replicas(cluster: Cluster, count: int) -> None:
+    """Until there are so many worker pods, each with a replica at work, and the run wants no more."""
+
+    def follows() -> bool:
+        working = cluster.working_pods("first")
+        if len(working) != count or (cluster.status("first") or {}).get("target") != count:
+            return False
+        return working == set(map(name_of, cluster.pods("first", "worker")))
+
+    wait_for(follows, f"{count} replicas")
+
+
+def wait_for_commit(cluster: Cluster) -> None:
+    before = cluster.commits("first")
+    wait_for(lambda: cluster.commits("first") > before, "a commit")
+
+
+def python_in(cluster: Cluster, pod: str, script: str) -> None:
+    """Run a script that may end the pod's container, and so itself."""
+    cluster.attempt(f"kubectl -n zoray exec -i {pod} -- python -", script)
+
+
+def assert_nothing_was_sent_out(cluster: Cluster, *pods: str) -> None:
+    """The pods have no route out, and the kernel counts each attempt."""
+    for pod in pods:
+        names, values = cluster.run(f"kubectl -n zoray exec {pod} -- grep ^Ip: /proc/net/snmp").splitlines()
+        assert dict(zip(names.split(), values.split(), strict=True))["OutNoRoutes"] == "0", pod
+    asked = set(re.findall(r'"(?:A|AAAA) IN (\S+)', (WORK / "state" / "coredns.log").read_text()))
+    assert asked and all(name.startswith(("first-", "refused-", "undisturbed-")) for name in asked), asked
+
+
+def test_one_command_uploads_and_one_starts_a_run(cluster: Cluster, prometheus: Api) -> None:
+    cluster.write_run(max_steps=STEPS, directions=6, per_direction_batch_size=1)
+    (cluster.volume / "slow").touch()
+    cluster.run("zoray upload run.yaml")
+    cluster.apply(*cluster.render(RUN))
+    wait_for_commit(cluster)
+    assert (cluster.volume / "runs" / "first" / LEDGER).stat().st_uid == 1000
+    assert "run first" in cluster.run("kubectl -n zoray logs job/first")
+
+
+def test_the_run_follows_kubectl_scale_and_a_raylet_that_aborts_is_replaced(cluster: Cluster) -> None:
+    (old,) = map(name_of, cluster.pods("first", "worker"))
+    cluster.run("kubectl -n zoray scale deployment/first-workers --replicas=3")
+    new = wait_for(lambda: set(map(name_of, cluster.pods("first", "worker"))) - {old}, "a new pod", 0.1).pop()
+    python_in(cluster, new, ABORT_RAYLET)
+    wait_for_replicas(cluster, 3)
+    assert cluster.get(f"pod/{new}")["status"]["containerStatuses"][0]["restartCount"] == 1
+    assert "3 of 3" in cluster.run("kubectl -n zoray exec job/first -- zoray status first")
+    assert b"1 of 3 replicas" in cluster.file("first", "log.txt")
+
+
+def test_applying_again_changes_nothing(cluster: Cluster) -> None:
+    before = cluster.get("job/first deployment/first-workers")["items"]
+    cluster.apply(*cluster.render(RUN))
+    after = cluster.get("job/first deployment/first-workers")["items"]
+    assert [described["spec"] for described in after] == [described["spec"] for described in before]
+
+
+def test_prometheus_finds_the_run_and_every_query_has_data(cluster: Cluster, prometheus: Api) -> None:
+    (head,) = map(name_of, cluster.pods("first", "head"))
+    with cluster.network():
+        assert [labels["pod"] for labels, _ in prometheus.now("up == 1")] == [head]
+        wait_for(lambda: prometheus.now('zoray_replicas{state="active"} == 3'), "a scrape")
+        assert unanswered(prometheus, "first", "1m") == []
+        assert prometheus.now('ALERTS{alertstate="firing",severity="critical"}') == []
+
+
+def test_a_strangers_pod_is_refused(cluster: Cluster) -> None:
+    """By the token: this node's network does not enforce the policy."""
+    cluster.run(f"kubectl run stranger --image={IMAGE} -- sleep infinity")
+    cluster.run("kubectl wait --for=condition=Ready pod/stranger --timeout=2m")
+    gcs = cluster.get("service/first-head")["spec"]["clusterIP"] + ":6379"
+    join = f"python - {gcs}"
+    assert "nodes" in cluster.run(f"kubectl -n zoray exec -i job/first -- {join}", JOIN_RAY)
+    guess = "env RAY_AUTH_MODE=token RAY_AUTH_TOKEN=guess"
+    for prefix in ("", guess):
+        refused = cluster.attempt(f"kubectl exec -i stranger -- {prefix} {join}", JOIN_RAY)
+        assert refused.returncode and "nodes" not in refused.stdout and "token" in refused.stderr.lower()
+    token = (cluster.volume / ".pods" / "first" / "token").read_text()
+    assert len(token) == 64 and token not in json.dumps(cluster.get("all,configmaps"))
+
+
+def test_the_run_outlives_a_deleted_and_a_killed_worker(cluster: Cluster) -> None:
+    deleted, killed, _ = map(name_of, cluster.pods("first", "worker"))
+    assert_nothing_was_sent_out(cluster, deleted, killed, "job/first")
+    cluster.run(f"kubectl -n zoray delete pod {deleted} --wait=false")
+    python_in(cluster, killed, KILL_RAY)
+    wait_for(lambda: killed not in cluster.working_pods("first"), "the loss")
+    wait_for_commit(cluster)
+    wait_for_replicas(cluster, 3)
+    log = cluster.run("kubectl -n zoray logs job/first")
+    assert len([line for line in log.splitlines() if "lost" in line and killed in line]) == 1
+    assert "state-dump" not in log and not re.search("[0-9a-f]{56}", log)
+
+
+def test_scaling_down_keeps_the_replica_of_the_pod_that_stays(cluster: Cluster) -> None:
+    before = {replica["name"] for replica in wait_for(lambda: cluster.status("first"), "a status")["replicas"]}
+    cluster.run("kubectl -n zoray scale deployment/first-workers --replicas=1")
+    wait_for_replicas(cluster, 1)
+    assert {replica["name"] for replica in wait_for(lambda: cluster.status("first"), "a status")["replicas"]} <= before
+
+
+def test_a_deleted_head_comes_back_without_a_command(cluster: Cluster) -> None:
+    (worker,) = cluster.pods("first", "worker")
+    (head,) = map(name_of, cluster.pods("first", "head"))
+    cluster.run(f"kubectl -n zoray delete pod {head}")
+    wait_for_commit(cluster)
+    wait_for_replicas(cluster, 1)
+    (same,) = cluster.pods("first", "worker")
+    assert (
+        same["status"]["containerStatuses"][0]["containerID"] == worker["status"]["containerStatuses"][0]["containerID"]
+    )
+    assert "failed" not in cluster.get("job/first")["status"]
+
+
+def test_the_workers_end_with_the_run(cluster: Cluster) -> None:
+    assert cluster.commits("first") < STEPS
+    (cluster.volume / "slow").unlink()
+    cluster.run("kubectl -n zoray wait --for=condition=complete job/first --timeout=1h")
+    wait_for(lambda: not cluster.get("pods -l app.kubernetes.io/component=worker")["items"], "the workers' end")
+    cluster.apply(*cluster.render(RUN))
+    assert workers(cluster) == 0
+
+
+def test_one_command_downloads_the_model(cluster: Cluster) -> None:
+    # This run goes on beside the next steps, to save time.
+    cluster.add_volume("roots", owner=0)
+    claim = yaml.safe_load((ROOT / "k8s" / "base" / "cluster" / "storage.yaml").read_text())
+    claim["metadata"] = {"name": "roots", "namespace": "zoray"}
+    cluster.apply(claim, *cluster.render("run.yaml run_name=refused --plain --storage-claim=roots --retries=0"))
+
+    cluster.run("zoray download first --to model")
+    base = load_file(cluster.laptop / "base" / "model.safetensors")
+    trained = load_file(cluster.laptop / "model" / "model.safetensors")
+    assert trained.keys() == base.keys() and not any(np.array_equal(trained[name], base[name]) for name in base)
+    assert (cluster.laptop / "model" / "tokenizer.json").is_file()
+    assert not list(cluster.volume.glob(".export-*"))
+
+
+def test_the_ledger_is_that_of_an_undisturbed_run_on_the_pods_of_a_ray_job(cluster: Cluster) -> None:
+    config_map, policy, job = cluster.render("run.yaml run_name=undisturbed")
+    token = secrets.token_hex()
+    cluster.apply(config_map, policy, pod_of(job, "head", token, "--head"))
+    address = wait_for(lambda: cluster.get("pod/undisturbed-head")["status"].get("podIP"), "the head's address")
+    cluster.run("kubectl -n zoray wait --for=condition=Ready pod/undisturbed-head --timeout=3m")
+    cluster.apply(pod_of(job, "worker", token, f"--address={address}:6379"))
+
+    refused = cluster.attempt(f"kubectl exec stranger -- zoray list --address {address}:8265")
+    assert refused.returncode == 7 and "token" in refused.stderr
+    submit = f"zoray submit /etc/zoray/run.yaml --follow --address {address}:8265"
+    cluster.run(f"kubectl -n zoray exec undisturbed-head -- {submit}")
+    assert cluster.commits("undisturbed") == STEPS
+    assert cluster.file("undisturbed", LEDGER) == cluster.file("first", LEDGER)
+    assert_nothing_was_sent_out(cluster, "undisturbed-head", "undisturbed-worker")
+
+
+def test_a_run_that_fails_says_why_raises_an_alert_and_ends_its_workers(cluster: Cluster, prometheus: Api) -> None:
+    cluster.run("kubectl -n zoray wait --for=condition=failed job/refused --timeout=3m")
+    (head,) = cluster.get("pods -l job-name=refused")["items"]
+    assert head["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"] == 5
+    assert "chown" in cluster.run("kubectl -n zoray logs job/refused")
+    wait_for(lambda: workers(cluster, "refused") == 0, "the workers' end")
+    with cluster.network():
+        firing = prometheus.now('ALERTS{alertname="ZorayRunFailed",alertstate="firing"}')
+    assert [labels["run"] for labels, _ in firing] == ["refused"]
