@@ -29,7 +29,7 @@ from zoray.replica import Replica
 from zoray.update.digest import tensor_digest
 
 _log = logging.getLogger(__name__)
-_LAST = "snapshot.json"
+_MANIFEST = "snapshot.json"
 
 _SPARE_BYTES = 64 << 20
 """Room that a snapshot leaves for commits."""
@@ -49,40 +49,47 @@ def save(folder: str, replica: Replica, keep: int | None = None) -> int:
     Raises:
         OSError: the storage is full or gone.
     """
-    memory, digest, place = replica.memory, replica.digest(), f"{folder}/step-{replica.step}"
-
-    def write_part() -> None:
-        values, starts = {}, {}
-        for shard in memory.shards():
-            values[shard.spec.name] = shard.values.cpu()
-            starts[shard.spec.name] = shard.start
-        _require_room(folder, memory.size * sum(each.nbytes for each in values.values()))
-        with stores.new_files(place) as new:
-            save_file(values, new / _part(memory.rank, memory.size), {"starts": json.dumps(starts)})
-
-    def finish() -> None:
-        with stores.new_files(place) as new:
-            (new / _LAST).write_text(json.dumps({"parts": memory.size}))
-        for step in [step for step in _steps(folder) if step <= replica.step][: -keep if keep else 0]:
-            stores.remove(f"{folder}/step-{step}")
+    memory = replica.memory
+    digest = replica.digest()
+    place = f"{folder}/step-{replica.step}"
+    is_first_rank = memory.rank == 0
 
     def remove_incomplete() -> None:
         """Delete what killed replicas have left of earlier snapshots: it may fill the disk."""
-        for step in (step for step in _steps(folder) if step < replica.step):
-            if _LAST not in stores.list_names(f"{folder}/step-{step}"):
+        for step in _steps(folder):
+            if step < replica.step and not _is_complete(folder, step):
                 stores.remove(f"{folder}/step-{step}")
 
-    memory.together(lambda: remove_incomplete() if memory.rank == 0 else None)
+    def write_part() -> None:
+        tensors = {}
+        starts = {}
+        for shard in memory.shards():
+            tensors[shard.spec.name] = shard.values.cpu()
+            starts[shard.spec.name] = shard.start
+        _require_room(folder, memory.size * sum(tensor.nbytes for tensor in tensors.values()))
+        with stores.new_files(place) as staging:
+            save_file(tensors, staging / _part_name(memory.rank, memory.size), {"starts": json.dumps(starts)})
+
+    def finish() -> None:
+        with stores.new_files(place) as staging:
+            (staging / _MANIFEST).write_text(json.dumps({"parts": memory.size}))
+        if keep:
+            # Later snapshots stay: a straggler may be the last to finish.
+            steps = [step for step in _steps(folder) if step <= replica.step]
+            for step in steps[:-keep]:
+                stores.remove(f"{folder}/step-{step}")
+
+    memory.together(lambda: remove_incomplete() if is_first_rank else None)
     memory.together(write_part)
-    memory.together(lambda: finish() if memory.rank == 0 else None)
+    memory.together(lambda: finish() if is_first_rank else None)
     return digest
 
 
 def _require_room(folder: str, size: int) -> None:
     """Raise OSError unless the disk has room for a snapshot. A full one ends the run, whose commits go there too."""
     if not stores.is_uri(folder):
-        there = next(path for path in (Path(folder), *Path(folder).parents) if path.exists())
-        if shutil.disk_usage(there).free < size + _SPARE_BYTES:
+        existing = next(path for path in (Path(folder), *Path(folder).parents) if path.exists())
+        if shutil.disk_usage(existing).free < size + _SPARE_BYTES:
             raise OSError(errno.ENOSPC, "a snapshot would fill the disk", folder)
 
 
@@ -96,7 +103,11 @@ def load_newest(folder: str, replica: Replica, agreed: Agreed) -> bytes | None:
         ResourceError: a snapshot could not be read to its end; the replica cannot be used any more.
     """
     memory = replica.memory
-    while step := memory.total(_newest(folder, agreed) if memory.rank == 0 else 0):
+    while True:
+        # Rank 0 chooses, and the sum over the ranks broadcasts its choice.
+        step = memory.total(_newest(folder, agreed) if memory.rank == 0 else 0)
+        if not step:
+            return None
         digest, head = agreed[step]
         try:
             _load(f"{folder}/step-{step}", replica, step, digest)
@@ -106,7 +117,6 @@ def load_newest(folder: str, replica: Replica, agreed: Agreed) -> bytes | None:
         except Exception as error:
             _log.warning("the snapshot of step %d in %s is not used: %s", step, folder, error)
         agreed = {earlier: agreed[earlier] for earlier in agreed if earlier < step}
-    return None
 
 
 def replay(
@@ -134,7 +144,7 @@ def replay(
         advice = f"give a step from 0 to {ledger.next_step}"
         raise RunError(f"The run has no step {goal}.", where=str(ledger.path), advice=advice)
     if snapshots and agreed:
-        load_newest(snapshots, replica, {step: agreed[step] for step in agreed if step <= goal})
+        load_newest(snapshots, replica, {earlier: agreed[earlier] for earlier in agreed if earlier <= goal})
     for commits in ledger.chunks(replica.step, goal):
         replica.apply(commits)
 
@@ -144,8 +154,11 @@ class _Weights:
 
     def __init__(self, folder: Path, unneeded: Container[str]) -> None:
         self._parts: dict[str, list[tuple[int, torch.Tensor]]] = defaultdict(list)
-        size = json.loads((folder / _LAST).read_text())["parts"]
-        for part in (part for rank in range(size) if (part := _part(rank, size)) not in unneeded):
+        size = json.loads((folder / _MANIFEST).read_text())["parts"]
+        for rank in range(size):
+            part = _part_name(rank, size)
+            if part in unneeded:
+                continue
             file: Any = safe_open(folder / part, framework="pt")
             for name, start in json.loads(file.metadata()["starts"]).items():
                 self._parts[name].append((start, file.get_tensor(name)))
@@ -159,17 +172,23 @@ class _Weights:
 def _load(place: str, replica: Replica, step: int, digest: str) -> None:
     memory = replica.memory
     # If as many processes wrote the snapshot, each has the same part of every parameter again.
-    others = {_part(rank, memory.size) for rank in range(memory.size) if rank != memory.rank}
+    unneeded = {_part_name(rank, memory.size) for rank in range(memory.size) if rank != memory.rank}
     with ExitStack() as stack:
-        weights = memory.together(lambda: _Weights(stack.enter_context(stores.local_folder(place, others)), others))
+
+        def open_weights() -> _Weights:
+            local = stack.enter_context(stores.local_folder(place, unneeded))
+            return _Weights(local, unneeded)
 
         def part_digest() -> int:
-            shards = memory.shards()
-            return sum(tensor_digest(s.spec.name, weights(s.spec, s.start, s.stop), s.start) for s in shards)
+            return sum(
+                tensor_digest(shard.spec.name, weights(shard.spec, shard.start, shard.stop), shard.start)
+                for shard in memory.shards()
+            )
 
-        found = f"{memory.total(memory.together(part_digest)):016x}"
-        if found != digest:
-            raise ValueError(f"its digest is {found}, and the replicas agreed on {digest}")
+        weights = memory.together(open_weights)
+        actual = f"{memory.total(memory.together(part_digest)):016x}"
+        if actual != digest:
+            raise ValueError(f"its digest is {actual}, and the replicas agreed on {digest}")
         try:
             replica.load(weights, step)
         except Exception as error:
@@ -178,19 +197,24 @@ def _load(place: str, replica: Replica, step: int, digest: str) -> None:
 
 
 def _newest(folder: str, steps: Iterable[int]) -> int:
-    """The last of some steps that has a complete snapshot; 0 if there is none."""
+    """The latest of `steps` that has a complete snapshot; 0 if there is none."""
     try:
-        found = reversed([step for step in _steps(folder) if step in steps])
-        return next((step for step in found if _LAST in stores.list_names(f"{folder}/step-{step}")), 0)
+        newest_first = [step for step in reversed(_steps(folder)) if step in steps]
+        return next((step for step in newest_first if _is_complete(folder, step)), 0)
     except stores.StoreError as error:
         _log.warning("no snapshot is used: %s", error)
         return 0
 
 
+def _is_complete(folder: str, step: int) -> bool:
+    return _MANIFEST in stores.list_names(f"{folder}/step-{step}")
+
+
 def _steps(folder: str) -> list[int]:
+    """The steps that have a snapshot, complete or not, in ascending order."""
     names = (name.removeprefix("step-") for name in stores.list_names(folder) if name.startswith("step-"))
     return sorted(int(name) for name in names if name.isdecimal())
 
 
-def _part(rank: int, size: int) -> str:
+def _part_name(rank: int, size: int) -> str:
     return f"part-{rank}-of-{size}.safetensors"

@@ -60,7 +60,7 @@ def test_every_flipped_bit_and_every_truncation_is_refused() -> None:
                 Commit.decode(bytes(damaged), PREVIOUS)
         with pytest.raises(LedgerError):
             Commit.decode(record[:at], PREVIOUS)
-    with pytest.raises(LedgerError, match="wrong hash"):
+    with pytest.raises(LedgerError, match=r"step 300.*hash"):
         Commit.decode(record, bytes(32))
 
 

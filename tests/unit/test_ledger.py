@@ -55,8 +55,8 @@ def expect_damage(folder: Path, offset: int) -> None:
     for writable in (False, True):
         with pytest.raises(LedgerError) as caught:
             Ledger.open(folder, writable=writable, files=UNSYNCED)
-        found = re.search(r"commits\.bin, byte (\d+)$", caught.value.where or "")
-        assert found and int(found[1]) == offset, caught.value
+        match = re.search(r"commits\.bin, byte (\d+)$", caught.value.where or "")
+        assert match and int(match[1]) == offset, caught.value
     assert (folder / "commits.bin").read_bytes() == before
 
 
@@ -74,11 +74,12 @@ def test_commits_are_read_back_after_reopening(tmp_path: Path, sample: Sample) -
         assert (ledger.header, ledger.next_step, ledger.warnings) == (HEADER, 5, [])
         assert list(ledger.commits()) == sample.commits and list(ledger.commits(1, 3)) == sample.commits[1:3]
         assert ledger.records(1, 3) == sample.data[sample.borders[1] : sample.borders[3]]
-        with pytest.raises(LedgerError, match="there are 5"):
+        with pytest.raises(LedgerError, match=r"\b5\b"):
             ledger.records(3, 6)
     assert (tmp_path / "new" / "ledger" / "commits.bin").read_bytes() == sample.data
-    with pytest.raises(LedgerError, match="there is a ledger already"):
+    with pytest.raises(LedgerError, match=r"commits\.bin"):
         Ledger.create(tmp_path / "new" / "ledger", HEADER)
+    assert (tmp_path / "new" / "ledger" / "commits.bin").read_bytes() == sample.data
 
 
 def test_an_incomplete_last_record_is_removed(tmp_path: Path, sample: Sample) -> None:
@@ -116,14 +117,14 @@ def test_records_that_are_missing_repeated_or_from_elsewhere_are_damage(tmp_path
     others = [Sample(tmp_path / "salt", salt=1), Sample(tmp_path / "seed", seed=1)]
     records = [[s.data[a:b] for a, b in zip(s.borders, s.borders[1:], strict=False)] for s in (sample, *others)]
     mine, salted, seeded = records
-    for found, first in (
+    for changed, first in (
         ([*mine[:2], *mine[3:]], 2),
         ([*mine[:2], *mine[1:]], 2),
         ([mine[0], mine[2], mine[1], *mine[3:]], 1),
         ([*mine[:2], salted[2], *mine[3:]], 2),
         ([seeded[0], *mine[1:]], 0),
     ):
-        folder = write(tmp_path / "order", sample.data[: sample.borders[0]] + b"".join(found))
+        folder = write(tmp_path / "order", sample.data[: sample.borders[0]] + b"".join(changed))
         expect_damage(folder, sample.borders[first])
 
 
@@ -136,12 +137,12 @@ def test_a_ledger_of_an_older_version_is_refused(tmp_path: Path, sample: Sample)
 
 def test_only_the_next_commit_of_the_only_writer_is_appended(tmp_path: Path, sample: Sample) -> None:
     with Ledger.create(tmp_path / "ledger", HEADER) as first, Ledger.open(tmp_path / "ledger", writable=True) as second:
-        with pytest.raises(LedgerError, match="does not follow"):
+        with pytest.raises(LedgerError, match="step 1"):
             first.append(sample.commits[1])
         fill(first, 1)
         with Ledger.open(tmp_path / "ledger") as reader, pytest.raises(LedgerError, match="reading only"):
             fill(reader, 1)
-        with pytest.raises(LedgerError, match="changed by another process"):
+        with pytest.raises(LedgerError, match="another process"):
             fill(second, 1, salt=1)
         fill(first, 4)
     assert (tmp_path / "ledger" / "commits.bin").read_bytes() == sample.data
@@ -175,7 +176,7 @@ def test_a_full_disk_costs_no_commit(tmp_path: Path, sample: Sample, failing: st
     with Ledger.create(tmp_path / "ledger", HEADER, files=Files(write=write, fsync=fsync)) as ledger:
         fill(ledger, 3)
         full = True
-        with pytest.raises(LedgerError, match="step 3 is not committed: No space left"):
+        with pytest.raises(LedgerError, match=r"step 3.*No space left"):
             fill(ledger, 1)
         full = False
         fill(ledger, 2)

@@ -88,9 +88,9 @@ def logistic_loss_after(steps: int, seed: int) -> float:
         signs, batches = rng.choice((-1.0, 1.0), (16, size)), features[rng.integers(len(labels), size=(16, 4))]
         margins, changes = batches @ theta, np.einsum("kbn,kn->kb", batches, signs)
         wrong = (1 - np.tanh(margins / 2)) / 2
-        found, noise = (-wrong * changes).mean(1), (wrong * changes * [1, 1, -1, -1]).mean(1)
+        values, noise = (-wrong * changes).mean(1), (wrong * changes * [1, 1, -1, -1]).mean(1)
         loss, curvature = np.logaddexp(0, -margins).mean(), (wrong * (1 - wrong) * changes**2)[0].mean()
-        measured = Slopes(tuple(found), 16, loss, noise @ noise / (found @ found), curvature)
+        measured = Slopes(tuple(values), 16, loss, noise @ noise / (values @ values), curvature)
         coefficients, state = METHODS["curvature"].coefficients(measured, state)
         theta -= learning_rate(step, start=0.1, max_steps=steps, schedule="linear") / 16 * (coefficients @ signs)
     return float(np.logaddexp(0, -features @ theta).mean())
@@ -176,13 +176,13 @@ def test_directions_without_a_finite_loss_are_left_out(method: str) -> None:
 
 
 def test_impossible_steps_are_refused_with_advice() -> None:
-    with pytest.raises(ZorayError, match="needs one result for each of 3 directions"):
+    with pytest.raises(ZorayError, match=r"3 directions.*0:0, 0:2"):
         commit(0, [*probes([1.0]), ProbeResult(0, 2, 1.0, 1.0)], learning_rate=0.1)
-    with pytest.raises(ZorayError, match="has 0 directions"):
+    with pytest.raises(ZorayError, match="0 directions"):
         commit(0, [], learning_rate=0.1)
-    with pytest.raises(ZorayError, match="needs the curvature"):
+    with pytest.raises(ZorayError, match="curvature=True"):
         commit(0, [ProbeResult(0, 0, 1.0, 1.0)], learning_rate=0.1, method=METHODS["curvature"])
-    with pytest.raises(NumericsError, match="would scale its update by inf"):
+    with pytest.raises(NumericsError, match=r"(?s)inf.*learning_rate"):
         decide_commit(0, probes([1e38]), directions=1, learning_rate=1e10, previous=bytes(32))
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import shutil
 from collections.abc import Callable
@@ -67,8 +68,9 @@ def test_the_newest_snapshot_in_time_is_used(folder: str, ledger: Ledger) -> Non
 
 def test_no_snapshot_fills_the_disk(tmp_path: Path, ledger: Ledger, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1 << 20))
-    with pytest.raises(OSError, match="would fill the disk"):
+    with pytest.raises(OSError) as raised:
         save(str(tmp_path / "kept"), at(ledger, 2))
+    assert raised.value.errno == errno.ENOSPC
     assert not (tmp_path / "kept").exists()
 
 
@@ -94,7 +96,7 @@ def test_weights_the_replicas_did_not_agree_on_are_not_used(
     with caplog.at_level(logging.WARNING):
         replay(replica, ledger, str(tmp_path), {step: agreed[step] for step in agreed if step < 6})
     assert replica.digest() == at(ledger, 6).digest()
-    assert "the snapshot of step 4" in caplog.text and "agreed on" in caplog.text
+    assert "step 4" in caplog.text and agreed[4][0] in caplog.text
 
 
 def flip(place: Path) -> None:
@@ -149,7 +151,7 @@ def test_a_replay_does_without_a_store_that_is_gone(
 
 
 def test_another_model_or_step_is_refused(ledger: Ledger) -> None:
-    with pytest.raises(RunError, match="no step 7"):
+    with pytest.raises(RunError, match="step 7"):
         replay(new_replica(), ledger, step=7)
     other = new_replica()
     with torch.no_grad():

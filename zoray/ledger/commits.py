@@ -1,6 +1,6 @@
 """The commit: the record of one step, as a value and as bytes.
 
-A commit means theta <- decay * theta - eta * sum_k c_k z_k. Learning rate, normalisation and quantisation are already
+A commit means theta <- decay * theta - eta * sum_k c_k z_k. Learning rate, normalization and quantization are already
 in its numbers, so a replica needs no optimizer (Zelikman et al. 2023, arXiv 2306.10015: one byte per gradient).
 
 The record, little endian:
@@ -27,7 +27,10 @@ from zoray.errors import LedgerError
 
 HASH_SIZE = 32
 HEADER_SIZE = 16
+
 COEFFICIENT_LIMIT = 127
+"""A coefficient is one byte. That learns as much as a float32 (loss within 0.0001); its sign alone learns less."""
+
 MAX_DIRECTIONS = (1 << 24) // COEFFICIENT_LIMIT - 1
 """Most directions of a step for which the update is exact: 127 * directions < 2^24."""
 
@@ -35,7 +38,7 @@ MAX_SKETCH = 1 << 15
 """Most numbers in the sketch of one parameter. The update is exact, also with TF32, while 127 times that is < 2^22."""
 
 BYTES_PER_SKETCH = 8
-"""Of a parameter in a commit with sketches, besides its C."""
+"""What a commit with sketches stores for a parameter besides its C: two ranks and an eta."""
 
 Ranks = tuple[int, int]
 """Rows and columns of a sketch; (0, 0) if the parameter has none, and follows the commit's directions."""
@@ -43,7 +46,7 @@ Ranks = tuple[int, int]
 _HAS_SKETCHES = 1 << 31
 _HEADER = struct.Struct("<IIQ")
 _FIELDS = struct.Struct("<fffB")
-_SMALLEST = HEADER_SIZE + _FIELDS.size + HASH_SIZE
+_MIN_RECORD_SIZE = HEADER_SIZE + _FIELDS.size + HASH_SIZE
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,17 +77,20 @@ class SketchUpdate:
         """
         (count,) = struct.unpack_from("<I", data)
         numbers = struct.unpack_from(f"<{2 * count}H{count}f", data, 4)
-        ranks = tuple(zip(numbers[: 2 * count : 2], numbers[1 : 2 * count : 2], strict=True))
+        sides = numbers[: 2 * count]
+        etas = numbers[2 * count :]
+        ranks = tuple(zip(sides[::2], sides[1::2], strict=True))
         start = 4 + BYTES_PER_SKETCH * count
         stop = start + sum(left * right for left, right in ranks)
-        return SketchUpdate(ranks, numbers[2 * count :], data[start:stop]), data[stop:]
+        return SketchUpdate(ranks, etas, data[start:stop]), data[stop:]
 
     def check(self, step: int) -> None:
         """Raise a `LedgerError` unless replicas can apply this exactly."""
         sizes = [left * right for left, right in self.ranks]
         if len(self.etas) != len(sizes) or sum(sizes) != len(self.coefficients) or max(sizes, default=0) > MAX_SKETCH:
             raise LedgerError(f"the sketches of step {step} do not have the sizes that they name")
-        if b"\x80" in self.coefficients or not all(math.isfinite(eta) and float32(eta) == eta for eta in self.etas):
+        has_minus_128 = b"\x80" in self.coefficients
+        if has_minus_128 or not all(math.isfinite(eta) and float32(eta) == eta for eta in self.etas):
             raise LedgerError(f"a sketch of step {step} has a number outside -127..127, or an eta that is no float32")
 
 
@@ -101,7 +107,7 @@ class Commit:
         previous: hash of the commit before, or of the ledger's header (32 bytes).
         hash: sha256 over `previous` and the record (32 bytes).
         method_state: float32 values from which the method continues (see `zoray.methods`). Replicas ignore them.
-        sketches: what backward passes have found; None with SPSA.
+        sketches: the update from backward passes; None with SPSA.
     """
 
     step: int
@@ -133,13 +139,14 @@ class Commit:
         """
         digest = check_hash(data, previous)
         step = read_header(data)[1]
-        eta, decay, loss, numbers = _FIELDS.unpack_from(data, HEADER_SIZE)
-        start = HEADER_SIZE + _FIELDS.size
-        values = start + 4 * numbers
-        if values > len(data) - HASH_SIZE:
+        eta, decay, loss, state_length = _FIELDS.unpack_from(data, HEADER_SIZE)
+        state_start = HEADER_SIZE + _FIELDS.size
+        state_end = state_start + 4 * state_length
+        if state_end > len(data) - HASH_SIZE:
             raise LedgerError(f"the record of step {step} is too short for its method's state")
-        state = struct.unpack(f"<{numbers}f", data[start:values])
-        sketches, rest = None, data[values:-HASH_SIZE]
+        state = struct.unpack(f"<{state_length}f", data[state_start:state_end])
+        rest = data[state_end:-HASH_SIZE]
+        sketches = None
         if _HEADER.unpack_from(data)[0] & _HAS_SKETCHES:
             try:
                 sketches, rest = SketchUpdate.decode(rest)
@@ -168,21 +175,31 @@ def make_commit(
         LedgerError: a value does not fit its field: `eta`, `decay`, `loss` and the method's state must be float32
             values, `eta` and `decay` finite, and coefficients within -127..127.
     """
-    values, state = tuple(map(int, coefficients)), tuple(method_state)
-    for name, value in (("eta", eta), ("decay", decay), ("loss", loss), *(("the method's state", v) for v in state)):
-        if float32(value) != value and not (name not in ("eta", "decay") and math.isnan(value)):
-            raise LedgerError(f"{name} of step {step} is {value!r}, which is not a float32", advice="round it first")
-        if not math.isfinite(value) and name in ("eta", "decay"):
-            raise LedgerError(f"{name} of step {step} is {value!r}", advice="lower learning_rate or weight_decay")
+    values = tuple(map(int, coefficients))
+    state = tuple(method_state)
+    for name, factor in (("eta", eta), ("decay", decay)):
+        _require_float32(name, factor, step)
+        if not math.isfinite(factor):
+            raise LedgerError(f"{name} of step {step} is {factor!r}", advice="lower learning_rate or weight_decay")
+    _require_float32("loss", loss, step, allow_nan=True)
+    for number in state:
+        _require_float32("the method's state", number, step, allow_nan=True)
     if any(abs(value) > COEFFICIENT_LIMIT for value in values):
         raise LedgerError(f"step {step} has a coefficient outside -127..127")
     if not 0 <= step < 2**64 or len(previous) != HASH_SIZE or len(state) > 255:
         raise LedgerError(f"step {step}, a previous hash of {len(previous)} bytes: this cannot be a commit")
     if sketches is not None:
         sketches.check(step)
-    eta, decay, loss, state = float32(eta), float32(decay), float32(loss), tuple(map(float32, state))
+    # The values stay the same, but become Python floats, and all NaNs get the same bits.
+    eta, decay, loss = map(float32, (eta, decay, loss))
+    state = tuple(map(float32, state))
     digest = hashlib.sha256(previous + _body(step, eta, decay, loss, values, state, sketches)).digest()
     return Commit(step, eta, decay, loss, values, previous, digest, state, sketches)
+
+
+def _require_float32(name: str, value: float, step: int, *, allow_nan: bool = False) -> None:
+    if float32(value) != value and not (allow_nan and math.isnan(value)):
+        raise LedgerError(f"{name} of step {step} is {value!r}, which is not a float32", advice="round it first")
 
 
 def float32(value: float) -> float:
@@ -210,7 +227,7 @@ def read_header(data: bytes) -> tuple[int, int]:
     if crc != _header_crc(length, step):
         raise LedgerError("the header of a record has a wrong checksum")
     length &= ~_HAS_SKETCHES
-    if length < _SMALLEST:
+    if length < _MIN_RECORD_SIZE:
         raise LedgerError(f"the record of step {step} says it is {length} bytes long, less than any record")
     return length, step
 
@@ -221,7 +238,7 @@ def check_hash(data: bytes, previous: bytes) -> bytes:
     Raises:
         LedgerError: the record is damaged, cut short, or follows another commit.
     """
-    if len(data) < _SMALLEST or read_header(data)[0] != len(data):
+    if len(data) < _MIN_RECORD_SIZE or read_header(data)[0] != len(data):
         raise LedgerError(f"these {len(data)} bytes are not one whole record")
     digest = hashlib.sha256(previous + data[:-HASH_SIZE]).digest()
     if digest != data[-HASH_SIZE:]:
@@ -241,7 +258,7 @@ def _body(
 ) -> bytes:
     packed = struct.pack(f"<{len(state)}f", *state) + (sketches.encode() if sketches else b"")
     packed += struct.pack(f"<{len(coefficients)}b", *coefficients)
-    length = (_SMALLEST + len(packed)) | (_HAS_SKETCHES if sketches else 0)
+    length = (_MIN_RECORD_SIZE + len(packed)) | (_HAS_SKETCHES if sketches else 0)
     header = _HEADER.pack(length, _header_crc(length, step), step)
     return header + _FIELDS.pack(eta, decay, float32(loss), len(state)) + packed
 

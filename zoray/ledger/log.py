@@ -70,13 +70,16 @@ class Ledger(AbstractContextManager["Ledger"]):
     """
 
     def __init__(self, folder: Path, writable: bool, repair: bool, files: Files, quick: bool = False) -> None:
-        self.path, self._files, self._writable = folder / "commits.bin", files, writable
+        self.path = folder / "commits.bin"
+        self._files = files
+        self._writable = writable
         self.warnings: list[str] = []
         with _disk_errors("cannot open the ledger", self.path):
             self._fd = files.open(self.path, os.O_RDWR if writable else os.O_RDONLY)
             try:
                 self.header, self.genesis, start = self._read_header()
-                self.head, self._offsets = self.genesis, [start]
+                self.head = self.genesis
+                self._offsets = [start]  # in bytes: where each record starts, and where the last one ends
                 if quick and not repair:
                     self._skip_old_records()
                 self._check_records(repair)
@@ -94,9 +97,9 @@ class Ledger(AbstractContextManager["Ledger"]):
             raise LedgerError("there is a ledger already", where=str(path), advice="resume that run, or name another")
         text = json.dumps(header, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
         data = _START.pack(MAGIC, len(text)) + text
-        with _disk_errors("cannot create the ledger", path), new_files(str(folder)) as new:
-            (new / path.name).write_bytes(data + hashlib.sha256(data).digest())
-        return cls(path.parent, True, False, files)
+        with _disk_errors("cannot create the ledger", path), new_files(str(folder)) as staging:
+            (staging / path.name).write_bytes(data + hashlib.sha256(data).digest())
+        return cls(path.parent, writable=True, repair=False, files=files)
 
     @classmethod
     def open(
@@ -127,7 +130,8 @@ class Ledger(AbstractContextManager["Ledger"]):
 
     def append(self, commit: Commit) -> None:
         """Write `commit` to disk. Once this returns, the commit survives a crash."""
-        record, end = commit.encode(), self._offsets[-1]
+        record = commit.encode()
+        end = self._offsets[-1]
         if (commit.step, commit.previous) != (self.next_step, self.head):
             raise LedgerError(f"the commit of step {commit.step} does not follow the ledger", where=str(self.path))
         with self._writing(f"step {commit.step} is not committed"):
@@ -209,7 +213,7 @@ class Ledger(AbstractContextManager["Ledger"]):
             yield
 
     def _span(self, start: int, stop: int) -> tuple[int, int]:
-        """Byte offsets of the first and behind the last of the records of steps `start` to `stop - 1`."""
+        """The byte range of the records of steps `start` to `stop - 1`."""
         if not 0 <= start <= stop <= self.next_step:
             raise LedgerError(f"no commits {start} to {stop}: there are {self.next_step}", where=str(self.path))
         return self._offsets[start], self._offsets[stop]
@@ -235,7 +239,7 @@ class Ledger(AbstractContextManager["Ledger"]):
         return json.loads(data[_START.size : end]), data[end:], end + HASH_SIZE
 
     def _skip_old_records(self) -> None:
-        """Find the offsets of the records before the tail by arithmetic, if they have one length, as nearly always."""
+        """Compute the offsets of the records before the tail without reading them, if all have the same length."""
         start = self._offsets[0]
         room = self._files.size(self._fd) - _CHECKED_TAIL - start
         if room < HEADER_SIZE:

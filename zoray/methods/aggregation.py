@@ -31,6 +31,7 @@ _GROUP = 32
 """Passes that are added in one float32 product."""
 
 _LARGEST_WEIGHT = _EXACT // (128 * _GROUP)
+"""Up to this, a group's weighted sum of int8 slopes is exact."""
 
 
 class Aggregate(NamedTuple):
@@ -44,16 +45,19 @@ def aggregate(passes: Sequence[PassSketches], ranks: Sequence[Ranks], how: Aggre
     """The sum of the passes' sketches; or a robust mean per target, times the targets. Two passes have only a sum."""
     if how == "mean" or len(passes) < 3:
         return Aggregate(add_sketches(passes, ranks))
-    targets = np.array([one.targets for one in passes])
-    scales, slopes = _scales(passes, ranks) / targets[:, None], _slopes(passes)
+    targets = np.array([sketches.targets for sketches in passes])
+    scales = _scales(passes, ranks) / targets[:, None]
+    slopes = _slopes(passes)
+    # Passes that are left out at each end. The median is the trimmed mean that keeps one or two.
     left_out = (len(passes) - 1) // 2 if how == "median" else max(1, int(_TRIMMED_SHARE * len(passes)))
-    center, distances = np.zeros(slopes.shape[1]), np.zeros(len(passes))
+    center = np.zeros(slopes.shape[1])
+    squared_distances = np.zeros(len(passes))
     for index, span in enumerate(spans_of(ranks)):
         values = slopes[:, span] * scales[:, index, None]
         kept = np.sort(values, axis=0)[left_out:-left_out]
         center[span] = sum(kept) / len(kept)  # row after row: the order of numpy's own sum is not promised
-        distances += np.square(values - center[span]).sum(1)
-    outliers = distances > _OUTLIER_FACTOR**2 * np.median(distances)
+        squared_distances += np.square(values - center[span]).sum(1)
+    outliers = squared_distances > _OUTLIER_FACTOR**2 * np.median(squared_distances)
     return Aggregate(center * targets.sum(), int(outliers.sum()))
 
 
@@ -64,25 +68,27 @@ def add_sketches(passes: Sequence[PassSketches], ranks: Sequence[Ranks]) -> Floa
     slopes is exact in float32, whatever the order of its sum.
     """
     sizes = [left * right for left, right in ranks]
-    spans, summed = spans_of(ranks), np.zeros(sum(sizes))
+    spans = spans_of(ranks)
+    summed = np.zeros(sum(sizes))
     for first in range(0, len(passes), _GROUP):
         group = passes[first : first + _GROUP]
-        scales, slopes = _scales(group, ranks), _slopes(group)
+        scales = _scales(group, ranks)
+        slopes = _slopes(group)
         units = scales.max(0) / _LARGEST_WEIGHT
-        weights = np.rint(scales / np.where(units > 0, units, 1)).astype(np.float32).T.copy()
+        weights = np.rint(scales / np.where(units > 0, units, 1)).astype(np.float32).T.copy()  # (parameters, passes)
         products = np.empty(len(summed), np.float32)
-        for of_passes, span in zip(weights, spans, strict=True):
-            np.matmul(of_passes, slopes[:, span].astype(np.float32), out=products[span])
+        for pass_weights, span in zip(weights, spans, strict=True):
+            np.matmul(pass_weights, slopes[:, span].astype(np.float32), out=products[span])
         summed += products * units.repeat(sizes)
     return summed
 
 
 def _scales(passes: Sequence[PassSketches], ranks: Sequence[Ranks]) -> Floats:
     """(passes, parameters)."""
-    scales = np.frombuffer(b"".join(one.scales for one in passes), "<f4")
+    scales = np.frombuffer(b"".join(sketches.scales for sketches in passes), "<f4")
     return scales.reshape(len(passes), len(ranks)).astype(np.float64)
 
 
 def _slopes(passes: Sequence[PassSketches]) -> npt.NDArray[np.int8]:
     """(passes, slopes of all parameters)."""
-    return np.frombuffer(b"".join(one.slopes for one in passes), np.int8).reshape(len(passes), -1)
+    return np.frombuffer(b"".join(sketches.slopes for sketches in passes), np.int8).reshape(len(passes), -1)

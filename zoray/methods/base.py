@@ -39,7 +39,7 @@ class Method(ABC):
     Attributes:
         estimator: the one that the recipe goes with, by its name in `zoray.registry.ESTIMATOR_VARIANTS`.
         repeats_batches: compares the losses of steps, which must all have the same examples.
-        least_directions: that a step must have.
+        least_directions: the minimum number of directions in a step.
         default_learning_rate: None if the user must choose one.
     """
 

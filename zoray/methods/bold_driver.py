@@ -16,7 +16,7 @@ _SLOWER = 0.5
 
 
 class BoldDriver(Method):
-    """c_k = factor * g_k. The factor begins with 1, and halves when the loss has risen."""
+    """c_k = factor * g_k. The factor starts at 1, and halves when the loss has risen."""
 
     repeats_batches = True
     default_learning_rate = 1.0
@@ -24,7 +24,7 @@ class BoldDriver(Method):
     def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
         """Slopes times the factor."""
         loss = float32(slopes.loss)  # as the state keeps it, so that an equal loss has not risen
-        factor, last = state or (float32(1 / _FASTER), loss)
+        factor, last_loss = state or (float32(1 / _FASTER), loss)
         if any(slopes.values):  # otherwise the factor would grow without end where nothing moves
-            factor = float32(factor * (_FASTER if loss <= last else _SLOWER))
+            factor = float32(factor * (_FASTER if loss <= last_loss else _SLOWER))
         return [factor * slope for slope in slopes.values], (factor, loss)

@@ -5,9 +5,9 @@ is 1/z'Hz. One more forward pass per step measures z'Hz along the first directio
 1989). Slopes on small batches are mostly noise, and the best step is shorter by the share of signal in them. The
 curvature and the share are running means.
 
-The share falls as the model learns, and its running mean lags behind. So the eta^2 term, which is
-mostly noise, is capped at a fraction of the loss. That fraction falls as 1/t. If the loss rises all
-the same, steps are halved (`zoray.methods.loss_history`).
+The share falls as the model learns, and its running mean lags behind. So the eta^2 term, which is mostly noise, is
+capped at a fraction of the loss. That fraction falls as 1/t. If the loss still rises, steps are halved
+(`zoray.methods.loss_history`).
 
 The method assumes a loss that cannot be negative. Any other loss may stall just above 0.
 """
@@ -36,32 +36,44 @@ One batch can have 100 times the usual curvature, which would stall the run for 
 """
 
 _NOISE_BUDGET = 0.1
-"""At the default rate, step t may add `_NOISE_BUDGET * loss / (t + 10)`. This overrides `_LEAST_SIGNAL`."""
+"""At the default rate, step t may add `_NOISE_BUDGET * loss / (t + 10)`. This overrides `_MIN_SIGNAL`."""
 
-_USUAL_SIGNAL = 0.1
+_TYPICAL_SIGNAL = 0.1
 """Share of signal in the slopes of small batches, until it has been measured."""
 
-_LEAST_SIGNAL = 0.01
+_MIN_SIGNAL = 0.01
+
 _SIGNAL_DECAY = 0.998
-_SIGNAL_START = 20
+"""A long average. A short one would shrink the steps too early (short-horizon bias, Wu et al. 2018)."""
+
+_SIGNAL_PRIOR_STEPS = 20
 """Steps that the initial guess of the share counts as. No single step counts more than 1/20 of the sums."""
 
+_MAX_SAMPLES = 1 << 20
+"""The count stops here, so that it stays exact as a float32."""
 
-class _Memory(NamedTuple):
-    """Running statistics as float32, then the loss history."""
+
+class _Averages(NamedTuple):
+    """Running statistics, as float32 values. The method's state is these, followed by a `LossHistory`.
+
+    Attributes:
+        curvature, squared_curvature: exponential moving averages, without bias correction.
+        samples: how many curvatures they have seen.
+        power, signal: decaying sums of the slopes' mean square, and of the part of it that is not noise.
+    """
 
     curvature: float = 0.0
     squared_curvature: float = 0.0
     samples: float = 0.0
     signal: float = 0.0
     power: float = 0.0
-    losses: LossHistory = LossHistory()
 
 
 class Curvature(Method):
     """c_k = 10 K g_k * share of signal / curvature. The 10 cancels the default learning rate."""
 
     estimator = "two_sided_with_curvature"
+    # In units of 1 / curvature, the best rates of two tasks are 0.12 and 0.16, though for SGD they differ threefold.
     default_learning_rate: ClassVar[float] = 0.1
 
     def check(self, step: int, slopes: Slopes) -> None:
@@ -72,42 +84,51 @@ class Curvature(Method):
 
     def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
         """Slopes over the curvature; zeros before the first finite curvature."""
-        memory = _Memory._make((*state[:5], LossHistory(*state[5:]))) if state else _Memory()
-        losses = add_loss(memory.losses, slopes.loss)
-        memory = _add_signal(_add_curvature(memory, slopes.curvature), slopes)._replace(losses=losses)
-        share = memory.signal / memory.power if memory.power > 0 else _USUAL_SIGNAL
-        curvature = _cautious_curvature(memory, slopes)
-        share = min(max(_LEAST_SIGNAL, share), 1.0, _share_within_budget(slopes, curvature, memory.samples))
-        divisor = curvature / slopes.directions * (_USUAL_SIGNAL / share) / losses.factor
-        return [slope / divisor if divisor else 0.0 for slope in slopes.values], (*memory[:5], *losses)
+        averages, history = _unpack(state)
+        history = add_loss(history, slopes.loss)
+        averages = _add_curvature(averages, slopes.curvature)
+        averages = _add_signal(averages, slopes)
+        curvature = _cautious_curvature(averages, slopes)
+        share = averages.signal / averages.power if averages.power > 0 else _TYPICAL_SIGNAL
+        share = min(max(_MIN_SIGNAL, share), 1.0, _share_within_budget(slopes, curvature, averages.samples))
+        divisor = curvature / slopes.directions * (_TYPICAL_SIGNAL / share) / history.factor
+        return [slope / divisor if divisor else 0.0 for slope in slopes.values], (*averages, *history)
 
     def step_factor(self, state: State) -> float:
         """Halved each time the loss has risen."""
-        return LossHistory(*state[5:]).factor
+        _, history = _unpack(state)
+        return history.factor
 
 
-def _add_curvature(memory: _Memory, sample: float | None) -> _Memory:
+def _unpack(state: State) -> tuple[_Averages, LossHistory]:
+    """The two parts of a state; their defaults if it is empty."""
+    border = len(_Averages._fields)
+    return _Averages(*state[:border]), LossHistory(*state[border:])
+
+
+def _add_curvature(averages: _Averages, sample: float | None) -> _Averages:
     """Clip the sample and update the running means. Skip a missing, non-finite or overflowing sample."""
     if sample is None:
-        return memory
-    if memory.samples >= _UNCLIPPED_SAMPLES and memory.squared_curvature and math.isfinite(sample):
-        limit = _CLIP_FACTOR * math.sqrt(memory.squared_curvature / (1 - _BETA**memory.samples))
+        return averages
+    if averages.samples >= _UNCLIPPED_SAMPLES and averages.squared_curvature and math.isfinite(sample):
+        limit = _CLIP_FACTOR * math.sqrt(averages.squared_curvature / (1 - _BETA**averages.samples))
         sample = max(-limit, min(limit, sample))
-    average = float32(_BETA * memory.curvature + (1 - _BETA) * sample)
-    square = float32(_BETA * memory.squared_curvature + (1 - _BETA) * sample * sample)
-    if not (math.isfinite(average) and math.isfinite(square)):
-        return memory
-    return memory._replace(curvature=average, squared_curvature=square, samples=min(memory.samples + 1, 1 << 20))
+    mean = float32(_BETA * averages.curvature + (1 - _BETA) * sample)
+    square = float32(_BETA * averages.squared_curvature + (1 - _BETA) * sample * sample)
+    if not (math.isfinite(mean) and math.isfinite(square)):
+        return averages
+    return averages._replace(curvature=mean, squared_curvature=square, samples=min(averages.samples + 1, _MAX_SAMPLES))
 
 
-def _cautious_curvature(memory: _Memory, slopes: Slopes) -> float:
+def _cautious_curvature(averages: _Averages, slopes: Slopes) -> float:
     """The mean plus its standard error, or the floor, times the warmup factor; 0 until a sample is nonzero."""
-    if not memory.squared_curvature:
+    if not averages.squared_curvature:
         return 0.0
-    weight: float = 1 - _BETA**memory.samples
-    effective = weight * (1 + _BETA) / ((1 - _BETA) * (1 + _BETA**memory.samples))
-    estimate = max(0.0, memory.curvature / weight) + math.sqrt(memory.squared_curvature / weight / effective)
-    return max(estimate, _curvature_floor(slopes)) * (1 + _WARMUP_SAMPLES / memory.samples)
+    bias_correction: float = 1 - _BETA**averages.samples
+    effective_samples = bias_correction * (1 + _BETA) / ((1 - _BETA) * (1 + _BETA**averages.samples))
+    mean = max(0.0, averages.curvature / bias_correction)
+    standard_error = math.sqrt(averages.squared_curvature / bias_correction / effective_samples)
+    return max(mean + standard_error, _curvature_floor(slopes)) * (1 + _WARMUP_SAMPLES / averages.samples)
 
 
 def _curvature_floor(slopes: Slopes) -> float:
@@ -122,19 +143,25 @@ def _share_within_budget(slopes: Slopes, curvature: float, samples: float) -> fl
     """The largest share s whose noise, s^2 sum g_k^2 / (2 curvature), fits the budget; inf without a budget."""
     budget = _NOISE_BUDGET * slopes.loss / (samples + _WARMUP_SAMPLES)
     squares = len(slopes.values) * mean_square(slopes.values)
-    return math.sqrt(2 * curvature * budget / squares) if budget > 0 and curvature and squares else math.inf
+    if budget > 0 and curvature and squares:
+        return math.sqrt(2 * curvature * budget / squares)
+    return math.inf
 
 
-def _add_signal(memory: _Memory, slopes: Slopes) -> _Memory:
-    """One more step in the sums of the slopes' signal and power (mean square)."""
+def _add_signal(averages: _Averages, slopes: Slopes) -> _Averages:
+    """Add a step to the sums of the slopes' signal and power. Skip one whose noise is unknown, or that overflows."""
     power = mean_square(slopes.values)
     noise = slopes.noise_share * power
     if math.isnan(noise) or power <= 0:
-        return memory
-    signal, total = memory.signal, memory.power
-    if total <= 0:
-        signal, total = _SIGNAL_START * _USUAL_SIGNAL * power, _SIGNAL_START * power
-    weight = min(1.0, total / _SIGNAL_START / max(power, noise))
-    signal = float32(_SIGNAL_DECAY * signal + weight * (power - noise))
-    total = float32(_SIGNAL_DECAY * total + weight * power)
-    return memory._replace(signal=signal, power=total) if math.isfinite(signal) and 0 < total < math.inf else memory
+        return averages
+    signal_sum = averages.signal
+    power_sum = averages.power
+    if power_sum <= 0:
+        signal_sum = _SIGNAL_PRIOR_STEPS * _TYPICAL_SIGNAL * power
+        power_sum = _SIGNAL_PRIOR_STEPS * power
+    weight = min(1.0, power_sum / _SIGNAL_PRIOR_STEPS / max(power, noise))
+    signal_sum = float32(_SIGNAL_DECAY * signal_sum + weight * (power - noise))
+    power_sum = float32(_SIGNAL_DECAY * power_sum + weight * power)
+    if not (math.isfinite(signal_sum) and 0 < power_sum < math.inf):
+        return averages
+    return averages._replace(signal=signal_sum, power=power_sum)

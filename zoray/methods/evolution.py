@@ -1,7 +1,7 @@
 """Evolution strategies as they tune language models on rewards (Qiu et al. 2025, arXiv 2509.24372).
 
-Rewards have any scale, so a step has a length of its own: it depends on the distance at which rewards were measured,
-and not on how much they differ.
+Rewards can have any scale, so the slopes are normalized: the length of a step does not depend on how much the rewards
+differ.
 """
 
 from __future__ import annotations

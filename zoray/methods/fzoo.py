@@ -1,7 +1,7 @@
 """FZOO: one-sided slopes on one batch, divided by their standard deviation (Dang et al. 2025, arXiv 2506.09034).
 
 K directions take K + 1 losses in place of 2 K. Steps are long where the losses of a step are alike, and short where
-they differ much, which the paper shows to be close to normalised SGD.
+they differ much, which the paper shows to be close to normalized SGD.
 """
 
 from __future__ import annotations

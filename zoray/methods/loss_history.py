@@ -13,18 +13,23 @@ from typing import NamedTuple
 from zoray.ledger.commits import float32
 
 _DECAY = 0.95
-"""Of the running mean of the loss, over about 40 steps."""
+"""Decay of the running mean of the loss, which covers about 40 steps."""
 
 _SPREAD_DECAY = 0.998
-_FIRST_STEPS = 20
+
+_WARMUP_STEPS = 20
 """Steps before a rise counts, at the start and after each halving."""
 
 _STANDARD_ERRORS = 7.0
-_LEAST_RISE = 1e-3
-"""A rise counts if it is above so many standard errors and above this share of the loss."""
+"""A rise must exceed so many standard errors. 4 would slow two thirds of healthy runs; 7 slowed none of 135."""
 
-_SMALLEST_FACTOR = 2.0**-10
-_MOST_COUNTED = 1 << 20
+_MIN_RISE = 1e-3
+"""It must also exceed this share of the loss."""
+
+_MIN_FACTOR = 2.0**-10
+
+_MAX_COUNT = 1 << 20
+"""Counts stop here, so that they stay exact as float32 values."""
 
 
 class LossHistory(NamedTuple):
@@ -54,15 +59,17 @@ def add_loss(history: LossHistory, loss: float) -> LossHistory:
     loss = float32(loss)
     if not math.isfinite(float32(loss * loss)):
         return history
-    spread, changes = history.spread, history.changes
-    if history.steps or changes:
+    spread = history.spread
+    changes = history.changes
+    if history.steps or changes:  # there is a last loss
         spread = float32(_SPREAD_DECAY * spread + (1 - _SPREAD_DECAY) * (loss - history.last) ** 2 / 2)
-        changes = min(changes + 1, _MOST_COUNTED)
-    newest = max(1 - _DECAY, 1 / (history.steps + 1))  # a plain mean at first
-    recent = float32((1 - newest) * history.recent + newest * loss)
-    steps = min(history.steps + 1, _MOST_COUNTED)
-    lowest = min(history.lowest, recent) if steps > _FIRST_STEPS else recent
-    variance = spread / (1 - _SPREAD_DECAY**changes) * 2 * newest / (2 - newest) if changes else 0.0
-    if recent - lowest > max(_STANDARD_ERRORS * math.sqrt(variance), _LEAST_RISE * abs(recent)):
-        return LossHistory(0.0, 0.0, loss, spread, 0.0, changes, max(history.factor / 2, _SMALLEST_FACTOR))
+        changes = min(changes + 1, _MAX_COUNT)
+    weight = max(1 - _DECAY, 1 / (history.steps + 1))  # of this loss; a plain mean at first
+    recent = float32((1 - weight) * history.recent + weight * loss)
+    steps = min(history.steps + 1, _MAX_COUNT)
+    lowest = min(history.lowest, recent) if steps > _WARMUP_STEPS else recent
+    # The variance of the difference between two independent running means.
+    variance = spread / (1 - _SPREAD_DECAY**changes) * 2 * weight / (2 - weight) if changes else 0.0
+    if recent - lowest > max(_STANDARD_ERRORS * math.sqrt(variance), _MIN_RISE * abs(recent)):
+        return LossHistory(last=loss, spread=spread, changes=changes, factor=max(history.factor / 2, _MIN_FACTOR))
     return LossHistory(recent, lowest, loss, spread, steps, changes, history.factor)

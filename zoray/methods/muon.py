@@ -36,7 +36,7 @@ def orthogonal_update(summed: Floats, ranks: Sequence[Ranks], rates: Sequence[fl
             by_ranks[pair].append(index)
     for pair, indices in by_ranks.items():
         matrices = orthogonalize(np.stack([summed[spans[index]].reshape(pair) for index in indices]))
-        rounded = np.rint(_over_largest(matrices) * COEFFICIENT_LIMIT)
+        rounded = np.rint(_max_normalized(matrices) * COEFFICIENT_LIMIT)
         sizes = np.sqrt(np.square(rounded).mean((1, 2)))
         for index, matrix, size in zip(indices, rounded, sizes.tolist(), strict=True):
             coefficients[spans[index]] = matrix.reshape(-1)
@@ -48,7 +48,7 @@ def orthogonalize(matrices: Floats) -> Floats:
     """About U V^T for each U S V^T of (matrices, p, q). Singular values that are 0 stay small."""
     if matrices.shape[1] > matrices.shape[2]:
         return orthogonalize(matrices.transpose(0, 2, 1)).transpose(0, 2, 1)
-    x = np.rint(_over_largest(matrices) * _ONE, order="C")
+    x = np.rint(_max_normalized(matrices) * _ONE, order="C")
     if matrices.shape[1] == 1:
         return x / _ONE
     x = np.rint(x * (_ONE / np.sqrt(np.square(x).sum((1, 2), keepdims=True)).clip(min=1)))
@@ -70,12 +70,13 @@ def _product(left: Floats, right: Floats, factor: float = 1.0) -> Floats:
     return np.rint(product, out=product)
 
 
-def _over_largest(matrices: Floats) -> Floats:
+def _max_normalized(matrices: Floats) -> Floats:
+    """Each matrix divided by its largest absolute entry."""
     largest = np.abs(matrices).max((1, 2), keepdims=True)
     return np.divide(matrices, np.where(largest > 0, largest, 1))
 
 
 def spans_of(ranks: Sequence[Ranks]) -> list[slice]:
-    """Where each parameter's numbers are among those of all."""
+    """The slice of each parameter's sketch in the concatenation of all."""
     borders = accumulate((left * right for left, right in ranks), initial=0)
     return [slice(start, stop) for start, stop in pairwise(borders)]

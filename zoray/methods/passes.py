@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import compress
 
 from zoray.ledger.commits import float32
 from zoray.methods.base import mean, mean_square
@@ -55,10 +56,10 @@ class PassResult:
     def of(results: Sequence[ProbeResult], apply_seconds: float = 0.0, probe_seconds: float = 0.0) -> PassResult:
         """What a replica sends of the results of a pass."""
         is_finite = [math.isfinite(probe.slope) and math.isfinite(probe.loss) for probe in results]
-        finite = [probe for probe, known in zip(results, is_finite, strict=True) if known]
+        finite = list(compress(results, is_finite))
         factors, scale = quantize([probe.slope for probe in finite])
         remaining = iter(factors)
-        slopes = tuple(next(remaining) if known else NO_SLOPE for known in is_finite)
+        slopes = tuple(next(remaining) if has_slope else NO_SLOPE for has_slope in is_finite)
         loss = float32(mean([probe.loss for probe in finite])) if finite else math.nan
         noises = [probe.noise for probe in finite if probe.noise is not None and math.isfinite(probe.noise)]
         noise = float32(math.sqrt(mean_square(noises))) if noises and len(noises) == len(finite) else math.nan

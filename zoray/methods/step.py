@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 _MEZO = Mezo()
 
-_LEAST_SCALE = 2.0**-126
+_MIN_SCALE = 2.0**-126
 """The smallest float32 that is not denormal."""
 
 
@@ -122,7 +122,7 @@ def decide_commit(
         NumericsError: the update is too large for float32.
     """
     probes = _sorted(step, results, directions)
-    slopes = [p.slope if math.isfinite(p.slope) and math.isfinite(p.loss) else math.nan for p in probes]
+    slopes = [probe.slope if math.isfinite(probe.slope) and math.isfinite(probe.loss) else math.nan for probe in probes]
     finite = [probe for probe, slope in zip(probes, slopes, strict=True) if not math.isnan(slope)]
     if not finite:
         # A null commit: it changes neither the weights nor the method's state.
@@ -133,10 +133,11 @@ def decide_commit(
     values = tuple(probe.slope for probe in finite)
     measured = Slopes(values, directions, loss, noise, probes[0].curvature)
     method.check(step, measured)
-    chosen, new_state = method.coefficients(measured, state)
-    remaining = iter(chosen)
+    finite_coefficients, new_state = method.coefficients(measured, state)
+    remaining = iter(finite_coefficients)
     coefficients, scale = quantize([0.0 if math.isnan(slope) else next(remaining) for slope in slopes])
-    eta, decay = float32(learning_rate * scale / directions), float32(1.0 - learning_rate * weight_decay)
+    eta = float32(learning_rate * scale / directions)
+    decay = float32(1.0 - learning_rate * weight_decay)
     if not (math.isfinite(eta) and math.isfinite(decay)):
         what = f"step {step} would scale its update by {eta} and the weights by {decay}"
         raise NumericsError(what, where="learning_rate", advice="lower it")
@@ -156,6 +157,11 @@ def commit(
     """The commit of `step`, for scripts without a ledger.
 
     Args:
+        step: number of the step, from 0.
+        probes: one result for each of the directions 0, 1, ..., in any order.
+        learning_rate: the weights move by learning_rate / K * sum_k c_k z_k, for K directions.
+        weight_decay: the weights are multiplied by 1 - learning_rate * weight_decay.
+        method: turns the slopes into the coefficients c_k. The default is MeZO's SGD.
         after: the last commit. Methods with a state, such as `curvature`, need it.
 
     Raises:
@@ -186,17 +192,17 @@ def _sorted(step: int, results: Iterable[ProbeResult], directions: int) -> list[
     if not 0 < directions <= MAX_DIRECTIONS:
         advice = f"use 1 to {MAX_DIRECTIONS}: the update is exact up to there"
         raise ZorayError(f"step {step} has {directions} directions", advice=advice)
-    found = sorted(results, key=lambda result: result.direction)
-    if [(result.step, result.direction) for result in found] != [(step, k) for k in range(directions)]:
-        given = ", ".join(f"{result.step}:{result.direction}" for result in found[:8])
+    ordered = sorted(results, key=lambda result: result.direction)
+    if [(result.step, result.direction) for result in ordered] != [(step, k) for k in range(directions)]:
+        given = ", ".join(f"{result.step}:{result.direction}" for result in ordered[:8])
         raise ZorayError(f"step {step} needs one result for each of {directions} directions, and was given {given}")
-    return found
+    return ordered
 
 
 def quantize(values: Sequence[float]) -> tuple[list[int], float]:
     """Round finite values to multiples of a scale; returns the factors, -127 to 127, and the scale."""
     scale = max(map(abs, values), default=0.0) / COEFFICIENT_LIMIT
     # As a denormal float32 the scale would be inexact, and a factor could exceed 127.
-    if scale < _LEAST_SCALE:
+    if scale < _MIN_SCALE:
         return [0] * len(values), 0.0
     return [round(value / scale) for value in values], scale
