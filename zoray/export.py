@@ -16,7 +16,8 @@ from zoray.memory.base import out_of_memory
 from zoray.models.bnb import eight_bit_layers, unrounded_activations
 from zoray.models.checkpoint import load_checkpoint, load_export
 from zoray.models.outputs import difference, moved, sample_batch, tolerance
-from zoray.models.source import find, quiet
+from zoray.models.quiet import quiet
+from zoray.models.source import find
 from zoray.schema import RunConfig
 from zoray.trainables import make_trainable
 from zoray.update.digest import tensor_digest
@@ -24,8 +25,8 @@ from zoray.update.digest import tensor_digest
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-_LARGE = 1 << 26
-"""Bytes of a model from which on freeing it is worth a collection, which takes half a second."""
+_LARGE_MODEL_BYTES = 1 << 26
+"""Freeing a larger model is worth a garbage collection, which takes half a second."""
 
 
 class Comparison(NamedTuple):
@@ -63,7 +64,7 @@ class Export:
         self._adapter = adapter
         self._labels = labels
         self._trainable = make_trainable(config)
-        self._is_large = sum(parameter.nbytes for parameter in base.parameters()) > _LARGE
+        self._is_large = sum(parameter.nbytes for parameter in base.parameters()) > _LARGE_MODEL_BYTES
         self._can_run = not config.engine_rule.is_external
         self._compared_logits = self._trainable.compared_logits(base)
         self._batch = sample_batch(config, tokenizer, self._trainable.inner_model(base))
@@ -105,7 +106,8 @@ class Export:
                 raise
             raise self._refusal(f"it cannot be loaded again: {reason(error)}") from error
         loaded = _digests(weights)
-        if changed := [name for name, digest in self._weights.items() if loaded.get(name) != digest]:
+        changed = [name for name, digest in self._weights.items() if loaded.get(name) != digest]
+        if changed:
             raise self._refusal(f"loaded again, it has other weights in {shorten(changed)}")
         if logits is None or self._trained_logits is None or self._base_logits is None:
             return None
@@ -160,7 +162,7 @@ def _digests(weights: Mapping[str, torch.Tensor]) -> dict[str, int]:
 
 
 def _restore_cache(model: Any, config: RunConfig) -> None:
-    """Training switches the cache of keys and values off; the exported model generates as its base does."""
+    """Training turns the KV cache off. Give the exported model its base model's `use_cache`."""
     from transformers import AutoConfig
 
     base = AutoConfig.from_pretrained(**find(config))

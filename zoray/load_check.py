@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
@@ -24,21 +24,37 @@ _SAMPLED_WEIGHTS = 1 << 14
 """Weights of each parameter that are compared bit for bit. In 16 bits, rounding hides small damage in the loss."""
 
 
+class _RecordedWeight(NamedTuple):
+    name: str
+    parameter: torch.Tensor
+    was_partitioned: bool
+    digest: int
+
+    def has_changed(self) -> bool:
+        """False also if the parameter has been sharded since: its digests cannot be compared."""
+        return is_partitioned(self.parameter) == self.was_partitioned and _sample_digest(self.parameter) != self.digest
+
+
 class Reference:
-    """What the model is, and what it computes, right after `from_pretrained`.
+    """A model's weights and logits right after `from_pretrained`, to compare the finished replica with.
 
     Args:
         device: where the replica computes.
     """
 
     def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase, device: str) -> None:
-        self._config, self._tokenizer, self._device = config, tokenizer, device
-        self._weights: list[tuple[str, torch.Tensor, bool, int]] = []
+        self._config = config
+        self._tokenizer = tokenizer
+        self._device = device
+        self._weights: list[_RecordedWeight] = []
         self._logits: torch.Tensor | None = None
 
     def record(self, model: Any) -> None:
         """Sample the weights, and run the model. A sharded one is not run: no process has all of it."""
-        self._weights = [(name, p, is_partitioned(p), _sample_digest(p)) for name, p in model.named_parameters()]
+        self._weights = [
+            _RecordedWeight(name, parameter, is_partitioned(parameter), _sample_digest(parameter))
+            for name, parameter in model.named_parameters()
+        ]
         if self._config.memory.kind == "zero3":
             return
         self._batch = sample_batch(self._config, self._tokenizer, model)
@@ -59,11 +75,7 @@ class Reference:
         """
         faults = [] if self._logits is None else self._compare_outputs(replica, self._logits)
         replica.memory.free_copies()
-        changed = [
-            name
-            for name, parameter, partitioned, digest in self._weights
-            if is_partitioned(parameter) == partitioned and _sample_digest(parameter) != digest
-        ]
+        changed = [weight.name for weight in self._weights if weight.has_changed()]
         if changed:
             faults.append(f"these weights have changed: {shorten(changed)}")
         if faults:
@@ -75,13 +87,15 @@ class Reference:
             )
 
     def _compare_outputs(self, replica: Replica, expected: torch.Tensor) -> list[str]:
-        batch, allowed = moved(self._batch, self._device), tolerance(expected, self._config.dtype)
+        batch = moved(self._batch, self._device)
+        allowed = tolerance(expected, self._config.dtype)
         model = make_trainable(self._config).inner_model(replica.model)
-        # The loss of a wrapper is one of features, and not of the logits that were recorded.
+        # A linear probe's loss takes cached features, and cannot be compared with the recorded logits.
         losses = replica.loss_function(batch) if model is replica.model else None
         with torch.no_grad(), replica.memory.forwards(), unrounded_activations(model):
             if isinstance(losses, ModelLoss):
-                loss, plain = losses(batch).mean(), losses.from_logits(expected, self._batch).mean()
+                loss = losses(batch).mean()
+                plain = losses.from_logits(expected, self._batch).mean()
                 if not abs(loss - plain) <= 4 * allowed:
                     return [f"its loss is {loss:.4f}, and that of the plain model is {plain:.4f}"]
             error = difference(logits_of(model, batch), expected)
@@ -90,4 +104,5 @@ class Reference:
 
 def _sample_digest(parameter: torch.Tensor) -> int:
     values = own_part(parameter).values
-    return tensor_digest("", values[:: 1 + len(values) // _SAMPLED_WEIGHTS].contiguous())
+    stride = 1 + len(values) // _SAMPLED_WEIGHTS
+    return tensor_digest("", values[::stride].contiguous())

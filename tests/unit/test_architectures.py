@@ -147,10 +147,10 @@ def batch_for(model: Any, rows: int = 3, length: int = 10) -> dict[str, torch.Te
 def check(model: Any, replica: Replica, batch: dict[str, torch.Tensor], tolerance: float = 5e-6) -> None:
     """The losses of a probe are those of copies whose weights are really perturbed, and of the model itself."""
     assert replica._prober is not None
-    found = replica._prober.losses(POINTS, [batch] * len(POINTS), EPSILON)
+    results = replica._prober.losses(POINTS, [batch] * len(POINTS), EPSILON)
     with torch.no_grad():
         expected = [float(really_perturbed(model, replica, *at, s * EPSILON)(**batch).loss) for at, s in POINTS]
-    assert [each.loss for each in found] == pytest.approx(expected, abs=tolerance)
+    assert [result.loss for result in results] == pytest.approx(expected, abs=tolerance)
     assert abs(expected[0] - expected[1]) > 4 * tolerance, "the direction must matter, or nothing is shown"
 
 

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import nn
 
-from launch.restore import export
+from launch.export import export
 from tests.unit.run_builder import BuiltRun, build_run, weights
 from zoray.errors import NumericsError, RunError
 from zoray.export import Export
@@ -20,9 +20,9 @@ from zoray.loading import load_model
 LORA = {"lora": {"r": 2, "target_modules": ["q_proj", "v_proj"]}}
 
 
-def same_bits(found: nn.Module, expected: nn.Module) -> None:
+def same_bits(model: nn.Module, expected: nn.Module) -> None:
     """Equal names, dtypes and bits of all weights."""
-    ours, theirs = weights(found), weights(expected)
+    ours, theirs = weights(model), weights(expected)
     assert ours.keys() == theirs.keys()
     for name, tensor in theirs.items():
         assert ours[name].dtype == tensor.dtype, name
@@ -54,11 +54,11 @@ def test_the_weights_are_the_replicas(tmp_path: Path, model: str, kind: str, dty
     assert loaded.dtype == getattr(torch, dtype)
     same_bits(loaded, run.model)
     tokenizers = [transformers.AutoTokenizer.from_pretrained(path) for path in (tmp_path / "out", run.config.model)]
-    assert len({tuple(each("the ledger is the run")["input_ids"]) for each in tokenizers}) == 1
+    assert len({tuple(tokenizer("the ledger is the run")["input_ids"]) for tokenizer in tokenizers}) == 1
     if classifies:
         assert loaded.config.id2label == {0: "bad", 1: "good"}
     else:
-        # Training has no use for the cache of keys and values; generating has.
+        # Training turns the KV cache off, and generation needs it.
         assert loaded.generation_config.use_cache and getattr(loaded.config, "use_cache", True)
 
 
@@ -93,8 +93,9 @@ def test_lora_as_an_adapter(lora: BuiltRun, tmp_path: Path) -> None:
 
 
 def test_an_adapter_of_a_run_without_one(built: BuiltRun, tmp_path: Path) -> None:
-    with pytest.raises(RunError, match="no adapter"):
+    with pytest.raises(RunError) as raised:
         export("tiny", str(tmp_path / "out"), None, True, built.output_dir)
+    assert raised.value.where == "--adapter"
     assert not (tmp_path / "out").exists()
 
 
@@ -103,8 +104,9 @@ def test_nothing_is_overwritten(built: BuiltRun, tmp_path: Path, what: str) -> N
     keep = tmp_path / "out" / "keep" if what == "folder" else tmp_path / "out"
     keep.parent.mkdir(exist_ok=True)
     keep.write_text("mine")
-    with pytest.raises(RunError, match="is not empty"):
+    with pytest.raises(RunError) as raised:
         export("tiny", str(tmp_path / "out"), None, False, built.output_dir)
+    assert raised.value.where == str(tmp_path / "out")
     assert keep.read_text() == "mine"
 
 
@@ -126,8 +128,8 @@ def test_a_failure_leaves_no_part_of_a_model(built: BuiltRun, tmp_path: Path, mo
 
 def logits(model: nn.Module) -> torch.Tensor:
     with torch.no_grad():
-        found: torch.Tensor = model(input_ids=torch.arange(6, 22).view(2, 8)).logits.float()
-    return found
+        values: torch.Tensor = model(input_ids=torch.arange(6, 22).view(2, 8)).logits.float()
+    return values
 
 
 def exported(run: BuiltRun, to: Path) -> Any:
@@ -154,7 +156,7 @@ def test_an_adapter_of_a_tied_head_leaves_the_embeddings(tied: BuiltRun, tmp_pat
 
 def test_a_wrong_merge_leaves_no_export(tied: BuiltRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zoray.models.merge._untie_if_adapted", lambda model: None)
-    with pytest.raises(NumericsError, match="logits differ"):
+    with pytest.raises(NumericsError, match="logits"):
         exported(tied, tmp_path / "out")
     assert list((tmp_path / "out").iterdir()) == []
 
@@ -175,7 +177,7 @@ def test_a_wrong_file_leaves_no_export(
         save_file(tensors, path, {"format": "pt"})
 
     monkeypatch.setattr(Export, "write", one_bit_off)
-    with pytest.raises(NumericsError, match="other weights"):
+    with pytest.raises(NumericsError, match=r"\.weight"):
         export("tiny", str(tmp_path / "out"), None, adapter, lora.output_dir)
     assert list((tmp_path / "out").iterdir()) == []
 

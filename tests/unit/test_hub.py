@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from launch.restore import export, verify
+from launch.export import export
+from launch.restore import verify
 from tests.conftest import make_model
 from tests.unit.run_builder import build_run
 from tests.unit.test_models import config
@@ -49,7 +50,7 @@ def replies(monkeypatch: pytest.MonkeyPatch, *statuses: int) -> None:
         raise error
 
     monkeypatch.setattr("huggingface_hub.HfApi.model_info", model_info)
-    monkeypatch.setattr("zoray.models.hub._PAUSES", (0, 0))
+    monkeypatch.setattr("zoray.models.hub._RETRY_DELAYS", (0, 0))
 
 
 def test_a_run_keeps_its_commit(repository: Path, tmp_path: Path) -> None:
@@ -71,15 +72,16 @@ def test_a_busy_hub_is_asked_again(repository: Path, monkeypatch: pytest.MonkeyP
     replies(monkeypatch, 429, 503, 200)
     assert find_snapshot(NAME, None) == Snapshot(NEW, only_in_cache=False)
     replies(monkeypatch, 429, 429, 429)
-    with pytest.raises(ModelError, match="does not answer"):
+    with pytest.raises(ModelError, match="HTTP 429"):
         find_snapshot(NAME, None)
     replies(monkeypatch, 404)
-    with pytest.raises(ModelError, match="no revision v7 of some/model"):
+    with pytest.raises(ModelError, match="v7") as raised:
         find_snapshot(NAME, "v7")
+    assert "revision" in raised.value.where
 
 
 def test_vllm_knows_a_hub_model_by_its_commit(repository: Path) -> None:
-    runs = [config(NAME, "reward", task=VLLM, trainable={"lora": {"r": 1}}, revision=each) for each in (None, OLD, NEW)]
+    runs = [config(NAME, "reward", task=VLLM, trainable={"lora": {"r": 1}}, revision=name) for name in (None, OLD, NEW)]
     main, old, new = (base_digest(load_model(run)) for run in runs)
     assert main == old != new
 
@@ -101,8 +103,8 @@ def test_vllm_gets_what_the_run_says(
     script.chmod(0o755)
     monkeypatch.setenv("ZORAY_VLLM_PYTHON", str(script))
     keys = {"trainable": {"lora": {"r": 1}}, "dtype": "bfloat16", "trust_remote_code": True, "gpus_per_replica": gpus}
-    with pytest.raises(ModelError, match="does not start"):
+    with pytest.raises(ModelError, match="vLLM"):
         VllmServer(config(NAME, "reward", task={**VLLM, "engine_args": given}, revision=NEW, **keys), 2, 32)
     arguments = (tmp_path / "arguments").read_text().split()
     assert {f"--model={NAME}", f"--revision={NEW}", "--trust-remote-code"} <= set(arguments)
-    assert [each for each in arguments if "parallel" in each or "gpu" in each] == expected
+    assert [word for word in arguments if "parallel" in word or "gpu" in word] == expected

@@ -43,8 +43,8 @@ def trained(model: nn.Module) -> list[str]:
 def logits(model: nn.Module, length: int = 8) -> torch.Tensor:
     ids = torch.arange(2 * length).reshape(2, length) % 40 + 6
     with torch.no_grad():
-        found: torch.Tensor = model(input_ids=ids, attention_mask=torch.ones_like(ids)).logits
-    return found
+        values: torch.Tensor = model(input_ids=ids, attention_mask=torch.ones_like(ids)).logits
+    return values
 
 
 # ---- what is loaded ----
@@ -57,10 +57,10 @@ def test_a_causal_model_is_that_of_transformers(tmp_path: Path, tiny_model: Any,
     plain = transformers.AutoModelForCausalLM.from_pretrained(folder).eval()
     assert not model.training and trained(model) == [name for name, _ in model.named_parameters()]
     assert torch.allclose(logits(model), logits(plain), atol=1e-5)
-    blank = {
+    on_meta = {
         name: (parameter.shape, parameter.is_meta) for name, parameter in meta_model(config(folder)).named_parameters()
     }
-    assert blank == {name: (parameter.shape, True) for name, parameter in plain.named_parameters()}
+    assert on_meta == {name: (parameter.shape, True) for name, parameter in plain.named_parameters()}
 
 
 @pytest.mark.parametrize("kind", ["bert", "gpt2"])
@@ -90,9 +90,9 @@ def test_weights_are_aligned_so_that_losses_have_the_same_bits(
     folder = tiny_model("gpt2", tmp_path)
     model = load_model(config(folder, dtype=dtype, trainable=trainable))
     tensors = [*model.parameters(), *model.buffers()]
-    assert all(each.data_ptr() % 64 == 0 and each.is_contiguous() for each in tensors)
-    assert len({each.untyped_storage().data_ptr() for each in tensors}) == len(tensors)
-    assert {each.dtype for each in model.parameters()} == {getattr(torch, dtype)}
+    assert all(tensor.data_ptr() % 64 == 0 and tensor.is_contiguous() for tensor in tensors)
+    assert len({tensor.untyped_storage().data_ptr() for tensor in tensors}) == len(tensors)
+    assert {parameter.dtype for parameter in model.parameters()} == {getattr(torch, dtype)}
     assert model.get_output_embeddings().weight is model.get_input_embeddings().weight, "tied weights stay tied"  # type: ignore[operator]
     before = logits(model)
     (folder / "model.safetensors").write_bytes(b"\x41" * (folder / "model.safetensors").stat().st_size)
@@ -138,10 +138,10 @@ def test_adapters_change_nothing_at_first(tmp_path: Path, tiny_model: Any) -> No
 def test_nothing_to_train(tmp_path: Path, tiny_model: Any) -> None:
     folder = tiny_model("gpt2", tmp_path)
     message = refused(config(folder, trainable="encoder"), ConfigError)
-    assert "'encoder' matches none" in message and "transformer.wte.weight" in message
+    assert "'encoder'" in message and "transformer.wte.weight" in message
     message = refused(config(folder, trainable={"lora": {"target_modules": ["q_proj"]}}), ConfigError)
     assert "q_proj" in message and "transformer.wte" in message
-    with pytest.raises(ConfigError, match="neither biases nor norms"):
+    with pytest.raises(ConfigError, match=r"biases.*norms"):
         select(nn.Sequential(nn.Linear(2, 2, bias=False)), "bias_and_norm")
 
 
@@ -149,12 +149,13 @@ def test_nothing_to_train(tmp_path: Path, tiny_model: Any) -> None:
 
 
 def test_places_without_a_model(tmp_path: Path, tiny_model: Any) -> None:
-    assert f"{tmp_path}/no is not a folder" in refused(config(tmp_path / "no"))
-    assert "neither a folder nor a model on the Hugging Face hub" in refused(config("no-such/model"))
+    assert f"{tmp_path}/no" in refused(config(tmp_path / "no"))
+    message = refused(config("no-such/model"))
+    assert "no-such/model" in message and "Hugging Face hub" in message
     (tmp_path / "empty").mkdir()
-    assert "no config.json; it has nothing" in refused(config(tmp_path / "empty"))
+    assert "config.json" in refused(config(tmp_path / "empty"))
     (tmp_path / "empty" / "adapter_config.json").touch()
-    assert "merge it" in refused(config(tmp_path / "empty"))
+    assert "merge_and_unload" in refused(config(tmp_path / "empty"))
     (tmp_path / "closed").mkdir()
     (tmp_path / "closed" / "config.json").write_text("{}")
     # Nobody can read what a link to nowhere names, not even root, as whom tests may run.
@@ -171,9 +172,9 @@ def test_a_cached_hub_model_is_loaded_without_network(
     (cache / "models--some--model" / "refs" / "main").write_text("0123abcd")
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(cache))
     assert logits(load_model(config("some/model"))).shape == (2, 8, 128)
-    assert [must_be_downloaded(config(f"{name}/model")) for name in ("some", "other", "/no/such")] == [
-        False, True, False,
-    ]  # fmt: skip
+    assert must_be_downloaded(config("other/model"))
+    assert not must_be_downloaded(config("some/model"))
+    assert not must_be_downloaded(config("/no/such/model"))
 
 
 def test_damaged_checkpoints(tmp_path: Path, tiny_model: Any) -> None:
@@ -184,21 +185,21 @@ def test_damaged_checkpoints(tmp_path: Path, tiny_model: Any) -> None:
     del weights["model.layers.0.mlp.down_proj.weight"]
     save_file(weights, folder / "model.safetensors", metadata={"format": "pt"})
     for task in ("causal_lm", "classification"):
-        assert "no weights for model.layers.0.mlp.down_proj.weight" in refused(config(folder, task), num_labels=2)
+        assert "model.layers.0.mlp.down_proj.weight" in refused(config(folder, task), num_labels=2)
     (folder / "model.safetensors").write_bytes((folder / "model.safetensors").read_bytes()[:-10])
-    assert "A weight file is damaged" in refused(config(folder))
+    assert "damaged" in refused(config(folder))
     code = {"AutoConfig": "m.C", "AutoModelForCausalLM": "m.M"}
     (folder / "config.json").write_text(json.dumps({"model_type": "xyz", "auto_map": code}))
     assert "trust_remote_code: true" in refused(config(folder))
 
 
 def test_models_of_another_kind(tmp_path: Path, tiny_model: Any) -> None:
-    assert "type vit, which cannot be loaded as a causal language" in refused(config(tiny_model("vit", tmp_path)))
+    assert "type vit" in refused(config(tiny_model("vit", tmp_path)))
     assert "bidirectional" in refused(config(tiny_model("bert", tmp_path)))
     folder = tiny_model("bert", tmp_path, head="classification", num_labels=4)
     message = refused(config(folder, "classification", model_rules=1), num_labels=3)
-    assert "other shapes" in message and "as many classes as the data have" in message
-    with pytest.raises(ModelError, match=r"tokenizer of .* cannot be loaded"):
+    assert "shapes" in message and "classes" in message
+    with pytest.raises(ModelError, match=r"tokenizer.*vit"):
         load_tokenizer(config(tiny_model("vit", tmp_path)))
 
 
@@ -220,7 +221,7 @@ def test_the_limit_is_the_longest_sequence_that_runs(tmp_path: Path, tiny_model:
     assert max_positions(model) == 64 and len(logits(model, 64))
     with pytest.raises((IndexError, RuntimeError)):
         logits(model, 65)
-    with pytest.raises(ConfigError, match=r"task.max_length is 65, but .* takes at most 64"):
+    with pytest.raises(ConfigError, match=r"task\.max_length.*65.*64"):
         check_lengths(run, model)
 
 
@@ -229,7 +230,7 @@ def test_a_tokenizer_of_another_model(tmp_path: Path, tiny_model: Any) -> None:
     (tmp_path / "a.jsonl").write_text(json.dumps({"text": "weights with wire the quick brown fox"}) + "\n")
     run = config(folder, task={"train": str(tmp_path / "a.jsonl"), "max_length": 4})
     task = load_task(run, load_tokenizer(run))
-    with pytest.raises(ModelError, match="embeddings for 30 tokens"):
+    with pytest.raises(ModelError, match="30 tokens"):
         check_tokens(task, load_model(run))
     check_tokens(task, load_model(config(tiny_model("llama", tmp_path))))
 

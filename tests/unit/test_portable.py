@@ -13,7 +13,9 @@ from typing import Any
 import pytest
 import torch
 
-from launch.restore import evaluate, export, verify
+from launch.evaluate import evaluate
+from launch.export import export
+from launch.restore import verify
 from tests.conftest import make_model
 from tests.unit.run_builder import build_run
 from tests.unit.test_models import config

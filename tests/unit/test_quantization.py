@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from launch.restore import export, verify
+from launch.export import export
+from launch.restore import verify
 from tests.conftest import make_model
 from tests.unit.run_builder import build_run, write_config
 from zoray.config import load
@@ -26,7 +27,7 @@ LORA = {"lora": {"r": 1, "target_modules": "all-linear"}}
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("bits", "trainable"), [(4, LORA), (8, "core"), (4, {"core": {}}), (4, {"core": {"bases": "weights"}})]
+    ("bits", "trainable"), [(4, LORA), (8, "head"), (4, "subspace"), (4, {"subspace": {"bases": "weights"}})]
 )
 def test_a_run_on_quantized_weights(
     tmp_path: Path, bits: int, trainable: Any, capsys: pytest.CaptureFixture[str]
@@ -37,7 +38,7 @@ def test_a_run_on_quantized_weights(
 
     base = str(make_model("llama", tmp_path, **SIZES))
     label_words = {"task": {"prompt": "{text}", "label_words": {"bad": " dull", "good": " warm"}}}
-    kind = {"kind": "classification", **label_words} if trainable == "core" else {}
+    kind = {"kind": "classification", **label_words} if trainable == "head" else {}
     run = build_run(
         tmp_path, base=base, trainable=trainable, quantization={"bits": bits}, learning_rate=1e-2, max_steps=3, **kind
     )

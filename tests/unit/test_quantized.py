@@ -1,4 +1,4 @@
-"""Bases of cores for the models that vLLM serves: quantised ones, and those that need several GPUs."""
+"""Bases of subspace adapters for the models that vLLM serves: quantized ones, and those that need several GPUs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from safetensors.torch import load as load_bytes
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
-from benchmarks.quantised import ROOT, write_model, write_python
+from benchmarks.quantized import ROOT, write_model, write_python
 from tests.conftest import SENTENCES, make_model
 from tests.unit.run_builder import build_run, write_config
 from zoray.config import RunConfig, load
@@ -28,33 +28,37 @@ from zoray.models.source import load_tokenizer
 from zoray.trainables.subspace_layers import add_subspaces, subspaces_of
 
 SIZES = {
-    "hidden_size": 128, "intermediate_size": 256, "num_attention_heads": 4, "num_key_value_heads": 2, "head_dim": 32,
-}  # fmt: skip
+    "hidden_size": 128,
+    "intermediate_size": 256,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "head_dim": 32,
+}
 TOKENS = torch.arange(4, 12)[None]
 TASK = {"prompt": "{text}", "reward": "tests.unit.reward_functions:variety", "max_new_tokens": 4, "max_length": 32}
 
 
 def in_vllm(model: Path, **keys: Any) -> RunConfig:
     task = TASK | {"engine": "vllm"}
-    return load(write_config(model.parent, kind="reward", base=str(model), task=task, trainable="core", **keys))
+    return load(write_config(model.parent, kind="reward", base=str(model), task=task, trainable="subspace", **keys))
 
 
 def bases_of(config: RunConfig) -> dict[str, torch.Tensor]:
     return load_bytes(make_trainable_file(config, load_model(config), load_task(config, load_tokenizer(config))))
 
 
-def quantised_and_plain(folder: Path, kind: str) -> tuple[Path, Path]:
-    """A quantised model, and an ordinary model with the weights that Zoray reads from it."""
-    source, quantised = make_model("llama", folder, **SIZES), folder / kind
-    write_model(source, quantised, kind, list(SENTENCES))
+def quantized_and_plain(folder: Path, kind: str) -> tuple[Path, Path]:
+    """A quantized model, and an ordinary model with the weights that Zoray reads from it."""
+    source, quantized = make_model("llama", folder, **SIZES), folder / kind
+    write_model(source, quantized, kind, list(SENTENCES))
     plain = shutil.copytree(source, folder / "plain")
-    model = load_quantized(in_vllm(quantised))
-    weights = {name: each.data for name, each in model.named_parameters()}
+    model = load_quantized(in_vllm(quantized))
+    weights = {name: parameter.data for name, parameter in model.named_parameters()}
     for name, layer in model.named_modules():
         if isinstance(layer, QuantizedLinear):
             weights[f"{name}.weight"] = layer(torch.eye(layer.in_features)).t().contiguous()
     save_file(weights, plain / "model.safetensors", {"format": "pt"})
-    return quantised, plain
+    return quantized, plain
 
 
 def declare(model: Path, scheme: dict[str, Any]) -> None:
@@ -63,44 +67,45 @@ def declare(model: Path, scheme: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize(("kind", "error"), [("awq", 0.2), ("gptq", 0.2), ("fp8", 0.04)])
-def test_weights_stay_quantised_and_are_close_to_the_original(kind: str, error: float, tmp_path: Path) -> None:
-    quantised, plain = quantised_and_plain(tmp_path, kind)
+def test_weights_stay_quantized_and_are_close_to_the_original(kind: str, error: float, tmp_path: Path) -> None:
+    quantized, plain = quantized_and_plain(tmp_path, kind)
     read = load_file(plain / "model.safetensors")
     for name, weight in load_file(tmp_path / "llama" / "model.safetensors").items():
         assert (read[name] - weight).norm() < error * weight.norm(), name
-    (quantised / "generation_config.json").write_text('{"eos_token_id": [0, 7]}')
-    model = load_quantized(in_vllm(quantised))
-    assert sum(each.nbytes for each in model.state_dict().values()) < sum(each.nbytes for each in read.values()) / 3
+    (quantized / "generation_config.json").write_text('{"eos_token_id": [0, 7]}')
+    model = load_quantized(in_vllm(quantized))
+    quantized_bytes = sum(tensor.nbytes for tensor in model.state_dict().values())
+    assert quantized_bytes < sum(tensor.nbytes for tensor in read.values()) / 3
     assert model.generation_config.eos_token_id == [0, 7]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["awq", "gptq", "fp8"])
-def test_the_gradient_goes_through_quantised_layers(kind: str, tmp_path: Path) -> None:
-    found, expected = (bases_of(in_vllm(model)) for model in quantised_and_plain(tmp_path, kind))
-    assert found.keys() == expected.keys()
-    for name in found:
-        assert torch.cosine_similarity(found[name], expected[name], dim=int(name[-1] == "V")).abs().min() > 0.99
+def test_the_gradient_goes_through_quantized_layers(kind: str, tmp_path: Path) -> None:
+    bases, expected = (bases_of(in_vllm(model)) for model in quantized_and_plain(tmp_path, kind))
+    assert bases.keys() == expected.keys()
+    for name in bases:
+        assert torch.cosine_similarity(bases[name], expected[name], dim=int(name[-1] == "V")).abs().min() > 0.99
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(not (ROOT / ".venv-vllm/.stamp").exists(), reason="there is no vLLM here: `make vllm` installs it")
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() != "AVX2", reason="elsewhere vLLM computes in 16 bits")
 @pytest.mark.parametrize(("kind", "processes"), [("awq", 2), ("gptq", 1)])
-def test_vllm_on_a_quantised_and_split_model_learns_the_same_as_transformers_on_its_plain_copy(
+def test_vllm_on_a_quantized_and_split_model_learns_the_same_as_transformers_on_its_plain_copy(
     kind: str, processes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """vLLM reads the checkpoint itself, so this also checks how Zoray reads it."""
-    quantised, plain = quantised_and_plain(tmp_path, kind)
+    quantized, plain = quantized_and_plain(tmp_path, kind)
     write_python(tmp_path)
     monkeypatch.setenv("ZORAY_VLLM_PYTHON", str(tmp_path / "python"))
     keys = {"kind": "reward", "method": None, "learning_rate": None, "max_steps": 3}
     task = TASK | {"engine": "vllm", "engine_args": [f"--tensor-parallel-size={processes}", "--enforce-eager"]}
-    first = build_run(tmp_path / "first", base=str(quantised), task=task, trainable="core", **keys)
-    same = {"core": {"file": str(first.folder.path / "core.safetensors")}}
+    first = build_run(tmp_path / "first", base=str(quantized), task=task, trainable="subspace", **keys)
+    same = {"subspace": {"file": str(first.folder.path / "core.safetensors")}}
     second = build_run(tmp_path / "second", base=str(plain), task=TASK, trainable=same, **keys)
-    for name, core in subspaces_of(first.model).items():
-        assert core.R.weight.any() and torch.equal(core.R.weight, subspaces_of(second.model)[name].R.weight)
+    for name, adapter in subspaces_of(first.model).items():
+        assert adapter.R.weight.any() and torch.equal(adapter.R.weight, subspaces_of(second.model)[name].R.weight)
 
 
 @pytest.mark.parametrize("architecture", ["llama", "mixtral"])
@@ -117,10 +122,10 @@ def test_fp8_in_blocks_is_read_as_transformers_reads_it(architecture: str, tmp_p
     torch.testing.assert_close(load_quantized(in_vllm(model))(TOKENS).logits, expected)
 
 
-def test_layers_that_transformers_renames_stay_quantised(tmp_path: Path) -> None:
-    model, _ = quantised_and_plain(tmp_path, "awq")
+def test_layers_that_transformers_renames_stay_quantized(tmp_path: Path) -> None:
+    model, _ = quantized_and_plain(tmp_path, "awq")
     expected, file = load_quantized(in_vllm(model))(TOKENS).logits, model / "model.safetensors"
-    save_file({name.removeprefix("model."): each for name, each in load_bytes(file.read_bytes()).items()}, file)
+    save_file({name.removeprefix("model."): tensor for name, tensor in load_bytes(file.read_bytes()).items()}, file)
     renamed = load_quantized(in_vllm(model))
     assert isinstance(renamed.model.layers[0].mlp.up_proj, QuantizedLinear)
     torch.testing.assert_close(renamed(TOKENS).logits, expected)
@@ -138,8 +143,8 @@ def test_compressed_tensors_with_and_without_zero_points() -> None:
 def test_fp8_has_one_scale_or_smaller_last_blocks() -> None:
     weight, scales = torch.ones(4, 4).to(torch.float8_e4m3fn), torch.tensor([[1.0, 2], [3, 4]])
     assert dequantize({"weight": weight, "weight_scale": torch.tensor(2.0)}, {}).tolist() == [[2] * 4] * 4
-    found = dequantize({"weight": weight, "weight_scale_inv": scales}, {"weight_block_size": [3, 3]})
-    assert found.tolist() == [[1, 1, 1, 2]] * 3 + [[3, 3, 3, 4]]
+    in_blocks = dequantize({"weight": weight, "weight_scale_inv": scales}, {"weight_block_size": [3, 3]})
+    assert in_blocks.tolist() == [[1, 1, 1, 2]] * 3 + [[3, 3, 3, 4]]
 
 
 def test_gptq_in_8_bits_with_reordered_groups() -> None:
@@ -153,11 +158,11 @@ def test_gptq_in_8_bits_with_reordered_groups() -> None:
 
 
 def test_unknown_formats_and_damaged_files_get_advice(tmp_path: Path) -> None:
-    model, _ = quantised_and_plain(tmp_path, "gptq")
+    model, _ = quantized_and_plain(tmp_path, "gptq")
     file = model / "model.safetensors"
     tensors = load_bytes(file.read_bytes())
     for damage, message in (
-        (lambda: save_file({k: v for k, v in tensors.items() if "norm" not in k}, file), "has no weights for"),
+        (lambda: save_file({k: v for k, v in tensors.items() if "norm" not in k}, file), r"layernorm\.weight"),
         (lambda: save_file({k: v for k, v in tensors.items() if "qzeros" not in k}, file), "qzeros"),
         (lambda: file.write_bytes(b"short"), "header"),
         (lambda: declare(model, {"quant_method": "gptq", "bits": 3}), "pip install"),
@@ -165,7 +170,7 @@ def test_unknown_formats_and_damaged_files_get_advice(tmp_path: Path) -> None:
         damage()
         with pytest.raises(ModelError, match=message) as raised:
             bases_of(in_vllm(model))
-        assert "trainable.core.file" in raised.value.advice
+        assert "trainable.subspace.file" in raised.value.advice
 
 
 @pytest.mark.slow
@@ -192,6 +197,6 @@ def run_on_two_fake_gpus(folder: Path) -> None:
 @pytest.mark.gpu
 @pytest.mark.skipif(torch.cuda.device_count() < 2, reason="needs two GPUs")
 def test_two_gpus_find_the_same_bases_as_one(tmp_path: Path) -> None:
-    model, _ = quantised_and_plain(tmp_path, "awq")
+    model, _ = quantized_and_plain(tmp_path, "awq")
     one, two = (bases_of(in_vllm(model, gpus_per_replica=count, dtype="bfloat16")) for count in (1, 2))
     torch.testing.assert_close(one, two)

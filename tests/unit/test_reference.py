@@ -99,7 +99,7 @@ def test_8_bit_weights_start(base: str, tmp_path: Path) -> None:
 
 def test_weights_that_are_left_out_or_new_are_named(tmp_path: Path) -> None:
     base = str(make_model("bert", tmp_path))
-    warnings = start(tmp_path, base=base, kind="classification", layers=1, trainable="core").warnings
-    (new,), (left_out,) = ([text for text in warnings if word in text] for word in ("newly made", "left out"))
+    warnings = start(tmp_path, base=base, kind="classification", layers=1, trainable="head").warnings
+    (new,), (left_out,) = ([text for text in warnings if word in text] for word in ("newly initialized", "left out"))
     assert "classifier" in new and "bert.pooler.dense" in new
     assert "cls.predictions" in left_out and "bert.encoder.layer.1.*" in left_out and "layer.0" not in left_out

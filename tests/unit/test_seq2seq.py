@@ -10,8 +10,9 @@ import pytest
 import torch
 import transformers
 
+from launch.export import export
 from launch.preflight import check_inputs
-from launch.restore import export, verify
+from launch.restore import verify
 from tests.conftest import SENTENCES, make_model
 from tests.unit.run_builder import build_run
 from tests.unit.test_models import config
@@ -118,9 +119,9 @@ def test_other_kinds_of_runs(models: dict[str, Path], task: Any, tmp_path: Path,
     assert transformers.AutoConfig.from_pretrained(tmp_path / "out").is_encoder_decoder
 
 
-@pytest.mark.parametrize("keys", [{"trainable": "core"}, {"layers": 1}])
+@pytest.mark.parametrize("keys", [{"trainable": "subspace"}, {"layers": 1}])
 def test_what_needs_a_decoder_only_model_is_refused_at_once(models: dict[str, Path], task: Any, keys: Any) -> None:
-    with pytest.raises(ConfigError, match="is an encoder-decoder model") as caught:
+    with pytest.raises(ConfigError, match="encoder-decoder") as caught:
         check_inputs(config(models["t5"], "generation", task=task, **keys))
     assert caught.value.where in keys
 

@@ -1,4 +1,4 @@
-"""Cores in the layers: their bases, what they learn, and the adapter that they leave."""
+"""Subspace adapters: their bases, what they learn, and the LoRA adapter that they leave."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
+from launch.export import export
 from launch.render import paths_relative_to
-from launch.restore import export, verify
+from launch.restore import verify
 from tests.conftest import make_model
 from tests.unit.run_builder import BuiltRun, build_run, write_config
 from tests.unit.test_architectures import MODELS, MORE_MODELS
-from zoray.config import RunConfig, SubspaceConfig, TrainableCore, load
+from zoray.config import RunConfig, SubspaceConfig, load
 from zoray.data.load import load_task
 from zoray.errors import ConfigError, DataError
 from zoray.loading import load_model
@@ -26,10 +27,10 @@ from zoray.trainables.subspace_bases import allocate_ranks, count_basis_examples
 from zoray.trainables.subspace_layers import add_subspaces, subspaces_of
 
 
-def run_with_cores(folder: Path, model: str = "llama", **core: Any) -> BuiltRun:
+def subspace_run(folder: Path, model: str = "llama", **settings: Any) -> BuiltRun:
     """A run with the default method."""
     keys = {"method": None, "learning_rate": None, "directions": 16, "directions_per_pass": 16, "max_steps": 4}
-    return build_run(folder, model, trainable={"core": {"numbers": 14, **core}}, **keys)
+    return build_run(folder, model, trainable={"subspace": {"numbers": 14, **settings}}, **keys)
 
 
 @pytest.mark.slow
@@ -37,7 +38,7 @@ def run_with_cores(folder: Path, model: str = "llama", **core: Any) -> BuiltRun:
 def test_a_run_is_verified_and_exported(model: str, bases: str, tmp_path: Path) -> None:
     from peft import PeftModel
 
-    run = run_with_cores(tmp_path, model, bases=bases)
+    run = subspace_run(tmp_path, model, bases=bases)
     assert 9 < run.replica.layout.numel <= 14 and run.replica.proof.by_row
     verify("tiny", run.output_dir)
     with warnings.catch_warnings(action="error", category=FutureWarning):  # users would see them
@@ -56,7 +57,7 @@ def test_bases_from_a_gradient_learn_most_and_others_never_run_backwards(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def gain(bases: str) -> float:
-        before, after = run_with_cores(tmp_path / bases, bases=bases).evaluations.values()
+        before, after = subspace_run(tmp_path / bases, bases=bases).evaluations.values()
         return before.loss - after.loss
 
     most = gain("gradient")
@@ -65,12 +66,12 @@ def test_bases_from_a_gradient_learn_most_and_others_never_run_backwards(
 
 
 def test_bases_from_the_weights_are_their_singular_vectors(tmp_path: Path) -> None:
-    model = run_with_cores(tmp_path, bases="weights").model
+    model = subspace_run(tmp_path, bases="weights").model
     assert {name.rpartition(".")[2] for name in subspaces_of(model)} == {"o_proj", "down_proj"}
-    for name, core in subspaces_of(model).items():
+    for name, adapter in subspaces_of(model).items():
         u, _, v = torch.linalg.svd(model.get_submodule(name).weight)
-        for found, exact in ((core.U[:, 0], u[:, 0]), (core.V[0], v[0])):
-            assert torch.cosine_similarity(found, exact, dim=0).abs() > 0.99
+        for vector, exact in ((adapter.U[:, 0], u[:, 0]), (adapter.V[0], v[0])):
+            assert torch.cosine_similarity(vector, exact, dim=0).abs() > 0.99
 
 
 def test_ranks_go_where_the_gradient_is() -> None:
@@ -109,7 +110,7 @@ def test_the_bases_come_from_the_tokens_that_predict_a_label(tmp_path: Path) -> 
     data.write_text((json.dumps({"start": "the film is", "text": "good"}) + "\n") * 8)
     base = str(make_model("llama", tmp_path, num_hidden_layers=4))
     task = {"prompt": "{start}", "train": str(data), "eval": None}
-    config = load(write_config(tmp_path, base=base, task=task, trainable="core"))
+    config = load(write_config(tmp_path, base=base, task=task, trainable="subspace"))
     bases = find_bases(load_model(config), load_task(config, load_tokenizer(config)), SubspaceConfig(), 0)
     # Below the last block, the prompt's other tokens have gradients too, and would raise the rank.
     assert len(bases["model.layers.2.mlp.down_proj.V"]) == 2, "one for the answer, and one for its end"
@@ -117,74 +118,76 @@ def test_the_bases_come_from_the_tokens_that_predict_a_label(tmp_path: Path) -> 
 
 def test_the_gradient_keeps_the_activations_of_one_block_at_a_time(tmp_path: Path) -> None:
     config = load(
-        write_config(tmp_path, base=str(make_model("llama", tmp_path, num_hidden_layers=4)), trainable="core")
+        write_config(tmp_path, base=str(make_model("llama", tmp_path, num_hidden_layers=4)), trainable="subspace")
     )
     model, kept = load_model(config), list[int]()
     for number, block in enumerate(model.model.layers):
         block.mlp.register_forward_hook(lambda *call, n=number: kept.append(n) if call[-1].requires_grad else None)
     find_bases(model, load_task(config, load_tokenizer(config)), SubspaceConfig(), 0)
     assert kept[:4] == [3, 2, 3, 2], "each block is recomputed just before its turn in the backward pass"
-    assert not subspaces_of(model) and all(each.grad is None for each in model.parameters())
+    assert not subspaces_of(model) and all(parameter.grad is None for parameter in model.parameters())
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("name", ["gpt2", "opt", "qwen3", "mixtral", "mamba", "gemma2", "bloom", "falcon", "gpt-oss"])
 def test_slopes_have_the_same_size_in_any_model(name: str, dtype: torch.dtype, tmp_path: Path) -> None:
-    config = load(write_config(tmp_path, trainable="core"))
+    config = load(write_config(tmp_path, trainable="subspace"))
     torch.manual_seed(0)
     task, model = load_task(config, load_tokenizer(config)), (MODELS | MORE_MODELS)[name][0]()
     model.resize_token_embeddings(task.largest_token + 1, mean_resizing=False)
     add_subspaces(model, find_bases(model.to(dtype).eval().requires_grad_(False), task, SubspaceConfig(), 0))
     probes = Replica(model).run_pass(0, range(16), [task.batch([row, row]) for row in range(16)], config.epsilon)
-    of_a_token = torch.tensor([each.slope for each in probes]).square().mean().sqrt() * 7**0.5
+    of_a_token = torch.tensor([probe.slope for probe in probes]).square().mean().sqrt() * 7**0.5
     assert 30 < of_a_token < 300
 
 
 def test_bases_come_from_the_file_of_another_run(tmp_path: Path) -> None:
-    first = run_with_cores(tmp_path / "first", bases="inputs")
+    first = subspace_run(tmp_path / "first", bases="inputs")
     file = str(first.folder.path / "core.safetensors")
-    assert run_with_cores(tmp_path / "second", file=file).digests == first.digests
-    with pytest.raises(ConfigError, match="do not fit this model"):
-        run_with_cores(tmp_path / "other", "gpt2", file=file)
+    assert subspace_run(tmp_path / "second", file=file).digests == first.digests
+    with pytest.raises(ConfigError, match=r"(?s)model\.layers\.1.*trainable\.subspace\.file"):
+        subspace_run(tmp_path / "other", "gpt2", file=file)
     for name in ("missing", "config.yaml"):
-        with pytest.raises(ConfigError, match="cannot be read"):
-            run_with_cores(tmp_path / name, file=str(first.folder.path / name))
+        with pytest.raises(ConfigError, match=r"trainable\.subspace\.file"):
+            subspace_run(tmp_path / name, file=str(first.folder.path / name))
 
 
 def test_a_file_of_bases_is_found_beside_the_run_file_and_travels_with_it(tmp_path: Path) -> None:
     (tmp_path / "bases").touch()
-    config = load(write_config(tmp_path, trainable="core"), ["trainable.core.file=bases"])
+    config = load(write_config(tmp_path, trainable="subspace"), ["trainable.subspace.file=bases"])
     assert (config.files[-1], paths_relative_to(tmp_path, config).files[-1]) == (str(tmp_path / "bases"), "bases")
 
 
-def test_more_answers_are_sampled_until_some_have_a_reward(tmp_path: Path) -> None:
+def test_more_completions_are_sampled_until_some_have_a_reward(tmp_path: Path) -> None:
     task = {"prompt": "{text}", "reward": "tests.unit.reward_functions:late", "max_new_tokens": 2, "max_length": 32}
-    assert subspaces_of(build_run(tmp_path, kind="reward", task=task, trainable="core", max_steps=1).model)
+    assert subspaces_of(build_run(tmp_path, kind="reward", task=task, trainable="subspace", max_steps=1).model)
 
 
 def test_rewards_that_are_all_the_same_are_refused(tmp_path: Path) -> None:
     task = {"prompt": "{text}", "reward": "tests.unit.reward_functions:same", "max_new_tokens": 2, "max_length": 32}
-    with pytest.raises(DataError, match="all got the same reward"):
-        build_run(tmp_path, kind="reward", task=task, trainable="core")
+    with pytest.raises(DataError, match="same reward"):
+        build_run(tmp_path, kind="reward", task=task, trainable="subspace")
 
 
-@pytest.mark.parametrize(("task", "in_layers"), [({"template": "sst2"}, False), ({"kind": "causal_lm"}, True)])
-def test_core_lies_before_the_head_only_with_label_words(task: dict[str, str], in_layers: bool) -> None:
+@pytest.mark.parametrize(("task", "meaning"), [({"template": "sst2"}, "head"), ({"kind": "causal_lm"}, "subspace")])
+def test_the_alias_core_is_a_linear_probe_only_in_a_classification(task: dict[str, str], meaning: str) -> None:
     config = RunConfig.model_validate({"model": "m", "trainable": "core", "task": {"train": "t", **task}})
-    assert isinstance(config.trainable, TrainableCore) == in_layers
+    assert config.trainable_name == meaning
     assert RunConfig.model_validate(config.model_dump(mode="json")) == config
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["causal_lm", "multiple_choice"])
-def test_cores_learn_chats_and_choices(kind: str, tmp_path: Path) -> None:
+def test_subspace_adapters_learn_chats_and_choices(kind: str, tmp_path: Path) -> None:
     base, data = make_model("llama", tmp_path), tmp_path / "rows.jsonl"
     (base / "chat_template.jinja").write_text("{% for each in messages %}{{ each.content }} {% endfor %}")
     chat = [{"role": "user", "content": "the film is"}, {"role": "assistant", "content": "good"}]
     data.write_text((json.dumps({"text": chat, "start": "the film is", "a": "good", "b": "bad"}) + "\n") * 8)
     task = {} if kind == "causal_lm" else {"prompt": "{start}", "choices": ["a", "b"], "answer": "a"}
     task |= {"train": str(data), "eval": str(data), "max_length": 16}
-    run = build_run(tmp_path, kind=kind, base=str(base), task=task, trainable="core", method=None, learning_rate=None)
+    run = build_run(
+        tmp_path, kind=kind, base=str(base), task=task, trainable="subspace", method=None, learning_rate=None
+    )
     before, after = run.evaluations.values()
     assert after.loss < before.loss - 0.05

@@ -43,7 +43,7 @@ class Vllm(Engine):
             raise invalid("estimator", what, "Set estimator to spsa.")
         rank = config.trainable_rule.lora_rank
         if rank is None or rank > _MAX_RANK:
-            what = f"vLLM runs directions as LoRA adapters of rank {_MAX_RANK} at most, and trainable is none."
+            what = f"vLLM runs directions as LoRA adapters of rank {_MAX_RANK} at most, and trainable is not one."
             raise invalid("trainable", what, "Set trainable to subspace, or to {lora: {r: 1}}.")
         if config.memory.kind != "resident":
             raise invalid("memory.kind", "vLLM places the weights itself.", "Leave memory out.")
@@ -96,7 +96,7 @@ class Vllm(Engine):
         return self._start
 
     def processes(self) -> list[psutil.Process]:
-        """See the base class."""
+        """The processes of this replica's vLLM server."""
         from zoray.engines.vllm_server import engine_processes
 
         return engine_processes()
@@ -104,7 +104,7 @@ class Vllm(Engine):
     def _load_weights(self, scheme: Mapping[str, Any]) -> nn.Module:
         from zoray.models.checkpoint import align, load_checkpoint
         from zoray.models.quantized import can_dequantize, load_quantized
-        from zoray.models.source import quiet
+        from zoray.models.quiet import quiet
 
         task = self.config.task.model_copy(update={"engine": "transformers"})
         config = self.config.model_copy(update={"task": task})

@@ -18,46 +18,55 @@ from zoray.trainables.adapter_files import save_adapter
 
 
 class VllmProber:
-    """Does the same as `zoray.forward.prober.Prober`, with answers from vLLM.
+    """Does the same as `zoray.forward.prober.Prober`, with completions from vLLM.
 
     Args:
         model: with LoRA or subspace adapters, the only trained parameters.
         directions: of the run.
-        objective: writes no answers itself; it rates them.
+        objective: computes the rewards of the completions.
         server: of the base model.
     """
 
     def __init__(self, model: nn.Module, directions: Directions, objective: Any, server: VllmServer) -> None:
         named = dict(model.named_parameters())
         self._specs = {named[spec.name]: spec for spec in directions.layout.specs}
-        self._model, self._slots = model, Slots(directions)
-        self._objective, self._server = objective, server
+        self._model = model
+        self._slots = Slots(directions)
+        self._objective = objective
+        self._server = server
 
     def losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
         """The negative rewards at each point, on its own batch."""
-        batch, sizes = joined(batches), [count_rows(each) for each in batches]
-        found = self._answered(points, batches, epsilon, batch).split(sizes)
-        minimised = [self._objective.minimised(*each) for each in zip(found, parted(batch, sizes), strict=True)]
-        return [MeanLoss(each.mean(), each.noise()) for each in minimised]
+        all_rows = joined(batches)
+        sizes = [count_rows(batch) for batch in batches]
+        losses_by_point = self._generate_and_score(points, batches, epsilon, all_rows).split(sizes)
+        means = []
+        for losses, batch in zip(losses_by_point, parted(all_rows, sizes), strict=True):
+            minimized = self._objective.minimised(losses, batch)
+            means.append(MeanLoss(minimized.mean(), minimized.noise()))
+        return means
 
     def evaluate(self, batch: Batch) -> RowLosses:
-        """The negative rewards at theta."""
-        return self._answered([((0, 0), 0)], [batch], 0.0, batch)
+        """The negative rewards at the unperturbed weights."""
+        unperturbed = ((0, 0), 0)  # any direction, with the sign 0
+        return self._generate_and_score([unperturbed], [batch], 0.0, batch)
 
-    def _answered(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float, batch: Batch) -> RowLosses:
+    def _generate_and_score(
+        self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float, all_rows: Batch
+    ) -> RowLosses:
+        """The negative reward of every row. Each batch is completed with the adapter at its point."""
         folders = [self._write_adapter(number, point, epsilon) for number, point in enumerate(points)]
-        rows = [
-            (number, tokens[mask.bool()].tolist(), int(draw))
-            for number, each in enumerate(batches)
-            for tokens, mask, draw in zip(each["prompt_ids"], each["prompt_mask"], each["draws"], strict=True)
-        ]
-        answers, tokens = self._server.write(folders, rows)
-        self._objective.write.tokens += tokens
-        found: RowLosses = self._objective.rated(answers, batch)
-        return found
+        requests = []
+        for number, batch in enumerate(batches):
+            for ids, mask, seed in zip(batch["prompt_ids"], batch["prompt_mask"], batch["draws"], strict=True):
+                requests.append((number, ids[mask.bool()].tolist(), int(seed)))
+        completions, generated_tokens = self._server.write(folders, requests)
+        self._objective.write.tokens += generated_tokens
+        losses: RowLosses = self._objective.rated(completions, all_rows)
+        return losses
 
     def _write_adapter(self, number: int, point: Point, epsilon: float) -> Path:
-        """The files of the adapter at a point."""
+        """Save the adapter as it is at a point, and return its folder."""
         self._slots.write([point], epsilon, 1, torch.device("cpu"))
         with self._slots.applied(self._specs):
             return save_adapter(self._model, self._server.folder / str(number))

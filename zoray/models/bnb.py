@@ -12,14 +12,15 @@ from torch import nn
 from torch.nn import functional
 
 from zoray.forward.perturbed_model import replaced_forwards
-from zoray.models.source import digest_of, weight_files
+from zoray.models.weight_files import digest_of, weight_files
 from zoray.schema import RunConfig
 
 _PLAIN_HEADS = ["classifier", "pre_classifier", "score"]
 _HEADS = [*_PLAIN_HEADS, "head", r"(.*\.)?(classification_head|pooler|sequence_summary)", "logits_proj"]
 """The modules of classifiers that may be new, or trained. They are not quantized."""
 
-_CHECKPOINT = "zoray_checkpoint_digest"
+_CHECKPOINT_DIGEST = "zoray_checkpoint_digest"
+"""Name of the model's attribute that `identify_by_checkpoint` sets, and of its entry in `portable_state`."""
 
 
 def quantization_arguments(config: RunConfig, device: str) -> dict[str, Any]:
@@ -28,33 +29,42 @@ def quantization_arguments(config: RunConfig, device: str) -> dict[str, Any]:
 
     if config.quantization is None:
         return {}
-    # It warns of a cast to float16 in each call of each 8-bit layer.
+    # bitsandbytes warns of a cast to float16 in each call of each 8-bit layer.
     logging.getLogger("bitsandbytes.autograd._functions").setLevel(logging.ERROR)
-    heads = _HEADS if config.model_rules > 1 else _PLAIN_HEADS if config.trainable_rule.is_linear_probe else None
     settings = BitsAndBytesConfig(  # type: ignore[no-untyped-call]
         load_in_4bit=config.quantization.bits == 4,
         load_in_8bit=config.quantization.bits == 8,
         bnb_4bit_compute_dtype=getattr(torch, config.dtype),
-        llm_int8_skip_modules=heads if config.task.architecture == "classifier" else None,  # for 4 bits too
+        llm_int8_skip_modules=_unquantized_modules(config),  # applies to 4 bits too
     )
     # Without a device, transformers takes any GPU that it sees.
     return {"quantization_config": settings, "device_map": {"": device if torch.cuda.is_available() else "cpu"}}
 
 
+def _unquantized_modules(config: RunConfig) -> list[str] | None:
+    """None leaves the choice to transformers, which skips the output layer."""
+    if config.task.architecture != "classifier":
+        return None
+    if config.model_rules > 1:
+        return _HEADS
+    return _PLAIN_HEADS if config.trainable_rule.is_linear_probe else None
+
+
 def identify_by_checkpoint(model: nn.Module, config: RunConfig) -> None:
     """Let the checkpoint stand for the quantized weights in `portable_state`: GPUs and CPUs round them differently."""
-    setattr(model, _CHECKPOINT, digest_of(weight_files(config)))
+    setattr(model, _CHECKPOINT_DIGEST, digest_of(weight_files(config)))
 
 
 def portable_state(model: nn.Module) -> dict[str, torch.Tensor]:
     """The model's `state_dict`; after `identify_by_checkpoint`, with that digest in place of the quantized weights."""
     state: dict[str, torch.Tensor] = model.state_dict(keep_vars=True)
-    digest = next((vars(module)[_CHECKPOINT] for module in model.modules() if _CHECKPOINT in vars(module)), None)
-    if digest is None:
+    # The model that has the digest may be wrapped, for example by peft.
+    digests = [vars(module)[_CHECKPOINT_DIGEST] for module in model.modules() if _CHECKPOINT_DIGEST in vars(module)]
+    if not digests:
         return state
-    packed = tuple(f"{layer}.{part}" for layer in quantized_layers(model) for part in ("weight", "SCB"))
-    kept = {name: tensor for name, tensor in state.items() if not name.startswith(packed)}
-    return {**kept, _CHECKPOINT: torch.tensor(digest)}
+    quantized = tuple(f"{layer}.{part}" for layer in quantized_layers(model) for part in ("weight", "SCB"))
+    unquantized = {name: tensor for name, tensor in state.items() if not name.startswith(quantized)}
+    return {**unquantized, _CHECKPOINT_DIGEST: torch.tensor(digests[0])}
 
 
 def quantized_layers(model: nn.Module) -> dict[str, nn.Module]:
@@ -63,7 +73,7 @@ def quantized_layers(model: nn.Module) -> dict[str, nn.Module]:
 
 
 def eight_bit_layers(model: nn.Module) -> list[nn.Module]:
-    """The layers that round their inputs to 8 bits too."""
+    """The layers that also quantize their activations (LLM.int8)."""
     return [layer for layer in quantized_layers(model).values() if type(layer).__name__ == "Linear8bitLt"]
 
 
@@ -82,12 +92,13 @@ def unrounded_activations(model: nn.Module) -> AbstractContextManager[object]:
 
 
 def dequantize(model: Any) -> None:
-    """Replace the quantized layers by those of the model's own architecture, with the values that they compute with."""
+    """Replace the quantized layers in place by the architecture's own, with the dequantized weights."""
     from transformers.pytorch_utils import Conv1D
 
     layers = quantized_layers(model)
     if not layers:
         return
+    # transformers turns every quantized layer into an nn.Linear, also the transposed Conv1D of GPT-2.
     transposed = [name for name, layer in layers.items() if getattr(layer, "source_cls", None) is Conv1D]
     model.dequantize()
     model.is_loaded_in_4bit = model.is_loaded_in_8bit = False

@@ -28,32 +28,41 @@ def checkpoint_classes(config: RunConfig) -> list[str] | None:
         ModelError: there is no such model.
     """
     settings = read_config(config)
-    names, classes = settings.get("id2label"), settings.get("architectures")
-    is_classifier = any(name.endswith("ForSequenceClassification") for name in classes) if classes else bool(names)
+    id2label = settings.get("id2label")
+    architectures = settings.get("architectures")
+    if architectures:
+        is_classifier = any(name.endswith("ForSequenceClassification") for name in architectures)
+    else:
+        is_classifier = bool(id2label)
     if not is_classifier:
         return None
-    if not names:
+    if not id2label:
         return default_names(settings.get("num_labels", 2))
-    return [str(names[number]) for number in sorted(names, key=int)]
+    return [str(id2label[number]) for number in sorted(id2label, key=int)]
 
 
 def choose_head(config: RunConfig, num_labels: int | None, id2label: Mapping[int, str] | None) -> HeadChoice:
-    """Keep a trained head only for its own classes, in its own order. Numbers stand for its classes."""
-    own = checkpoint_classes(config)
-    if own is None or num_labels is None:
-        return HeadChoice(keep=own is not None)
+    """Keep a trained head only for the same classes in the same order. If either side has no names, the count decides.
+
+    Args:
+        num_labels, id2label: the classes of the run's data.
+    """
+    trained = checkpoint_classes(config)
+    if trained is None or num_labels is None:
+        return HeadChoice(keep=trained is not None)
     wanted = [id2label[number] for number in sorted(id2label)] if id2label else None
-    if len(own) == num_labels:
-        is_named = own != default_names(num_labels)
+    if len(trained) == num_labels:
+        has_names = trained != default_names(num_labels)
         if wanted is None:
-            note = f"the labels are taken as the numbers of the checkpoint's classes: {_numbered(own)}"
-            return HeadChoice(keep=True, note=note if is_named else None)
-        if list(map(_folded, wanted)) == list(map(_folded, own)):
+            note = f"the labels are taken as the numbers of the checkpoint's classes: {_numbered(trained)}"
+            return HeadChoice(keep=True, note=note if has_names else None)
+        if _normalized(wanted) == _normalized(trained):
             return HeadChoice(keep=True)
-        if not is_named:
+        if not has_names:
             return HeadChoice(keep=True, note=f"the checkpoint's unnamed classes are taken as {_numbered(wanted)}")
-    others = shorten(wanted) if wanted else f"{num_labels} numbered classes"
-    return HeadChoice(keep=False, note=f"the checkpoint's head is for {shorten(own)}; a new one is made for {others}")
+    classes = shorten(wanted) if wanted else f"{num_labels} numbered classes"
+    note = f"the checkpoint's head is for {shorten(trained)}; a new one is made for {classes}"
+    return HeadChoice(keep=False, note=note)
 
 
 def output_layer(model: nn.Module, classes: int) -> nn.Module | None:
@@ -71,5 +80,5 @@ def _numbered(names: list[str]) -> str:
     return shorten([f"{number} = {name}" for number, name in enumerate(names)])
 
 
-def _folded(name: str) -> str:
-    return unicodedata.normalize("NFC", name).strip().casefold()
+def _normalized(names: list[str]) -> list[str]:
+    return [unicodedata.normalize("NFC", name).strip().casefold() for name in names]

@@ -1,4 +1,4 @@
-"""Which commit of a model the Hugging Face hub has, or this machine's cache of it."""
+"""Resolves a model's revision to a commit, on the Hugging Face hub or in this machine's cache."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from zoray.errors import ModelError, reason
 WEIGHTS = ("model.safetensors", "model.safetensors.index.json", "pytorch_model.bin", "pytorch_model.bin.index.json")
 """The files that have a checkpoint's weights or list them, in the order in which transformers looks for them."""
 
-_TIMEOUT = 10.0
+_TIMEOUT_SECONDS = 10.0
 
-_PAUSES = (2.0, 8.0)
-"""Seconds before each further request to a busy hub. All replicas of a run ask at the same time."""
+_RETRY_DELAYS = (2.0, 8.0)
+"""Seconds before each retry when the hub is busy. All replicas of a run ask at the same time."""
 
 
 class Snapshot(NamedTuple):
@@ -26,7 +26,7 @@ class Snapshot(NamedTuple):
 
 
 def find_snapshot(name: str, revision: str | None, *, weights: bool = True) -> Snapshot:
-    """Ask the hub for a model; if that fails, look into the cache. `from_pretrained` would try for each file.
+    """Ask the hub for a model; if that fails, use the cache. `from_pretrained` would retry for every file.
 
     Args:
         revision: a branch, a tag or a commit; None: `main`.
@@ -35,18 +35,17 @@ def find_snapshot(name: str, revision: str | None, *, weights: bool = True) -> S
     Raises:
         ModelError: neither has the model.
     """
-    in_cache = cached_commit(name, revision, weights=weights)
-    pauses = iter(() if in_cache else _PAUSES)
+    cached = cached_commit(name, revision, weights=weights)
+    delays = list(_RETRY_DELAYS)
     while True:
         try:
             return Snapshot(_ask_hub(name, revision), only_in_cache=False)
         except Exception as error:
-            if in_cache:
-                return Snapshot(in_cache, only_in_cache=True)
-            pause = next(pauses, None) if _is_busy(error) else None
-            if pause is None:
-                raise _explain(name, revision, error) from error
-            time.sleep(pause)
+            if cached:
+                return Snapshot(cached, only_in_cache=True)
+            if not delays or not _is_busy(error):
+                raise _hub_error(name, revision, error) from error
+            time.sleep(delays.pop(0))
 
 
 def cached_commit(name: str, revision: str | None, *, weights: bool = True) -> str | None:
@@ -65,7 +64,7 @@ def cached_commit(name: str, revision: str | None, *, weights: bool = True) -> s
 def _ask_hub(name: str, revision: str | None) -> str:
     from huggingface_hub import HfApi
 
-    info = HfApi().model_info(name, revision=revision, timeout=_TIMEOUT)
+    info = HfApi().model_info(name, revision=revision, timeout=_TIMEOUT_SECONDS)
     if info.gated:
         HfApi().auth_check(name)
     return str(info.sha)
@@ -80,7 +79,7 @@ def _is_busy(error: Exception) -> bool:
     return _status(error) == 429 or _status(error) >= 500 or "Timeout" in type(error).__name__
 
 
-def _explain(name: str, revision: str | None, error: Exception) -> ModelError:
+def _hub_error(name: str, revision: str | None, error: Exception) -> ModelError:
     if _is_busy(error):
         what = f"The Hugging Face hub does not answer, and this machine does not have {name}: {reason(error)}."
         return ModelError(what, where="model", advice="Try again later, set HF_TOKEN, or name a local folder.")

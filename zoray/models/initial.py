@@ -1,4 +1,4 @@
-"""First values of new weights, with the same bits on every machine.
+"""Initializes new weights, with the same bits on every machine.
 
 The last bits of torch's random numbers depend on the device, and on a CPU on its vector instructions. The values here
 are uniform, come from the raw stream of Philox, and depend on the seed and the parameter's name alone.
@@ -19,36 +19,43 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from zoray.directions.layout import shape_of
 from zoray.memory.partitioned import is_partitioned, own_part
 
-_USUAL_DEVIATION = 0.02
+_DEFAULT_STD = 0.02
+
+_BOUND_PER_STD = math.sqrt(3)
+"""A uniform distribution on (-b, b) has the standard deviation b / sqrt(3)."""
 
 
 def initialize_head(model: Any, new: Collection[str], seed: int) -> None:
-    """Draw the new matrices with the deviation that the model's configuration gives, and zero the new biases."""
+    """Fill the `new` matrices with the standard deviation that the model's config gives, and zero the `new` biases."""
     settings = model.config.get_text_config()
-    deviation = getattr(settings, "initializer_range", None) or getattr(settings, "init_std", None)
-    deviation = deviation or _USUAL_DEVIATION
+    std = getattr(settings, "initializer_range", None) or getattr(settings, "init_std", None) or _DEFAULT_STD
     for name, parameter in model.named_parameters():
-        if name in new and len(shape_of(parameter)) > 1:
-            _draw(parameter, name, seed, math.sqrt(3) * deviation)
-        elif name in new and name.endswith("bias"):
+        if name not in new:
+            continue
+        if len(shape_of(parameter)) > 1:
+            _fill_uniform(parameter, name, seed, _BOUND_PER_STD * std)
+        elif name.endswith("bias"):
             own_part(parameter).values.zero_()
 
 
 def initialize_adapters(model: nn.Module, seed: int) -> None:
-    """Draw the random factor of each LoRA adapter, with the deviation that `peft` gives it."""
+    """Fill the random factor of each LoRA adapter, with the standard deviation that `peft` gives it."""
     for name, parameter in model.named_parameters():
         if ".lora_A." in name:
-            _draw(parameter, name, seed, 1 / math.sqrt(math.prod(shape_of(parameter)[1:])))
+            fan_in = math.prod(shape_of(parameter)[1:])
+            _fill_uniform(parameter, name, seed, 1 / math.sqrt(fan_in))
         elif ".lora_embedding_B." in name:
-            _draw(parameter, name, seed, math.sqrt(3))
+            _fill_uniform(parameter, name, seed, _BOUND_PER_STD)
 
 
-def _draw(parameter: nn.Parameter, name: str, seed: int, bound: float) -> None:
-    """Fill a parameter with values from (-bound, bound). Each step is exact, or one IEEE rounding."""
+def _fill_uniform(parameter: nn.Parameter, name: str, seed: int, bound: float) -> None:
+    """Fill a parameter with values from (-bound, bound). Each operation is exact, or one IEEE rounding."""
     shape = shape_of(parameter)
-    key = np.array([seed, int.from_bytes(hashlib.sha256(name.encode()).digest()[:8], "little")], dtype=np.uint64)
-    top_bits = np.random.Philox(key=key).random_raw(math.prod(shape)) >> np.uint64(40)
-    values = torch.from_numpy((((top_bits + 0.5) / 2**23 - 1) * bound).astype(np.float32))
+    name_hash = int.from_bytes(hashlib.sha256(name.encode()).digest()[:8], "little")
+    generator = np.random.Philox(key=np.array([seed, name_hash], dtype=np.uint64))
+    top_24_bits = generator.random_raw(math.prod(shape)) >> np.uint64(40)
+    uniform = (top_24_bits + 0.5) / 2**23 - 1  # in (-1, 1)
+    values = torch.from_numpy((uniform * bound).astype(np.float32))
     if is_partitioned(parameter):
         part, start = own_part(parameter)
         part.copy_(values[start : start + len(part)])
@@ -57,7 +64,9 @@ def _draw(parameter: nn.Parameter, name: str, seed: int, bound: float) -> None:
 
 
 class UniformKernel(TorchDispatchMode):
-    """In this block, `uniform_` rounds as on another CPU. Runs with `model_rules: 1` drew their adapters with it.
+    """In this block, `uniform_` rounds as on another CPU.
+
+    Runs with `model_rules: 1` initialize their adapters with `uniform_`, so a replay must round as their CPU did.
 
     Args:
         fused: low + u (high - low) is one multiply-add, as with AVX2 and AVX-512. Otherwise it is rounded twice.
@@ -72,6 +81,8 @@ class UniformKernel(TorchDispatchMode):
         kwargs = kwargs or {}
         if func is not torch.ops.aten.uniform_.default or len(args) < 3 or args[0].dtype != torch.float32:
             return func(*args, **kwargs)
-        tensor, low, high = args[0], np.float32(args[1]), np.float32(args[2])
+        tensor = args[0]
+        low = np.float32(args[1])
+        high = np.float32(args[2])
         units = func(tensor, 0.0, 1.0, **kwargs).to(self._precision)
         return tensor.copy_(units * float(high - low) + float(low))

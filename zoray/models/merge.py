@@ -9,11 +9,11 @@ import torch
 from torch import nn
 
 from zoray.models.bnb import dequantize, quantized_layers
-from zoray.models.source import quiet
+from zoray.models.quiet import quiet
 
 
 def merge_lora(model: Any) -> Any:
-    """The plain model that computes what a model of `peft` does."""
+    """A `PeftModel` as a plain model, with the adapter merged into its weights."""
     import peft
 
     if not quantized_layers(model):
@@ -48,11 +48,11 @@ def _merge(wrapped: Any) -> Any:
 
 def _untie_if_adapted(model: Any) -> None:
     """If an adapted weight is tied, give each module weights of its own: the adapter acts on one of them only."""
-    users: dict[int, list[tuple[nn.Module, str]]] = {}
+    owners_by_address: dict[int, list[tuple[nn.Module, str]]] = {}
     for module in model.modules():
         for name, parameter in module.named_parameters(recurse=False):
-            users.setdefault(parameter.data_ptr(), []).append((module, name))
-    tied = [place for places in users.values() if len(places) > 1 for place in places]
+            owners_by_address.setdefault(parameter.data_ptr(), []).append((module, name))
+    tied = [owner for owners in owners_by_address.values() if len(owners) > 1 for owner in owners]
     adapted = {module.get_base_layer() for module in model.modules() if hasattr(module, "lora_A")}
     if not any(module in adapted for module, _ in tied):
         return

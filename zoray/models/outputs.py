@@ -34,8 +34,8 @@ def sample_batch(config: RunConfig, tokenizer: PreTrainedTokenizerBase, model: A
     ids = pad_sequence(rows, batch_first=True, padding_value=padding_id(tokenizer))
     ids %= shape_of(model.get_input_embeddings().weight)[0]  # a tokenizer may have tokens that the model lacks
     mask = pad_sequence([torch.ones_like(row) for row in rows], batch_first=True)
-    classifies = config.task.architecture == "classifier"
-    labels = ids.new_zeros(len(ids)) if classifies else ids.masked_fill(mask == 0, IGNORED)
+    is_classifier = config.task.architecture == "classifier"
+    labels = ids.new_zeros(len(ids)) if is_classifier else ids.masked_fill(mask == 0, IGNORED)
     return {"input_ids": ids, "attention_mask": mask, "labels": labels}
 
 
@@ -62,7 +62,9 @@ def difference(logits: torch.Tensor, expected: torch.Tensor) -> float:
     if logits.shape != expected.shape:
         return float("inf")
     errors = logits - expected
-    return float((errors - errors.mean(-1, keepdim=True) if errors.dim() == 3 else errors).abs().mean())
+    if errors.dim() == 3:
+        errors = errors - errors.mean(-1, keepdim=True)
+    return float(errors.abs().mean())
 
 
 def tolerance(expected: torch.Tensor, dtype: str) -> float:

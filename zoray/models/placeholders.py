@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from zoray.models.checkpoint import meta_model
-from zoray.models.source import digest_of_files
+from zoray.models.weight_files import digest_of_files
 from zoray.schema import RunConfig
 
 
@@ -25,7 +25,7 @@ def placeholder_model(config: RunConfig) -> nn.Module:
 
 
 def replace_frozen(model: nn.Module, change: Callable[[nn.Parameter], torch.Tensor]) -> None:
-    """Replace each frozen parameter by another one; what was tied stays so."""
+    """Replace each frozen parameter by `change(parameter)`. Tied parameters stay tied."""
     frozen = [parameter for parameter in model.parameters() if not parameter.requires_grad]
     replacements = {parameter: nn.Parameter(change(parameter), requires_grad=False) for parameter in frozen}
     for module in model.modules():

@@ -21,14 +21,17 @@ def split_across_devices(model: nn.Module, devices: Sequence[str]) -> None:
 
     @cache  # tied weights stay tied
     def moved(tensor: torch.Tensor, device: str) -> torch.Tensor:
-        return nn.Parameter(tensor.to(device), False) if type(tensor) is nn.Parameter else tensor.to(device)
+        if type(tensor) is nn.Parameter:
+            return nn.Parameter(tensor.to(device), requires_grad=False)
+        return tensor.to(device)
 
     blocks = blocks_of(model)
     device_map: dict[nn.Module, str] = {}
     for number, block in enumerate(blocks):
+        block_device = devices[number * len(devices) // len(blocks)]
         for module in block.modules():
             if linear_shape(module) or type(module).__name__.endswith("Experts"):
-                device_map |= dict.fromkeys(module.modules(), devices[number * len(devices) // len(blocks)])
+                device_map |= dict.fromkeys(module.modules(), block_device)
     for module in model.modules():
         device = device_map.get(module, devices[0])
         for name, tensor in [*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)]:

@@ -16,13 +16,22 @@ from torch.nn import functional
 
 from zoray.models.checkpoint import meta_model, read_checkpoint
 from zoray.models.checks import require_weights
-from zoray.models.source import local_folder, quiet
+from zoray.models.quiet import quiet
+from zoray.models.source import local_folder
 from zoray.schema import RunConfig
 
 _PARTS = (
-    "qweight", "qzeros", "scales", "g_idx", "weight", "weight_scale", "weight_scale_inv",
-    "weight_packed", "weight_zero_point", "weight_g_idx",
-)  # fmt: skip
+    "qweight",
+    "qzeros",
+    "scales",
+    "g_idx",
+    "weight",
+    "weight_scale",
+    "weight_scale_inv",
+    "weight_packed",
+    "weight_zero_point",
+    "weight_g_idx",
+)
 """The tensors that a quantized layer can have in a checkpoint."""
 
 _AWQ_ORDER = [0, 4, 1, 5, 2, 6, 3, 7]
@@ -34,7 +43,9 @@ class QuantizedLinear(nn.Module):
 
     def __init__(self, layer: nn.Linear, parts: Mapping[str, torch.Tensor], scheme: Mapping[str, Any]) -> None:
         super().__init__()
-        self.in_features, self.out_features, self.bias = layer.in_features, layer.out_features, layer.bias
+        self.in_features = layer.in_features
+        self.out_features = layer.out_features
+        self.bias = layer.bias
         self._scheme = scheme
         for name, part in parts.items():
             self.register_buffer(name, part)
@@ -66,33 +77,48 @@ def load_quantized(config: RunConfig) -> nn.Module:
     Raises:
         ModelError: the checkpoint lacks weights.
     """
-    blank: Any = meta_model(config)
-    folder, scheme, dtype = local_folder(config), blank.config.quantization_config, getattr(torch, config.dtype)
+    skeleton: Any = meta_model(config)
+    scheme = skeleton.config.quantization_config
+    del skeleton.config.quantization_config  # or transformers would look for its own quantizer
+    folder = local_folder(config)
+    dtype = getattr(torch, config.dtype)
     tensors = read_checkpoint(folder)
-    del blank.config.quantization_config
-    quantized = {}  # by the address of a placeholder, because transformers may rename the layer
-    for key in [key for key in tensors if key.endswith((".qweight", ".weight_scale", ".weight_scale_inv"))]:
-        name = key.rpartition(".")[0]
+    parts_by_address = _replace_quantized_tensors(tensors, scheme, dtype)
+    with quiet():
+        model, report = type(skeleton).from_pretrained(
+            None, config=skeleton.config, state_dict={**tensors}, dtype=dtype, output_loading_info=True
+        )
+    require_weights(config, model, sorted(report["missing_keys"]))
+    with suppress(OSError):  # the file is optional; it names the EOS tokens
+        model.generation_config = model.generation_config.from_pretrained(folder)
+    for name, layer in list(model.named_modules()):
+        if isinstance(layer, nn.Linear) and layer.weight.data_ptr() in parts_by_address:
+            model.set_submodule(name, QuantizedLinear(layer, parts_by_address[layer.weight.data_ptr()], scheme))
+    frozen: nn.Module = model.requires_grad_(False)
+    return frozen
+
+
+def _replace_quantized_tensors(
+    tensors: dict[str, torch.Tensor], scheme: Mapping[str, Any], dtype: torch.dtype
+) -> dict[int, dict[str, torch.Tensor]]:
+    """Give each quantized layer in `tensors` a plain `weight`: an expert its real one, any other a placeholder.
+
+    Returns:
+        The quantized tensors of each placeholder, by its address. Names would not do: transformers may rename a layer.
+    """
+    parts_by_address = {}
+    markers = (".qweight", ".weight_scale", ".weight_scale_inv")
+    layer_names = [key.rpartition(".")[0] for key in tensors if key.endswith(markers)]
+    for name in layer_names:
         parts = {part: tensors.pop(f"{name}.{part}") for part in _PARTS if f"{name}.{part}" in tensors}
         if ".experts." in name:
             weight = dequantize(parts, scheme).to(dtype)
         else:
-            shape = dequantize({part: each.to("meta") for part, each in parts.items()}, scheme).shape
+            shape = dequantize({part: tensor.to("meta") for part, tensor in parts.items()}, scheme).shape
             weight = torch.tensor(torch.nan, dtype=dtype).expand(shape)  # takes no memory; NaN exposes any use
-            quantized[weight.data_ptr()] = parts
+            parts_by_address[weight.data_ptr()] = parts
         tensors[f"{name}.weight"] = weight
-    with quiet():
-        model, report = type(blank).from_pretrained(
-            None, config=blank.config, state_dict={**tensors}, dtype=dtype, output_loading_info=True
-        )
-    require_weights(config, model, sorted(report["missing_keys"]))
-    with suppress(OSError):  # the file is optional; it names the tokens that end an answer
-        model.generation_config = model.generation_config.from_pretrained(folder)
-    for name, layer in list(model.named_modules()):
-        if isinstance(layer, nn.Linear) and layer.weight.data_ptr() in quantized:
-            model.set_submodule(name, QuantizedLinear(layer, quantized[layer.weight.data_ptr()], scheme))
-    frozen: nn.Module = model.requires_grad_(False)
-    return frozen
+    return parts_by_address
 
 
 def dequantize(parts: Mapping[str, torch.Tensor], scheme: Mapping[str, Any]) -> torch.Tensor:
@@ -101,23 +127,32 @@ def dequantize(parts: Mapping[str, torch.Tensor], scheme: Mapping[str, Any]) -> 
         return _dequantize_fp8(parts, scheme)
     # values are (in, out); scales and zeros are (groups, out).
     if scheme["quant_method"] == "awq":
-        values, zeros = (_unpack(parts[name], 4, _AWQ_ORDER) for name in ("qweight", "qzeros"))
+        values = _unpack(parts["qweight"], 4, _AWQ_ORDER)
+        zeros = _unpack(parts["qzeros"], 4, _AWQ_ORDER)
         scales = parts["scales"]
     elif scheme["quant_method"] == "gptq":
-        values, scales = _unpack(parts["qweight"].t(), bits := scheme["bits"]).t(), parts["scales"]
+        bits = scheme["bits"]
+        values = _unpack(parts["qweight"].t(), bits).t()
         zeros = (_unpack(parts["qzeros"], bits) + 1) % 2**bits  # GPTQ stores each zero point minus 1
-    else:
-        bits, packed = _weight_settings(scheme)["num_bits"], parts.get("weight_zero_point")
-        values, scales = _unpack(parts["weight_packed"], bits).t(), parts["weight_scale"].t()
-        zeros = values.new_full(scales.shape, 2 ** (bits - 1)) if packed is None else _unpack(packed.t(), bits)
-    in_order = torch.arange(len(values), device=values.device) * len(zeros) // len(values)
-    group = parts.get("g_idx", parts.get("weight_g_idx", in_order))
+        scales = parts["scales"]
+    else:  # compressed-tensors
+        bits = _weight_settings(scheme)["num_bits"]
+        values = _unpack(parts["weight_packed"], bits).t()
+        scales = parts["weight_scale"].t()
+        if "weight_zero_point" in parts:
+            zeros = _unpack(parts["weight_zero_point"].t(), bits)
+        else:
+            zeros = values.new_full(scales.shape, 2 ** (bits - 1))
+    # The group of each input. Groups are consecutive, unless the checkpoint has reordered them (act-order).
+    consecutive = torch.arange(len(values), device=values.device) * len(zeros) // len(values)
+    group = parts.get("g_idx", parts.get("weight_g_idx", consecutive))
     return scales.float()[group].mul_(values - zeros[group]).t()
 
 
 def _dequantize_fp8(parts: Mapping[str, torch.Tensor], scheme: Mapping[str, Any]) -> torch.Tensor:
     """FP8 has a scale for the whole matrix, for each row, or for each block. The last blocks may be smaller."""
-    (rows, columns), scale = parts["weight"].shape, parts.get("weight_scale_inv", parts.get("weight_scale"))
+    rows, columns = parts["weight"].shape
+    scale = parts.get("weight_scale_inv", parts.get("weight_scale"))
     assert scale is not None
     scale = scale.float() if scale.dim() == 2 else scale.float().reshape(-1, 1)
     block = scheme.get("weight_block_size") or _weight_settings(scheme).get("block_structure")

@@ -8,7 +8,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from zoray.errors import ConfigError, ModelError
-from zoray.models.source import find, quiet, read_config
+from zoray.models.quiet import quiet
+from zoray.models.source import find, read_config
 from zoray.schema import RunConfig
 
 if TYPE_CHECKING:
@@ -26,8 +27,8 @@ def is_seq2seq(config: RunConfig) -> bool:
         settings = read_config(config)
     except ModelError:
         return False
-    classes = settings.get("architectures") or [""]
-    if "is_encoder_decoder" in settings or classes[0].endswith(("ForCausalLM", "LMHeadModel")):
+    architectures = settings.get("architectures") or [""]
+    if "is_encoder_decoder" in settings or architectures[0].endswith(("ForCausalLM", "LMHeadModel")):
         return bool(settings.get("is_encoder_decoder"))
     from transformers import AutoConfig  # slow, but knows the default of each type of model
 
@@ -40,25 +41,24 @@ def is_seq2seq(config: RunConfig) -> bool:
 
 def check_seq2seq(config: RunConfig) -> None:
     """Raise ConfigError for what only works with a decoder-only model."""
-    task = config.task
-    to_generation = "Use task.kind generation, with objective f1."
-    to_lora = "Set trainable to full, or to {lora: {r: 8}}."
-    unsupported = {
-        "task.kind": (not task.has_targets, f"task.kind {task.kind}", to_generation),
-        "trainable": (not config.trainable_rule.takes_seq2seq, f"trainable {config.trainable_name}", to_lora),
-        "layers": (config.layers is not None, "the key layers", "Leave it out."),
-    }
-    for key, (used, feature, advice) in unsupported.items():
-        if used:
-            what = f"{config.model} is an encoder-decoder model, and only decoder-only models work with {feature}."
-            raise ConfigError(what, where=key, advice=advice)
+
+    def refuse(key: str, feature: str, advice: str) -> ConfigError:
+        what = f"{config.model} is an encoder-decoder model, and only decoder-only models work with {feature}."
+        return ConfigError(what, where=key, advice=advice)
+
+    if not config.task.has_targets:
+        raise refuse("task.kind", f"task.kind {config.task.kind}", "Use task.kind generation, with objective f1.")
+    if not config.trainable_rule.takes_seq2seq:
+        raise refuse("trainable", f"trainable {config.trainable_name}", "Set trainable to full, or to {lora: {r: 8}}.")
+    if config.layers is not None:
+        raise refuse("layers", "the key layers", "Leave it out.")
 
 
 def generate(model: Any, ids: torch.Tensor, mask: torch.Tensor, **settings: Any) -> torch.Tensor:
-    """The tokens that a model of either kind generates for left-padded prompts, without the prompts.
+    """The completions of left-padded prompts as token ids, from a decoder-only or an encoder-decoder model.
 
     Args:
-        settings: of `model.generate`.
+        settings: keyword arguments of `model.generate`.
     """
     from zoray.memory.partitioned import is_partitioned  # `zoray preview` imports this module without torch
 
@@ -70,9 +70,9 @@ def generate(model: Any, ids: torch.Tensor, mask: torch.Tensor, **settings: Any)
         return completed[:, ids.shape[1] :]
     # An encoder counts positions from the first column, so the padding goes to the right, as in training.
     order = (1 - mask).argsort(dim=1, stable=True)
-    # A target ends with the end token. T5 has no token for a line break, and would refuse it as a stop.
+    # A target ends with EOS, so it needs no stop strings. T5 has no token for a line break, and would refuse that one.
     settings = {name: value for name, value in settings.items() if name not in ("stop_strings", "tokenizer")}
-    # What a checkpoint has for its own task (BART: summaries of at least 56 tokens) would hide what it has learned.
+    # A checkpoint's generation defaults (BART: summaries of at least 56 tokens) would hide what the model has learned.
     settings = {"min_length": 0, "no_repeat_ngram_size": 0, **settings}
     with quiet():
         decoded: torch.Tensor = model.generate(

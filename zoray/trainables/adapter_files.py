@@ -30,7 +30,7 @@ def save_adapter(model: Any, folder: Path, revision: str | None = None) -> Path:
 
 
 def save_peft_model(model: Any, folder: Path, revision: str | None, is_classifier: bool) -> Mapping[str, torch.Tensor]:
-    """Let a model of `peft` write its adapter, with a model card; returns the adapter's weights."""
+    """Let a `PeftModel` write its adapter, with a model card; returns the adapter's weights."""
     import peft
 
     model.peft_config["default"].revision = revision

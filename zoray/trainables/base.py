@@ -81,13 +81,13 @@ class Trainable(TrainableRules):
 
         return logits_of
 
-    # For `check`
+    # For the `check` of subclasses
 
     def _require_spsa_and_resident_weights(self) -> None:
         name = self.config.trainable_name
         memory = self.config.memory.kind
         if self.config.estimator == "backprop":
-            what = f"`trainable: {name}` is for spsa, which needs few trained numbers."
+            what = f"`trainable: {name}` is for spsa, which needs few trained parameters."
             raise invalid("trainable", what, "Leave trainable out, or set it to {lora: {r: 8}}.")
         if memory != "resident":
             what = f"`trainable: {name}` needs all weights in one process, and memory.kind is {memory}."

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 import numpy as np
@@ -68,7 +69,7 @@ class CachedFeatures(Batches):
         return [self._passes[number]] * len(self._estimator.passes[number])
 
     def of_evaluation(self, number: int) -> Batch:
-        """See the base class."""
+        """The features of evaluation batch `number`."""
         if number not in self._evaluations:
             self._evaluations[number] = self._read(super().of_evaluation(number))
         return self._evaluations[number]
@@ -77,15 +78,15 @@ class CachedFeatures(Batches):
         return self._read(self._on_device(self._task.batch(ids)))
 
     def _examples(self, number: int) -> npt.NDArray[np.int64]:
-        """The examples of a pass. Where there are few, the last pass has some of the first."""
+        """The examples of a pass. If they do not divide evenly, the last pass wraps around to the first ones."""
         passes = len(self._config.passes)
         count = min(self._task.train_size, passes * self._config.per_direction_batch_size)
-        size = -(-count // passes)
+        size = math.ceil(count / passes)
         ids = sample_ids(self._config.seed, self._task.train_size, 0, count)
         return ids[np.arange(number * size, (number + 1) * size) % count]
 
 
 def batch_for(task: Task, config: RunConfig, step: int, direction: int) -> Batch:
     """The batch of one direction of an SPSA run."""
-    part, place = divmod(direction, config.directions_per_pass)
-    return make_estimator(config).batches(task, step, part)[place]
+    pass_number, index = divmod(direction, config.directions_per_pass)
+    return make_estimator(config).batches(task, step, pass_number)[index]

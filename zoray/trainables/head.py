@@ -33,7 +33,7 @@ On TREC, passes of 256 examples learn more than passes of 64. Weight decay helps
 
 
 class Head(Trainable):
-    """One small matrix before the model's head."""
+    """A linear probe: one small trained matrix beside the frozen model's head."""
 
     is_adapter = True
     has_file = True
@@ -49,7 +49,7 @@ class Head(Trainable):
         return dict(_DEFAULTS)
 
     def check(self) -> None:
-        """See the base class."""
+        """Refuse backpropagation, weights that are not resident, and objectives other than the loss."""
         self._require_spsa_and_resident_weights()
         if self.config.objective != "loss":
             what = f"A linear probe learns from the loss alone, and objective is {self.config.objective}."
@@ -61,7 +61,7 @@ class Head(Trainable):
 
     def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
         """The scale of the features."""
-        from zoray.trainables.linear_probe import measure_scale
+        from zoray.trainables.linear_probe_scale import measure_scale
 
         return measure_scale(runnable_model(), task)
 
@@ -83,7 +83,7 @@ class Head(Trainable):
         return frozen
 
     def merged(self, model: Any) -> Any:
-        """See the base class."""
+        """The frozen model, with the probe added to its head."""
         from zoray.trainables.linear_probe import unwrap_probe
 
         return unwrap_probe(model.cpu(), adapter=False)

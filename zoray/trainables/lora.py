@@ -29,7 +29,7 @@ class Lora(Trainable):
 
     @property
     def lora_rank(self) -> int:
-        """`r`."""
+        """The rank of the adapters."""
         return self.settings.r
 
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
@@ -43,13 +43,13 @@ class Lora(Trainable):
         return model
 
     def merged(self, model: Any) -> Any:
-        """See the base class."""
+        """The base model, with the adapters added to its weights."""
         from zoray.models.merge import merge_lora
 
         return merge_lora(model)
 
     def save_adapter(self, model: Any, folder: Path, revision: str | None) -> Mapping[str, torch.Tensor]:
-        """See the base class."""
+        """Let `peft` write the adapter."""
         from zoray.trainables.adapter_files import save_peft_model
 
         return save_peft_model(model, folder, revision, self.config.task.architecture == "classifier")
@@ -78,7 +78,7 @@ def add_adapters(model: Any, lora: LoraConfig, architecture: str, new: Sequence[
     try:
         wrapped: nn.Module = peft.get_peft_model(model, adapters, autocast_adapter_dtype=False)
     except ValueError as error:
-        matrices = [name.rpartition(".")[0] for name, p in model.named_parameters() if p.dim() == 2]
+        matrices = [name.rpartition(".")[0] for name, parameter in model.named_parameters() if parameter.dim() == 2]
         raise ConfigError(
             f"LoRA adapters cannot be added: {reason(error)}.",
             where="trainable.lora.target_modules",

@@ -13,7 +13,7 @@ from zoray.schema.trainables import BIAS_AND_NORM
 _NORMS: tuple[type[nn.Module], ...] = (nn.LayerNorm, nn.RMSNorm, nn.GroupNorm, nn.modules.batchnorm._NormBase)
 
 _NOT_FOR_TEXT = re.compile("vision|audio|multi_modal")
-"""Parts of models that also read images or sounds. Text does not run through them, so they would only get noise."""
+"""The image and audio parts of multimodal models. Text does not run through them, so they would only get noise."""
 
 
 def select(model: nn.Module, trainable: str, new: Sequence[str] = ()) -> None:
@@ -31,11 +31,12 @@ def select(model: nn.Module, trainable: str, new: Sequence[str] = ()) -> None:
             if _NOT_FOR_TEXT.search(name):
                 parameter.requires_grad_(False)
     if trainable == "full":
-        # What the model itself froze (fixed position tables, quantised weights) stays frozen.
+        # What the model itself froze (fixed position tables, quantized weights) stays frozen.
         return
     if trainable == BIAS_AND_NORM:
         chosen = {id(parameter) for parameter in _biases_and_norms(model) if parameter.requires_grad}
-        what, advice = "This model has neither biases nor norms", "Use lora, full or a pattern."
+        what = "This model has neither biases nor norms"
+        advice = "Use lora, full or a pattern."
     else:
         chosen = {id(parameter) for name, parameter in named if re.search(trainable, name)}
         what = f"The pattern {trainable!r} matches none of the model's {len(named)} parameters"
@@ -50,7 +51,7 @@ def select(model: nn.Module, trainable: str, new: Sequence[str] = ()) -> None:
 def _biases_and_norms(model: nn.Module) -> Iterator[nn.Parameter]:
     """All parameters of norms, and what other modules call a bias (BitFit, Ben Zaken et al. 2022).
 
-    A model's own norms are recognised by the name of their class (`LlamaRMSNorm`).
+    A model's own norms are recognized by the name of their class (`LlamaRMSNorm`).
     """
     for module in model.modules():
         norm = isinstance(module, _NORMS) or "norm" in type(module).__name__.lower()

@@ -32,7 +32,7 @@ The best rates in a simulation: 0.01 for 20 steps, 0.004 for 100, 0.0025 for 400
 
 
 class Subspace(Trainable):
-    """Subspace adapters: a few hundred trained numbers, which is few enough for SPSA to learn quickly."""
+    """Subspace adapters: a few hundred trained parameters, few enough for SPSA to learn quickly."""
 
     section = TrainableSubspace
     is_adapter = True
@@ -42,20 +42,20 @@ class Subspace(Trainable):
 
     @classmethod
     def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Steps of a fixed length, at a rate of one digit."""
+        """Steps of a fixed length, with the learning rate rounded to one significant digit."""
         rate = _RATE * noise_factor(given.get("max_steps") or _STEPS, _STEPS_AT_FULL_RATE)
         return {"method": "evolution", "learning_rate": float(f"{rate:.1g}"), "max_steps": _STEPS}
 
     @property
     def settings(self) -> SubspaceConfig:
-        """The keys under `trainable.subspace`, or under its other spelling."""
+        """The keys under `trainable.subspace`, or under its alias `trainable.core`."""
         (settings,) = vars(self.config.trainable).values()
         assert isinstance(settings, SubspaceConfig)
         return settings
 
     @property
     def lora_rank(self) -> int:
-        """See the base class."""
+        """The largest rank that a layer can get."""
         return MAX_SUBSPACE_RANK
 
     @property
@@ -64,7 +64,7 @@ class Subspace(Trainable):
         return [self.settings.file] if self.settings.file else []
 
     def check(self) -> None:
-        """See the base class."""
+        """Refuse backpropagation, weights that are not resident, and a classification head."""
         self._require_spsa_and_resident_weights()
         if self.config.task.architecture == "classifier":
             what = "Subspace adapters cannot train a new head, and this classification has no label words."
@@ -95,7 +95,7 @@ class Subspace(Trainable):
             raise ConfigError(what, where="trainable.subspace.file", advice=advice) from error
 
     def attach(self, model: nn.Module, file: bytes) -> nn.Module:
-        """See the base class."""
+        """The model, with an adapter in each layer that the file has bases for."""
         from safetensors.torch import load
 
         from zoray.trainables.subspace_layers import add_subspaces
@@ -104,7 +104,7 @@ class Subspace(Trainable):
         return model
 
     def merged(self, model: Any) -> Any:
-        """See the base class."""
+        """The base model, with the adapters added to its weights."""
         from zoray.trainables.subspace_layers import merge_subspaces
 
         return merge_subspaces(model)

@@ -1,7 +1,7 @@
 """Subspace adapters: a layer's weight W becomes W + U R V, and only the r x r matrix R is trained.
 
 As in LoRA-XS (arXiv 2405.17604) and LoRA-SB (arXiv 2411.19557). `zoray.trainables.subspace_bases` finds U and V. The
-outcome is an ordinary LoRA adapter, with the factors U R and V.
+result is an ordinary LoRA adapter, with the factors U R and V.
 """
 
 from __future__ import annotations
@@ -48,24 +48,35 @@ def add_subspaces(model: Any, bases: Bases) -> None:
     Raises:
         ConfigError: the bases do not fit the model.
     """
-    layers, empty = dict(model.named_modules()), torch.empty(0)
+    layers = dict(model.named_modules())
     device = "cpu" if model.device.type == "meta" else model.device  # with vLLM the model has no weights here
     for name in sorted({key.rpartition(".")[0] for key in bases}):
-        layer, u, v = layers.get(name), bases.get(f"{name}.U", empty), bases.get(f"{name}.V", empty)
-        matrices = u.dim() == v.dim() == 2 and u.shape[1] == len(v) <= MAX_SUBSPACE_RANK
-        if layer is None or not matrices or linear_shape(layer) != (len(u), v.shape[1]):
+        layer = layers.get(name)
+        u = bases.get(f"{name}.U")
+        v = bases.get(f"{name}.V")
+        if layer is None or u is None or v is None or not _bases_fit(layer, u, v):
             what = f"The bases of layer {name!r} do not fit this model."
             advice = "Name core.safetensors of a run with `trainable: subspace` on the same model."
             raise ConfigError(what, where="trainable.subspace.file", advice=advice)
         # A copy is aligned in memory. The last bits of a product depend on that.
+        u = u.to(device, model.dtype, copy=True)
+        v = v.to(device, model.dtype, copy=True)
         # The name `core` is part of the parameter's name, and so of the run's identity.
-        layer.core = SubspaceAdapter(layer, *(each.to(device, model.dtype, copy=True) for each in (u, v)))
+        layer.core = SubspaceAdapter(layer, u, v)
+
+
+def _bases_fit(layer: nn.Module, u: torch.Tensor, v: torch.Tensor) -> bool:
+    if u.dim() != 2 or v.dim() != 2:
+        return False
+    return u.shape[1] == v.shape[0] <= MAX_SUBSPACE_RANK and linear_shape(layer) == (u.shape[0], v.shape[1])
 
 
 def subspaces_of(model: nn.Module) -> dict[str, SubspaceAdapter]:
     """The model's subspace adapters, by the name of their layer."""
     return {
-        name.removesuffix(".core"): each for name, each in model.named_modules() if isinstance(each, SubspaceAdapter)
+        name.removesuffix(".core"): module
+        for name, module in model.named_modules()
+        if isinstance(module, SubspaceAdapter)
     }
 
 
@@ -77,19 +88,25 @@ def remove_subspaces(model: nn.Module) -> None:
 
 
 def as_lora(model: Any) -> tuple[Any, dict[str, torch.Tensor]]:
-    """The `peft.LoraConfig` and the weights of the equal LoRA adapter, zero-padded to one rank."""
+    """The `peft.LoraConfig` and the weights of the equivalent LoRA adapter, zero-padded to one rank."""
     import peft
 
-    adapters, weights = subspaces_of(model), {}
+    adapters = subspaces_of(model)
     rank = max(len(adapter.V) for adapter in adapters.values())
+    weights = {}
     for name, adapter in adapters.items():
-        missing, outer = rank - len(adapter.V), ordered_product(adapter.U.float(), adapter.R.weight.detach())
-        weights[f"base_model.model.{name}.lora_A.weight"] = functional.pad(adapter.V, (0, 0, 0, missing))
-        weights[f"base_model.model.{name}.lora_B.weight"] = functional.pad(outer.to(adapter.U.dtype), (0, missing))
+        padding = rank - len(adapter.V)
+        lora_b = ordered_product(adapter.U.float(), adapter.R.weight.detach()).to(adapter.U.dtype)
+        weights[f"base_model.model.{name}.lora_A.weight"] = functional.pad(adapter.V, (0, 0, 0, padding))
+        weights[f"base_model.model.{name}.lora_B.weight"] = functional.pad(lora_b, (0, padding))
     settings = peft.LoraConfig(
-        r=rank, lora_alpha=rank, target_modules=list(adapters), task_type="CAUSAL_LM",
-        base_model_name_or_path=model.name_or_path, fan_in_fan_out=is_conv1d(model.get_submodule(min(adapters))),
-    )  # fmt: skip
+        r=rank,
+        lora_alpha=rank,
+        target_modules=list(adapters),
+        task_type="CAUSAL_LM",
+        base_model_name_or_path=model.name_or_path,
+        fan_in_fan_out=is_conv1d(model.get_submodule(min(adapters))),
+    )
     return settings, weights
 
 

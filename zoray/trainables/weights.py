@@ -15,7 +15,7 @@ class Weights(Trainable):
     """All weights, or those that are selected by their kind or their name."""
 
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
-        """See the base class."""
+        """Freeze the parameters that `trainable` does not select."""
         from zoray.trainables.selection import select
 
         select(model, str(self.config.trainable), new)

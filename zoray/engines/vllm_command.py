@@ -1,0 +1,81 @@
+"""The command line of a run's vLLM server."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+from zoray.errors import ModelError
+from zoray.models.source import find
+from zoray.schema import RunConfig
+
+PYTHON = "ZORAY_VLLM_PYTHON"
+"""The environment variable that names the Python with vLLM, if that is not Zoray's own."""
+
+_GPU_SHARE = 0.9
+"""vLLM takes this share of the replica's GPU memory."""
+
+_LORA_RANKS = (1, 8, 16, 32, 64, 128, 256, 320, 512)
+"""The values of --max-lora-rank that vLLM accepts."""
+
+_PARALLELISM = ("--tensor-parallel-size", "-tp", "--pipeline-parallel-size", "-pp", "--data-parallel-size", "-dp")
+
+
+def server_program() -> list[str]:
+    """The command that starts vLLM's OpenAI-compatible server, without arguments.
+
+    Raises:
+        ModelError: vLLM is not installed.
+    """
+    sibling_venv = Path(sys.prefix).parent / ".venv-vllm" / "bin" / "python"  # made by `make vllm`
+    python = os.environ.get(PYTHON) or (str(sibling_venv) if sibling_venv.exists() else sys.executable)
+    has_vllm = "import sys, importlib.util; sys.exit(not importlib.util.find_spec('vllm'))"
+    if not shutil.which(python) or subprocess.run([python, "-c", has_vllm], check=False).returncode:
+        advice = f"install it, or run `make vllm`; {PYTHON} names the Python that has it"
+        raise ModelError(f"{python} has no vLLM.", where="task.engine", advice=advice)
+    return [python, "-m", "vllm.entrypoints.openai.api_server"]
+
+
+def server_arguments(config: RunConfig, adapters: int, length: int | str, layers: Iterable[str]) -> list[str]:
+    """The server's arguments for the model, its adapters and its GPUs. `VllmServer` describes the parameters."""
+    task: Any = config.task
+    needed_rank = config.trainable_rule.lora_rank or 1
+    max_rank = next(rank for rank in _LORA_RANKS if rank >= needed_rank)
+    arguments = [
+        *_model_arguments(config),
+        f"--max-model-len={length}",
+        "--enable-lora",
+        f"--max-loras={adapters}",
+        f"--max-lora-rank={max_rank}",
+        *_gpu_arguments(config.gpus_per_replica, task.engine_args),
+        *task.engine_args,
+    ]
+    target_modules = sorted({name.rpartition(".")[2] for name in layers})
+    if target_modules:
+        arguments += ["--lora-target-modules", *target_modules]
+    return arguments
+
+
+def _model_arguments(config: RunConfig) -> list[str]:
+    source = find(config)
+    arguments = [f"--model={source['pretrained_model_name_or_path']}", f"--dtype={config.dtype}"]
+    if "revision" in source:
+        arguments += [f"--revision={source['revision']}", f"--tokenizer-revision={source['revision']}"]
+    if config.trust_remote_code:
+        arguments.append("--trust-remote-code")
+    return arguments
+
+
+def _gpu_arguments(gpus: float, engine_args: Sequence[str]) -> list[str]:
+    """What makes vLLM use the replica's GPUs: all of several, or its share of one. `engine_args` take precedence."""
+    given = {argument.partition("=")[0].replace("_", "-") for argument in engine_args}
+    if gpus > 1 and given.isdisjoint(_PARALLELISM):
+        return [f"--tensor-parallel-size={int(gpus)}"]
+    if 0 < gpus < 1 and "--gpu-memory-utilization" not in given:
+        return [f"--gpu-memory-utilization={_GPU_SHARE * gpus:.3g}"]
+    return []
