@@ -25,8 +25,8 @@ def evaluate(run: str, step: int | None, as_json: bool, output_dir: str, overrid
     """
     folder, config, ledger = open_run(run, output_dir, overrides=overrides)
     replica = restore(folder, config, ledger, step)
-    whole = config.model_copy(update={"max_eval_samples": None})
-    task = open_task(whole, ledger, load_tokenizer(config))
+    unlimited = config.model_copy(update={"max_eval_samples": None})
+    task = open_task(unlimited, ledger, load_tokenizer(config))
     if not task.eval_batches:
         where = f"{folder.config_path}, task.eval"
         raise ConfigError("The run has no held-out data.", where=where, advice="name some there")
@@ -39,9 +39,16 @@ def evaluate(run: str, step: int | None, as_json: bool, output_dir: str, overrid
     report = task.objective.report()
     for reason in report.reasons if report else ():
         plain_console(stderr=True).print(f"warning: an answer has no {config.task.metric.name}: {reason}")
-    text = result.text(config.task.metric)
     if as_json:
-        row = {"step": replica.step, "loss": result.loss, "standard_error": result.standard_error}
-        print(json.dumps({**row, "count": result.count, "correct": result.correct, "score": result.score}))
+        row = {
+            "step": replica.step,
+            "loss": result.loss,
+            "standard_error": result.standard_error,
+            "count": result.count,
+            "correct": result.correct,
+            "score": result.score,
+        }
+        print(json.dumps(row))
     else:
+        text = result.text(config.task.metric)
         plain_console().print(f"step {replica.step}: held-out {text}, on {result.count} examples")

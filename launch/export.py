@@ -45,31 +45,24 @@ def export(run: str, to: str, step: int | None, adapter: bool, output_dir: str, 
     to = to if stores.is_uri(to) else str(Path(to).expanduser())
     folder, config, ledger = open_run(run, output_dir, overrides=overrides)
     require_step(ledger, step)
-    if adapter:
-        make_trainable(config).check_adapter_export(folder.name)
-    if adapter and config.layers is not None:
-        what = f"{folder.name} has only the first layers of its base model, so its adapter fits no other."
-        raise RunError(what, where="--adapter", advice="leave --adapter out to get a whole, smaller model")
-    if not adapter and config.engine_rule.is_external:
-        what = f"Only {config.engine_rule.title} has this run's base model."
-        raise RunError(what, where="--to", advice="add --adapter, and serve both")
+    _require_exportable(config, folder.name, adapter)
     try:
         _require_new(to)
         require_model(config)
         tokenizer = load_tokenizer(config)
         prompt = _prompt_of(config, ledger, tokenizer)
         replica = base_replica(folder, config, ledger)
-        files = Export(config, tokenizer, replica.model, adapter, labels_of(ledger))
+        exporter = Export(config, tokenizer, replica.model, adapter, labels_of(ledger))
         replay(replica, ledger, folder.snapshots_of(config), folder.agreed_digests(ledger), step)
         described = f"{'adapter' if adapter else 'model'} of step {replica.step}, digest {replica.digest():016x}"
-        with stores.new_files(to, last="adapter_config.json" if adapter else "config.json") as new:
-            files.write(replica.model, new)
-            del replica
+        with stores.new_files(to, last="adapter_config.json" if adapter else "config.json") as staging:
+            exporter.write(replica.model, staging)
+            del replica  # the trained model and the reloaded one may not both fit into memory
             with on_disk(config):
-                comparison = files.check(new)
-            tokenizer.save_pretrained(new)
+                comparison = exporter.check(staging)
+            tokenizer.save_pretrained(staging)
             if prompt is not None:
-                (new / "prompt.txt").write_text(prompt)
+                (staging / "prompt.txt").write_text(prompt)
     except (OSError, SafetensorError) as error:
         advice = getattr(error, "advice", "name a folder with room for the model")
         raise RunError(f"The model cannot be written: {error}.", where="--to", advice=advice) from error
@@ -77,32 +70,44 @@ def export(run: str, to: str, step: int | None, adapter: bool, output_dir: str, 
     plain_console().print(f"{described}: {to}")
 
 
+def _require_exportable(config: RunConfig, name: str, adapter: bool) -> None:
+    """Refuse `--adapter` for a run that has none to export, and a whole model if only the engine has its weights."""
+    if adapter:
+        make_trainable(config).check_adapter_export(name)
+        if config.layers is not None:
+            what = f"{name} has only the first layers of its base model, so its adapter fits no other."
+            raise RunError(what, where="--adapter", advice="leave --adapter out to get a whole, smaller model")
+    elif config.engine_rule.is_external:
+        what = f"Only {config.engine_rule.title} has this run's base model."
+        raise RunError(what, where="--to", advice="add --adapter, and serve both")
+
+
 def _report(comparison: Comparison | None, merged: bool) -> None:
     """Say how close the export is to the trained model."""
     if comparison is None:
-        plain_console().print("loaded again, it has the trained weights; only the run's engine can run them")
+        plain_console().print("the export has the trained weights; only the run's engine can run them")
         return
     error, effect = comparison
-    text = (
-        f"loaded again, its logits differ from the trained model's by {error:.2g}; training moved them by {effect:.2g}"
+    plain_console().print(
+        f"the export's logits differ from the trained model's by {error:.2g}; training moved them by {effect:.2g}"
     )
-    plain_console().print(text)
     if merged and 0 < effect < 2 * error:
-        text = "warning: the merged model rounds otherwise, by about as much as training changed; --adapter is exact"
-        plain_console(stderr=True).print(text)
+        warning = "warning: rounding in the merge changes about as much as training did; --adapter is exact"
+        plain_console(stderr=True).print(warning)
 
 
 def _prompt_of(config: RunConfig, ledger: Ledger, tokenizer: Any) -> str | None:
-    """The template of a run's prompts, with the examples before it, if the run has label words."""
+    """The template of a run's prompts, with its few-shot examples, if the run has label words."""
     if not isinstance(config.task, LabelWordsTask):
         return None
     if has_examples(config):
-        open_task(config, ledger, tokenizer)
+        open_task(config, ledger, tokenizer)  # checks that the data, and so the examples, are still the run's
     return prompt_with_examples(config, tokenizer)
 
 
 def _require_new(to: str) -> None:
     """Refuse a place that is not empty or cannot be written, before a replay that may take long."""
-    if found := stores.list_names(to):
-        raise RunError(f"The place to export to is not empty: {shorten(found)}.", where=to, advice="name another one")
+    names = stores.list_names(to)
+    if names:
+        raise RunError(f"The folder to export to is not empty: {shorten(names)}.", where=to, advice="name another one")
     stores.check_writable(to)

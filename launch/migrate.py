@@ -34,7 +34,8 @@ from zoray.ledger.commits import make_commit
 from zoray.ledger.log import Ledger
 from zoray.loading import load_model, make_batches
 from zoray.models.merge import merge_lora
-from zoray.models.source import find, load_tokenizer, quiet
+from zoray.models.quiet import quiet
+from zoray.models.source import find, load_tokenizer
 from zoray.replica import Replica, base_digest
 from zoray.runs import RunFolder
 from zoray.schema.trainables import BIAS_AND_NORM
@@ -70,7 +71,7 @@ def migrate(run: str, to: str | None = None, output_dir: str = "runs", overrides
     if target.is_relative_to(old.folder.path):
         raise RunError("The new run would be inside the old one.", where="--to", advice="name another folder")
     data, lost = translate(old.document)
-    # The first weights of adapters and heads were drawn as by release 0.2.0.
+    # Old runs initialized their adapters and heads as release 0.2.0 does.
     data |= {"model_rules": 1, "output_dir": str(target.parent), "run_name": target.name}
     document = Document(old.document.source, data, old.document.lines, spellings=old.document.spellings)
     config = from_document(document, old.folder.path, overrides, complete=True)
@@ -82,7 +83,7 @@ def migrate(run: str, to: str | None = None, output_dir: str = "runs", overrides
             outcome = _carry_ledger(old, config, task, folder)
         except _NotReproduced as why:
             outcome = _carry_snapshot(old, config, task, folder, str(why), lost)
-        lost.append("The digest of the training data: they are tokenized and drawn by today's rules.")
+        lost.append("The digest of the training data: they are tokenized and sampled by today's rules.")
         if config.report_to != "none":
             lost.append("The runs in experiment trackers: further steps are reported to new ones.")
         report = [outcome, "Not carried over:", *(f"  - {text}" for text in (*old.damage, *lost))]
@@ -103,7 +104,8 @@ def _with_old_classes(config: RunConfig, old: OldRun) -> tuple[RunConfig, Task]:
     """The configuration with the newest data rules that give the old run's classes, and its task."""
     tokenizer = load_tokenizer(config)
     labels = old.header["labels"]
-    wanted = _names(labels["num_labels"], {int(key): name for key, name in (labels["id2label"] or {}).items()})
+    id2label = {int(key): name for key, name in (labels["id2label"] or {}).items()}
+    wanted = _class_names(labels["num_labels"], id2label)
     problem = None
     for rules in (2, 1):
         candidate = config.model_copy(update={"data_rules": rules})
@@ -113,19 +115,20 @@ def _with_old_classes(config: RunConfig, old: OldRun) -> tuple[RunConfig, Task]:
             advice = f"{error.advice or ''} If the data are elsewhere, add task.train=PATH task.eval=PATH."
             problem = problem or DataError(error.what, where=error.where, advice=advice.strip())
             continue
-        if (found := _names(task.num_labels, task.id2label)) == wanted:
+        classes = _class_names(task.num_labels, task.id2label)
+        if classes == wanted:
             return candidate, task
-        what = f"The run's head has the classes {shorten(wanted)}, and the training data have {shorten(found)}."
+        what = f"The run's head has the classes {shorten(wanted)}, and the training data have {shorten(classes)}."
         problem = DataError(what, where=config.task.train, advice="name data with those classes: task.train=PATH")
     assert problem is not None
     raise problem
 
 
-def _names(count: int | None, id2label: dict[int, str] | None) -> list[str]:
+def _class_names(count: int | None, id2label: dict[int, str] | None) -> list[str]:
     return [(id2label or {}).get(number, str(number)) for number in range(count or 0)]
 
 
-def _begin(config: RunConfig, task: Task) -> tuple[Replica, dict[str, Any]]:
+def _initial_replica(config: RunConfig, task: Task) -> tuple[Replica, dict[str, Any]]:
     """A replica at step 0, and the header of its ledger."""
     model = load_model(config, num_labels=task.num_labels, id2label=task.id2label)
     replica = Replica(model, config.seed, objective=task.objective)
@@ -138,9 +141,10 @@ def _carry_ledger(old: OldRun, config: RunConfig, task: Task, folder: RunFolder)
     """Write the old commits as today's, and replay them to every digest that the old replicas recorded."""
     if any(commit.coefficients is None for commit in old.commits):
         raise _NotReproduced("its steps also move along the directions of earlier ones (momentum)")
-    replica, header = _begin(config, task)
+    replica, header = _initial_replica(config, task)
     if not old.has_directions_of(replica.layout):
-        kind, rank = (old.header["mathematics"][f"direction.{key}"] for key in ("kind", "rank"))
+        kind = old.header["mathematics"]["direction.kind"]
+        rank = old.header["mathematics"]["direction.rank"]
         if (kind, rank) == ("rank", 1):
             raise _NotReproduced("its directions move other weights than today's")
         raise _NotReproduced(f"its directions (kind {kind}, rank {rank}) do not exist any more")
@@ -175,7 +179,8 @@ def _carry_ledger(old: OldRun, config: RunConfig, task: Task, folder: RunFolder)
 
 def _evaluation_row(row: dict[str, Any]) -> dict[str, Any]:
     """An old row has means and a standard error; today's have the sums too."""
-    count, loss = row["count"], row["loss"]
+    count = row["count"]
+    loss = row["loss"]
     squares = count * loss**2 + row["standard_error"] ** 2 * count * (count - 1)
     sums = Evaluation(count * loss, squares, count, row["correct"], count * row.get("score", 0.0), ())
     return {**row, "accuracy": sums.accuracy, "score": sums.score, **asdict(sums)}
@@ -198,14 +203,15 @@ def _carry_snapshot(old: OldRun, config: RunConfig, task: Task, folder: RunFolde
     if steps_left > 0:
         changes |= {"max_steps": steps_left, "learning_rate": config.rate_at(step)}
     config = config.model_copy(update=changes)
-    replica, header = _begin(config, load_task(config, load_tokenizer(config)))
+    replica, header = _initial_replica(config, load_task(config, load_tokenizer(config)))
     # Relative to the run's folder, which can then be moved.
     folder.write_config(config.model_copy(update={"model": _BASE}))
     folder.append("digests", {"step": 0, "digest": f"{replica.digest():016x}"})
     Ledger.create(folder.ledger, header).close()
     _write_state(folder, replica, 0, done=False)
     lost.insert(0, f"The ledger, because {why}. Steps before {step} cannot be exported or verified.")
-    if (end := len(old.commits)) > step:
+    end = len(old.commits)
+    if end > step:
         lost.insert(1, f"The last {end - step} of its {end} steps, which no snapshot has. {by_old_commit} has them.")
     more = "the steps that were left" if steps_left > 0 else "as many steps as before"
     return (
@@ -228,7 +234,7 @@ def _write_base(old: OldRun, snapshot: Snapshot, config: RunConfig, task: Task, 
             raise not_its_model
         lost.append(
             f"The check that {config.model} is the model that the run began with. The digest differs, as it also does "
-            "where another kind of CPU draws the first weights of adapters or a head. Compare `zoray eval` with the "
+            "where another kind of CPU initializes the adapters or the head. Compare `zoray eval` with the "
             "old metrics."
         )
     with torch.no_grad():
@@ -242,8 +248,9 @@ def _write_base(old: OldRun, snapshot: Snapshot, config: RunConfig, task: Task, 
         lost.append("The adapter by itself: it is merged into the base model, and further steps train a new one.")
     if task.num_labels and config.trainable == BIAS_AND_NORM:
         lost.append("The head is part of the base model, so further steps train only its bias.")
-    # Training switches the cache of keys and values off.
-    if hasattr(original := AutoConfig.from_pretrained(**find(config)), "use_cache"):
+    # Training turns the KV cache off.
+    original = AutoConfig.from_pretrained(**find(config))
+    if hasattr(original, "use_cache"):
         model.config.use_cache = original.use_cache
     with quiet():
         model.save_pretrained(path)

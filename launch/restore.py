@@ -1,29 +1,18 @@
-"""`zoray verify`, and the one place from which the commands on stored runs are imported."""
+"""`zoray verify`: replays a run's ledger, and compares the weights with those that its replicas had."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from launch.answers import show_answers
-from launch.evaluate import evaluate
-from launch.export import export
-from launch.stored import base_replica, open_run, open_task, place_of, restore
+from launch.answers import show_answers as show_answers  # moved
+from launch.evaluate import evaluate as evaluate  # moved
+from launch.export import export as export  # moved
+from launch.stored import base_replica, open_run
+from launch.stored import restore as restore  # moved
 from launch.view import plain_console
 from zoray.errors import LedgerError, NumericsError
 from zoray.identity import check_base
 from zoray.runs import RunFolder
-
-__all__ = [
-    "base_replica",
-    "evaluate",
-    "export",
-    "open_run",
-    "open_task",
-    "place_of",
-    "restore",
-    "show_answers",
-    "verify",
-]
 
 
 def verify(run: str, output_dir: str, overrides: Sequence[str] = ()) -> None:
@@ -35,32 +24,35 @@ def verify(run: str, output_dir: str, overrides: Sequence[str] = ()) -> None:
         RunError: there is no such run.
     """
     console = plain_console()
-    # Before the ledger is read: a run in progress records digests of commits that follow.
+    # Read the digests before the ledger: a run in progress keeps recording digests of later commits.
     recorded = {int(row["step"]): str(row["digest"]) for row in RunFolder.find(run, output_dir).rows("digests")}
     folder, config, ledger = open_run(run, output_dir, quick=False, overrides=overrides)
     end = ledger.next_step
     console.print(f"all hashes of {end} commits are right; replaying them")
     replica = base_replica(folder, config, ledger)
     check_base(ledger.header, replica, str(ledger.path))
-    wrong = []
-    for step in sorted({*(step for step in recorded if step <= end), end}):
+    wrong_steps = []
+    for step in [*sorted(step for step in recorded if step < end), end]:
         for commits in ledger.chunks(replica.step, step):
             replica.apply(commits)
         digest = f"{replica.digest():016x}"
-        same = recorded.get(step, digest) == digest
-        had = ("as on the replicas" if same else f"but {recorded[step]} on the replicas") if step in recorded else ""
-        console.print(f"step {step}: digest {digest} {had}".rstrip())
-        if not same:
-            wrong.append(str(step))
-    if wrong:
+        if step not in recorded:
+            console.print(f"step {step}: digest {digest}")
+        elif recorded[step] == digest:
+            console.print(f"step {step}: digest {digest} as on the replicas")
+        else:
+            console.print(f"step {step}: digest {digest} but {recorded[step]} on the replicas")
+            wrong_steps.append(str(step))
+    if wrong_steps:
         raise NumericsError(
-            f"Replay gives other weights than the replicas had at step {', '.join(wrong)}.",
+            f"Replay gives other weights than the replicas had at step {', '.join(wrong_steps)}.",
             where=str(folder.path),
             advice="a replica had other weights than the ledger gives, or the record was changed",
         )
-    if (last := max(recorded, default=0)) > end:
+    last_recorded = max(recorded, default=0)
+    if last_recorded > end:
         raise LedgerError(
-            f"A digest was recorded at step {last}, but the ledger ends at step {end}: commits are lost.",
+            f"A digest was recorded at step {last_recorded}, but the ledger ends at step {end}: commits are lost.",
             where=str(ledger.path),
             advice=f"restore the file from a copy, or compute them again with `zoray resume {folder.reference}`",
         )

@@ -10,14 +10,12 @@ from contextlib import closing, suppress
 
 from aiohttp import web
 
-from launch.serving.http_server import handler_for
+from launch.serving.http_server import handler_for as handler_for  # moved
 from launch.serving.routes import application
 from launch.serving.served import Served, ServedByVllm
 from launch.view import plain_console
 from zoray.errors import LedgerError, ResourceError
 from zoray.runs import RunFolder
-
-__all__ = ["Served", "ServedByVllm", "handler_for", "serve"]
 
 _POLL_SECONDS = 1.0
 """How often the run's ledger is read."""
@@ -27,13 +25,14 @@ def serve(run: str, host: str, port: int, output_dir: str, overrides: Sequence[s
     """Serve a run until Ctrl-C.
 
     Raises:
-        RunError: there is no such run, or its model writes no text.
+        RunError: there is no such run, or its model generates no text.
         ResourceError: the port is taken, or the host is not this machine.
     """
-    _listen(host, port).close()  # a wrong address is said before the model is loaded
+    _listen(host, port).close()  # report a wrong address before the model is loaded
     by_vllm = RunFolder.find(run, output_dir).config(list(overrides)).task.engine_name == "vllm"
-    plain_console().print(f"loading the model of {run} with its updates")  # a minute beside a run on the same cores
-    with closing((ServedByVllm if by_vllm else Served)(run, output_dir, overrides)) as served:
+    served_class = ServedByVllm if by_vllm else Served
+    plain_console().print(f"loading the model of {run} with its updates")  # it can take a minute on busy CPUs
+    with closing(served_class(run, output_dir, overrides)) as served:
         asyncio.run(_serve(served, host, _listen(host, port)))
 
 
@@ -67,12 +66,13 @@ async def _serve(served: Served, host: str, listener: socket.socket) -> None:
 
 
 async def _follow(served: Served) -> None:
-    told = ""
+    """Apply the run's new commits, until canceled."""
+    last_warning = ""
     while True:
         await asyncio.sleep(_POLL_SECONDS)
         try:
             await asyncio.to_thread(served.follow)
         except LedgerError as error:  # the storage may be back in a moment
-            if str(error) != told:
-                told = str(error)
+            if str(error) != last_warning:
+                last_warning = str(error)
                 plain_console().print(f"warning: {served.version} stays, because the ledger cannot be read: {error}")

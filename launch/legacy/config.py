@@ -64,14 +64,16 @@ def translate(old: Document) -> tuple[dict[str, Any], list[str]]:
         section = data
         for inner in sections:
             section = section[inner] if isinstance(section.get(inner), dict) else {}
-        if (value := section.pop(key, neutral)) != neutral:
+        value = section.pop(key, neutral)
+        if value != neutral:
             lost.append(f"{name}: {value} does not exist any more; further steps are made without it.")
     data.pop("direction", None)
-    _method(data, lost)
-    _trainable(data, lost)
-    _task(data["task"], lost)
-    _machines(data, lost)
-    if (microbatches := data.pop("microbatches", 1)) > 1:
+    _translate_method(data, lost)
+    _translate_trainable(data, lost)
+    _translate_task(data["task"], lost)
+    _translate_resources(data, lost)
+    microbatches = data.pop("microbatches", 1)
+    if microbatches > 1:
         data["per_direction_batch_size"] *= microbatches
         lost.append(f"microbatches: {microbatches} is one batch of {data['per_direction_batch_size']} examples.")
     return data, lost
@@ -92,7 +94,7 @@ def _require_trainable(data: dict[str, Any], old: Document) -> None:
     raise RunError(what, where=old.where(keys), advice=f"get its weights with `zoray export` of commit {OLD_COMMIT}")
 
 
-def _method(data: dict[str, Any], lost: list[str]) -> None:
+def _translate_method(data: dict[str, Any], lost: list[str]) -> None:
     normalize = data.pop("optimizer")["normalize"]
     data["method"] = _METHODS.get(normalize, "curvature" if data["objective"] == "loss" else "fzoo")
     if normalize not in _METHODS:
@@ -110,27 +112,30 @@ def _method(data: dict[str, Any], lost: list[str]) -> None:
         lost.append(f"lr_scheduler_type: {schedule} is replaced by {data['lr_scheduler_type']}.")
 
 
-def _trainable(data: dict[str, Any], lost: list[str]) -> None:
+def _translate_trainable(data: dict[str, Any], lost: list[str]) -> None:
     for kind in ("sparse", "blocks"):
         if isinstance(data["trainable"], dict) and kind in data["trainable"]:
             data["trainable"] = data["trainable"][kind]["parameters"]
             lost.append(f"trainable.{kind} does not exist any more; each step trains all of {data['trainable']!r}.")
 
 
-def _task(task: dict[str, Any], lost: list[str]) -> None:
-    if column := task.pop("prompt_column", None):
+def _translate_task(task: dict[str, Any], lost: list[str]) -> None:
+    column = task.pop("prompt_column", None)
+    if column:
         task["prompt"] = "{" + "".join(char if char.isalnum() else "_" for char in column) + "}"
         lost.append(f"task.prompt_column is task.prompt: {task['prompt']!r}, with a space before the completion.")
     if "answers" in task:
         task["answer"] = task.pop("answers")
     task.pop("template", None)  # its keys are written out
     usual = "answer" if task["kind"] == "multiple_choice" else "candidates"
-    if (loss := task.pop("loss", usual)) != usual:
+    loss = task.pop("loss", usual)
+    if loss != usual:
         lost.append(f"task.loss: {loss} is replaced by the loss of the {usual}.")
 
 
-def _machines(data: dict[str, Any], lost: list[str]) -> None:
-    if isinstance(replicas := data["replicas"], dict):
+def _translate_resources(data: dict[str, Any], lost: list[str]) -> None:
+    replicas = data["replicas"]
+    if isinstance(replicas, dict):
         data["replicas"] = replicas["max"]
         if replicas["min"] > 1:
             lost.append(f"replicas.min: {replicas['min']} does not exist any more; a run begins with one replica.")

@@ -82,7 +82,8 @@ class OldRun:
         self.header = self._read_ledger(self.folder.ledger / "commits.bin")
         self.document: Document = read_document(self.folder.config_path)
         self.digests = {int(row["step"]): str(row["digest"]) for row in self.folder.rows("digests")}
-        if (last := max(self.digests, default=0)) > len(self.commits) and not self.damage:
+        last = max(self.digests, default=0)
+        if last > len(self.commits) and not self.damage:
             self.damage.append(f"The ledger ends at step {len(self.commits)}, but the run had reached step {last}.")
 
     def has_directions_of(self, layout: Layout) -> bool:
@@ -122,11 +123,13 @@ class OldRun:
             file: Any = safe_open(path, framework="pt")
             starts = json.loads((file.metadata() or {}).get("starts", "{}"))
             for name in file.keys():  # noqa: SIM118
-                if (values := file.get_tensor(name)).numel():
+                values = file.get_tensor(name)
+                if values.numel():
                     parts[name][starts.get(name, 0)] = values.view(-1)
-        weights = {name: torch.cat([found[start] for start in sorted(found)]) for name, found in parts.items()}
+        weights = {name: torch.cat([shards[start] for start in sorted(shards)]) for name, shards in parts.items()}
         digest = f"{sum(tensor_digest(name, values) for name, values in weights.items()) % 2**64:016x}"
-        if digest != (expected := self.digests.get(step, about["digest"])):
+        expected = self.digests.get(step, about["digest"])
+        if digest != expected:
             raise ValueError(f"its digest is {digest}, not {expected}")
         return weights
 
@@ -168,6 +171,7 @@ def _decode(record: bytes, step: int) -> OldCommit:
         coefficients = struct.unpack(f"<{count}b", packed[len(packed) - count :])
         addresses = own
         if form == 2:
-            ranges = _RANGE.iter_unpack(packed[2 + 4 * packed[0] : len(packed) - count])
+            ranges_start = 1 + 4 * packed[0] + 1  # after the count of notes, the notes, and the count of ranges
+            ranges = _RANGE.iter_unpack(packed[ranges_start : len(packed) - count])
             addresses = [(of_step, first + index) for of_step, first, length in ranges for index in range(length)]
     return OldCommit(eta, decay, loss, coefficients if addresses == own else None)

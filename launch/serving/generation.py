@@ -38,21 +38,21 @@ class Delta:
 
 
 class Detokenizer:
-    """Turns tokens into text as they come. It holds back half a character, and what may become a stop.
+    """Turns tokens into text as they come. It holds back an incomplete character or stop string.
 
     Args:
         before: the tokens that the text continues.
 
     Attributes:
-        stopped: whether a stop has come. The text ends before it.
+        stopped: whether a stop string has been generated. The text ends before it.
     """
 
     def __init__(self, tokenizer: Any, before: Sequence[int], stops: Sequence[str]) -> None:
         self._tokenizer = tokenizer
         self._stops = stops
         self._tokens = list(before)
-        self._before = self._decode()
-        self._given = 0
+        self._context = self._decode()
+        self._emitted = 0  # characters
         self.stopped = False
 
     def add(self, token: int) -> str:
@@ -61,7 +61,8 @@ class Detokenizer:
         text = self._text()
         if not self.stopped:
             text = text.rstrip("\N{REPLACEMENT CHARACTER}")
-            text = text[: len(text) - max((_overlap(text, stop) for stop in self._stops), default=0)]
+            held_back = max((_overlap(text, stop) for stop in self._stops), default=0)
+            text = text[: len(text) - held_back]
         return self._new(text)
 
     def rest(self) -> str:
@@ -72,20 +73,22 @@ class Detokenizer:
         return str(self._tokenizer.decode(self._tokens, skip_special_tokens=True, clean_up_tokenization_spaces=False))
 
     def _text(self) -> str:
-        whole = self._decode()
-        text = whole[len(os.path.commonprefix([self._before, whole])) :]  # noqa: RUF071 (these are no paths)
-        ends = [text.index(stop) for stop in self._stops if stop in text]
-        self.stopped = bool(ends)
-        return text[: min(ends, default=len(text))]
+        """The completion so far, up to the first stop string. Sets `stopped`."""
+        decoded = self._decode()
+        context = os.path.commonprefix([self._context, decoded])  # noqa: RUF071 (these are no paths)
+        text = decoded[len(context) :]
+        stop_positions = [text.index(stop) for stop in self._stops if stop in text]
+        self.stopped = bool(stop_positions)
+        return text[: min(stop_positions, default=len(text))]
 
     def _new(self, text: str) -> str:
-        new = text[self._given :]
-        self._given += len(new)
+        new = text[self._emitted :]
+        self._emitted += len(new)
         return new
 
 
 def _overlap(text: str, stop: str) -> int:
-    """Length of the longest beginning of `stop` that `text` ends with."""
+    """Length of the longest proper prefix of `stop` that `text` ends with."""
     return next((size for size in range(len(stop) - 1, 0, -1) if text.endswith(stop[:size])), 0)
 
 
@@ -94,7 +97,8 @@ def complete(
 ) -> None:
     """Generate `request.n` completions of each prompt, one after the other. `emit` may raise to end it."""
     torch.manual_seed(secrets.randbits(64) if request.seed is None else request.seed % 2**64)
-    for choice, prompt in enumerate(prompt for prompt in prompts for _ in range(request.n)):
+    repeated = [prompt for prompt in prompts for _ in range(request.n)]
+    for choice, prompt in enumerate(repeated):
         _complete_one(model, tokenizer, request, prompt, choice, emit)
 
 
@@ -102,8 +106,8 @@ def _complete_one(
     model: Any, tokenizer: Any, request: Request, prompt: Prompt, choice: int, emit: Callable[[Delta], None]
 ) -> None:
     before = [] if model.config.is_encoder_decoder else prompt.tokens[-_CONTEXT_TOKENS:]
-    text = Detokenizer(tokenizer, before, request.stops)
-    ends = _end_tokens(model, tokenizer)
+    detokenizer = Detokenizer(tokenizer, before, request.stops)
+    eos_tokens = _eos_tokens(model, tokenizer)
     ended = False
 
     def after_token(tokens: torch.Tensor, *_: Any, **__: Any) -> torch.Tensor:
@@ -111,8 +115,8 @@ def _complete_one(
         nonlocal ended
         if not ended:
             token = int(tokens[0, -1])
-            emit(Delta(choice, "" if token in ends else text.add(token)))
-            ended = token in ends or text.stopped
+            emit(Delta(choice, "" if token in eos_tokens else detokenizer.add(token)))
+            ended = token in eos_tokens or detokenizer.stopped
         return torch.tensor([ended], device=tokens.device)
 
     if prompt.max_tokens:
@@ -122,19 +126,21 @@ def _complete_one(
             ids,
             torch.ones_like(ids),
             max_new_tokens=prompt.max_tokens,
-            eos_token_id=ends or None,
+            eos_token_id=eos_tokens or None,
             forced_eos_token_id=None,  # BART's would make a completion that is cut look whole
             pad_token_id=padding_id(tokenizer),
             stopping_criteria=[after_token],
             use_cache=True,
             **_sampling(request),
         )
-    emit(Delta(choice, text.rest(), "stop" if ended else "length"))
+    emit(Delta(choice, detokenizer.rest(), "stop" if ended else "length"))
 
 
-def _end_tokens(model: Any, tokenizer: Any) -> list[int]:
-    own = model.generation_config.eos_token_id
-    return sorted({*(own if isinstance(own, list) else [own]), tokenizer.eos_token_id} - {None})
+def _eos_tokens(model: Any, tokenizer: Any) -> list[int]:
+    configured = model.generation_config.eos_token_id
+    if not isinstance(configured, list):
+        configured = [configured]
+    return sorted({*configured, tokenizer.eos_token_id} - {None})
 
 
 def _sampling(request: Request) -> dict[str, Any]:

@@ -13,8 +13,8 @@ from zoray.models.checks import max_positions
 
 _DEFAULT_TOKENS = 256
 
-_CONTEXT_WITHOUT_LIMIT = 8192
-"""Of a model that states none, such as T5."""
+_DEFAULT_CONTEXT = 8192
+"""The context length of a model that states none, such as T5."""
 
 
 @dataclass(frozen=True)
@@ -28,14 +28,14 @@ class Prompt:
 class Prompts:
     """Makes the prompts of requests to a model.
 
-    A token or a position beyond the model's tables is checked here: on CUDA it would leave the GPU unusable.
+    A token or a position beyond the model's embeddings is checked here: on CUDA it would leave the GPU unusable.
     """
 
     def __init__(self, model: Any, tokenizer: Any) -> None:
         self._tokenizer = tokenizer
-        self._context = max_positions(model) or _CONTEXT_WITHOUT_LIMIT
+        self._context = max_positions(model) or _DEFAULT_CONTEXT
         self._vocabulary = model.get_input_embeddings().weight.shape[0]
-        self._encoder = bool(model.config.is_encoder_decoder)
+        self._is_seq2seq = bool(model.config.is_encoder_decoder)
         tokenizer("")  # the first call may change the tokenizer's settings, which fails beside other threads
 
     def of(self, request: Request) -> list[Prompt]:
@@ -63,9 +63,10 @@ class Prompts:
         """The tokens that training makes of these messages."""
         try:
             chat = prompt_chat(messages, {}, "messages")
-            if self._encoder and (texts := plain_texts(chat)):
-                return self._encode(texts[0])
-            if self._encoder:
+            if self._is_seq2seq:
+                texts = plain_texts(chat)
+                if texts:
+                    return self._encode(texts[0])
                 what = "An encoder-decoder model takes one message of the user, and perhaps a system prompt."
                 raise RequestError(what, "messages")
             if not self._tokenizer.chat_template:
@@ -79,8 +80,8 @@ class Prompts:
             raise RequestError(f"`{name}` has no token.", name)
         if min(tokens) < 0 or max(tokens) >= self._vocabulary:
             raise RequestError(f"The model has only the tokens 0 to {self._vocabulary - 1}.", name)
-        # A decoder has positions of its own, and spends the first on its start token.
-        room = self._context - (1 if self._encoder else len(tokens))
+        # The decoder of an encoder-decoder model has positions of its own, and spends the first on its start token.
+        room = self._context - (1 if self._is_seq2seq else len(tokens))
         if max_tokens is None:
             max_tokens = max(1, min(_DEFAULT_TOKENS, room))
         if len(tokens) > self._context or max_tokens > room:

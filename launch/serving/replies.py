@@ -44,11 +44,13 @@ class Reply:
 
     def _counted(self, deltas: Iterable[Delta]) -> Iterator[Delta]:
         for delta in deltas:
-            self._completion_tokens += delta.finish_reason is None
+            if delta.finish_reason is None:
+                self._completion_tokens += 1
             yield delta
 
     def _whole(self, deltas: Iterable[Delta]) -> Iterator[bytes]:
-        texts, choices = defaultdict[int, str](str), []
+        texts = defaultdict[int, str](str)
+        choices = []
         for delta in deltas:
             texts[delta.choice] += delta.text
             if delta.finish_reason:
@@ -97,12 +99,16 @@ def error_reply(error: Exception) -> tuple[int, dict[str, Any]]:
     """The HTTP status and the body for an error. One that is no fault of the request is logged too."""
     param = code = None
     if isinstance(error, RequestError):
-        status, message = error.status, str(error)
-        param, code = error.param, error.code
+        status = error.status
+        message = str(error)
+        param = error.param
+        code = error.code
     elif isinstance(error, ZorayError):  # from vLLM
-        status, message = 503 if isinstance(error, ResourceError) else 400, error.what
+        status = 503 if isinstance(error, ResourceError) else 400
+        message = error.what
     else:
         _log.error("a request failed", exc_info=error)
-        status, message = 500, f"{type(error).__name__}: {reason(error)}"
+        status = 500
+        message = f"{type(error).__name__}: {reason(error)}"
     kind = "server_error" if status >= 500 else "invalid_request_error"
     return status, {"error": {"message": message, "type": kind, "param": param, "code": code}}

@@ -40,7 +40,7 @@ class RequestError(ValueError):
     Args:
         param: the parameter at fault.
         code: OpenAI's name of the error.
-        status: of HTTP.
+        status: the HTTP status.
     """
 
     def __init__(self, message: str, param: str | None = None, code: str | None = None, status: int = 400) -> None:

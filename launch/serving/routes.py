@@ -74,18 +74,18 @@ async def _errors_as_json(request: web.Request, handler: Handler) -> web.StreamR
 async def _complete(served: Served, request: web.Request, body: dict[str, Any]) -> web.StreamResponse:
     loop = asyncio.get_running_loop()
     # A thread of its own: in a shared pool, waiting requests would take the threads of the one that is answered.
-    with closing(_Thread()) as thread:
-        kind, pieces = await loop.run_in_executor(thread, served.answer, body)
+    with closing(_RequestThread()) as thread:
+        content_type, pieces = await loop.run_in_executor(thread, served.answer, body)
         try:
-            return await _send(request, kind, pieces, thread)
+            return await _send(request, content_type, pieces, thread)
         finally:
             thread.submit(pieces.close)
 
 
-async def _send(request: web.Request, kind: str, pieces: Pieces, thread: _Thread) -> web.StreamResponse:
+async def _send(request: web.Request, content_type: str, pieces: Pieces, thread: _RequestThread) -> web.StreamResponse:
     """Send the pieces as they come. The status waits for the first, so an error before it gets its own."""
     loop = asyncio.get_running_loop()
-    response = web.StreamResponse(headers={"Content-Type": kind, "Cache-Control": "no-cache"})
+    response = web.StreamResponse(headers={"Content-Type": content_type, "Cache-Control": "no-cache"})
     try:
         while request.transport is not None:  # None once the client has left
             piece = await loop.run_in_executor(thread, next, pieces, None)
@@ -99,13 +99,13 @@ async def _send(request: web.Request, kind: str, pieces: Pieces, thread: _Thread
             return response
         if not response.prepared:
             raise
-        if kind.startswith(EVENTS):
+        if content_type.startswith(EVENTS):
             with suppress(ConnectionError):
                 await response.write(event(error_reply(error)[1]))
     return response
 
 
-class _Thread(ThreadPoolExecutor):
+class _RequestThread(ThreadPoolExecutor):
     """Runs calls one after the other. Closing it does not wait for them, which would block the event loop."""
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""The model that is served: it follows its run's ledger, and answers in this process or through vLLM."""
+"""The model that is served: it follows its run's ledger, and generates in this process or through vLLM."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from queue import SimpleQueue
 from typing import Any
 
 from launch.log import open_ledger
-from launch.restore import open_run, restore
 from launch.serving.generation import Delta, complete
 from launch.serving.prompts import Prompt, Prompts
 from launch.serving.replies import EVENTS, JSON, Reply
 from launch.serving.request import Request, RequestError, parse
+from launch.stored import open_run, restore
 from zoray.config import RunConfig
 from zoray.engines.vllm_server import VllmServer
 from zoray.errors import RunError
@@ -28,7 +28,7 @@ from zoray.trainables.subspace_layers import subspaces_of
 Pieces = Generator[bytes, None, None]
 """A reply's body. Closing it ends the work on it."""
 
-_ADAPTERS = 8
+_KEPT_ADAPTERS = 8
 """How many of the newest adapters vLLM keeps, for the requests that still use them."""
 
 
@@ -41,14 +41,14 @@ class Served:
         overrides: `key=value`, for where the run's model is.
 
     Raises:
-        RunError: the run's model writes no text.
+        RunError: the run's model generates no text.
     """
 
     def __init__(self, run: str, output_dir: str, overrides: Sequence[str] = ()) -> None:
         self._folder, config, ledger = open_run(run, output_dir, overrides=overrides)
         if config.task.architecture != "causal" or config.trainable_rule.is_linear_probe:
             advice = "`zoray export` writes it as a model for other servers"
-            raise RunError("This run's model chooses between labels, and writes no text.", where=run, advice=advice)
+            raise RunError("This run's model is a classifier, and generates no text.", where=run, advice=advice)
         self._replica = restore(self._folder, config, ledger)
         self.name = self._folder.name
         self.genesis = ledger.genesis
@@ -83,7 +83,7 @@ class Served:
                 self._head = commits[-1].hash
 
     def answer(self, request: Mapping[str, Any]) -> tuple[str, Pieces]:
-        """Answer a request of OpenAI's completions or chat completions, which has `messages`.
+        """Reply to a request for completions, or for chat completions if it has `messages`.
 
         Returns:
             Its content type, and its pieces.
@@ -92,14 +92,16 @@ class Served:
             RequestError: the request is refused.
         """
         parsed = parse(request)
-        return EVENTS if parsed.stream else JSON, self._reply(parsed, self._prompts.of(parsed))
+        content_type = EVENTS if parsed.stream else JSON
+        return content_type, self._reply(parsed, self._prompts.of(parsed))
 
     def close(self) -> None:
-        """End what was started."""
+        """Stop the processes that serve the model, if there are any."""
 
     def _reply(self, request: Request, prompts: Sequence[Prompt]) -> Pieces:
         """Generate in another thread, so that a client that reads slowly holds up nobody else."""
-        deltas, abandoned = SimpleQueue[Delta | None](), threading.Event()
+        deltas = SimpleQueue[Delta | None]()  # None ends it
+        abandoned = threading.Event()
 
         def emit(delta: Delta) -> None:
             if abandoned.is_set():
@@ -115,7 +117,7 @@ class Served:
 
         def received() -> Iterator[Delta]:
             yield from iter(deltas.get, None)
-            working.result()
+            working.result()  # raises the error of `work`
 
         self._one_at_a_time.acquire()  # the weights stay those of `version` until `work` ends
         version = self.version
@@ -144,14 +146,14 @@ class ServedByVllm(Served):
         self._load()
 
     def follow(self) -> None:
-        """See `Served`."""
+        """Apply the run's new commits, and give vLLM the new adapter."""
         before = self.version
         super().follow()
         if self.version != before:
             self._load()
 
     def answer(self, request: Mapping[str, Any]) -> tuple[str, Pieces]:
-        """See `Served`. vLLM decides which parameters it takes."""
+        """Pass the request on to vLLM, which decides which parameters it takes."""
         version = self._names[-1]
         self._require_version(request.get("model"), version)
         path = "/v1/chat/completions" if "messages" in request else "/v1/completions"
@@ -166,7 +168,7 @@ class ServedByVllm(Served):
     def _load(self) -> None:
         self._server.load(save_adapter(self.model, self._server.folder / self.version), self.version)
         self._names.append(self.version)
-        if len(self._names) > _ADAPTERS:
+        if len(self._names) > _KEPT_ADAPTERS:
             old = self._names.popleft()
             self._server.unload(old)
             shutil.rmtree(self._server.folder / old)

@@ -24,7 +24,7 @@ import torch
 from aiohttp import web
 
 from actors.yielding import is_answering
-from launch.restore import export
+from launch.export import export
 from launch.serve import Served, ServedByVllm, handler_for
 from launch.serving.routes import application
 from launch.status import next_commands
@@ -82,7 +82,7 @@ def ask(url: str, **body: Any) -> Any:
 
 
 @pytest.mark.parametrize("estimator", ["spsa", "backprop"])
-def test_answers_come_from_the_newest_weights(tmp_path: Path, estimator: str) -> None:
+def test_completions_come_from_the_newest_weights(tmp_path: Path, estimator: str) -> None:
     run = Growing(build_run(tmp_path, estimator=estimator, max_steps=STEPS, learning_rate=1.0))
     served = Served("tiny", run.built.output_dir)
     with address_of(served) as url:
@@ -111,7 +111,7 @@ def test_the_command_follows_a_run(tmp_path: Path) -> None:
     words = ["serve", "tiny", f"model={moved}", "--port", "0", "--output-dir", run.built.output_dir]
     with subprocess.Popen([sys.executable, "-m", "zoray", *words], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
-        url = next(found[0] for line in process.stdout if (found := re.search(r"http\S+", line)))
+        url = next(match[0] for line in process.stdout if (match := re.search(r"http\S+", line)))
         run.finish()
         while ask(f"{url}/completions", **ASKED)["model"] != f"tiny@{STEPS}":
             time.sleep(0.1)
@@ -123,13 +123,13 @@ def test_bad_requests_are_refused_with_a_reason(tmp_path: Path) -> None:
     run = build_run(tmp_path, max_steps=1)
     with address_of(Served("tiny", run.output_dir)) as url:
         for path, body, status in (("completions", {}, 400), ("completions", [1], 400), ("nothing", {}, 404)):
-            with pytest.raises(HTTPError) as found:
+            with pytest.raises(HTTPError) as raised:
                 urlopen(Request(f"{url}/{path}", json.dumps(body).encode()), timeout=60)
-            assert found.value.code == status and json.load(found.value)["error"]["message"]
+            assert raised.value.code == status and json.load(raised.value)["error"]["message"]
 
 
 def test_replicas_can_see_that_a_request_is_being_answered(tmp_path: Path) -> None:
-    served = Served("tiny", build_run(tmp_path, max_steps=1, trainable="core").output_dir)
+    served = Served("tiny", build_run(tmp_path, max_steps=1, trainable="subspace").output_dir)
     seen = [is_answering(served.genesis)]
     served.model.register_forward_hook(lambda *_: seen.append(is_answering(served.genesis)))
     with address_of(served) as url:
@@ -139,7 +139,7 @@ def test_replicas_can_see_that_a_request_is_being_answered(tmp_path: Path) -> No
 
 def test_a_classifier_is_not_served(tmp_path: Path) -> None:
     run = build_run(tmp_path, "bert", "classification", max_steps=1)
-    with pytest.raises(RunError, match="writes no text"):
+    with pytest.raises(RunError, match="classifier"):
         Served("tiny", run.output_dir)
 
 
@@ -160,21 +160,21 @@ def test_vllm_trains_and_serves_an_adapter_that_others_can_read(tmp_path: Path) 
     served = ServedByVllm("tiny", run.built.output_dir)
     with address_of(served) as url:
         for step in (2, STEPS):
-            found = ask(f"{url}/completions", **ASKED)
-            assert found["model"] == f"tiny@{step}"
+            reply = ask(f"{url}/completions", **ASKED)
+            assert reply["model"] == f"tiny@{step}"
             export("tiny", str(tmp_path / str(step)), None, True, run.built.output_dir)
             model = peft.PeftModel.from_pretrained(
                 transformers.AutoModelForCausalLM.from_pretrained(base), tmp_path / str(step)
             )
             batch = tokenizer(ASKED["prompt"], return_tensors="pt")
-            written = model.generate(**batch, max_new_tokens=ASKED["max_tokens"], do_sample=False)
-            texts.append(tokenizer.decode(written[0], skip_special_tokens=True).removeprefix(ASKED["prompt"]))
-            assert found["choices"][0]["text"] == texts[-1]
+            generated = model.generate(**batch, max_new_tokens=ASKED["max_tokens"], do_sample=False)
+            texts.append(tokenizer.decode(generated[0], skip_special_tokens=True).removeprefix(ASKED["prompt"]))
+            assert reply["choices"][0]["text"] == texts[-1]
             if step == 2:
                 run.finish()
                 served.follow()
         assert texts[0] != texts[1]
         assert ask(f"{url}/completions", stream=True, **ASKED).count("data: ") > 2
     assert next_commands(summarize(run.built.folder))[-1].endswith("--to DIR --adapter")
-    with pytest.raises(RunError, match="Only vLLM has this run's base model"):
+    with pytest.raises(RunError, match=r"(?s)vLLM.*--adapter"):
         export("tiny", str(tmp_path / "merged"), None, False, run.built.output_dir)

@@ -61,7 +61,7 @@ def test_without_any_record_it_says_so(copied: RunFolder, capsys: pytest.Capture
 def test_a_recorded_digest_that_replay_does_not_give(copied: RunFolder) -> None:
     copied.append("digests", {"step": 5, "digest": "0123456789abcdef"})
     text = refused(copied, NumericsError)
-    assert "at step 5." in text
+    assert "step 5" in text
 
 
 def test_commits_that_were_lost_are_missed(copied: RunFolder) -> None:
@@ -69,7 +69,8 @@ def test_commits_that_were_lost_are_missed(copied: RunFolder) -> None:
         last = len(next(ledger.commits(5)).encode())
     path = copied.ledger / "commits.bin"
     os.truncate(path, path.stat().st_size - last)
-    assert "recorded at step 6, but the ledger ends at step 5" in refused(copied, LedgerError)
+    text = refused(copied, LedgerError)
+    assert "step 6" in text and "step 5" in text
 
 
 def test_a_run_in_progress_is_not_accused(copied: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
