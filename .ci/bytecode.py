@@ -4,9 +4,11 @@ Compiling all installed modules takes minutes. Compiling these during the first 
 """
 
 import importlib
+import logging
 
 from ray.dashboard.utils import DashboardAgentModule, get_all_modules
 
+logging.disable(logging.INFO)
 for name in ("launch.cli", "actors.coordinator", "peft", "ray.dashboard.agent", "ray.scripts.scripts"):
     importlib.import_module(name)
 get_all_modules(DashboardAgentModule)
