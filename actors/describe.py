@@ -77,7 +77,7 @@ def _phase(finish: Finish | None, state: State | None) -> str:
 def _activity(state: State, progress: Progress) -> str:
     done, total = state.progress_of(Kind.EVAL)
     if done < total:
-        return f"evaluating {done}/{total} batches"
+        return f"evaluating {done}/{total} batches" if total > 1 else "evaluating"
     if state.settings.keeps_batches and progress.loss is None:
         return "reading the examples"
     return "comparing weights" if state.phase is Phase.CLOSING else "training"

@@ -50,7 +50,7 @@ class Stage(Enum):
     STARTING = "starting processes"
     LOADING = "loading the model"
     CORE = "preparing the core on the first examples"
-    CHECKING = "checking the fast paths"
+    CHECKING = "running the self-check"
     VLLM = "starting vLLM, which can take minutes"
     REPLAYING = "replaying commits"
 

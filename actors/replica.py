@@ -156,7 +156,7 @@ class ReplicaActor:
             return make_trainable_file(self.config, self._model, self.task)
 
     def handshake(self, core_file: bytes) -> HandshakeReply:
-        """Add the run's core if it has one, find the model's fast paths on the first batch, and describe the replica.
+        """Add the run's core if it has one, run the self-check on the first batch, and describe the replica.
 
         Raises:
             ZorayError: the model cannot run, or there is too little memory.

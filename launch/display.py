@@ -37,7 +37,7 @@ class Display:
         self._log = LogReader(folder)
         self._recent = deque(self._log.new_lines(), maxlen=_LOG_LINES)
         self._last_activity = ""
-        self._last_line = ""
+        self._last_news = ""
         self._next_line_at = 0.0
 
     def __enter__(self) -> Display:
@@ -83,13 +83,16 @@ class Display:
 
     def _print_line(self, status: RunStatus) -> None:
         text = line(status.progress)
-        active = status.count("active")
-        if text.startswith("step ") and active < status.target:
-            text += f"  {active} of {status.target} replicas"
+        news = text
+        if text.startswith("step "):
+            active = status.count("active")
+            replicas = f"  {active} of {status.target} replicas" if active < status.target else ""
+            text += replicas
+            news = f"{status.progress.step}{replicas}"  # another estimate alone is no reason to repeat a step
         activity = status.progress.activity.split()[0]  # without counts, as in "evaluating 5/13 batches"
         due = activity != self._last_activity or time.monotonic() >= self._next_line_at
-        if text and text != self._last_line and due:
+        if text and news != self._last_news and due:
             self.console.print(text)
             self._last_activity = activity
-            self._last_line = text
+            self._last_news = news
             self._next_line_at = time.monotonic() + _LINE_INTERVAL

@@ -109,6 +109,7 @@ def test_elsewhere_there_is_a_line_for_what_happens(folder: RunFolder, monkeypat
         display.show(at(14, "training", loss=None))
         display.show(at(24, "training"))
         display.show(at(25, "training", step=101))
+        display.show(at(40, "training", remaining=5.0))
     assert console.file.getvalue().splitlines() == [  # type: ignore[attr-defined]
         "loading the model",
         "replica r1 joins",
