@@ -132,7 +132,7 @@ class ReplicaActor:
         self._who = f"replica {name}" + (f", process {rank} of {shards}" if shards > 1 else "")
         torch.set_num_threads(config.threads_per_replica)
         self._device = device_of(config)
-        with self._explained("loading the model"):
+        with self._explained("loading the model", loading=True):
             if self._gpu_index is not None:
                 torch.cuda.set_device(self._gpu_index)
             if rendezvous is not None:
@@ -164,7 +164,7 @@ class ReplicaActor:
         from zoray.directions.layout import shape_of
         from zoray.loading import make_batches, make_replica
 
-        with self._explained("loading the model"):
+        with self._explained("loading the model", loading=True):
             self.replica = make_replica(self.config, self._model, core_file, self.task.objective, self._make_memory)
             self._batches = make_batches(self.config, self.task, self.replica.model, self._device)
         with self._explained("its first forwards"):
@@ -280,7 +280,7 @@ class ReplicaActor:
         return DigestValue(self.replica.digest())
 
     @contextmanager
-    def _explained(self, doing: str) -> Iterator[None]:
+    def _explained(self, doing: str, loading: bool = False) -> Iterator[None]:
         """Turn out-of-memory errors, and the death of another shard, into errors with advice."""
         from zoray.memory.base import explain, out_of_memory
         from zoray.memory.partitioned import lost_touch
@@ -290,7 +290,6 @@ class ReplicaActor:
         except Exception as error:
             cause = error.__cause__ or error  # the error around it may blame the model, or a function of the user
             if out_of_memory(cause):
-                loading = doing == "loading the model"
                 raise explain(cause, self.config, f"{self._who}, {doing}", loading=loading) from cause
             if self.config.memory.shards > 1 and lost_touch(cause):
                 what = f"{self._who} has lost the others: {cause}"
