@@ -1,7 +1,7 @@
 """A GPU that does not exist: which kernels it would run, and how long they would take.
 
 Everything in a `FakeGPU` block runs on fake CUDA tensors. Inductor fuses what is compiled as for an H100, and stops
-before it generates code. For that, internals of torch 2.13 are replaced.
+before it generates code. Triton's launches are counted. For that, internals of torch 2.13 are replaced.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 import math
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
@@ -23,19 +23,33 @@ from torch._inductor.fx_utils import count_flops_fx
 from torch._inductor.graph import GraphLowering
 from torch._inductor.runtime.hints import DeviceProperties
 from torch._subclasses import fake_impls
-from torch._subclasses.fake_tensor import FakeTensorMode
+from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode
 from torch.nn import functional
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import flop_registry
 
 from zoray.forward import compiled
+from zoray.update import apply as update_apply
+from zoray.update import gpu as update_gpu
 
 BANDWIDTH = {"H100": 3.35e12, "H200": 4.8e12}
 """Bytes a second."""
 
-FLOPS, LAUNCH = 790e12, 5e-6
-"""bfloat16 operations a second, and seconds to launch a kernel."""
+FLOPS = 790e12
+"""bfloat16 operations a second."""
+
+INTEGER_OPERATIONS = 15e12
+"""A second, outside of tensor cores."""
+
+LAUNCH = 5e-6
+"""Seconds to launch a kernel."""
+
+BUS = 10e9
+"""Bytes a second between the GPU and host memory that is not pinned."""
+
+SYNCHRONIZATION = 20e-6
+"""Seconds that a GPU idles after the host has waited for it."""
 
 aten = torch.ops.aten
 
@@ -53,8 +67,43 @@ class Kernel:
         return LAUNCH + max(self.flops / FLOPS, self.bytes / BANDWIDTH[device])
 
 
+@dataclass(frozen=True)
+class Synchronization(Kernel):
+    """The host waits for the GPU: a copy between them, or a shape that depends on values."""
+
+    def seconds(self, device: str) -> float:
+        """The wait, and the copy."""
+        return SYNCHRONIZATION + self.bytes / BUS
+
+
+def directions_update(weights: int, directions: int) -> Kernel:
+    """The update by directions reads and writes each bfloat16 weight once.
+
+    int8 products take half as long as bfloat16 ones. Rounding and indices take about 30 integer operations a weight;
+    they are counted as the products that a GPU would do in that time.
+    """
+    return Kernel("update_tile", int(weights * (directions + 30 * FLOPS / INTEGER_OPERATIONS)), 4 * weights)
+
+
+def sketches_update(weights: int, left_rank: int, right_rank: int) -> Kernel:
+    """The update by a sketch, counted in the same way.
+
+    Ranks are padded to multiples of 32. For each 32 columns of C, a tile of 64 x 64 weights unpacks its bases again
+    and splits A C into two digits, about 5 integer operations a weight for each of these.
+    """
+    left, right = math.ceil(left_rank / 32), math.ceil(right_rank / 32)
+    products = 2 * 32 * right * (2 + 32 * left / 64)
+    integer_operations = 30 + 5 * right * (1 + left)
+    flops = weights * (products + integer_operations * FLOPS / INTEGER_OPERATIONS)
+    return Kernel("update_tile_by_sketches", int(flops), 4 * weights)
+
+
 class FakeGPU(TorchDispatchMode):
-    """Runs everything in the block on fake tensors.
+    """Runs everything in the block that touches the GPU on fake tensors. Values that reach the host are ones.
+
+    Args:
+        autograd: backward passes run in the block, and nothing is compiled. A torch without CUDA has no streams for
+            its autograd engine, so its C++ is told that the tensors are on the meta device.
 
     Attributes:
         fake: makes fake tensors.
@@ -62,10 +111,13 @@ class FakeGPU(TorchDispatchMode):
         labels_per_row: None if all tokens have a label. Fake tensors have no values that could tell.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, autograd: bool = False) -> None:
         super().__init__()
-        self.fake, self.kernels, self._patches = FakeTensorMode(allow_non_fake_inputs=True), list[Kernel](), ExitStack()
+        self.fake = FakeTensorMode(allow_non_fake_inputs=True)
+        self.kernels: list[Kernel] = []
         self.labels_per_row: int | None = None
+        self._autograd = autograd
+        self._patches = ExitStack()
 
     @classmethod
     def ignore_compile_internals(cls) -> bool:
@@ -88,6 +140,12 @@ class FakeGPU(TorchDispatchMode):
             (codecache.CacheBase, "get_system", dict),
             (compile_fx, "_check_triton_bf16_support", lambda graph: None),
             (GraphLowering, "compile_to_module", lambda graph: self._compiled(graph)),
+            (torch.cuda, "device_of", lambda tensor: nullcontext()),
+            (torch.cuda, "current_stream", lambda: None),
+            (torch.cuda, "get_device_capability", lambda device: (9, 0)),
+            (update_apply, "has_kernel", lambda device, *_: device.type == "cuda"),
+            (update_gpu, "update_tile", _Launches(self)),
+            (update_gpu, "update_tile_by_sketches", _Launches(self)),
             # Recording a pass takes a device; its kernels are the same.
             (compiled, "_FEW_TOKENS", 0),
             # These look for patterns that the models do not have, and need a device.
@@ -96,6 +154,11 @@ class FakeGPU(TorchDispatchMode):
             (pad_mm, "_pad_mm_init", lambda device: None),
         ):
             self._patches.enter_context(patch.object(owner, name, value))
+        of_fake_tensors: dict[str, Any] = {"record_stream": lambda tensor, stream: None}
+        if self._autograd:
+            of_fake_tensors["is_cuda"] = property(lambda tensor: tensor.fake_device.type == "cuda")
+            of_fake_tensors["data_ptr"] = lambda tensor: 0
+        self._patches.enter_context(patch.multiple(FakeTensor, create=True, **of_fake_tensors))
         self._patches.enter_context(config.patch(joint_graph_constant_folding=False, force_disable_caches=True))
         nonzero = {aten.nonzero.default: self._nonzero}
         self._patches.enter_context(patch.dict(fake_impls.op_implementations_dict, nonzero))
@@ -109,10 +172,32 @@ class FakeGPU(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Run one operation outside of compiled code: a kernel, unless it is a view or an allocation."""
-        kwargs = kwargs or {}
+        kwargs = dict(kwargs or {})
+        if self._autograd:
+            if func is torch.ops.prim.device.default:
+                return torch.device("meta")
+            if kwargs.get("device") == torch.device("meta") and torch.get_default_device().type != "meta":
+                kwargs["device"] = torch.device("cuda", 0)
+        target = kwargs.get("device")
+        from_gpu = any(isinstance(leaf, FakeTensor) for leaf in tree_leaves((args, kwargs)))
+        to_gpu = target is not None and target.type == "cuda"
+        if not from_gpu and not to_gpu:
+            return func(*args, **kwargs)
+        if func is aten._local_scalar_dense.default or (from_gpu and target == torch.device("cpu")):
+            self.kernels.append(Synchronization("to the host", 0, memory(args[0])))
+            ones = torch.ones(args[0].shape, dtype=kwargs.get("dtype") or args[0].dtype)
+            return ones if target else ones.item()
         with self.fake:
             out = func(*args, **kwargs)
-        written = [leaf for leaf in tree_leaves(out) if isinstance(leaf, torch.Tensor)]
+        if func in (aten._to_copy.default, aten.copy_.default) and not isinstance(args[-1], FakeTensor):
+            self.kernels.append(Synchronization("to the GPU", 0, memory(args[-1])))
+            return out
+        if func is aten._to_copy.default and out.dtype == args[0].dtype:  # a real one would be on the device already
+            return out
+        if func is aten.nonzero.default:
+            self.kernels.append(Synchronization("nonzero", 0, 8))
+        outputs = args[0] if func is aten._foreach_add_.List else out
+        written = [leaf for leaf in tree_leaves(outputs) if isinstance(leaf, torch.Tensor)]
         if func.is_view or "empty" in func.__name__ or "view" in func.__name__ or not any(t.is_cuda for t in written):
             return out
         read = [] if func.__name__.startswith(("new_", "zeros", "ones", "full")) else tree_leaves((args, kwargs))
@@ -153,6 +238,24 @@ class FakeGPU(TorchDispatchMode):
         return SimpleNamespace(call=call, runner=None, __file__="", key="")
 
 
+class _Launches:
+    """Stands in for a Triton kernel of the update."""
+
+    def __init__(self, gpu: FakeGPU) -> None:
+        self._gpu = gpu
+
+    def __getitem__(self, grid: tuple[int, int]) -> Callable[..., None]:
+        def launch(values: torch.Tensor, **arguments: Any) -> None:
+            weights = values.numel() * grid[1]
+            if "sketches" in arguments:
+                kernel = sketches_update(weights, arguments["left_rank"], arguments["right_rank"])
+            else:
+                kernel = directions_update(weights, len(arguments["coefficients"]))
+            self._gpu.kernels.append(kernel)
+
+        return launch
+
+
 def memory(tensor: torch.Tensor) -> int:
     """Bytes of a tensor; what is expanded is read once."""
     sizes = [size for size, stride in zip(tensor.shape, tensor.stride(), strict=True) if stride]
@@ -161,7 +264,7 @@ def memory(tensor: torch.Tensor) -> int:
 
 def traffic(node: Any) -> int:
     """Bytes that a fused kernel reads and writes; of a table of embeddings, the rows it looks up."""
-    whole, *parts = (each.get_read_write_buffer_accesses(True, True) for each in (node, *node.get_nodes()))
+    whole, *parts = (part.get_read_write_buffer_accesses(True, True) for part in (node, *node.get_nodes()))
     return sum(min(size, max([part[name] for part in parts if name in part] or [size])) for name, size in whole.items())
 
 
@@ -182,7 +285,13 @@ def attention(query: Any, key: Any, value: Any, attn_mask: Any = None, **options
     if attn_mask is not None:
         mask = torch.zeros_like(attn_mask, dtype=query.dtype).masked_fill(~attn_mask, float("-inf"))
         attn_mask = mask.expand(*query.shape[:3], key.shape[2])
-    causal, scale = options.get("is_causal", False), options.get("scale")
+    for_backward = any(tensor.requires_grad for tensor in (query, key, value))
     return aten._scaled_dot_product_efficient_attention(
-        query, key, value, attn_mask, False, is_causal=causal, scale=scale
+        query,
+        key,
+        value,
+        attn_mask,
+        for_backward,
+        is_causal=options.get("is_causal", False),
+        scale=options.get("scale"),
     )[0]

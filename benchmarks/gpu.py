@@ -65,7 +65,7 @@ def measure(layers: int, small: bool, device: str) -> list[Row]:
     ids = torch.randint(3, 500, (ROWS, TOKENS), generator=torch.Generator().manual_seed(0)).to(device)
     batch = {"input_ids": ids, "attention_mask": torch.ones_like(ids), "labels": ids}
 
-    replica.prove(batch, compiled=device == "cuda")
+    replica.run_self_check(batch, compiled=device == "cuda")
     forward = torch.compile(model, dynamic=False) if device == "cuda" else model  # as passes are
 
     def plain() -> None:

@@ -9,25 +9,38 @@ from __future__ import annotations
 import argparse
 import warnings
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
 from torch import nn
 from torch.nn import functional
+from torch.utils.checkpoint import checkpoint
 
 from benchmarks.common import Row, write_section
-from benchmarks.fake_gpu import BANDWIDTH, FLOPS, FakeGPU, Kernel
+from benchmarks.fake_gpu import BANDWIDTH, FakeGPU, Kernel, Synchronization, directions_update
+from zoray.backward.selection import freeze_all_but_matrices
+from zoray.backward.sketcher import Sketcher
 from zoray.directions.layout import make_layout, trainable_parameters
 from zoray.directions.random_signs import Directions
+from zoray.estimators.sketch_plan import share_slopes
 from zoray.forward.compiled import CompiledForward
 from zoray.forward.model_loss import ModelLoss
+from zoray.forward.objective import Objective
 from zoray.forward.perturbed_model import PerturbedModel, replaced_forwards
 from zoray.forward.prober import Prober
 from zoray.forward.rows import FEW, MORE, find_rows, recorded_calls
-from zoray.update.reference import stochastic_round
+from zoray.ledger.commits import BYTES_PER_SKETCH, SketchUpdate, make_commit
+from zoray.memory.base import WeightStore
+from zoray.memory.blocks import transformer_blocks
+from zoray.update.rounding import stochastic_round
 
-ROWS, TOKENS = 8, 512
+ROWS = 8
+TOKENS = 512
+
+BACKWARD_PASSES = 2
+BYTES_PER_STEP = 64_000
+"""With `ROWS`, the defaults of `estimator: backprop` on GPUs."""
 
 SHORT = 24
 """Tokens of an SST-2 prompt."""
@@ -61,6 +74,9 @@ MODELS: dict[str, dict[str, Any]] = {
     },
 }
 
+Work = dict[str, list[Kernel]]
+"""The kernels of each piece of work."""
+
 
 def make_model(name: str, layers: int, gpu: FakeGPU) -> Any:
     """A model in bfloat16 whose weights are fake."""
@@ -89,9 +105,10 @@ def make_batch(rows: int, tokens: int = TOKENS) -> dict[str, torch.Tensor]:
 
 
 def make_prober(model: Any) -> Prober:
-    """What a replica runs its passes with, without the proof, which compares numbers."""
+    """What a replica runs its passes with, without the self-check, which compares numbers."""
     layers = PerturbedModel(model, Directions(make_layout(trainable_parameters(model)), 0))
-    prober, calls = Prober(layers, ModelLoss(model, True, model.get_output_embeddings())), []
+    prober = Prober(layers, ModelLoss(model, True, model.get_output_embeddings()))
+    calls = []
     for rows in (FEW, MORE):
         with recorded_calls({module: layer.name for module, layer in layers.layers.items()}) as recorded:
             prober.forward([((0, 0), 1)], make_batch(rows), [rows], 1e-3)
@@ -103,15 +120,18 @@ def make_prober(model: Any) -> Prober:
 
 def run_passes(
     name: str, layers: int, rows: int = ROWS, tokens: int = TOKENS, labels_per_row: int | None = None
-) -> dict[str, list[Kernel]]:
+) -> Work:
     """The kernels of a pass in which each row has its own direction and sign, and of the same rows without."""
     with FakeGPU() as gpu, torch.no_grad():
-        model, gpu.labels_per_row = make_model(name, layers, gpu), labels_per_row
-        prober, batch = make_prober(model), make_batch(rows, tokens)
+        gpu.labels_per_row = labels_per_row
+        model = make_model(name, layers, gpu)
+        prober = make_prober(model)
+        batch = make_batch(rows, tokens)
         points = [((0, row // 2), 1 - row % 2 * 2) for row in range(rows)]
-        prober.model.compiled, compiled = CompiledForward(model), CompiledForward(model)
+        prober.model.compiled = CompiledForward(model)
+        compiled = CompiledForward(model)
         sizes = [parameter.numel() for parameter in model.parameters()]
-        updates = {f"update {many}": [update(size, many) for size in sizes] for many in (1, 16)}
+        updates = {f"update {many}": [directions_update(size, many) for size in sizes] for many in (1, 16)}
         with replaced_forwards({model: compiled}):
             plain = gpu.run(lambda: prober.evaluate(batch))
         taken = gpu.run(lambda: prober.forward(points, batch, [1] * rows, 1e-3))
@@ -120,19 +140,56 @@ def run_passes(
         return updates | {"plain": plain, "pass": taken}
 
 
-def update(weights: int, directions: int) -> Kernel:
-    """The update of one matrix reads and writes each weight once.
+def run_backprop(name: str, layers: int, tokens: int = TOKENS) -> Work:
+    """The kernels of a step with `estimator: backprop`, and of two kinds of plain passes over the same rows.
 
-    int8 products take half as long as bfloat16 ones. Rounding and indices take about 30 integer operations a weight, of
-    which an H100 does 15e12 a second; they are counted as the products that it would do in that time.
+    All of them checkpoint each block, and compute the loss in the same way. Sketches have the ranks that they have in
+    the whole model.
     """
-    return Kernel("update", int(weights * (directions + 30 * FLOPS / 15e12)), 4 * weights)
+    with FakeGPU(autograd=True) as gpu:
+        model = make_model(name, layers, gpu)
+        batch = make_batch(ROWS, tokens)
+        freeze_all_but_matrices(model, ())
+        memory = WeightStore(model, Directions(make_layout(trainable_parameters(model)), 0))
+        specs = memory.directions.layout.specs
+        share = BYTES_PER_STEP * layers // MODELS[name]["num_hidden_layers"] - BYTES_PER_SKETCH * len(specs)
+        by_name = share_slopes(specs, share)
+        ranks = tuple(by_name[spec.name] for spec in specs)
+        losses = ModelLoss(model, True, model.get_output_embeddings())
+        sketcher = Sketcher(model, memory, losses, Objective())
+        sketches = SketchUpdate(ranks, (1.0,) * len(ranks), bytes(sum(left * right for left, right in ranks)))
+        commit = make_commit(0, 0.0, 1.0, 1.0, (), bytes(32), sketches=sketches)
+        kernels = {
+            "passes": gpu.run(lambda: [sketcher.run(0, batch, ranks) for _ in range(BACKWARD_PASSES)]),
+            "update": gpu.run(lambda: memory.apply([commit])),
+            "plain with weight gradients": BACKWARD_PASSES * gpu.run(lambda: plain_backward(losses, batch)),
+        }
+        # The backward pass goes down to the first block's input, and computes nothing else.
+        model.requires_grad_(False)
+        model.get_input_embeddings().register_forward_hook(lambda *call: call[-1].requires_grad_())
+        return kernels | {"plain": BACKWARD_PASSES * gpu.run(lambda: plain_backward(losses, batch))}
 
 
-def run_recorded(name: str, layers: int) -> dict[str, list[Kernel]]:
+def plain_backward(losses: ModelLoss, batch: dict[str, torch.Tensor]) -> None:
+    """A forward and a backward pass by torch's autograd, with each block checkpointed."""
+    losses.checkpointing = True
+    options = {"use_reentrant": False, "preserve_rng_state": False}
+    blocks = {block: partial(checkpoint, block.forward, **options) for block in transformer_blocks(losses.model)}
+    with replaced_forwards(blocks):
+        losses(batch).sums.sum().backward()
+
+
+def synchronizations(kernels: list[Kernel]) -> int:
+    """How often the host waits for the GPU."""
+    return sum(isinstance(kernel, Synchronization) for kernel in kernels)
+
+
+def run_recorded(name: str, layers: int) -> Work:
     """The kernels of what was timed on an H100 in November 2026, at commit ba273c9. None of it was compiled."""
     with FakeGPU() as gpu, torch.no_grad():
-        model, batch, both = make_model(name, layers, gpu), make_batch(ROWS), make_batch(2 * ROWS)
+        model = make_model(name, layers, gpu)
+        batch = make_batch(ROWS)
+        both = make_batch(2 * ROWS)
         losses = ModelLoss(model, True, model.get_output_embeddings())
         linear = {m: partial(recorded_linear, m) for m in model.get_decoder().modules() if isinstance(m, nn.Linear)}
         norms = {m: partial(recorded_norm, m) for m in model.modules() if isinstance(m, nn.LayerNorm)}
@@ -170,41 +227,64 @@ def recorded_update(weights: torch.Tensor) -> None:
     weights.copy_(stochastic_round(exact, torch.bfloat16, 0, 0))
 
 
-def estimate(
-    run: Callable[[str, int], dict[str, list[Kernel]]], name: str, verbose: bool
-) -> dict[str, dict[str, float]]:
+def estimate(run: Callable[[str, int], Work], name: str, verbose: bool) -> dict[str, dict[str, float]]:
     """Seconds of each piece of work on each device, for all layers of a model."""
     one, two = run(name, 1), run(name, 2)
-    found: dict[str, dict[str, float]] = {}
+    seconds: dict[str, dict[str, float]] = {}
     for work in one:
-        found[work] = {}
+        seconds[work] = {}
         for device in BANDWIDTH:
             short, long = (sum(kernel.seconds(device) for kernel in kernels[work]) for kernels in (one, two))
-            found[work][device] = short + (MODELS[name]["num_hidden_layers"] - 1) * (long - short)
+            seconds[work][device] = short + (MODELS[name]["num_hidden_layers"] - 1) * (long - short)
         if verbose:
             print(f"\n{name}, 2 layers, {work}: {len(two[work])} kernels, {len(two[work]) - len(one[work])} a layer")
             for kernel in two[work]:
                 size = f"{kernel.flops / 1e9:8.1f} GFLOP {kernel.bytes / 1e6:8.1f} MB"
                 print(f"{kernel.seconds('H100') * 1e6:8.1f} us {size}  {kernel.name[:150]}")
-    return found
+    return seconds
 
 
-def estimated(name: str, verbose: bool) -> list[Row]:
-    """The rows of a model."""
-    found, rows = estimate(run_passes, name, verbose), []
-    for what, limit, passes, updates in (
+def ratio_row(figure: str, taken: dict[str, float], plain: dict[str, float], limit: float | None) -> Row:
+    """The ratio of two times on each device."""
+    ratios = {device: taken[device] / plain[device] for device in BANDWIDTH}
+    text = "; ".join(
+        f"{device} {ratio:.3f}, {taken[device] * 1e3:,.0f} ms / {plain[device] * 1e3:,.0f} ms"
+        for device, ratio in ratios.items()
+    )
+    if limit is None:
+        return Row(figure, text, "reported", None)
+    return Row(figure, text, f"≤ {limit}", max(ratios.values()) <= limit)
+
+
+def spsa_rows(name: str, verbose: bool) -> list[Row]:
+    """A pass and two steps with `estimator: spsa`."""
+    seconds = estimate(run_passes, name, verbose)
+    rows = []
+    for what, limit, passes, update in (
         ("a pass / the same rows without directions", 1.05, 1, None),
         ("a step of 1 direction / its forwards", 1.15, 2, "update 1"),
         ("a step of 16 directions / its forwards", 1.05, 32, "update 16"),
     ):
-        texts, ratios = [], []
-        for device in BANDWIDTH:
-            taken = passes * found["pass"][device] + (found[updates][device] if updates else 0)
-            plain = passes * found["plain"][device]
-            ratios.append(taken / plain)
-            texts.append(f"{device} {taken / plain:.3f}, {taken * 1e3:,.0f} ms / {plain * 1e3:,.0f} ms")
-        rows.append(Row(f"estimate, {name}: {what}", "; ".join(texts), f"≤ {limit}", max(ratios) <= limit))
+        taken = {gpu: passes * seconds["pass"][gpu] + (seconds[update][gpu] if update else 0) for gpu in BANDWIDTH}
+        plain = {gpu: passes * seconds["plain"][gpu] for gpu in BANDWIDTH}
+        rows.append(ratio_row(f"estimate, {name}: {what}", taken, plain, limit))
     return rows
+
+
+def backprop_rows(name: str, verbose: bool) -> list[Row]:
+    """A step with `estimator: backprop`."""
+    run = cache(run_backprop)
+    seconds = estimate(run, name, verbose)
+    step = {device: seconds["passes"][device] + seconds["update"][device] for device in BANDWIDTH}
+    title = f"estimate, {name}, backprop: a step of {BACKWARD_PASSES} passes"
+    one, two = (synchronizations(run(name, layers)["passes"] + run(name, layers)["update"]) for layers in (1, 2))
+    return [
+        ratio_row(f"{title} / its forward and backward passes", step, seconds["plain"], 1.05),
+        ratio_row(f"{title} / passes with weight gradients", step, seconds["plain with weight gradients"], None),
+        Row(
+            f"{title}: synchronizations", f"{one}, and {two - one} more for each layer", "none for a layer", one == two
+        ),
+    ]
 
 
 def short_rows(what: str, labels_per_row: int | None, verbose: bool) -> Row:
@@ -225,10 +305,12 @@ def main() -> None:
     parser.add_argument("--kernels", action="store_true", help="print every kernel")
     verbose = parser.parse_args().kernels
     warnings.simplefilter("ignore")  # torch's, of fake tensors
-    rows = [row for name in ("OPT-13B", "Llama-8B") for row in estimated(name, verbose)]
+    rows = []
+    for name in ("OPT-13B", "Llama-8B"):
+        rows += spsa_rows(name, verbose) + backprop_rows(name, verbose)
     rows.append(short_rows("SST-2, one label a row", 1, verbose))
     rows.append(short_rows("SST-2's row length, all tokens labelled", None, verbose))
-    one = {device: update(5120**2, 16).seconds(device) / 5120**2 * 1e12 for device in BANDWIDTH}
+    one = {device: directions_update(5120**2, 16).seconds(device) / 5120**2 * 1e12 for device in BANDWIDTH}
     text = "; ".join(f"{device} {time:.1f} ps" for device, time in one.items())
     rows.append(Row("estimate: update of one weight in bfloat16", text, "≤ 3 ps", max(one.values()) <= 3))
     recorded = {"two plain forwards": 325, "probe": 465, "update": 1265}

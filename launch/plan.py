@@ -37,7 +37,8 @@ class Machine:
 
     def processes(self, config: RunConfig, need: Needs) -> int:
         """How many processes of replicas fit."""
-        share, processes = config.gpus_per_replica, self.host // sum(need.host.values())
+        share = config.gpus_per_replica
+        processes = self.host // sum(need.host.values())
         if not share:
             return processes
         if sum(need.device.values()) > self.gpu_memory * min(share, 1.0):
@@ -68,14 +69,23 @@ def plan(
     """
     config = load(path, overrides)
     shapes = shapes_of(config)
-    machine, need = _machine(config, device_memory, host_memory, devices), needs(config, shapes)
+    machine = _machine(config, device_memory, host_memory, devices)
+    need = needs(config, shapes)
     replicas = machine.holds(config, need)
     machines = machine.needed(config, need)
     changes = [] if machines else list(_changes_that_fit(config, shapes, machine))
     if as_json:
-        facts = {"process": asdict(need), "processes_per_replica": config.memory.shards, "machine": asdict(machine)}
-        facts |= {"ledger_bytes": ledger_bytes(config), "machines_per_replica": machines}
-        print(json.dumps({"model": config.model, **facts, "replicas_per_machine": replicas, "changes": changes}))
+        facts = {
+            "model": config.model,
+            "process": asdict(need),
+            "processes_per_replica": config.memory.shards,
+            "machine": asdict(machine),
+            "ledger_bytes": ledger_bytes(config),
+            "machines_per_replica": machines,
+            "replicas_per_machine": replicas,
+            "changes": changes,
+        }
+        print(json.dumps(facts))
     else:
         _print(config, shapes, need, machine, replicas)
     if not machines:
@@ -103,10 +113,12 @@ def _machine(config: RunConfig, device_memory: str | None, host_memory: str | No
 
 def _bytes(text: str, option: str) -> int:
     """Bytes of an amount such as 80GiB, 80Gi or 80GB."""
-    found = _SIZE.fullmatch(text.strip())
-    if found is None:
+    match = _SIZE.fullmatch(text.strip())
+    if match is None:
         raise ConfigError(f"{text!r} is not an amount of memory.", where=option, advice="Write it as in 80GiB.")
-    return int(float(found[1]) * (1024 if found[3] else 1000) ** " KMGT".index(found[2].upper() or " "))
+    number, prefix, binary = match.groups()
+    exponent = ["", "K", "M", "G", "T"].index(prefix.upper())
+    return int(float(number) * (1024 if binary else 1000) ** exponent)
 
 
 def _changes_that_fit(config: RunConfig, shapes: Shapes, machine: Machine) -> Iterator[str]:
@@ -132,9 +144,10 @@ def _changes_that_fit(config: RunConfig, shapes: Shapes, machine: Machine) -> It
 
 def _print(config: RunConfig, shapes: Shapes, need: Needs, machine: Machine, replicas: int) -> None:
     console = Console(highlight=False, soft_wrap=True)
-    weights, task = sum(map(prod, shapes.values())), config.task
-    batch = f"{config.estimator_rule.rows} examples of up to {task.max_length} tokens"
-    console.print(f"{config.model}: {weights:,} weights in {config.dtype}, {batch}", markup=False)
+    weights = sum(map(prod, shapes.values()))
+    dtype = "bfloat16 (if the GPU has it)" if config.dtype == "auto" else config.dtype
+    batch = f"{config.estimator_rule.rows} examples of up to {config.task.max_length} tokens"
+    console.print(f"{config.model}: {weights:,} weights in {dtype}, {batch}", markup=False)
     places = {"memory": need.host, "GPU memory": need.device, "disk": need.disk}
     places = {name: sizes for name, sizes in places.items() if sizes}
     table = Table("each process needs", box=None)
@@ -142,12 +155,13 @@ def _print(config: RunConfig, shapes: Shapes, need: Needs, machine: Machine, rep
         table.add_column(name, justify="right")
     for what in dict.fromkeys(what for sizes in places.values() for what in sizes):
         table.add_row(what, *(size(sizes[what]) if what in sizes else "" for sizes in places.values()))
-    table.add_row("together", *(size(sum(sizes.values())) for sizes in places.values()), style="bold")
+    table.add_row("total", *(size(sum(sizes.values())) for sizes in places.values()), style="bold")
     console.print(table)
     gpus = f" and {machine.gpus} GPU(s) of {size(machine.gpu_memory)}" if machine.gpus else ""
     processes = f" ({config.memory.shards} processes each)" if config.memory.shards > 1 else ""
     console.print(f"A machine with {size(machine.host)}{gpus} holds {replicas} replica(s){processes}.", markup=False)
-    if not replicas and (machines := machine.needed(config, need)):
+    machines = machine.needed(config, need)
+    if machines and not replicas:
         console.print(f"A replica spreads over {machines} such machines, which need a fast network.")
     per_step = size(config.estimator_rule.commit_bytes)
     console.print(f"The ledger grows by {per_step} a step, to {size(ledger_bytes(config))} at the end.", markup=False)

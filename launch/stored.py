@@ -41,15 +41,16 @@ def open_run(
         LedgerError: the ledger is damaged, or config.yaml was edited to compute something else.
     """
     folder = RunFolder.find(run, output_dir)
-    stored, config = folder.config(), folder.config(list(overrides))
-    for key, old, new in changed(stored, config):
+    config = folder.config(list(overrides))
+    for key, old, new in changed(folder.config(), config):
         what = f"The run was made with {key} = {old!r}, and cannot be opened with {new!r}."
         advice = "override only where things are: model=, task.train=, task.eval=, snapshot_dir="
         raise RunError(what, where=f"the command line, {key}", advice=advice)
-    ledger, found = open_ledger(folder, quick), fixed_keys(config)
+    ledger = open_ledger(folder, quick)
+    keys = fixed_keys(config)
     for key, recorded in sorted(ledger.header["mathematics"].items()):
-        if found.get(key) != recorded:
-            text = f"config.yaml says {key} = {found.get(key)!r}, the ledger was made with {recorded!r}."
+        if keys.get(key) != recorded:
+            text = f"config.yaml says {key} = {keys.get(key)!r}, the ledger was made with {recorded!r}."
             raise LedgerError(text, where=str(folder.config_path), advice="put the old value back")
     return folder, config, ledger
 

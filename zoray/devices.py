@@ -1,4 +1,7 @@
-"""Whether this process can compute on a GPU, and in which dtype. Torch is imported on first use."""
+"""Whether this process can compute on a GPU, in which dtype, and which errors are the device's.
+
+Torch is imported on first use.
+"""
 
 from __future__ import annotations
 
@@ -6,12 +9,11 @@ import ctypes
 import logging
 import re
 import socket
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from zoray.errors import ResourceError, reason
 
-if TYPE_CHECKING:
-    from zoray.schema import RunConfig
+Dtype = Literal["float32", "bfloat16", "float16"]
 
 _FIRST_DRIVERS = {12: 525, 13: 580}
 """The oldest NVIDIA driver for each major version of CUDA."""
@@ -20,6 +22,11 @@ _OLDER_TORCH = (
     "install torch for CUDA 12 from https://download.pytorch.org/whl/cu126 "
     "(for the image, give that address as --build-arg TORCH_INDEX=...)"
 )
+
+_OUT_OF_MEMORY = re.compile(r"can't allocate memory|out of memory|_ALLOC_FAILED")
+"""How torch's CPU allocator, CUDA, Triton, NCCL, cuBLAS and cuDNN say it. Only torch's GPU allocator has a class."""
+
+_GPU_FAULT = re.compile(r"(CUDA|HIP) (driver )?error|CUBLAS_STATUS_|CUDNN_STATUS_")
 
 
 def driver_cuda_version() -> tuple[int, int] | None:
@@ -95,10 +102,8 @@ def has_bfloat16() -> bool:
     return torch.cuda.is_bf16_supported(including_emulation=False)
 
 
-def choose_dtype(config: RunConfig) -> Literal["float32", "bfloat16", "float16"]:
-    """What `dtype: auto` means on this process's GPU.
-
-    Without bfloat16 it is float32, because many models overflow in float16. vLLM has no adapters in float32.
+def best_dtype(needs_16_bits: bool = False) -> Dtype:
+    """bfloat16 if this process's GPU has it. Otherwise float32 if that will do: many models overflow in float16.
 
     Raises:
         ResourceError: see `require_gpu`.
@@ -106,7 +111,7 @@ def choose_dtype(config: RunConfig) -> Literal["float32", "bfloat16", "float16"]
     require_gpu()
     if has_bfloat16():
         return "bfloat16"
-    return "float16" if config.engine_rule.is_external else "float32"
+    return "float16" if needs_16_bits else "float32"
 
 
 def prepare_gpu(dtype: str) -> None:
@@ -121,6 +126,20 @@ def prepare_gpu(dtype: str) -> None:
     if dtype == "bfloat16" and not has_bfloat16():
         text = "the %s on %s has no tensor cores for the run's bfloat16, so its passes are slow"
         logging.getLogger(__name__).warning(text, torch.cuda.get_device_name(), socket.gethostname())
+
+
+def out_of_memory(error: BaseException) -> bool:
+    """Whether an error says that the host or the GPU has too little memory."""
+    import torch
+
+    if isinstance(error, MemoryError | torch.OutOfMemoryError):
+        return True
+    return isinstance(error, RuntimeError) and _OUT_OF_MEMORY.search(str(error)) is not None
+
+
+def device_failed(error: BaseException) -> bool:
+    """Whether an error is a lack of memory or a fault of the GPU, and so says nothing about the model."""
+    return out_of_memory(error) or (isinstance(error, RuntimeError) and _GPU_FAULT.search(str(error)) is not None)
 
 
 def _unusable(what: str, advice: str) -> ResourceError:

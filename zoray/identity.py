@@ -47,9 +47,9 @@ class Identity:
         config: digest (hex) of the keys of the configuration that change the numbers.
         base: digest (hex) of the base model with new heads and adapters.
         layout: digest (hex) of the trainable parameters' names, shapes and dtypes.
-        data: digest (hex) of the tokenised training data.
-        proof: how the model is run, as the JSON of a `zoray.forward.proof.Proof`.
-        objective: what the probes minimise; of a user's function, with a digest of its source.
+        data: digest (hex) of the tokenized training data.
+        proof: how the model is run, as the JSON of a `zoray.forward.self_check.SelfCheck`.
+        objective: what the probes minimize; of a user's function, with a digest of its source.
     """
 
     version: str
@@ -64,8 +64,9 @@ class Identity:
     def check(self, other: Identity, who: str) -> None:
         """Refuse the replica `who`, whose identity is `other`, if it differs."""
         for field, word in _WORDS.items():
-            mine, theirs = getattr(self, field), getattr(other, field)
-            if mine != theirs:
+            mine = getattr(self, field)
+            theirs = getattr(other, field)
+            if _differ(field, mine, theirs):
                 raise RunError(
                     f"{who} has another {word}: {theirs}, not {mine}.",
                     where=f"handshake, {field}",
@@ -82,7 +83,7 @@ def identify(replica: Replica, data: str, config: RunConfig) -> Identity:
         base=f"{replica.base_digest():016x}",
         layout=replica.layout.identity,
         data=data,
-        proof=json.loads(json.dumps(asdict(replace(replica.proof, reasons=())))) if replica.proof else {},
+        proof={**asdict(replica.self_check), "reasons": []} if replica.self_check else {},
         objective=replica.objective.identity,
     )
 
@@ -95,10 +96,11 @@ def check_newcomer(identity: Identity, config: RunConfig, who: str) -> None:
 @cache
 def code_digest() -> str:
     """Short digest (hex) of the sources of the package `zoray`."""
-    found, root = hashlib.sha256(), Path(zoray.__file__).parent
+    digest = hashlib.sha256()
+    root = Path(zoray.__file__).parent
     for path in sorted(root.rglob("*.py")):
-        found.update(path.relative_to(root).as_posix().encode() + b"\0" + path.read_bytes() + b"\0")
-    return found.hexdigest()[:16]
+        digest.update(path.relative_to(root).as_posix().encode() + b"\0" + path.read_bytes() + b"\0")
+    return digest.hexdigest()[:16]
 
 
 def _config_digest(config: RunConfig) -> str:
@@ -130,8 +132,8 @@ def check_header(header: Mapping[str, Any], identity: Identity, config: RunConfi
                 where=f"{where}, {key}",
                 advice=f"resume with {key}={old[key]}, or start a new run",
             )
-    found = _recorded(identity)
-    _check_recorded(header, {field: found[field] for field in sorted(found.keys() - {"version"})}, where)
+    facts = _recorded(identity)
+    _check_recorded(header, {field: facts[field] for field in sorted(facts.keys() - {"version"})}, where)
 
 
 def _recorded(identity: Identity) -> dict[str, Any]:
@@ -151,14 +153,20 @@ def check_base(header: Mapping[str, Any], replica: Replica, where: str) -> None:
     _check_recorded(header, {"base": f"{replica.base_digest():016x}", "layout": replica.layout.identity}, where)
 
 
-def _check_recorded(header: Mapping[str, Any], found: Mapping[str, Any], where: str) -> None:
-    for field, value in found.items():
-        if header["identity"][field] != value:
+def _check_recorded(header: Mapping[str, Any], facts: Mapping[str, Any], where: str) -> None:
+    for field, value in facts.items():
+        if _differ(field, header["identity"][field], value):
             raise LedgerError(
                 f"The ledger belongs to another {_WORDS[field]}: {header['identity'][field]}, not {value}.",
                 where=f"{where}, identity.{field}",
                 advice=_advice(header, field),
             )
+
+
+def _differ(field: str, one: Any, other: Any) -> bool:
+    if field == "proof":  # a replica takes `by_row` from the ledger (`Replica.adopt_self_check`)
+        return {**one, "by_row": None} != {**other, "by_row": None}
+    return bool(one != other)
 
 
 def _advice(header: Mapping[str, Any], field: str) -> str:

@@ -15,12 +15,13 @@ import torch
 from torch import nn
 
 from zoray.data.base import Task
+from zoray.devices import Dtype, best_dtype, prepare_gpu
 from zoray.directions.random_signs import Directions
 from zoray.engines import make_engine
 from zoray.estimators import make_estimator
 from zoray.forward.objective import Objective
 from zoray.load_check import Reference
-from zoray.memory.base import Memory, Resident
+from zoray.memory.base import Resident, WeightStore
 from zoray.memory.disk import loading_to_disk
 from zoray.memory.streamed import Streamed
 from zoray.models.checkpoint import Checkpoint, align, device_of
@@ -30,9 +31,19 @@ from zoray.schema import RunConfig
 from zoray.trainables import make_trainable
 from zoray.trainables.batches import Batches
 
-MakeMemory = Callable[[nn.Module, Directions], Memory]
+MakeMemory = Callable[[nn.Module, Directions], WeightStore]
 
 _log = logging.getLogger(__name__)
+
+
+def choose_dtype(config: RunConfig) -> Dtype:
+    """What `dtype: auto` means in this process. In a run the first replica chooses, for all others too.
+
+    Raises:
+        ResourceError: the run has GPUs, and this process cannot use one.
+    """
+    # vLLM has no adapters in float32.
+    return best_dtype(needs_16_bits=config.engine_rule.is_external) if config.gpus_per_replica else "float32"
 
 
 def load_model(
@@ -51,7 +62,7 @@ def load_model(
         ModelError: the model is missing, damaged, or not of the kind the task needs.
         ConfigError: `trainable` matches nothing.
     """
-    return _load(config, {"num_labels": num_labels, "id2label": id2label}, lambda _: None)
+    return _load(_with_own_dtype(config), {"num_labels": num_labels, "id2label": id2label}, lambda _: None)
 
 
 def load_placed(
@@ -63,7 +74,7 @@ def load_placed(
 ) -> tuple[nn.Module, MakeMemory]:
     """Load a model to the place that `memory` names: a device, a disk, or several processes.
 
-    With `memory.kind: zero3`, all processes of the replica must call this, after `zoray.memory.partitioned` has
+    With `memory.kind: zero3`, all processes of the replica must call this, after `zoray.memory.process_group` has
     connected them. Weights that are left out or newly made are named in warnings.
 
     Args:
@@ -77,6 +88,7 @@ def load_placed(
     Raises:
         ConfigError: DeepSpeed or the folder `memory.nvme_path` is missing.
         ModelError: see `load_model`.
+        ResourceError: torch cannot use the GPU.
     """
 
     def on_loaded(checkpoint: Checkpoint) -> None:
@@ -85,9 +97,12 @@ def load_placed(
         if reference is not None and not config.engine_rule.is_external:
             reference.record(checkpoint.model)
 
+    config = _with_own_dtype(config)
     labels = {"num_labels": num_labels, "id2label": id2label}
     memory = config.memory
     device = device_of(config)
+    if device == "cuda":
+        prepare_gpu(config.dtype)
     if config.gpus_per_replica > 1 and device == "cuda":
         text = "gpus_per_replica is %g, but a replica computes on one GPU; memory.kind zero3 splits it over several"
         _log.warning(text, config.gpus_per_replica)
@@ -140,6 +155,11 @@ def make_replica(
 def make_batches(config: RunConfig, task: Task, model: nn.Module, device: str = "cpu") -> Batches:
     """The batches of a run, for the model of its replica."""
     return make_trainable(config).batches(task, model, device)
+
+
+def _with_own_dtype(config: RunConfig) -> RunConfig:
+    """For programs that load a model outside of a run."""
+    return config.with_dtype(choose_dtype(config)) if config.dtype == "auto" else config
 
 
 def _load(config: RunConfig, labels: Mapping[str, Any], on_loaded: Callable[[Checkpoint], None]) -> nn.Module:

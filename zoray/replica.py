@@ -10,8 +10,10 @@ Training without any cluster::
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+import logging
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -21,15 +23,16 @@ from zoray.aliases import engine_of
 from zoray.backward.sketcher import Sketcher
 from zoray.directions.layout import make_layout, trainable_parameters
 from zoray.directions.random_signs import Directions
-from zoray.errors import NumericsError
-from zoray.forward.loss import Batch, LossFunction, RowLosses
+from zoray.errors import NumericsError, RunError
+from zoray.forward.batch import Batch
+from zoray.forward.loss import LossFunction, RowLosses
 from zoray.forward.objective import Objective
 from zoray.forward.prober import Losses, Prober
-from zoray.forward.proof import Proof, evaluator, prove
+from zoray.forward.self_check import SelfCheck, evaluator, run_self_check
 from zoray.forward.slopes import one_sided_probes, two_sided_probes
 from zoray.forward.slots import Point
 from zoray.ledger.commits import Commit
-from zoray.memory.base import Memory, Reader, Resident
+from zoray.memory.base import Reader, Resident, WeightStore
 from zoray.memory.partitioned import holds_buffers, is_partitioned, own_part
 from zoray.methods.step import MeanLoss, ProbeResult
 from zoray.models.bnb import portable_state
@@ -47,7 +50,7 @@ class Replica:
             bfloat16 or float16. The model is put in eval mode.
         run_seed: seed of the directions and of stochastic rounding, 0 <= run_seed < 2^64.
         loss: a loss of your own, (model, batch) -> `RowLosses`; default: that of the labels.
-        objective: what is minimised and evaluated (`zoray.forward.objective`); default: the loss.
+        objective: what is minimized and evaluated (`zoray.forward.objective`); default: the loss.
         memory: makes the object that holds the weights, from the model and the run's directions:
             `Resident`, `Streamed` (`zoray.memory.streamed`) or `Zero3` (`zoray.memory.zero3`). With
             `Zero3`, all processes of the replica must call the same methods in the same order; only
@@ -56,7 +59,7 @@ class Replica:
 
     Attributes:
         step: step of the weights: the number of commits applied.
-        proof: how the model is run; None before the first probe.
+        self_check: how the model is run; None before the first probe.
         incomplete_update: an update or the loading of a snapshot failed halfway, so the weights are
             those of no step.
 
@@ -71,7 +74,7 @@ class Replica:
         *,
         loss: LossFunction | None = None,
         objective: Objective | None = None,
-        memory: Callable[[nn.Module, Directions], Memory] = Resident,
+        memory: Callable[[nn.Module, Directions], WeightStore] = Resident,
         engine: MakeProber | None = None,
     ) -> None:
         self.model = model.eval()
@@ -83,17 +86,19 @@ class Replica:
         self.objective = objective or Objective()
         self._loss = loss
         self._engine = engine or engine_of(self.objective)
-        self.proof: Proof | None = None
+        self.self_check: SelfCheck | None = None
+        self._repeat_self_check: Callable[..., tuple[Prober, SelfCheck]] | None = None
         self._prober: Prober | None = None
         self._evaluator: Prober | None = None
         self._sketcher: Sketcher | None = None
         self._center: tuple[Batch, MeanLoss] | None = None
 
-    def prove(self, batch: Batch, compiled: bool = False, perturbed: Collection[str] | None = None) -> Proof:
-        """Find the fastest right way to run the model (see `zoray.forward.proof`).
+    def run_self_check(
+        self, batch: Batch, compiled: bool = False, perturbed: Collection[str] | None = None
+    ) -> SelfCheck:
+        """Find the fastest correct way to run the model (see `zoray.forward.self_check`).
 
-        The first probe calls this. In a run, every replica calls it with the run's first batch, so
-        that all of them run the model in the same way.
+        The first probe calls this. In a run, every replica calls it with the run's first batch.
 
         Args:
             compiled: compile passes on GPUs. It takes minutes, and is worth it for thousands of steps.
@@ -103,11 +108,37 @@ class Replica:
         directions = Directions(replace(self.layout, specs=specs), self.directions.run_seed)
         if self._engine is not None:
             self._prober = self._engine(self.model, directions, self.objective)
-            self.proof = Proof(by_row=True, chunked=False, shifted=True)
-            return self.proof
+            self.self_check = SelfCheck(by_row=True, chunked=False, shifted=True)
+            return self.self_check
+        check = partial(run_self_check, self.model, directions, batch, self._loss, self.objective, compiled)
         with self.memory.forwards(first=True):
-            self._prober, self.proof = prove(self.model, directions, batch, self._loss, self.objective, compiled)
-        return self.proof
+            self._prober, self.self_check = check()
+        self._repeat_self_check = check
+        return self.self_check
+
+    prove = run_self_check  # moved
+    proof = property(lambda self: self.self_check)  # moved
+
+    def adopt_self_check(self, header: Mapping[str, Any]) -> None:
+        """Run passes as a ledger's header records it, also if this replica's own self-check came out otherwise.
+
+        Whether directions share a forward rests on a comparison of losses, whose last bits depend on the device.
+
+        Raises:
+            RunError: this replica cannot run the model in that way at all.
+        """
+        own = self.self_check
+        recorded = header["identity"]["proof"].get("by_row")
+        if own is None or self._repeat_self_check is None or recorded in (None, own.by_row):
+            return
+        with self.memory.forwards(first=True):
+            self._prober, self.self_check = self._repeat_self_check(by_row=recorded)
+        self._center = None
+        if self.self_check.by_row != recorded:
+            what = f"The run's directions share a forward, but on this replica {self.self_check.reasons[0]}."
+            raise RunError(what, where="self-check", advice="install the versions of the libraries that the run had")
+        how = "directions share a forward" if recorded else "each direction and sign takes a forward"
+        logging.getLogger(__name__).warning("a replica's self-check differs from the run's, which it follows: %s", how)
 
     def probe(
         self,
@@ -181,10 +212,12 @@ class Replica:
         Raises:
             NumericsError: a commit is missing, or an earlier update failed halfway.
         """
-        missing = [c for c in ([commits] if isinstance(commits, Commit) else commits) if c.step >= self.step]
-        if [c.step for c in missing] != list(range(self.step, self.step + len(missing))):
+        given = [commits] if isinstance(commits, Commit) else commits
+        missing = [commit for commit in given if commit.step >= self.step]
+        steps = [commit.step for commit in missing]
+        if steps != list(range(self.step, self.step + len(missing))):
             raise NumericsError(
-                f"The replica is at step {self.step} and was given the commits of steps {[c.step for c in missing]}.",
+                f"The replica is at step {self.step} and was given the commits of steps {steps}.",
                 advice="give it every commit, in order",
             )
         self._require_complete()
@@ -208,9 +241,11 @@ class Replica:
 
     def load(self, read: Reader, step: int) -> None:
         """Replace the weights by those of a snapshot at `step`."""
-        self.incomplete_update, self._center = True, None
+        self.incomplete_update = True
+        self._center = None
         self.memory.load(read)
-        self.step, self.incomplete_update = step, False
+        self.step = step
+        self.incomplete_update = False
 
     def _unperturbed(self, batch: Batch) -> Prober:
         """What runs the model at its weights: the prober if there is one, else one that is ready sooner."""
@@ -223,7 +258,7 @@ class Replica:
     def _ready(self, batch: Batch) -> Prober:
         self._require_complete()
         if self._prober is None:
-            self.prove(batch)
+            self.run_self_check(batch)
         assert self._prober is not None
         return self._prober
 
@@ -245,9 +280,9 @@ def base_digest(model: nn.Module) -> int:
     If the model is partitioned, this is the part of this process; the parts add up modulo 2^64.
     """
     state = portable_state(model)
-    first = holds_buffers(state.values())
+    with_buffers = holds_buffers(state.values())
     total = 0
     for name, tensor in state.items():
-        if (first or is_partitioned(tensor)) and not tensor.is_meta:
+        if (with_buffers or is_partitioned(tensor)) and not tensor.is_meta:
             total += tensor_digest(name, *own_part(tensor))
     return total

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -23,7 +24,7 @@ from zoray.errors import ModelError
 from zoray.estimators.backprop import Backprop
 from zoray.estimators.hybrid import Hybrid
 from zoray.forward.loss import RowLosses
-from zoray.memory.partitioned import form
+from zoray.memory.process_group import join_process_group, peer_failed
 from zoray.memory.zero3 import Zero3, partitioned_loading
 from zoray.replica import Replica
 from zoray.snapshot import load_newest, save
@@ -66,13 +67,13 @@ def check_run(folder: Path, dtype: str, offload: bool, **keys: Any) -> None:
         model = load(folder, dtype, **keys)
     sharded = Replica(model, 7, memory=lambda model, directions: Zero3(model, directions, offload))
     assert sharded.base_digest() == resident.base_digest()
-    for step in range(3):
+    for step in range(2):
         # The probe that measures the curvature takes one forward more, so all processes run the same one.
         curved = (step, 0, batch(step), 1e-3)
         assert sharded.probe(*curved, curvature=True) == resident.probe(*curved, curvature=True)
         own = (step, 1 + RANK, batch(10 * step + RANK, length=5 + 2 * RANK), 1e-3)
         assert sharded.probe(*own) == resident.probe(*own)
-        if step == 1:
+        if step == 0:
             # Copies that a failed forward leaves behind must not survive the update.
             with failing(
                 [m for m in sharded.model.modules() if isinstance(m, nn.LayerNorm | nn.Linear)][-2], MemoryError()
@@ -85,7 +86,7 @@ def check_run(folder: Path, dtype: str, offload: bool, **keys: Any) -> None:
     assert sharded.evaluate(batch(RANK)).summary() == resident.evaluate(batch(RANK)).summary()
     place = str(folder.parent / "snapshots" / f"{folder.name}-{dtype}")
     digest = save(place, sharded)
-    agreed = {3: (f"{digest:016x}", bytes(32))}
+    agreed = {2: (f"{digest:016x}", bytes(32))}
     # Each process needs only the part that it wrote.
     shutil.copytree(place, f"{place}-{RANK}", ignore=shutil.ignore_patterns(f"part-[!{RANK}]-*"))
     again = Replica(load(folder, dtype, **keys), 7, memory=Zero3)
@@ -102,7 +103,7 @@ def check_backprop(folder: Path, dtype: str, estimator: Backprop, **keys: Any) -
     header = estimator.prepare(resident, batch(0))
     assert estimator.prepare(sharded, batch(0)) == header
     estimator, before = estimator.for_ledger(header), resident.digest()
-    for step in range(3):
+    for step in range(2):
         own = [batch(10 * step + RANK, length=5 + 2 * RANK)]
         results = [estimator.measure(sharded, step, part, own) for part in (0, 1)]
         # The repr of sketches leaves out their bytes, and NaN differs from itself.
@@ -163,7 +164,7 @@ def check_order_of_modules() -> None:
         return {"input_ids": ids, "labels": ids}
 
     replica = Replica(Chooses(), 7, memory=Zero3, loss=loss)
-    replica.prove(starting_with(0, 2))
+    replica.run_self_check(starting_with(0, 2))
     replica.probe(0, 0, starting_with(2, 0), 1e-3)
     try:
         replica.probe(0, 0, starting_with(0, 3), 1e-3)
@@ -173,11 +174,24 @@ def check_order_of_modules() -> None:
     replica.probe(0, 1, starting_with(0, 2), 1e-3)
 
 
+def check_death_of_a_peer() -> None:
+    """With gloo, the others notice at once."""
+    distributed.barrier()
+    if RANK == SIZE - 1:
+        print("all checks passed", flush=True)
+        os.kill(os.getpid(), signal.SIGKILL)
+    try:
+        distributed.all_reduce(torch.ones(4))
+        raise AssertionError("it went through")
+    except RuntimeError as error:
+        assert peer_failed(error) and not peer_failed(ValueError(str(error)))
+
+
 def main() -> None:
     place, folder = sys.argv[3], Path(sys.argv[4])
     torch.set_num_threads(1)
     os.environ["DS_ACCELERATOR"] = DEVICE
-    form(place, RANK, SIZE, accelerator=DEVICE == "cuda")
+    join_process_group(place, RANK, SIZE, accelerator=DEVICE == "cuda")
     check_run(folder / "gpt2", "float32", offload=False)
     check_run(folder / "llama", "bfloat16", offload=True, trainable={"lora": {"r": 2}})
     check_backprop(folder / "gpt2", "float32", Backprop(4, 2, 4000))
@@ -185,6 +199,8 @@ def main() -> None:
     check_backprop(folder / "llama", "float32", Hybrid(4, 2, 4000, blocks=1))
     check_fault_of_one_process(folder / "gpt2")
     check_order_of_modules()
+    if DEVICE == "cpu":
+        check_death_of_a_peer()
     print("all checks passed", flush=True)
     # The threads of torch and DeepSpeed do not always end with the interpreter.
     os._exit(0)

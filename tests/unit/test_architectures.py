@@ -160,8 +160,8 @@ def test_perturbed_losses_are_those_of_perturbed_weights(name: str) -> None:
     model = make(name)
     replica, batch = Replica(model, run_seed=5), batch_for(model)
     before = replica.digest()
-    proof = replica.prove(batch)
-    assert (proof.by_row, proof.chunked) == (by_row, chunked), proof.reasons
+    checked = replica.run_self_check(batch)
+    assert (checked.by_row, checked.chunked) == (by_row, chunked), checked.reasons
     check(model, replica, batch)
     # As many tokens as rows of both signs, or of three: shapes that say nothing.
     for rows, length in ((2, 4), (3, 6), (3, 9), (1, 5)):

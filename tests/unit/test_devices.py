@@ -48,12 +48,12 @@ def test_a_gpu_that_torch_cannot_use_is_refused_with_what_to_do(machine, keys, f
 
 
 @pytest.mark.parametrize(
-    ("gpu", "in_vllm", "dtype"),
+    ("gpu", "needs_16_bits", "dtype"),
     [(A100, False, "bfloat16"), (A100, True, "bfloat16"), (T4, False, "float32"), (T4, True, "float16")],
 )
-def test_bfloat16_is_chosen_where_it_exists(machine, gpu, in_vllm, dtype):
+def test_bfloat16_is_chosen_where_it_exists(machine, gpu, needs_16_bits, dtype):
     machine(gpu, driver=(12, 2), cuda="12.6")  # an older driver of the same major version will do
-    assert devices.choose_dtype(SimpleNamespace(in_vllm=in_vllm)) == dtype
+    assert devices.best_dtype(needs_16_bits) == dtype
 
 
 @pytest.mark.parametrize(("gpu", "dtype", "warnings"), [(T4, "bfloat16", 1), (T4, "float32", 0), (A100, "bfloat16", 0)])
@@ -61,3 +61,19 @@ def test_a_gpu_without_the_runs_dtype_joins_with_a_warning(machine, caplog, gpu,
     machine(gpu)
     devices.prepare_gpu(dtype)
     assert len(caplog.messages) == warnings
+
+
+@pytest.mark.parametrize(
+    ("error", "is_memory", "is_device"),
+    [
+        (torch.OutOfMemoryError("Tried to allocate 2.00 GiB"), True, True),
+        (torch.AcceleratorError("CUDA error: out of memory\nCUDA kernel errors might be reported later"), True, True),
+        (RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`"), True, True),
+        (RuntimeError("Triton Error [CUDA]: out of memory"), True, True),
+        (torch.AcceleratorError("CUDA error: uncorrectable ECC error encountered"), False, True),
+        (RuntimeError("mat1 and mat2 shapes cannot be multiplied"), False, False),
+        (ValueError("the prompt is 'out of memory'"), False, False),
+    ],
+)
+def test_errors_of_the_device_are_told_from_those_of_a_model(error, is_memory, is_device):
+    assert (devices.out_of_memory(error), devices.device_failed(error)) == (is_memory, is_device)

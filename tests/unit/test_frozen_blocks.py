@@ -23,7 +23,7 @@ def rows_of_first_block(model: Any, one_sided: bool = False) -> int:
     """How many rows the first block of a Llama computes in a pass of 4 directions with 3 examples each."""
     replica, rows = Replica(model), list[int]()
     batches = [batch_for(model, 3, 5)] * 4 if one_sided else [batch_for(model, 3, 5 + k) for k in range(4)]
-    replica.prove(batches[0])
+    replica.run_self_check(batches[0])
     model.model.layers[0].mlp.register_forward_hook(lambda *call: rows.append(len(call[-1])))
     replica.run_pass(0, range(4), batches, 1e-2, one_sided=one_sided)
     return rows[0]
@@ -61,8 +61,8 @@ def test_slopes_are_those_of_running_every_row(name: str) -> None:
     model = with_last_block_trained(name)
     shared, plain = Replica(model), Replica(model)
     for replica in (shared, plain):
-        replica.prove(batch_for(model))
-    assert shared._prober.shared_blocks or not shared.proof.by_row
+        replica.run_self_check(batch_for(model))
+    assert shared._prober.shared_blocks or not shared.self_check.by_row
     plain._prober.shared_blocks = []
     for shapes in ([(1, 5)], [(2, 4)], [(2, 8), (2, 6)], [(3, 6), (1, 5)]):
         batches = [batch_for(model, *shape) for shape in shapes]

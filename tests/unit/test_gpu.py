@@ -54,7 +54,7 @@ def test_one_kernel_makes_the_update(dtype: torch.dtype) -> None:
 def test_probe_agrees_with_the_processors(compiled: bool) -> None:
     on_cpu, batch = model(torch.float32), batch_of(1, length=32)
     cpu, gpu = Replica(on_cpu), Replica(copy.deepcopy(on_cpu).cuda())
-    gpu.prove({name: values.cuda() for name, values in batch.items()}, compiled)
+    gpu.run_self_check({name: values.cuda() for name, values in batch.items()}, compiled)
     for direction in range(4):
         mine = cpu.probe(0, direction, batch, 1e-2)
         theirs = gpu.probe(0, direction, {name: values.cuda() for name, values in batch.items()}, 1e-2)

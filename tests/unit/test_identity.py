@@ -14,7 +14,7 @@ from torch import nn
 from zoray import __version__
 from zoray.config import RunConfig
 from zoray.errors import LedgerError, RunError
-from zoray.forward.proof import Proof
+from zoray.forward.self_check import SelfCheck
 from zoray.functions import SOURCE
 from zoray.identity import Identity, check_base, check_header, check_newcomer, code_digest, identify, ledger_header
 from zoray.replica import Replica
@@ -36,6 +36,10 @@ def new_replica(change: float = 0.0) -> Replica:
 IDENTITY = identify(new_replica(), "da7a", config())
 
 
+def other_value(field: str) -> Any:
+    return {"chunked": True} if field == "proof" else "other"
+
+
 def header() -> dict[str, Any]:
     """As it is read from a ledger."""
     task: Any = SimpleNamespace(num_labels=2, id2label={0: "bad", 1: "good"})
@@ -45,7 +49,7 @@ def header() -> dict[str, Any]:
 
 @pytest.mark.parametrize("field", Identity.__slots__)
 def test_a_replica_that_differs_is_refused(field: str) -> None:
-    other = replace(IDENTITY, **{field: "other"})
+    other = replace(IDENTITY, **{field: other_value(field)})
     IDENTITY.check(replace(IDENTITY), "r1")
     with pytest.raises(RunError, match="r1 has another") as caught:
         IDENTITY.check(other, "r1")
@@ -57,9 +61,18 @@ def test_a_measured_error_in_a_reason_is_no_difference() -> None:
     found = []
     for reason in ("rows come out wrong together (error 0.26)", "rows come out wrong together (error 0.21)"):
         replica = new_replica()
-        replica.proof = Proof(by_row=False, chunked=False, reasons=(reason,))
+        replica.self_check = SelfCheck(by_row=False, chunked=False, reasons=(reason,))
         found.append(identify(replica, "da7a", config()))
     assert found[0] == found[1]
+
+
+def test_another_gpus_verdict_on_shared_forwards_is_no_difference() -> None:
+    """The replica adopts the run's."""
+    first, other = (replace(IDENTITY, proof={"by_row": by_row, "chunked": True}) for by_row in (True, False))
+    first.check(other, "r1")
+    check_header({**header(), "identity": {**header()["identity"], "proof": first.proof}}, other, config(), "here")
+    with pytest.raises(RunError):
+        first.check(replace(IDENTITY, proof={"by_row": True, "chunked": False}), "r1")
 
 
 def test_a_run_continues_with_another_version_and_harmless_keys_only() -> None:
@@ -70,7 +83,7 @@ def test_a_run_continues_with_another_version_and_harmless_keys_only() -> None:
             check_header(header(), IDENTITY, config(**{key: value}), "here")
     for field in ("base", "layout", "data", "proof", "objective"):
         with pytest.raises(LedgerError, match="belongs to another") as caught:
-            check_header(header(), replace(IDENTITY, **{field: "other"}), config(), "here")
+            check_header(header(), replace(IDENTITY, **{field: other_value(field)}), config(), "here")
         assert caught.value.where == f"here, identity.{field}"
 
 

@@ -16,7 +16,6 @@ from torch.nn import functional
 from tests.unit.helpers import really_perturbed
 from tests.unit.test_architectures import SIZE, TEXT, batch_for, bert, gpt2, mixtral
 from zoray.errors import ModelError
-from zoray.forward import model_loss
 from zoray.forward.loss import IGNORED, RowLosses, joined, parted, resized
 from zoray.forward.model_loss import ModelLoss
 from zoray.replica import Replica
@@ -57,7 +56,7 @@ def exact(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
 def test_a_slice_of_the_vocabulary_at_a_time_gives_the_losses_of_the_whole(
     shifted: bool, whole: bool, elements: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(model_loss, "_CPU_LOGITS", elements)
+    monkeypatch.setattr("zoray.forward.token_loss._CPU_LOGITS", elements)
     model, data = WithHead(), batch()
     with torch.no_grad():
         found = ModelLoss(model, shifted, None if whole else model.lm_head)(data)
@@ -71,13 +70,13 @@ def test_a_slice_of_the_vocabulary_at_a_time_gives_the_losses_of_the_whole(
 
 @pytest.mark.parametrize("frozen", [None, "lm_head.weight", "lm_head.bias"])
 def test_a_perturbed_head(frozen: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(model_loss, "_CPU_LOGITS", 1)
+    monkeypatch.setattr("zoray.forward.token_loss._CPU_LOGITS", 1)
     model, data = WithHead(), batch()
     if frozen is not None:
         model.get_parameter(frozen).requires_grad_(False)
     replica = Replica(model)
-    proof = replica.prove(data)
-    assert proof.chunked and proof.by_row and replica._prober is not None
+    checked = replica.run_self_check(data)
+    assert checked.chunked and checked.by_row and replica._prober is not None
     for loss, sign in zip(
         replica._prober.losses([((1, 2), 1), ((1, 2), -1)], [data, data], 0.05), (1, -1), strict=True
     ):
@@ -101,7 +100,7 @@ def test_rows_with_the_label_of_nothing_are_no_targets() -> None:
     model = bert().eval()
     data = {**batch_for(model, rows=6), "labels": torch.tensor([0, -100, 2, -100, 1, 1])}
     replica = Replica(model)
-    replica.prove(data)
+    replica.run_self_check(data)
     with torch.no_grad():
         assert replica.evaluate(data).mean() == pytest.approx(float(model(**data).loss), abs=1e-6)
     assert replica.evaluate(data).summary().count == 4
@@ -111,7 +110,7 @@ def test_one_value_per_row_is_a_regression() -> None:
     model = hf.BertForSequenceClassification(hf.BertConfig(**SIZE, num_labels=1, **TEXT)).eval()
     data = {**batch_for(model), "labels": torch.tensor([0.5, 1.0, -3.0])}
     replica = Replica(model)
-    replica.prove(data)
+    replica.run_self_check(data)
     with torch.no_grad():
         assert replica.evaluate(data).mean() == pytest.approx(float(model(**data).loss), abs=1e-6)
 
@@ -175,7 +174,7 @@ def test_a_loss_of_another_kind_is_refused() -> None:
             return hf.modeling_outputs.CausalLMOutput(loss=loss, logits=logits)
 
     with pytest.raises(ModelError, match=r"reports a loss of \d\.\d+, but that of its logits"):
-        Replica(Smoothed()).prove(batch())
+        Replica(Smoothed()).run_self_check(batch())
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
@@ -183,7 +182,7 @@ def test_the_loss_of_a_model_in_half_precision_is_recognised(dtype: torch.dtype)
     torch.manual_seed(0)
     for make in (gpt2, bert):
         model = make().to(dtype)
-        assert Replica(model).prove(batch_for(model)).shifted == (make is gpt2)
+        assert Replica(model).run_self_check(batch_for(model)).shifted == (make is gpt2)
 
 
 def test_batches_are_joined_and_resized() -> None:

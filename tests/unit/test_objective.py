@@ -46,8 +46,8 @@ def test_a_function_is_given_the_logits_of_one_sign(name: str, function: Any) ->
     model = make(name)
     score = load_function(f"tests.unit.scores:{function.__name__}")
     replica, batch = Replica(model, objective=Objective(score)), batch_for(model)
-    proof = replica.prove(batch)
-    assert proof.by_row and not proof.chunked
+    checked = replica.run_self_check(batch)
+    assert checked.by_row and not checked.chunked
     for value, sign in zip(both(replica, batch), (1, -1), strict=True):
         expected = -torch.as_tensor(function(logits(replica, batch, sign), batch)).double().mean()
         assert value == pytest.approx(float(expected), rel=1e-3, abs=1e-4)
@@ -113,7 +113,7 @@ def test_each_text_is_written_at_a_point_of_its_own() -> None:
     batch = {**data, "prompt_ids": data["input_ids"], "prompt_mask": torch.ones(8, 10).long(), "references": raw}
     objective = Text(write, load_function("tests.unit.scores:length"))
     replica = Replica(model, objective=objective)
-    assert replica.prove(batch).by_row and replica._prober is not None
+    assert replica.run_self_check(batch).by_row and replica._prober is not None
     points, pairs = [((0, k), sign) for k in range(2) for sign in (1, -1)], [(0, 2), (2, 4), (4, 6), (6, 8)]
     batches = [{name: values[slice(*rows)] for name, values in batch.items()} for rows in pairs]
     found = replica._prober.losses(points, batches, 0.3)
@@ -142,7 +142,7 @@ def test_functions_that_do_not_fit_are_refused_before_the_first_step(
 ) -> None:
     model = make("bert")
     with pytest.raises(kind) as caught:
-        Replica(model, objective=Objective(load_function(name))).prove(batch_for(model))
+        Replica(model, objective=Objective(load_function(name))).run_self_check(batch_for(model))
     assert caught.value.where == "objective"
     for word in words:
         assert word in str(caught.value)

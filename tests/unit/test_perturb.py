@@ -261,7 +261,7 @@ def test_a_module_that_was_never_called_is_not_trusted() -> None:
     model = perturbed(replica, floats(5, 8))
     run(model, floats(5, 8), POINTS)
     run(model, floats(6, 8), POINTS[:1])
-    with pytest.raises(RowsUnclear, match="second is called otherwise"):
+    with pytest.raises(RowsUnclear, match="second is called"):
         run(model, floats(6, 8), POINTS)
 
 
@@ -288,7 +288,7 @@ def test_weights_that_are_an_input_are_perturbed_in_16_bits_too() -> None:
         parameter.requires_grad_("rel_embeddings" in name)
     replica = Replica(model)
     batch = {"input_ids": tokens(12), "attention_mask": torch.ones(ROWS, 12), "labels": torch.tensor([0, 1, 1])}
-    replica.prove(batch)
+    replica.run_self_check(batch)
     assert all(replica.probe(0, number, batch, epsilon=0.01).slope for number in range(3))
 
 

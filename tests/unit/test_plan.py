@@ -105,10 +105,12 @@ def test_nothing_is_offered_that_this_kind_of_run_cannot_have(tiny_model: Any, t
 
 @pytest.mark.slow
 def test_a_replica_takes_what_is_planned(tmp_path: Path) -> None:
-    from benchmarks import plan
-    from benchmarks.common import opt_125m
+    from transformers import OPTConfig, OPTForCausalLM
 
-    opt_125m().save_pretrained(tmp_path)
+    from benchmarks import plan
+
+    # OPT-125M's width. Weights and activations are still about half of the sum.
+    OPTForCausalLM(OPTConfig(num_hidden_layers=2, vocab_size=24_000)).save_pretrained(tmp_path)
     case = "resident, float32"
     planned = host_bytes(plan.configuration(str(tmp_path), case)) / 2**20
     assert 0.8 < planned / plan.peak(str(tmp_path), case) < 1.2

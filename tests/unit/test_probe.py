@@ -107,7 +107,7 @@ def test_batches_of_a_pass_keep_what_their_rows_share() -> None:
     width = batch["input_ids"].shape[1]
     batches = [{**batch, "position_ids": torch.arange(first, first + width)[None]} for first in (0, 2)]
     replica = Replica(model)
-    replica.prove(batches[0])
+    replica.run_self_check(batches[0])
     together = replica.run_pass(0, [0, 1], batches, 1e-3)
     alone = [replica.probe(0, k, each, 1e-3) for k, each in enumerate(batches)]
     assert [each.slope for each in together] == pytest.approx([each.slope for each in alone], rel=0.01)

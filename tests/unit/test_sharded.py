@@ -14,24 +14,9 @@ from actors.replica import ReplicaActor
 from tests.conftest import TinyModel
 from zoray.config import RunConfig
 from zoray.errors import ModelError, ResourceError
-from zoray.memory.partitioned import Meeting, lost_touch
+from zoray.memory.process_group import Rendezvous, peer_failed
 
 ROOT = Path(__file__).resolve().parents[2]
-
-TWO_PROCESSES = """
-import os, signal, sys, torch
-from torch import distributed
-from zoray.memory.partitioned import form, lost_touch
-form(sys.argv[1], int(sys.argv[2]), 2, accelerator=False)
-total = torch.ones(4)
-distributed.all_reduce(total)
-if sys.argv[2] == "1":
-    os.kill(os.getpid(), signal.SIGKILL)
-try:
-    distributed.all_reduce(total)
-except Exception as error:
-    print(lost_touch(error), lost_touch(ValueError(str(error))), flush=True)
-"""
 
 
 def start(*words: object, env: Mapping[str, str] | None = None) -> subprocess.Popen[str]:
@@ -54,9 +39,9 @@ def run_checks(tiny_model: TinyModel, folder: Path, size: int, device: str) -> N
     """Let the processes of a sharded replica check themselves."""
     for kind in ("gpt2", "llama"):
         tiny_model(kind, folder)
-    meeting = Meeting("127.0.0.1")
+    rendezvous = Rendezvous("127.0.0.1")
     command = ("-m", "tests.unit.shards")
-    for text in outputs([start(*command, rank, size, meeting.place, folder, device) for rank in range(size)]):
+    for text in outputs([start(*command, rank, size, rendezvous.address, folder, device) for rank in range(size)]):
         assert "all checks passed" in text, text[-6000:]
 
 
@@ -67,13 +52,8 @@ def test_sharded_replica_computes_the_same_as_a_resident_one(tiny_model: TinyMod
     run_checks(tiny_model, tmp_path, 2, "cpu")
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-def test_process_notices_that_another_has_died() -> None:
-    meeting = Meeting("127.0.0.1")
-    found = outputs([start("-c", TWO_PROCESSES, meeting.place, rank) for rank in range(2)])
-    assert "True False" in found[0]
-    assert not lost_touch(RuntimeError("mat1 and mat2 shapes cannot be multiplied"))
+def test_an_error_of_the_model_is_no_dead_peer() -> None:
+    assert not peer_failed(RuntimeError("mat1 and mat2 shapes cannot be multiplied"))
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from tests.conftest import make_model
 from zoray import Replica
+from zoray.backward.products import Products
 from zoray.backward.selection import freeze_all_but_matrices
 from zoray.directions.layout import make_layout
 from zoray.errors import ConfigError, ModelError
@@ -86,6 +87,16 @@ def test_sketches_are_projections_of_the_gradient(kind, tmp_path):
         left, right = dense_bases(replica, 3, tap.spec, pair)
         expected = left @ parameter.grad.view(tap.spec.rows, tap.spec.cols) @ right.t()
         torch.testing.assert_close(tap.sketch, expected, rtol=0, atol=1e-4 * float(expected.abs().max()) + 1e-5)
+
+
+@pytest.mark.parametrize("kind", ["gpt2", "one block several times", "adapters of rank 1", "vocabulary in slices"])
+def test_products_in_batches_as_on_a_gpu_give_the_same_sketches(kind, tmp_path, monkeypatch):
+    replica = Replica(model_of(kind, tmp_path), 5)
+    batch, (ranks, _) = batch_for(replica.model), plan_sketches(replica, 256 + 48 * len(replica.layout.specs))
+    expected = replica.sketcher(batch).backward(3, batch, ranks)[1].sketches
+    monkeypatch.setattr("zoray.backward.taps.Products", lambda batched: Products(batched=True))
+    actual = replica.sketcher(batch).backward(3, batch, ranks)[1].sketches
+    torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-5 * float(expected.abs().max()))
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])

@@ -16,7 +16,8 @@ from zoray.directions.random_signs import Directions
 from zoray.ledger.commits import MAX_DIRECTIONS, Commit, float32
 from zoray.update import reference
 from zoray.update.apply import apply_commits
-from zoray.update.reference import Shard, rounding_key, stochastic_round
+from zoray.update.reference import Shard
+from zoray.update.rounding import rounding_key, stochastic_round
 
 DTYPES = [torch.float32, torch.bfloat16, torch.float16]
 SHAPES = {"matrix": (17, 9), "wide": (3, 31), "vector": (30,), "cube": (2, 3, 4), "scalar": ()}

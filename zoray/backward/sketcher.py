@@ -10,6 +10,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from copy import copy
 from functools import partial
 from typing import Any, NamedTuple
@@ -18,19 +19,20 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from zoray.backward.taps import Tap, TappedLinear, is_linear, tapped_parameters
+from zoray.backward.taps import TappedLinear, Taps, is_linear, tapped_parameters, unpack_on_device
+from zoray.devices import device_failed
+from zoray.directions.sketch_layout import SketchLayout
 from zoray.errors import ModelError, reason, shorten
-from zoray.forward.loss import Batch, RowLosses
+from zoray.forward.batch import Batch, batch_device
+from zoray.forward.loss import RowLosses
 from zoray.forward.model_loss import ModelLoss
 from zoray.forward.objective import Objective
 from zoray.forward.perturbed_model import replaced_forwards
 from zoray.ledger.commits import COEFFICIENT_LIMIT, Ranks
-from zoray.memory.base import Memory, out_of_memory
+from zoray.memory.base import WeightStore
 from zoray.memory.blocks import listed_modules
-from zoray.memory.partitioned import lost_touch
+from zoray.memory.process_group import peer_failed
 from zoray.methods.passes import PassSketches
-
-Taps = dict[nn.Parameter, Tap]
 
 _USE_SPSA = "set estimator to spsa, which needs forward passes only"
 
@@ -50,10 +52,15 @@ class Sketcher:
     """
 
     def __init__(
-        self, model: nn.Module, memory: Memory, losses: Callable[[Batch], RowLosses], objective: Objective
+        self, model: nn.Module, memory: WeightStore, losses: Callable[[Batch], RowLosses], objective: Objective
     ) -> None:
-        self._model, self._memory, self._losses, self._objective = model, memory, losses, objective
+        self._model = model
+        self._memory = memory
+        self._losses = losses
+        self._objective = objective
         self._blocks, self._rest = _parts(model)
+        self._signs_of: tuple[int, tuple[Ranks, ...]] | None = None
+        self._signs = torch.empty(0)
 
     def run(
         self, step: int, batch: Batch, ranks: Sequence[Ranks], checkpointing: bool = True
@@ -65,42 +72,37 @@ class Sketcher:
             checkpointing: without it the result has the same bits, but needs resident weights and more memory.
         """
         losses, taps = self.backward(step, batch, ranks, checkpointing)
-        sketches = [tap.sketch for tap in taps.values()]
+        sketches = torch.split(taps.sketches.cpu(), [tap.sketch.numel() for tap in taps.values()])
         scales = torch.stack([sketch.abs().max() for sketch in sketches]) / COEFFICIENT_LIMIT
         loss = losses.mean()
         if not (math.isfinite(loss) and scales.isfinite().all()):
             return math.nan, PassSketches(0, b"", b"")
         # A denormal scale would be inexact, and a slope could exceed 127.
         scales = scales.clamp(min=torch.finfo(torch.float32).tiny)
-        slopes = torch.cat([(sketch / scale).view(-1) for sketch, scale in zip(sketches, scales, strict=True)])
+        slopes = torch.cat([sketch / scale for sketch, scale in zip(sketches, scales, strict=True)])
         all_scales = torch.zeros(len(ranks))
-        all_scales[[all(pair) for pair in ranks]] = scales.cpu()
-        packed = slopes.round().to("cpu", torch.int8).numpy().tobytes()
+        all_scales[[all(pair) for pair in ranks]] = scales
+        packed = slopes.round().to(torch.int8).numpy().tobytes()
         return loss, PassSketches(int(losses.counts.sum()), all_scales.numpy().astype("<f4").tobytes(), packed)
 
     def backward(
         self, step: int, batch: Batch, ranks: Sequence[Ranks], checkpointing: bool = True
     ) -> tuple[RowLosses, Taps]:
         """The losses of a batch, and the tap of each parameter that has a sketch. See `run`."""
-        memory, device = self._memory, next(iter(batch.values())).device
-        taps = {
-            memory.parameters[spec.name]: Tap(memory.directions, step, spec, pair, device)
-            for spec, pair in zip(memory.directions.layout.specs, ranks, strict=True)
-            if all(pair)
-        }
-        anchor = torch.zeros((), device=device, requires_grad=True)
+        taps = self._new_taps(step, ranks, batch_device(batch))
         losses_of = copy(self._losses)
         if isinstance(losses_of, ModelLoss):
             losses_of.checkpointing = checkpointing
         with (
             torch.enable_grad(),
-            memory.forwards(),
-            memory.held(self._rest.parameters),
-            tapped_parameters(self._rest.modules, taps, anchor),
-            replaced_forwards(self._forwards(taps, anchor, checkpointing)),
+            self._memory.forwards(),
+            self._memory.held(self._rest.parameters),
+            tapped_parameters(self._rest.modules, taps),
+            replaced_forwards(self._forwards(taps, checkpointing)),
         ):
             losses = self._objective.by_example(losses_of(batch), batch)
-            losses.sums.sum().backward(inputs=[anchor])  # type: ignore[no-untyped-call]
+            losses.sums.sum().backward(inputs=[taps.anchor])  # type: ignore[no-untyped-call]
+        taps.products.flush()
         return RowLosses(losses.sums.detach(), losses.counts), taps
 
     def check(self, batch: Batch, ranks: Sequence[Ranks], checkpointing: bool = True) -> None:
@@ -112,29 +114,48 @@ class Sketcher:
         try:
             _, taps = self.backward(0, batch, ranks, checkpointing)
         except (RuntimeError, TypeError) as error:
-            if out_of_memory(error) or lost_touch(error):
+            if device_failed(error) or peer_failed(error):
                 raise
             what = f"The model cannot be backpropagated: {reason(error)}."
             raise ModelError(what, where="estimator", advice=_USE_SPSA) from error
-        if missed := [tap.spec.name for tap in taps.values() if not tap.reached]:
+        missed = [tap.spec.name for tap in taps.values() if not tap.reached]
+        if missed:
             text = "the first example gives no gradient for %d of the trained parameters: %s"
             logging.getLogger(__name__).warning(text, len(missed), shorten(missed))
 
-    def _forwards(self, taps: Taps, anchor: torch.Tensor, checkpointing: bool) -> dict[nn.Module, Callable[..., Any]]:
+    def _new_taps(self, step: int, ranks: Sequence[Ranks], device: torch.device) -> Taps:
+        """Empty sketches. The bases are unpacked once for all passes of a step."""
+        directions = self._memory.directions
+        layout = SketchLayout(directions, ranks)
+        if self._signs_of != (step, tuple(ranks)):
+            # A CPU saves memory and converts at each use. On a GPU that would be a kernel launch each time.
+            dtype = torch.int8 if device.type == "cpu" else directions.layout.main_dtype
+            self._signs = unpack_on_device(layout.packed_bases(step), device, dtype)
+            self._signs_of = step, tuple(ranks)
+        return Taps(layout, self._memory.parameters, self._signs)
+
+    def _forwards(self, taps: Taps, checkpointing: bool) -> dict[nn.Module, Callable[..., Any]]:
         """What linear layers and blocks run in place of their own forward."""
         forwards: dict[nn.Module, Callable[..., Any]] = {}
         for module in self._model.modules():
             if is_linear(module) and (weight := module._parameters.get("weight")) in taps:
-                forwards[module] = TappedLinear(module, taps[weight], anchor)
+                forwards[module] = TappedLinear(module, taps[weight], taps)
 
         def run(part: _Part, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-            with self._memory.held(part.parameters), tapped_parameters(part.modules, taps, anchor):
+            with self._memory.held(part.parameters), tapped_parameters(part.modules, taps):
                 return forward(*args, **kwargs)
 
         def run_block(part: _Part, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
             if not checkpointing:
                 return run(part, forward, args, kwargs)
-            return checkpoint(run, part, forward, args, kwargs, use_reentrant=False, preserve_rng_state=False)
+            return checkpoint(
+                partial(run, part, forward),
+                args,
+                kwargs,
+                use_reentrant=False,
+                preserve_rng_state=False,
+                context_fn=lambda: (taps.before_recomputation(), nullcontext()),
+            )
 
         for block, part in self._blocks.items():
             forwards[block] = partial(run_block, part, forwards.get(block, block.forward))

@@ -12,20 +12,31 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 
-from zoray.directions.layout import ParamSpec
-from zoray.directions.random_signs import Directions
+from zoray.backward.products import Products
+from zoray.directions.random_signs import Bytes, unpack_signs
+from zoray.directions.sketch_layout import SketchLayout, SketchSpec
 from zoray.forward.layers import is_conv1d
-from zoray.ledger.commits import Ranks
 
 Basis = torch.Tensor | None
-"""Signs, int8 (rank, length); None stands for the identity."""
+"""Signs (rank, length); None stands for the identity."""
+
+
+def unpack_on_device(packed: Bytes, device: torch.device, dtype: torch.dtype) -> torch.Tensor:
+    """The signs of packed bytes, (bytes, 8). Only the bytes cross the bus."""
+    signs_of_byte = torch.from_numpy(unpack_signs(np.arange(256, dtype=np.uint8)[:, None], 8)).to(device, dtype)
+    return signs_of_byte.index_select(0, torch.from_numpy(packed).to(device).int())
 
 
 class Tap:
-    """The sketch of one parameter in one step.
+    """The sketch of one parameter in one pass.
+
+    Args:
+        signs: of all bases of the step (see `unpack_on_device`).
+        sketches: the entries of all sketches, flat.
 
     Attributes:
         left, right: A^T and B^T.
@@ -33,33 +44,57 @@ class Tap:
         reached: whether anything was added.
     """
 
-    def __init__(self, directions: Directions, step: int, spec: ParamSpec, ranks: Ranks, device: torch.device) -> None:
-        self.spec = spec
-        self.left, self.right = (
-            None if signs is None else torch.from_numpy(signs).to(device)
-            for signs in directions.bases(step, spec, ranks)
-        )
-        self.sketch = torch.zeros(ranks, device=device)
+    def __init__(self, spec: SketchSpec, signs: torch.Tensor, sketches: torch.Tensor) -> None:
+        self.spec = spec.parameter
+        self.left = _basis(signs[spec.left], spec.ranks[0], self.spec.rows)
+        self.right = _basis(signs[spec.right], spec.ranks[1], self.spec.cols)
+        self.sketch = sketches[spec.entries].view(spec.ranks)
         self.reached = False
 
     def add_gradient(self, gradient: torch.Tensor) -> None:
         """Add the sketch of a gradient that has the parameter's shape."""
-        narrow = project(gradient.reshape(self.spec.rows, self.spec.cols), self.right)
-        self.add(project(narrow.t(), self.left).t())
-
-    def add(self, sketch: torch.Tensor, rows: slice = slice(None), cols: slice = slice(None)) -> None:
-        """Add a sketch, or a part of one."""
-        self.sketch[rows, cols] += sketch
+        narrow = project(gradient.reshape(self.spec.rows, self.spec.cols), self.right).float()
+        self.sketch += project(narrow.t(), self.left).t()
         self.reached = True
 
 
+class Taps(dict[nn.Parameter, Tap]):
+    """The tap of each parameter that has a sketch, for one pass.
+
+    Args:
+        parameters: the trained ones, by name.
+        signs: see `Tap`.
+
+    Attributes:
+        sketches: the entries of all sketches in one tensor, so that they leave a GPU in one copy.
+        products: the terms of linear layers. The sketches are complete when it is flushed.
+        anchor: a scalar that requires a gradient. Every tap depends on it, which makes autograd visit the tap.
+        will_recompute: the running forward is repeated in the backward pass, so nothing that it saves is read.
+    """
+
+    def __init__(self, layout: SketchLayout, parameters: Mapping[str, nn.Parameter], signs: torch.Tensor) -> None:
+        self.sketches = torch.zeros(layout.entries, device=signs.device)
+        self.products = Products(batched=signs.device.type != "cpu")
+        self.anchor = torch.zeros((), device=signs.device, requires_grad=True)
+        self.will_recompute = False
+        super().__init__({parameters[name]: Tap(spec, signs, self.sketches) for name, spec in layout.specs.items()})
+
+    @contextmanager
+    def before_recomputation(self) -> Iterator[None]:
+        """The context of a checkpoint's first forward."""
+        self.will_recompute = True
+        try:
+            yield
+        finally:
+            self.will_recompute = False
+
+
 def project(values: torch.Tensor, basis: Basis) -> torch.Tensor:
-    """(n, length) -> (n, rank), float32."""
+    """(n, length) -> (n, rank)."""
     if basis is None:
-        return values.float()
-    if values.dtype == torch.float16:  # a sum of thousands may be beyond its range
-        values = values.float()
-    return (values @ basis.to(values.dtype).t()).float()
+        return values
+    dtype = _projection_dtype(values)
+    return values.to(dtype) @ basis.to(dtype).t()
 
 
 def is_linear(module: nn.Module) -> bool:
@@ -68,17 +103,16 @@ def is_linear(module: nn.Module) -> bool:
 
 
 class TappedLinear:
-    """The forward of a linear layer whose backward pass adds to the sketch of its weight.
+    """The forward of a linear layer whose backward pass adds to the sketch of its weight."""
 
-    Args:
-        anchor: a tensor that requires a gradient. It makes autograd visit the layer.
-    """
-
-    def __init__(self, module: nn.Module, tap: Tap, anchor: torch.Tensor) -> None:
-        self._module, self._tap, self._anchor = module, tap, anchor
+    def __init__(self, module: nn.Module, tap: Tap, taps: Taps) -> None:
+        self._module = module
+        self._tap = tap
+        self._taps = taps
         # The layout sees a single column as a row, and GPT-2 stores (in, out).
         self._outputs_are_rows = is_conv1d(module) == (tap.spec.shape != (tap.spec.rows, tap.spec.cols))
-        self._of_outputs, self._of_inputs = (tap.left, tap.right) if self._outputs_are_rows else (tap.right, tap.left)
+        self._output_basis = tap.left if self._outputs_are_rows else tap.right
+        self._input_basis = tap.right if self._outputs_are_rows else tap.left
 
     def __call__(self, *args: Any, **kwargs: Any) -> torch.Tensor:
         """The output, shape (..., out), for an input of shape (..., in)."""
@@ -91,42 +125,65 @@ class TappedLinear:
         weight: Any = self._module._parameters["weight"]
         matrix = weight.detach() if is_conv1d(self._module) else weight.detach().t()
         bias = getattr(self._module, "bias", None)
-        projected = project(x.detach(), self._of_inputs)
+        projected = self._project_inputs(x.detach())
 
         def outputs(part: slice) -> torch.Tensor:
             columns = matrix[:, part].to(x.dtype)
-            offset = x.new_zeros(columns.shape[1]) if bias is None else bias[part].to(x.dtype)
-            # The product comes last: a checkpoint that has all it needs stops before the last product of its block.
-            offsets = _Offset.apply(offset, projected, self._anchor, partial(self._add, part))  # type: ignore[no-untyped-call]
-            return torch.addmm(offsets, x, columns)
+            # All is saved before the product: a checkpoint stops as soon as it has recomputed what was saved, and so
+            # skips the last product of its block.
+            stand_in = x.new_empty(()).expand(len(x), columns.shape[1])
+            sink = _Sink.apply(stand_in, projected, self._taps.anchor, partial(self._add, part))  # type: ignore[no-untyped-call]
+            product = torch.mm(x, columns) if bias is None else torch.addmm(bias[part].to(x.dtype), x, columns)
+            return _Fork.apply(product, sink)  # type: ignore[no-untyped-call,no-any-return]
 
         return outputs
 
+    def _project_inputs(self, x: torch.Tensor) -> torch.Tensor:
+        """x B; only its shape if nothing will read it."""
+        if self._taps.will_recompute and self._input_basis is not None:
+            return x.new_empty(len(x), len(self._input_basis), dtype=_projection_dtype(x))
+        return project(x, self._input_basis)
+
     def _add(self, part: slice, delta: torch.Tensor, projected: torch.Tensor) -> None:
-        basis = self._of_outputs
-        sketch = project(delta, None if basis is None else basis[:, part]).t() @ projected
-        place = part if basis is None else slice(None)
+        """Add (delta A)^T (x B), where delta is the gradient of a range of the output's features."""
+        basis = self._output_basis
+        of_outputs = project(delta, None if basis is None else basis[:, part])
+        features = part if basis is None else slice(None)
         if self._outputs_are_rows:
-            self._tap.add(sketch, rows=place)
+            self._taps.products.add(self._tap.spec.name, self._tap.sketch[features], of_outputs, projected)
         else:
-            self._tap.add(sketch.t(), cols=place)
+            self._taps.products.add(self._tap.spec.name, self._tap.sketch[:, features], projected, of_outputs)
+        self._tap.reached = True
 
 
-class _Offset(torch.autograd.Function):
-    """A layer's bias, repeated for each token. Its gradient is that of the layer's output."""
+class _Sink(torch.autograd.Function):
+    """A stand-in for a layer's output that takes no memory. Its gradient goes to `add`, with what was saved."""
 
     @staticmethod
     def forward(
-        ctx: Any, bias: torch.Tensor, projected: torch.Tensor, anchor: torch.Tensor, add: Callable[..., None]
+        ctx: Any, stand_in: torch.Tensor, projected: torch.Tensor, anchor: torch.Tensor, add: Callable[..., None]
     ) -> torch.Tensor:
         ctx.save_for_backward(projected)
         ctx.add = add
-        return bias.expand(len(projected), -1)
+        return stand_in.detach()
 
     @staticmethod
-    def backward(ctx: Any, delta: torch.Tensor) -> tuple[torch.Tensor | None, None, None, None]:
+    def backward(ctx: Any, delta: torch.Tensor) -> tuple[None, None, None, None]:
         ctx.add(delta, *ctx.saved_tensors)
-        return delta.sum(0) if ctx.needs_input_grad[0] else None, None, None, None
+        return None, None, None, None
+
+
+class _Fork(torch.autograd.Function):
+    """A layer's output, unchanged and not copied. Its gradient goes to the layer's `_Sink` too."""
+
+    @staticmethod
+    def forward(ctx: Any, output: torch.Tensor, sink: torch.Tensor) -> torch.Tensor:
+        ctx.mark_dirty(output)  # or the result would be a view, which a model may not change in place
+        return output
+
+    @staticmethod
+    def backward(ctx: Any, delta: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        return delta, delta
 
 
 class _Tapped(torch.autograd.Function):
@@ -144,9 +201,7 @@ class _Tapped(torch.autograd.Function):
 
 
 @contextmanager
-def tapped_parameters(
-    modules: Sequence[nn.Module], taps: Mapping[nn.Parameter, Tap], anchor: torch.Tensor
-) -> Iterator[None]:
+def tapped_parameters(modules: Sequence[nn.Module], taps: Taps) -> Iterator[None]:
     """During the block, whoever reads a trained parameter of these modules gets values whose gradient is sketched.
 
     The other parameters are detached. Autograd would save the parameter itself, which a weight store empties.
@@ -164,9 +219,18 @@ def tapped_parameters(
         for module, name, parameter in places:
             values = parameter.detach()
             if parameter in taps:
-                values = _Tapped.apply(values, anchor, taps[parameter])  # type: ignore[no-untyped-call]
+                values = _Tapped.apply(values, taps.anchor, taps[parameter])  # type: ignore[no-untyped-call]
             module.__dict__[name] = values  # an attribute of the instance hides the parameter of that name
         yield
     finally:
         for module, name, _ in places:
             module.__dict__.pop(name, None)
+
+
+def _basis(signs: torch.Tensor, rank: int, length: int) -> Basis:
+    return signs.view(rank, -1)[:, :length] if signs.numel() else None
+
+
+def _projection_dtype(values: torch.Tensor) -> torch.dtype:
+    """A sum of thousands of terms may be beyond the range of float16."""
+    return torch.float32 if values.dtype == torch.float16 else values.dtype

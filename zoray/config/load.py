@@ -78,7 +78,7 @@ def with_memory(config: RunConfig, text: str) -> RunConfig:
 
 
 def dump(config: RunConfig) -> str:
-    """The configuration as YAML, with every key. `load` reads it back to an equal configuration."""
+    """The configuration as YAML, with every key that is settled. `load` reads it back to an equal configuration."""
     return dump_yaml(config.model_dump(mode="json"))
 
 
@@ -102,7 +102,8 @@ def _keep_spellings(error: ValidationError, document: Document) -> bool:
         if type(details["input"]) in (int, float) or (type(details["input"]) is bool and "label_words" in keys):
             section: Any = document.data
             for key in keys:
-                parent, index = section, int(key) if isinstance(section, list) else key
+                parent = section
+                index = int(key) if isinstance(section, list) else key
                 section = parent[index]
             parent[index] = document.spellings.pop(keys)
             kept = True

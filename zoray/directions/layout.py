@@ -68,6 +68,12 @@ class Layout:
         return sum(spec.numel for spec in self.specs)
 
     @property
+    def main_dtype(self) -> torch.dtype:
+        """The dtype of the largest parameter."""
+        dtype: torch.dtype = getattr(torch, max(self.specs, key=lambda spec: spec.numel).dtype)
+        return dtype
+
+    @property
     def identity(self) -> str:
         """Digest (hex) of the layout. Replicas can share a ledger only if theirs are equal."""
         description = json.dumps([asdict(spec) for spec in self.specs], sort_keys=True)
@@ -108,6 +114,11 @@ def make_layout(parameters: Mapping[str, torch.Tensor]) -> Layout:
     return Layout(tuple(specs), offset)
 
 
+def shape_of(tensor: torch.Tensor) -> tuple[int, ...]:
+    """The shape of a parameter. One that ZeRO-3 has partitioned is empty, and has its shape as `ds_shape`."""
+    return tuple(getattr(tensor, "ds_shape", tensor.shape))
+
+
 def matrix_view(shape: tuple[int, ...]) -> tuple[int, int]:
     """Group the dimensions into two, as equal as possible: (2, 3, 4) -> (6, 4), (5,) -> (1, 5)."""
     splits = [(math.prod(shape[:i]), math.prod(shape[i:])) for i in range(len(shape) + 1)]
@@ -117,8 +128,3 @@ def matrix_view(shape: tuple[int, ...]) -> tuple[int, int]:
 def _aligned_bytes(bits: int) -> int:
     """Bytes that hold so many bits, rounded up to whole blocks."""
     return -(-bits // (8 * BLOCK_BYTES)) * BLOCK_BYTES
-
-
-def shape_of(tensor: torch.Tensor) -> tuple[int, ...]:
-    """The shape of a parameter. One that ZeRO-3 has partitioned is empty, and has its shape as `ds_shape`."""
-    return tuple(getattr(tensor, "ds_shape", tensor.shape))

@@ -23,6 +23,7 @@ from zoray.directions.layout import BLOCK_BYTES, Layout, ParamSpec
 Bytes = npt.NDArray[np.uint8]
 Signs = npt.NDArray[np.int8]
 Bases = tuple[Signs | None, Signs | None]
+PackedBases = tuple[Bytes, Bytes]
 Address = tuple[int, int]
 """(step, index) of a direction."""
 
@@ -49,6 +50,11 @@ def unpack_signs(packed: Bytes, count: int) -> npt.NDArray[np.int8]:
     return signs
 
 
+def vector_bytes(rank: int, length: int) -> int:
+    """Bytes of each vector of a basis: whole 64-bit words. A basis of full rank is the identity, and has none."""
+    return 0 if rank == length else 8 * -(-length // 64)
+
+
 class Directions:
     """The directions of one run.
 
@@ -60,7 +66,7 @@ class Directions:
     def __init__(self, layout: Layout, run_seed: int) -> None:
         self.layout = layout
         self.run_seed = run_seed
-        self._bases: dict[tuple[str, tuple[int, int]], tuple[int, Bases]] = {}
+        self._newest_bases: dict[tuple[str, tuple[int, int]], tuple[int, PackedBases]] = {}
 
     def read(self, addresses: Sequence[Address], start: int, stop: int) -> Bytes:
         """Bytes [start, stop) of several directions, shape (len(addresses), stop - start)."""
@@ -68,20 +74,26 @@ class Directions:
         return np.stack(rows) if rows else np.zeros((0, stop - start), np.uint8)
 
     def bases(self, step: int, spec: ParamSpec, ranks: tuple[int, int]) -> Bases:
-        """A^T (ranks[0], rows) and B^T (ranks[1], cols) of a parameter in a step.
+        """A^T (ranks[0], rows) and B^T (ranks[1], cols) of a parameter in a step; None stands for the identity."""
+        left, right = self.packed_bases(step, spec, ranks)
+        return (
+            unpack_signs(left, spec.rows) if left.size else None,
+            unpack_signs(right, spec.cols) if right.size else None,
+        )
 
-        None stands for the identity, which is the basis of a side whose rank is its length. The newest bases of
-        each parameter are kept, because all passes of a step and its update need them. They must not be written to.
+    def packed_bases(self, step: int, spec: ParamSpec, ranks: tuple[int, int]) -> PackedBases:
+        """The bits of `bases`, shape (rank, `vector_bytes`) each. They must not be written to.
+
+        The newest bases of each parameter are kept, because all passes of a step and its update need them.
         """
 
-        def basis(side: int, length: int) -> Signs | None:
-            if ranks[side] == length:
-                return None
-            words = -(-length // 64)
-            packed = _random_bytes(self.run_seed, (0, 1 + spec.offset, side, step), ranks[side] * words)
-            return unpack_signs(packed.reshape(ranks[side], -1), length)
+        def basis(side: int, length: int) -> Bytes:
+            rank = ranks[side]
+            size = vector_bytes(rank, length)
+            return _random_bytes(self.run_seed, (0, 1 + spec.offset, side, step), rank * size // 8).reshape(rank, size)
 
-        kept = self._bases.get((spec.name, ranks))
-        if kept is None or kept[0] != step:
-            kept = self._bases[spec.name, ranks] = step, (basis(0, spec.rows), basis(1, spec.cols))
-        return kept[1]
+        newest = self._newest_bases.get((spec.name, ranks))
+        if newest is None or newest[0] != step:
+            newest = step, (basis(0, spec.rows), basis(1, spec.cols))
+            self._newest_bases[spec.name, ranks] = newest
+        return newest[1]

@@ -17,7 +17,7 @@ from torch.nn import functional
 from zoray.directions.layout import ParamSpec, shape_of
 from zoray.errors import ConfigError
 from zoray.ledger.commits import BYTES_PER_SKETCH, MAX_SKETCH, Ranks
-from zoray.memory.base import Memory
+from zoray.memory.base import WeightStore
 from zoray.memory.partitioned import own_part
 
 if TYPE_CHECKING:
@@ -32,8 +32,11 @@ _USUAL_MAGNITUDE = 0.02
 _LORA_A_FACTOR = 10.0
 """A acts through B, which starts at 0 and stays small. So it needs longer steps than its own size suggests."""
 
-_SAMPLED_FROM, _STRIDE = 1 << 18, 61
-"""Of a parameter with so many weights, every 61st gives the magnitude."""
+_SAMPLED_FROM = 1 << 18
+"""Of a parameter with so many weights, a sample gives the magnitude."""
+
+_STRIDE = 61
+"""Of that sample. A prime, so that it visits all columns."""
 
 
 def plan_sketches(
@@ -112,7 +115,7 @@ def _adapted_weight(adapted: Any, dtype: torch.dtype) -> torch.Tensor:
         return torch.sub(layer(units), layer(torch.zeros_like(units)))
 
 
-def _magnitude(memory: Memory, tensor: torch.Tensor) -> float:
+def _magnitude(memory: WeightStore, tensor: torch.Tensor) -> float:
     """Mean absolute value. It is added up in integers, so it does not depend on how the tensor is sharded."""
     count = math.prod(shape_of(tensor))
     stride = _STRIDE if count >= _SAMPLED_FROM else 1

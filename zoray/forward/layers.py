@@ -41,7 +41,10 @@ class Layer:
     by_row = True
 
     def __init__(self, slots: Slots, module: nn.Module, name: str, specs: Specs) -> None:
-        self.slots, self.module, self.name, self.specs = slots, module, name, specs
+        self.slots = slots
+        self.module = module
+        self.name = name
+        self.specs = specs
         self.rows: RowsInFront = ()
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
@@ -61,11 +64,11 @@ class Layer:
         for place, has_rows in zip(places, self.rows, strict=False):
             size = len(leaves[place])
             if size % self.slots.count if has_rows else size != 1:
-                raise RowsUnclear(f"{self.name} is called otherwise than with the first batch")
+                raise RowsUnclear(f"{self.name} is called differently than on the first batch")
             if not has_rows:
                 leaves[place] = leaves[place].expand(self.slots.rows, *leaves[place].shape[1:])
         if len(places) != len(self.rows):
-            raise RowsUnclear(f"{self.name} is called otherwise than with the first batch")
+            raise RowsUnclear(f"{self.name} is called differently than on the first batch")
         return tree_unflatten(leaves, structure)  # type: ignore[no-any-return]
 
 
@@ -78,14 +81,15 @@ class LinearLayer(Layer):
         matrix, base, a, b = self._parts(x.dtype)
         if torch.compiler.is_compiling():
             return self._fused(x, matrix, base, a, b)
-        flat, width = x.reshape(-1, len(matrix)), matrix.shape[1]
+        flat = x.reshape(-1, len(matrix))
+        width = matrix.shape[1]
         if a is None:
             out = torch.mm(flat, matrix)
             if base is not None:
                 out.view(len(base), -1, width).add_(base[:, None])
         else:
             rows = flat.view(self.slots.count, -1, len(matrix))
-            # b in front: on processors, rows @ b takes ten times as long.
+            # x.b of each token, with b in front: on CPUs, rows @ b takes ten times as long.
             along = torch.bmm(b[:, None], rows.transpose(1, 2)).transpose(1, 2)
             out = along * a[:, None] if base is None else torch.addcmul(base[:, None], along, a[:, None])
             # The product with W is accumulated onto the correction, so perturbing costs no extra pass.
@@ -111,12 +115,12 @@ class LinearLayer(Layer):
         """
         matrix, base, a, b = self._parts(x.dtype)
         slot = row // (self.slots.rows // self.slots.count)
-        own = functional.one_hot(slot, self.slots.count).to(x.dtype)
-        along = None if a is None else (x @ b.t()).mul_(own)
+        in_slot = functional.one_hot(slot, self.slots.count).to(x.dtype)
+        along = None if a is None else (x @ b.t()).mul_(in_slot)
 
         def outputs(part: slice) -> torch.Tensor:
             out = x.new_zeros(1, 1) if base is None else base[:, part]
-            out = out.expand(len(x), -1) if len(out) == 1 else own @ out
+            out = out.expand(len(x), -1) if len(out) == 1 else in_slot @ out
             if along is not None:
                 out = torch.addmm(out, along, a[:, part])
             return torch.addmm(out, x, matrix[:, part].to(x.dtype))
@@ -125,8 +129,10 @@ class LinearLayer(Layer):
 
     def _parts(self, dtype: torch.dtype) -> tuple[torch.Tensor, Any, Any, Any]:
         """The matrix (in, out), and if there are any: the bias of each slot or of all, and the directions' factors."""
-        weight, bias = self.module.get_parameter("weight"), self.module._parameters.get("bias")
-        transposed, specs = is_conv1d(self.module), self.to_perturb()
+        weight = self.module.get_parameter("weight")
+        bias = self.module._parameters.get("bias")
+        transposed = is_conv1d(self.module)
+        specs = self.to_perturb()
         matrix = weight.detach() if transposed else weight.detach().t()
         base = None if bias is None else self.slots.vectors(bias, specs.get(bias)).to(dtype)
         if weight not in specs:
@@ -149,7 +155,8 @@ class CopiedModule(Layer):
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """The output, of whatever structure."""
-        specs, dtype = self.to_perturb(), next(iter(self.specs)).dtype
+        specs = self.to_perturb()
+        dtype = next(iter(self.specs)).dtype
         wide = torch.float32 if self._in_float32 else dtype
         own: dict[nn.Parameter, ParamSpec | None] = dict.fromkeys(self.module.parameters()) if self._in_float32 else {}
         with gathered(specs), self.slots.applied({**own, **specs}, wide):
@@ -198,7 +205,8 @@ class NormLayer(CopiedModule):
         if self.slots.count == 1:
             return super().__call__(*args, **kwargs)  # type: ignore[no-any-return]
         (x,), _ = self.with_rows((*args, *kwargs.values()), {})
-        specs, module = self.to_perturb(), self.module
+        specs = self.to_perturb()
+        module = self.module
         rows = x.reshape(self.slots.count, -1, x.shape[-1]).float()
         values = {
             name: self.slots.vectors(parameter, specs.get(parameter))[:, None]
@@ -224,12 +232,12 @@ def make_layer(slots: Slots, module: nn.Module, name: str, specs: Specs) -> Laye
     own = {name: parameter for name, parameter in module._parameters.items() if parameter is not None}
     if "forward" in module.__dict__ or not specs.keys() <= set(own.values()) or [*module.children()]:
         return CopiedModule(slots, module, name, specs)
-    weight, forward = own.get("weight"), type(module).forward
+    weight = own.get("weight")
     factored = weight is None or weight not in specs or specs[weight].factored or 1 in specs[weight].shape
     if isinstance(module, nn.Embedding):
         if factored and module.max_norm is None:
             return EmbeddingLayer(slots, module, name, specs)
-    elif forward is nn.Linear.forward or is_conv1d(module):
+    elif type(module).forward is nn.Linear.forward or is_conv1d(module):
         if factored:
             return LinearLayer(slots, module, name, specs)
     elif len({shape_of(parameter) for parameter in own.values()}) == 1 and all(len(shape_of(p)) == 1 for p in specs):
@@ -239,7 +247,8 @@ def make_layer(slots: Slots, module: nn.Module, name: str, specs: Specs) -> Laye
 
 def with_values(module: nn.Module) -> Callable[..., Any]:
     """The module's own code, as a function of the values of its parameters and of its arguments."""
-    twin, forward = copy.copy(module), type(module).forward
+    twin = copy.copy(module)
+    forward = type(module).forward
     twin.__dict__["_parameters"] = {}
 
     def run(values: Mapping[str, torch.Tensor], *args: Any, **kwargs: Any) -> Any:

@@ -23,9 +23,7 @@ class PerturbedModel:
     """A model and the layers that compute its perturbed output.
 
     Args:
-        model: the model.
-        directions: the run's directions.
-        indirect: see `zoray.forward.proof`.
+        indirect: see `zoray.forward.self_check.indirect_uses`.
 
     Attributes:
         slots: what a pass adds to the weights.
@@ -37,8 +35,11 @@ class PerturbedModel:
     def __init__(self, model: nn.Module, directions: Directions, indirect: IndirectUses | None = None) -> None:
         # torch's fused attention reads weights without calling the modules that own them.
         torch.backends.mha.set_fastpath_enabled(False)
-        named, indirect = dict(model.named_parameters()), indirect or {}
-        self.model, self.slots = model, Slots(directions)
+        named = dict(model.named_parameters())
+        indirect = indirect or {}
+        self.model = model
+        self.directions = directions
+        self.slots = Slots(directions)
         self.specs = {named[spec.name]: spec for spec in directions.layout.specs}
         self._used_by_loss = {parameter: self.specs[parameter] for parameter in indirect.get(None, ())}
         self.layers: dict[nn.Module, Layer] = {}
@@ -51,7 +52,7 @@ class PerturbedModel:
 
     @property
     def shared_by_rows(self) -> str | None:
-        """What can have only one value for all rows of a pass, for the user; None if nothing does."""
+        """Why all rows of a forward must be at one point, for the user; None if they need not."""
         if self._used_by_loss:
             return "the loss uses weights of the model itself"
         for layer in self.layers.values():

@@ -7,11 +7,12 @@ from collections.abc import Callable, Sequence
 import torch
 
 from zoray.errors import ModelError
-from zoray.forward.compiled import of_few_widths
-from zoray.forward.loss import Batch, RowLosses, count_rows, joined, parted
+from zoray.forward.batch import Batch, batch_device, count_rows, join_batches, pad_to_bucket, split_batch
+from zoray.forward.frozen_blocks import Forward, deduplicating_forwards
+from zoray.forward.loss import RowLosses
 from zoray.forward.objective import Objective
 from zoray.forward.perturbed_model import PerturbedModel, replaced_forwards
-from zoray.forward.rows import Forward, RowsUnclear, deduplicating_forwards
+from zoray.forward.rows import RowsUnclear
 from zoray.forward.slots import Point
 from zoray.memory.partitioned import is_partitioned
 from zoray.methods.step import MeanLoss
@@ -25,16 +26,19 @@ class Prober:
 
     Attributes:
         run: the model's losses on a batch.
-        objective: what passes minimise and evaluations measure.
-        together: run all points in one forward.
-        pads: rows of unequal width can be padded. It would change a loss of the user's, and inputs without a mask.
+        objective: what passes minimize and evaluations measure.
+        by_row: run all points in one forward.
+        can_pad: rows of unequal width can be padded. That would change a user's loss, and inputs without a mask.
         shared_blocks: blocks that run before any trained layer, once for all points that share a batch.
         before_passes: called once, before the first pass, with its number of points.
     """
 
     def __init__(self, model: PerturbedModel, losses: Losses) -> None:
-        self.model, self.objective, self.together = model, Objective(), False
-        self.run, self.pads = losses, True
+        self.model = model
+        self.run = losses
+        self.objective = Objective()
+        self.by_row = False
+        self.can_pad = True
         self.shared_blocks: list[torch.nn.Module] = []
         self.before_passes: Callable[[int], None] | None = None
         settings = getattr(model.model, "config", None)
@@ -42,18 +46,19 @@ class Prober:
         self._longest = getattr(settings, "max_position_embeddings", None)
 
     def losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
-        """What is minimised, at each point on its own batch.
+        """What is minimized, at each point on its own batch.
 
         Batches that do not fit into one forward, unlike the first one, take one each. Nothing of that is remembered: a
         loss must not depend on the passes before it.
         """
-        if (prepare := self.before_passes) is not None:
+        prepare = self.before_passes
+        if prepare is not None:
             self.before_passes = None
             prepare(len(points))
         if self.model.compiled and len(points) == 1:  # a single point is never compiled, and rounds otherwise
             return self.losses([*points] * 2, [*batches] * 2, epsilon)[:1]
         shapes = [{name: tensor.shape[1:] for name, tensor in batch.items()} for batch in batches]
-        if self.together and len(points) > 1 and (self.pads or all(each == shapes[0] for each in shapes)):
+        if self.by_row and len(points) > 1 and (self.can_pad or all(shape == shapes[0] for shape in shapes)):
             try:
                 return self.joined_losses(points, batches, epsilon)
             except RowsUnclear as fault:
@@ -70,18 +75,17 @@ class Prober:
         Args:
             sizes: how many of the rows are at each point.
         """
-        rows, device = sum(sizes), next(iter(batch.values())).device
         uneven = len(set(sizes)) > 1
         if uneven:
             points = [point for point, size in zip(points, sizes, strict=True) for _ in range(size)]
         with (
             torch.no_grad(),
-            self.model.perturbed(points, epsilon, rows, device, compiled=not uneven),
+            self.model.perturbed(points, epsilon, sum(sizes), batch_device(batch), compiled=not uneven),
         ):
-            found = self.objective.forward(self.model.model, batch, lambda: self.run(batch))
+            losses = self.objective.forward(self.model.model, batch, lambda: self.run(batch))
         if uneven:  # this number of slots is rarely needed again
             self.model.slots.free()
-        return found.split(sizes)
+        return losses.split(sizes)
 
     def evaluate(self, batch: Batch) -> RowLosses:
         """The losses at theta, with what else the objective measures."""
@@ -90,19 +94,21 @@ class Prober:
 
     def joined_losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
         """The same as `losses`, always in one forward."""
-        batch, sizes = joined(batches, self._padding), [count_rows(batch) for batch in batches]
+        sizes = [count_rows(batch) for batch in batches]
+        batch = join_batches(batches, self._padding)
         if self.model.compiled:
-            batch = of_few_widths(batch, self._padding, self._longest)
+            batch = pad_to_bucket(batch, self._padding, self._longest)
         with replaced_forwards(self._shared_forwards(batches, sizes)):
-            found = self.forward(points, batch, sizes, epsilon)
-        minimised = [self.objective.minimised(*each) for each in zip(found, parted(batch, sizes), strict=True)]
-        return [MeanLoss(each.mean(), each.noise()) for each in minimised]
+            losses = self.forward(points, batch, sizes, epsilon)
+        costs = map(self.objective.minimised, losses, split_batch(batch, sizes))
+        return [MeanLoss(cost.mean(), cost.noise()) for cost in costs]
 
     def _shared_forwards(self, batches: Sequence[Batch], sizes: Sequence[int]) -> dict[torch.nn.Module, Forward]:
         """Forwards with which the frozen blocks read each batch once. Empty for compiled models."""
         if self.model.compiled or not self.shared_blocks:
             return {}
-        starts, sources = dict[int, int](), list[int]()
+        starts: dict[int, int] = {}
+        sources: list[int] = []
         for batch, size in zip(batches, sizes, strict=True):
             start = starts.setdefault(id(batch), len(sources))
             sources += range(start, start + size)

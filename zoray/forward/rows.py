@@ -1,32 +1,34 @@
 """Where the rows of the batch are in the tensors that a module is given.
 
-In a forward of several signs, a module must know which part of a tensor has which sign. Sizes do
-not tell: 8 positions look like 8 rows. Two forwards with different numbers of rows do. A tensor
-that grows with them has them in front. One that keeps its shape, with a leading 1, is shared by all
-rows. Anything else rules out several signs in one forward.
+In a forward of several points, a module must know which part of a tensor belongs to which point. Sizes do not tell: 8
+positions look like 8 rows. Two forwards with different numbers of rows do. A tensor that grows with them has them in
+front. One that keeps its shape, with a leading 1, is shared by all rows. Anything else rules out a shared forward.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from itertools import zip_longest
 from typing import Any
 
 import torch
 from torch import nn
-from torch.utils._pytree import tree_leaves, tree_map_only
+from torch.utils._pytree import tree_leaves
 
 from zoray.errors import ModelError
+from zoray.memory.blocks import transformer_blocks  # moved
 
-FEW, MORE = 2, 3
-"""Rows of the two forwards."""
+blocks_of = transformer_blocks  # moved
+
+FEW = 2
+"""Rows of the first of the two forwards."""
+
+MORE = 3
+"""Rows of the second."""
 
 Call = tuple[str, list[torch.Size]]
 """The name of a module that was called, and the shapes of the tensors it was given."""
-
-Forward = Callable[..., Any]
 
 RowsInFront = tuple[bool, ...]
 """For each tensor that a module is given: whether it has the rows in front, or they share it."""
@@ -57,44 +59,14 @@ def find_rows(few: Sequence[Call], more: Sequence[Call]) -> dict[str, RowsInFron
     Raises:
         RowsUnclear: a tensor is of neither kind, or a module is not always given the same kinds.
     """
-    found: dict[str, RowsInFront] = {}
+    by_module: dict[str, RowsInFront] = {}
     for (name, shapes), (other, others) in zip_longest(few, more, fillvalue=("", [])):
         if name != other or len(shapes) != len(others):
             raise RowsUnclear("which modules are called, and with what, depends on the rows")
         rows = tuple(_has_rows(name, *pair) for pair in zip(shapes, others, strict=True))
-        if found.setdefault(name, rows) != rows:
+        if by_module.setdefault(name, rows) != rows:
             raise RowsUnclear(f"{name} is called with the rows and without")
-    return found
-
-
-def blocks_of(model: nn.Module) -> list[nn.Module]:
-    """The transformer blocks of a model."""
-    from transformers.modeling_layers import GradientCheckpointingLayer
-
-    return [each for each in model.modules() if isinstance(each, GradientCheckpointingLayer)]
-
-
-def deduplicating_forwards(blocks: Sequence[nn.Module], sources: torch.Tensor) -> dict[nn.Module, Forward]:
-    """A forward for each block that computes only the distinct rows, and copies the outputs to their repeats.
-
-    Args:
-        blocks: `find_rows` must have accepted their calls.
-        sources: for each row, the index of the first row with the same inputs.
-    """
-    distinct, copies = torch.unique(sources, return_inverse=True)
-
-    def select(index: torch.Tensor, rows: int, tensor: torch.Tensor) -> torch.Tensor:
-        if len(tensor) % rows == 0:
-            return torch.unflatten(tensor, 0, (rows, -1))[index].flatten(0, 1)
-        if len(tensor) > 1:
-            raise RowsUnclear(f"a frozen block has a tensor of shape {tuple(tensor.shape)} for {rows} rows")
-        return tensor
-
-    def run(forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
-        args, kwargs = tree_map_only(torch.Tensor, partial(select, distinct, len(copies)), (args, kwargs))
-        return tree_map_only(torch.Tensor, partial(select, copies, len(distinct)), forward(*args, **kwargs))
-
-    return {block: partial(run, block.forward) for block in blocks if len(distinct) < len(copies)}
+    return by_module
 
 
 def _has_rows(name: str, few: torch.Size, more: torch.Size) -> bool:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from typing import NamedTuple
 
 import torch
 from torch import nn
@@ -17,6 +18,20 @@ from zoray.forward.rows import RowsUnclear
 
 Point = tuple[Address, int]
 """The weights theta + sign * epsilon * z: the address of the direction z, and the sign, which may be 0."""
+
+
+class _Buffers(NamedTuple):
+    """The memory of a number of slots.
+
+    Attributes:
+        signs: of each slot's whole direction, int8 (count, 8 * bytes of a direction).
+        steps: sign * epsilon of each slot, (count, 1).
+        factors: views of `signs`, by their first byte.
+    """
+
+    signs: torch.Tensor
+    steps: torch.Tensor
+    factors: dict[int, torch.Tensor]
 
 
 class Slots:
@@ -33,10 +48,10 @@ class Slots:
 
     def __init__(self, directions: Directions) -> None:
         self._directions = directions
-        largest = max(directions.layout.specs, key=lambda spec: spec.numel)
-        self._dtype: torch.dtype = getattr(torch, largest.dtype)
-        self._memory: dict[tuple[int, torch.device], tuple[torch.Tensor, torch.Tensor, dict[int, torch.Tensor]]] = {}
-        self.count = self.rows = 0
+        self._dtype = directions.layout.main_dtype
+        self._buffers: dict[tuple[int, torch.device], _Buffers] = {}
+        self.count = 0
+        self.rows = 0
         self.applied_to: set[nn.Parameter] = set()
 
     def write(self, points: Sequence[Point], epsilon: float, rows: int, device: torch.device) -> None:
@@ -47,24 +62,29 @@ class Slots:
             rows: rows of the pass, a multiple of the number of points.
             device: where the model computes.
         """
-        self.count, self.rows, key = len(points), rows, (len(points), device)
-        if key not in self._memory:
-            signs = torch.empty(self.count, 8 * self._directions.layout.total_bytes, dtype=torch.int8, device=device)
+        self.count = len(points)
+        self.rows = rows
+        size = self._directions.layout.total_bytes
+        if (self.count, device) not in self._buffers:
+            signs = torch.empty(self.count, 8 * size, dtype=torch.int8, device=device)
             steps = torch.empty(self.count, 1, dtype=self._dtype, device=device)
-            self._memory[key] = signs, steps, self._parts_of(signs)
-        whole, self._steps, self._parts = self._memory[key]
+            self._buffers[self.count, device] = _Buffers(signs, steps, self._factor_views(signs))
+        buffers = self._buffers[self.count, device]
+        self._steps = buffers.steps
+        self._factors = buffers.factors
         addresses = list(dict.fromkeys(address for address, _ in points))
-        packed = torch.from_numpy(self._directions.read(addresses, 0, self._directions.layout.total_bytes)).to(device)
+        packed = torch.from_numpy(self._directions.read(addresses, 0, size)).to(device)
         bits = packed[:, :, None].bitwise_right_shift(torch.arange(8, dtype=torch.uint8, device=device)).bitwise_and_(1)
         signs = bits.view(torch.int8).mul_(-2).add_(1).view(len(addresses), -1)
-        own = torch.tensor([addresses.index(address) for address, _ in points], device=device)
-        torch.index_select(signs, 0, own, out=whole)
+        direction_of_slot = torch.tensor([addresses.index(address) for address, _ in points], device=device)
+        torch.index_select(signs, 0, direction_of_slot, out=buffers.signs)
         self._steps.copy_(torch.tensor([[sign * epsilon] for _, sign in points]))
 
     def free(self) -> None:
         """Free the memory of all slots, after passes of a size that does not come again."""
-        self._memory.clear()
-        self._steps, self._parts = torch.empty(0), {}
+        self._buffers.clear()
+        self._steps = torch.empty(0)
+        self._factors = {}
 
     def factors(self, spec: ParamSpec) -> tuple[torch.Tensor, torch.Tensor]:
         """The factors a (count, rows) and b (count, cols) of what is added to a matrix: sign * epsilon * z = a b^T.
@@ -72,29 +92,29 @@ class Slots:
         The direction of a single row or column has a sign for each element.
         """
         if not spec.factored:
-            signs = self._parts[spec.offset]
+            signs = self._factors[spec.offset]
             return (signs * self._steps, torch.ones_like(self._steps)) if spec.shape[-1] == 1 else (self._steps, signs)
-        a, b = self._parts[spec.offset], self._parts[spec.offset + spec.row_bytes]
-        return a * self._steps, b
+        return self._factors[spec.offset] * self._steps, self._factors[spec.offset + spec.row_bytes]
 
     def vectors(self, vector: torch.Tensor, spec: ParamSpec | None) -> torch.Tensor:
         """A vector at each of the points, float32 (count, n); (1, n) if it is not trained."""
         exact = vector.detach().float().view(1, -1)
         if spec is None:
             return exact
-        return exact + self._parts[spec.offset] * self._steps
+        return exact + self._factors[spec.offset] * self._steps
 
-    def _parts_of(self, signs: torch.Tensor) -> dict[int, torch.Tensor]:
+    def _factor_views(self, signs: torch.Tensor) -> dict[int, torch.Tensor]:
         """The signs of each factor, int8 (count, length), by its first byte.
 
-        The compiler sees only these views, and not where they begin. So equal layers share their kernels.
+        The compiler sees only these views, and not where they begin. With offsets, each layer would compile its own
+        kernels.
         """
-        parts = {}
+        views = {}
         for spec in self._directions.layout.specs:
             # If a direction is not factored, `row_bytes` is 0: both places are equal, and the entry with `cols` stays.
             for first, length in ((spec.offset, spec.rows), (spec.offset + spec.row_bytes, spec.cols)):
-                parts[first] = signs[:, 8 * first : 8 * first + length]
-        return parts
+                views[first] = signs[:, 8 * first : 8 * first + length]
+        return views
 
     @contextmanager
     def applied(

@@ -1,22 +1,20 @@
-"""The trained weights that one process holds, and what to tell the user when memory runs out."""
+"""The interface of a weight store, and the default one, which has all weights on the device."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import TypeVar
 
-import psutil
 import torch
 from torch import nn
 
+from zoray.devices import out_of_memory as out_of_memory  # moved
 from zoray.directions.layout import ParamSpec, trainable_parameters
 from zoray.directions.random_signs import Directions
-from zoray.errors import ResourceError
 from zoray.ledger.commits import Commit
 from zoray.memory.partitioned import own_part
-from zoray.schema import RunConfig
+from zoray.memory.shortage import shortage_error  # moved
 from zoray.update.apply import apply_commits
 from zoray.update.digest import tensor_digest
 from zoray.update.reference import Shard
@@ -27,11 +25,13 @@ Reader = Callable[[ParamSpec, int, int], torch.Tensor]
 ELSEWHERE = "another of the replica's processes failed at it"
 """The error of a process that had none of its own."""
 
-_GIB = 2**30
+ALIGNMENT = 64
+"""Bytes. torch's own allocations begin at a multiple of this."""
+
 _T = TypeVar("_T")
 
 
-class Memory:
+class WeightStore:
     """The trained weights of one replica, as far as this process holds them.
 
     Args:
@@ -64,7 +64,7 @@ class Memory:
         """Forwards of the model must run in this context.
 
         Args:
-            first: these are the model's first forwards. A memory may learn from them which parameters modules use.
+            first: these are the model's first forwards. A store may learn from them which parameters modules use.
         """
         return nullcontext()
 
@@ -104,19 +104,15 @@ class Memory:
         """
         fault: Exception | None = None
         try:
-            done = work()
+            result = work()
         except Exception as error:
             fault = error
         if self.total(int(fault is not None)):
             raise fault or OSError(ELSEWHERE)
-        return done
+        return result
 
 
-ALIGNMENT = 64
-"""Bytes. Torch begins all memory of its own at a multiple of this."""
-
-
-class Resident(Memory):
+class Resident(WeightStore):
     """All weights in one process, on whatever device the model is on.
 
     Args:
@@ -137,39 +133,5 @@ def _aligned(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.contiguous()
 
 
-def out_of_memory(error: BaseException) -> bool:
-    """Whether an error is an allocator's; on processors torch has no class of its own for it."""
-    if isinstance(error, MemoryError | torch.OutOfMemoryError):
-        return True
-    return isinstance(error, RuntimeError) and "can't allocate memory" in str(error)
-
-
-def explain(error: BaseException, config: RunConfig, who: str, loading: bool = False) -> ResourceError:
-    """What to tell the user of an `out_of_memory` error.
-
-    Args:
-        who: which process of which replica, doing what.
-        loading: the model was being loaded, so activations are not the cause.
-    """
-    process = psutil.Process().memory_info().rss / _GIB
-    host = psutil.virtual_memory()
-    have = [f"it takes {process:.2f} GiB of the machine's {host.total / _GIB:.1f} ({host.available / _GIB:.1f} free)"]
-    if config.gpus_per_replica > 0 and torch.cuda.is_available():
-        free, total = torch.cuda.mem_get_info()
-        own = torch.cuda.memory_reserved()
-        have.append(f"{own / _GIB:.2f} GiB of the accelerator's {total / _GIB:.1f} ({free / _GIB:.1f} free)")
-    sizes = config.estimator_rule.pass_sizes
-    key = next((key for key, size in sizes.items() if size > 1), list(sizes)[-1])
-    smaller = [] if loading else [f"a smaller {key} in a new run"]
-    smaller += ["fewer replicas on a machine", "another `memory`"]
-    return ResourceError(
-        f"There is not enough memory for {who}: {_asked(error)}; {' and '.join(have)}.",
-        where="memory",
-        advice=f"use {', or '.join(smaller)}; `zoray plan` names changes that fit",
-    )
-
-
-def _asked(error: BaseException) -> str:
-    text = (str(error).strip() or type(error).__name__).splitlines()[0]
-    found = re.search(r"tried to allocate (\d+) bytes", text)
-    return f"{int(found[1]) / _GIB:.2f} GiB more were asked for" if found else text
+Memory = WeightStore  # moved
+explain = shortage_error  # moved

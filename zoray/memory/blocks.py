@@ -14,3 +14,10 @@ def listed_modules(module: nn.Module) -> Iterator[nn.Module]:
             yield child
         else:
             yield from listed_modules(child)
+
+
+def transformer_blocks(model: nn.Module) -> list[nn.Module]:
+    """The modules that `transformers` marks as a model's blocks."""
+    from transformers.modeling_layers import GradientCheckpointingLayer
+
+    return [module for module in model.modules() if isinstance(module, GradientCheckpointingLayer)]

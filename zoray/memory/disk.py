@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import mmap
 import os
 import resource
@@ -36,10 +37,10 @@ def loading_to_disk(folder: str) -> Iterator[None]:
         ConfigError: there can be no file.
         ResourceError: the disk is full.
     """
-    place = Path(folder).expanduser()
+    path = Path(folder).expanduser()
     try:
-        place.mkdir(parents=True, exist_ok=True)
-        file = tempfile.TemporaryFile(dir=place, buffering=0)  # noqa: SIM115 (closed below)
+        path.mkdir(parents=True, exist_ok=True)
+        file = tempfile.TemporaryFile(dir=path, buffering=0)  # noqa: SIM115 (closed below)
     except OSError as error:
         raise ConfigError(
             f"Weights cannot be kept there: {error}.",
@@ -47,8 +48,8 @@ def loading_to_disk(folder: str) -> Iterator[None]:
             advice="name a folder on a fast disk that every machine has and that replicas can write to",
         ) from error
     # Every parameter keeps a file descriptor, and often no more than 1,024 are allowed at first.
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     # Otherwise transformers reads ahead in threads, faster than a disk is written.
     os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"
     with file:
@@ -63,15 +64,16 @@ class _ToDisk:
     """Called when a module is given a parameter."""
 
     def __init__(self, file: int) -> None:
-        self._file, self._end = file, 0
+        self._file = file
+        self._end = 0
 
     def __call__(self, module: nn.Module, name: str, parameter: nn.Parameter) -> None:
         if parameter.device.type != "cpu" or not parameter.numel() or is_on_disk(parameter):
             return
         parameter.zoray_on_disk = True  # type: ignore[attr-defined]
         values = parameter.detach().contiguous()
-        place: Any = self._map(values.nbytes)
-        on_disk = torch.frombuffer(place, dtype=values.dtype).view(values.shape)
+        mapping: Any = self._map(values.nbytes)
+        on_disk = torch.frombuffer(mapping, dtype=values.dtype).view(values.shape)
         on_disk.copy_(values)
         parameter.data = on_disk
 
@@ -85,5 +87,6 @@ class _ToDisk:
                 where="memory.nvme_path",
                 advice="name a folder on a disk that has room for all weights of the model",
             ) from error
-        start, self._end = self._end, self._end + -(-size // mmap.PAGESIZE) * mmap.PAGESIZE
+        start = self._end
+        self._end += math.ceil(size / mmap.PAGESIZE) * mmap.PAGESIZE
         return mmap.mmap(self._file, size, offset=start)

@@ -46,11 +46,7 @@ class Streamed(Resident):
         self._stream: Any = None
         if self._device.type == "cuda":
             self._stream = torch.cuda.Stream(self._device)  # type: ignore[no-untyped-call]
-            with suppress(AttributeError, RuntimeError, ValueError):  # torch before 2.13 does not know it
-                # Otherwise each pinned tensor takes the next power of two bytes: up to twice the model's memory.
-                given = os.environ.get("PYTORCH_ALLOC_CONF") or os.environ.get("PYTORCH_CUDA_ALLOC_CONF")
-                settings = ",".join(filter(None, (given, "pinned_max_round_threshold_mb:1")))
-                torch._C._accelerator_setAllocatorSettings(settings)
+            _pin_exact_sizes()
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="copy-layers")
         specs = {self.parameters[spec.name]: spec for spec in directions.layout.specs}
         self._layers = [_Layer(module, own, specs, self._device) for module, own in _streamed_parameters(model)]
@@ -86,9 +82,9 @@ class Streamed(Resident):
                 group.apply(Shard(spec, self.parameters[spec.name].detach().view(-1)) for spec in self._on_device)
 
     def take_deferred_seconds(self) -> float:
-        """See `Memory`."""
+        """See `WeightStore`."""
         seconds = self._deferred_seconds
-        self._deferred_seconds -= seconds
+        self._deferred_seconds -= seconds  # not set to 0: the copying thread may have added to it meanwhile
         return seconds
 
     def digest(self) -> int:
@@ -103,7 +99,7 @@ class Streamed(Resident):
 
     @contextmanager
     def held(self, parameters: Sequence[nn.Parameter]) -> Iterator[None]:
-        """See `Memory`. A backward pass calls the layers in reverse, so the one before is prefetched."""
+        """See `WeightStore`. A backward pass calls the layers in reverse, so the one before is prefetched."""
         layers = dict.fromkeys(self._layer_of[parameter] for parameter in parameters if parameter in self._layer_of)
         hidden = [layer for layer in layers if layer.values is None]
         try:
@@ -112,8 +108,9 @@ class Streamed(Resident):
                 for value in values if self._stream else ():
                     value.record_stream(torch.cuda.current_stream(self._device))
                 layer.show_values(values)
-                if (place := self._layers.index(layer)) > 0:
-                    self._prefetched = self._layers[place - 1], self._start_copying(self._layers[place - 1])
+                index = self._layers.index(layer)
+                if index > 0:
+                    self._prefetch(self._layers[index - 1])
             yield
         finally:
             for layer in hidden:
@@ -125,8 +122,8 @@ class Streamed(Resident):
         if self._previous is not None:
             self._next[self._previous] = layer
         self._previous = layer
-        if (next_layer := self._next.get(layer)) is not None:
-            self._prefetched = next_layer, self._start_copying(next_layer)
+        if layer in self._next:
+            self._prefetch(self._next[layer])
 
     def _after_call(self, layer: _Layer, module: nn.Module, args: Any, output: Any) -> None:
         """Free the layer's copy on the device. Also runs if the call failed."""
@@ -134,9 +131,13 @@ class Streamed(Resident):
             self._release(layer.values)
             layer.hide_values()
 
+    def _prefetch(self, layer: _Layer) -> None:
+        self._prefetched = layer, self._start_copying(layer)
+
     def _fetch(self, layer: _Layer) -> list[torch.Tensor]:
         """Copy a layer to the device, unless it was prefetched; returns the values of its parameters."""
-        prefetched, self._prefetched = self._prefetched, None
+        prefetched = self._prefetched
+        self._prefetched = None
         copying = prefetched[1] if prefetched is not None and prefetched[0] is layer else self._start_copying(layer)
         buffer = copying.result()
         if buffer.event is not None:
@@ -144,7 +145,8 @@ class Streamed(Resident):
         return buffer.values
 
     def _start_copying(self, layer: _Layer) -> Future[_Buffer]:
-        buffer, self._free = self._free, _Buffer([])
+        buffer = self._free
+        self._free = _Buffer([])
         return self._thread.submit(self._copy, layer, buffer)
 
     def _release(self, values: list[torch.Tensor]) -> None:
@@ -199,9 +201,10 @@ class _Layer:
         specs: Mapping[nn.Parameter, ParamSpec],
         device: torch.device,
     ) -> None:
-        self.module, self.parameters = module, parameters
+        self.module = module
+        self.parameters = parameters
         self.specs = [specs.get(parameter) for parameter in parameters]
-        self.host = list[torch.Tensor]()
+        self.host: list[torch.Tensor] = []
         self.pending: CommitGroup | None = None
         self.values: list[torch.Tensor] | None = None
         for parameter in parameters:
@@ -223,6 +226,14 @@ class _Layer:
         self.values = None
         for parameter, nan in zip(self.parameters, self._nan, strict=True):
             parameter.data = nan.expand(parameter.shape)
+
+
+def _pin_exact_sizes() -> None:
+    """Otherwise each pinned tensor takes the next power of two bytes: up to twice the model's memory."""
+    given = os.environ.get("PYTORCH_ALLOC_CONF") or os.environ.get("PYTORCH_CUDA_ALLOC_CONF")
+    settings = ",".join(filter(None, (given, "pinned_max_round_threshold_mb:1")))
+    with suppress(AttributeError, RuntimeError, ValueError):  # the function and the setting are private
+        torch._C._accelerator_setAllocatorSettings(settings)
 
 
 def _streamed_parameters(model: nn.Module) -> Iterator[tuple[nn.Module, list[nn.Parameter]]]:

@@ -22,7 +22,7 @@ from torch import distributed, nn
 from zoray.directions.layout import shape_of
 from zoray.directions.random_signs import Directions
 from zoray.errors import ConfigError, ModelError, ResourceError
-from zoray.memory.base import Memory
+from zoray.memory.base import WeightStore
 from zoray.memory.partitioned import gathered
 
 _MMAP_THRESHOLD = -3
@@ -71,7 +71,7 @@ def partitioned_loading(dtype: torch.dtype, offload: bool = False) -> Iterator[N
         gc.collect()
 
 
-class Zero3(Memory):
+class Zero3(WeightStore):
     """A part of the weights, in each process of the current torch.distributed world.
 
     All processes must make the replica, and call its methods, in the same order. Parameters that are not partitioned
@@ -82,21 +82,23 @@ class Zero3(Memory):
         offload: keep the parts in the host's memory, not on the device.
 
     Raises:
-        ResourceError: torch.distributed is not initialised.
+        ResourceError: torch.distributed is not initialized.
         ConfigError: DeepSpeed is not installed.
         ModelError: a parameter has no dimension.
     """
 
     def __init__(self, model: nn.Module, directions: Directions, offload: bool = False) -> None:
         _import_deepspeed()
-        if single := [name for name, parameter in model.named_parameters() if not shape_of(parameter)]:
-            what = f"Parameter {single[0]!r} is a single number, which ZeRO-3 cannot partition."
+        scalars = [name for name, parameter in model.named_parameters() if not shape_of(parameter)]
+        if scalars:
+            what = f"Parameter {scalars[0]!r} is a single number, which ZeRO-3 cannot partition."
             raise ModelError(what, where="memory", advice="use resident replicas for this model")
         from deepspeed.accelerator import get_accelerator
         from deepspeed.runtime.zero.config import DeepSpeedZeroConfig
         from deepspeed.runtime.zero.parameter_offload import FWD_MODULE_STACK, DeepSpeedZeRoOffload
 
-        self.rank, self.size = distributed.get_rank(), distributed.get_world_size()
+        self.rank = distributed.get_rank()
+        self.size = distributed.get_world_size()
         self._device = torch.device(get_accelerator().current_device_name())
         settings = _settings(next(model.parameters()).dtype, offload)
         stage = DeepSpeedZeroConfig(**settings["zero_optimization"])
@@ -105,7 +107,7 @@ class Zero3(Memory):
             model,
             None,
             settings,
-            # Otherwise DeepSpeed gathers in another CUDA stream, which does not wait for updates.
+            # Otherwise DeepSpeed gathers in another CUDA stream, which can read parts that are half updated.
             overlap_comm=False,
             offload_param_config=stage.offload_param,
             prefetch_bucket_size=stage.prefetch_bucket_size,
@@ -118,7 +120,9 @@ class Zero3(Memory):
         for buffer in model.buffers():
             buffer.data = buffer.data.to(self._device)
         super().__init__(model, directions)
-        self._model, self._last, self._recording = model, model, False
+        self._model = model
+        self._last_called = model
+        self._recording = False
         # `generate` calls the model inside an adapter's wrapper.
         generating = [module for module in model.modules() if hasattr(type(module), "generate")]
         self._roots = {model, *generating}
@@ -139,7 +143,7 @@ class Zero3(Memory):
 
     @contextmanager
     def forwards(self, first: bool = False) -> Iterator[None]:
-        """See `Memory`. In the first forwards, DeepSpeed records which modules use parameters of other modules."""
+        """See `WeightStore`. In the first forwards, DeepSpeed records which modules use parameters of other modules."""
         self._recording = first
         for module in self._model.modules() if first else ():
             module._parameters._in_forward = True  # type: ignore[attr-defined]
@@ -157,7 +161,7 @@ class Zero3(Memory):
 
     @contextmanager
     def held(self, parameters: Sequence[nn.Parameter]) -> Iterator[None]:
-        """See `Memory`. DeepSpeed's hooks rest meanwhile, so processes need not call the same modules."""
+        """See `WeightStore`. DeepSpeed's hooks are off meanwhile, so processes need not call the same modules."""
         depth = len(self._running)
         self._holding += 1
         try:
@@ -168,9 +172,10 @@ class Zero3(Memory):
             del self._running[depth:]  # a checkpoint leaves a block by an exception, once it has what it needs
 
     def _wrap_hooks(self) -> None:
-        """Check the order of modules before DeepSpeed gathers, and hide its work from `zoray.forward.proof`."""
+        """Check the order of modules before DeepSpeed gathers, and hide its work from `zoray.forward.self_check`."""
         hooks = self._deepspeed
-        gather, partition = hooks.pre_sub_module_forward_function, hooks.post_sub_module_forward_function
+        gather = hooks.pre_sub_module_forward_function
+        partition = hooks.post_sub_module_forward_function
 
         def before(module: nn.Module) -> None:
             if self._holding:
@@ -185,7 +190,8 @@ class Zero3(Memory):
                 with torch._C.DisableTorchFunction():
                     partition(module)
 
-        hooks.pre_sub_module_forward_function, hooks.post_sub_module_forward_function = before, after
+        hooks.pre_sub_module_forward_function = before
+        hooks.post_sub_module_forward_function = after
 
     def _check_order(self, module: nn.Module) -> None:
         """Raise an error if this module never followed the last one in the first forwards.
@@ -198,8 +204,8 @@ class Zero3(Memory):
         elif next(module.parameters(recurse=False), None) is None:
             return
         if self._recording:
-            self._recorded_order.add((self._last, module))
-        elif module is not self._model and (self._last, module) not in self._recorded_order:
+            self._recorded_order.add((self._last_called, module))
+        elif module is not self._model and (self._last_called, module) not in self._recorded_order:
             name = next((name for name, other in self._model.named_modules() if other is module), "?")
             raise ModelError(
                 f"Module {name!r} is called at a place where the first batch did not call it. The processes of a "
@@ -207,15 +213,15 @@ class Zero3(Memory):
                 where="memory",
                 advice="use resident or streamed replicas for a model that chooses modules by its data",
             )
-        self._last = module
+        self._last_called = module
 
 
 def _settings(dtype: torch.dtype, offload: bool) -> dict[str, Any]:
     """DeepSpeed's configuration."""
-    place = {"offload_param": {"device": "cpu", "pin_memory": torch.cuda.is_available()}} if offload else {}
+    offloading = {"offload_param": {"device": "cpu", "pin_memory": torch.cuda.is_available()}} if offload else {}
     return {
         "train_micro_batch_size_per_gpu": 1,
-        "zero_optimization": {**_STAGE3, **place},
+        "zero_optimization": {**_STAGE3, **offloading},
         "bf16": {"enabled": dtype == torch.bfloat16},
         "fp16": {"enabled": dtype == torch.float16},
     }
@@ -223,7 +229,7 @@ def _settings(dtype: torch.dtype, offload: bool) -> dict[str, Any]:
 
 @contextmanager
 def _initialized_on_the_cpu() -> Iterator[None]:
-    """In this block, transformers initialises new weights and buffers on the CPU, as for a resident replica.
+    """In this block, transformers initializes new weights and buffers on the CPU, as for a resident replica.
 
     DeepSpeed would do it on a GPU, with other random numbers and other rounding, and in bfloat16 where buffers must be
     float32. Then the base model would differ from that of other replicas.
@@ -261,7 +267,7 @@ def _import_deepspeed() -> None:
     """Import DeepSpeed, and let it use the processes of torch.distributed."""
     if not (distributed.is_available() and distributed.is_initialized()):
         raise ResourceError(
-            "Sharded weights need several processes that know of each other, and there are none.",
+            "Sharded weights need a process group, and there is none.",
             where="torch.distributed",
             advice="call torch.distributed.init_process_group in each of them first",
         )

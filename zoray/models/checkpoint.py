@@ -12,8 +12,8 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
+from zoray.devices import out_of_memory
 from zoray.errors import ConfigError, ZorayError
-from zoray.memory.base import out_of_memory
 from zoray.memory.disk import is_on_disk
 from zoray.models.bnb import identify_by_checkpoint, quantization_arguments
 from zoray.models.checks import describe_loading, explain, require_kind, require_weights
@@ -57,7 +57,8 @@ def load_checkpoint(
     config: RunConfig, *, num_labels: int | None = None, id2label: Mapping[int, str] | None = None
 ) -> Checkpoint:
     """The plain model, with a head for the task. See `zoray.loading.load_model`."""
-    source, auto = find(config), _auto_class(config)
+    source = find(config)
+    auto = _auto_class(config)
     portable = config.model_rules > 1
     head = choose_head(config, num_labels, id2label) if portable and model_kind(config) == "classifier" else None
     replaces_head = head is not None and not head.keep
@@ -79,7 +80,8 @@ def load_checkpoint(
         )
     new = {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}
     require_weights(config, model, sorted(new))
-    if replaces_head and (layer := output_layer(model, model.config.num_labels)) is not None:
+    layer = output_layer(model, model.config.num_labels) if replaces_head else None
+    if layer is not None:
         new |= {name for name, parameter in model.named_parameters() if parameter in set(layer.parameters())}
     if portable:
         initialize_head(model, new, config.seed)
@@ -167,7 +169,8 @@ def meta_model(config: RunConfig) -> nn.Module:
     Raises:
         ModelError: there is no config.json, or it is of an unknown architecture or not of the kind the task needs.
     """
-    source, auto = find(config, weights=False), _auto_class(config)
+    source = find(config, weights=False)
+    auto = _auto_class(config)
     with _explained(config), quiet(), torch.device("meta"):
         settings = _settings(config, source, {})
         require_kind(config, settings, auto)
@@ -177,7 +180,8 @@ def meta_model(config: RunConfig) -> nn.Module:
 
 def read_checkpoint(folder: Path) -> dict[str, torch.Tensor]:
     """All tensors of a model's safetensors files, as they are stored."""
-    files, index = set(folder.glob("*.safetensors")), folder / "model.safetensors.index.json"
+    files = set(folder.glob("*.safetensors"))
+    index = folder / "model.safetensors.index.json"
     if index.exists():
         files = {folder / file for file in json.loads(index.read_text())["weight_map"].values()}
     return {key: tensor for file in sorted(files) for key, tensor in load_file(file).items()}

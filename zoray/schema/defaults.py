@@ -27,8 +27,13 @@ def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
     if trainable.section and isinstance(value, str):
         given = given | {"trainable": {value: {}}}
 
-    defaults: dict[str, Any] = dict(_ON_GPU if given.get("gpus_per_replica") else _ON_CPU)
-    if given.get("dtype", "float32") != "float32":
+    on_gpu = bool(given.get("gpus_per_replica"))
+    if given.get("dtype") in (None, "auto"):
+        # With GPUs it stays open until a replica has one: the machine that reads the file may have none.
+        given = given | {"dtype": "auto" if on_gpu else "float32"}
+
+    defaults: dict[str, Any] = dict(_ON_GPU if on_gpu else _ON_CPU)
+    if given["dtype"] in ("bfloat16", "float16"):
         defaults["epsilon"] = _EPSILON_IN_16_BITS
     defaults |= trainable.defaults(given)
     defaults |= task.defaults(name)

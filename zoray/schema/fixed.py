@@ -14,8 +14,8 @@ UNRECORDED = {"data_rules": 1, "model_rules": 1, "revision": None}
 
 
 def with_rules_of(begun: RunConfig, config: RunConfig) -> RunConfig:
-    """The configuration with the versions of the rules that a run began with, which a newer release must not change."""
-    return config.model_copy(update={name: getattr(begun, name) for name in UNRECORDED})
+    """The configuration with what was settled when a run began: the versions of the rules, and `dtype: auto`."""
+    return config.with_dtype(begun.dtype).model_copy(update={name: getattr(begun, name) for name in UNRECORDED})
 
 
 def fixed_keys(config: RunConfig) -> dict[str, Any]:
@@ -45,9 +45,11 @@ def changed(old: RunConfig, new: RunConfig) -> list[tuple[str, Any, Any]]:
     """
     if old.estimator != new.estimator:
         return [("estimator", old.estimator, new.estimator)]
-    before, after = UNRECORDED | fixed_keys(old), UNRECORDED | fixed_keys(new)
+    before = UNRECORDED | fixed_keys(old)
+    after = UNRECORDED | fixed_keys(new)
     if "max_steps" in before or "max_steps" in after:
-        before["max_steps"], after["max_steps"] = old.max_steps, new.max_steps
+        before["max_steps"] = old.max_steps
+        after["max_steps"] = new.max_steps
     keys = dict.fromkeys([*before, *after])
     return [(key, before.get(key), after.get(key)) for key in keys if before.get(key) != after.get(key)]
 

@@ -56,7 +56,12 @@ class RunConfig(Section):
         "version that it began with; runs of release 0.2.0 have 1.",
         fixed=True,
     )
-    dtype: Literal["float32", "bfloat16", "float16"] = key("float32", "Data type of the weights.", fixed=True)
+    dtype: Literal["auto", "float32", "bfloat16", "float16"] = key(
+        "auto",
+        "Data type of the weights. `auto`: float32 on CPUs; on GPUs bfloat16, if the first replica's GPU has it "
+        "(docs/gpus.md). The run's config.yaml records the choice.",
+        fixed=True,
+    )
     layers: int | None = key(
         None,
         "Use only the first layers of the model. With `head`, that takes less time, and may learn more or less.",
@@ -171,7 +176,9 @@ class RunConfig(Section):
         2, "Copies of the model that work on the run, as far as machines have room. `zoray scale` changes it.", ge=1
     )
     threads_per_replica: int = key(1, "CPU threads of each process.", ge=1)
-    gpus_per_replica: float = key(0.0, "GPUs of each process; 0: compute on CPUs.", ge=0)
+    gpus_per_replica: float = key(
+        0.0, "GPUs of each process: a whole number, or a share of one; 0: compute on CPUs.", ge=0
+    )
     memory: MemoryConfig = key(MemoryConfig(), "Where a replica keeps its weights.")
     coordinator_node: Literal["head", "worker"] = key(
         "head",
@@ -294,6 +301,10 @@ class RunConfig(Section):
         assert start is not None
         return learning_rate(step, start=start, max_steps=self.max_steps, schedule=self.lr_scheduler_type)
 
+    def with_dtype(self, dtype: str) -> RunConfig:
+        """The configuration with this dtype in place of `auto`, and with the defaults that depend on it."""
+        return RunConfig.model_validate({**self.model_dump(), "dtype": dtype}) if self.dtype == "auto" else self
+
     @model_validator(mode="before")
     @classmethod
     def _fill_in_defaults(cls, value: Any) -> Any:
@@ -302,6 +313,8 @@ class RunConfig(Section):
     @model_serializer(mode="wrap")
     def _leave_out_unused_keys(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
         unused = self.unused_keys
+        if self.dtype == "auto" and "epsilon" not in self.model_fields_set:
+            unused |= {"epsilon"}  # its default is known once the dtype is
         return {name: value for name, value in dump(self).items() if name not in unused}
 
     @field_validator("run_name")
@@ -318,6 +331,14 @@ class RunConfig(Section):
         if is_uri(value):
             advice = "Name a folder on a disk or a shared volume; snapshot_dir may be on an object store."
             raise invalid("output_dir", "A run's folder cannot be on an object store.", advice)
+        return value
+
+    @field_validator("gpus_per_replica")
+    @classmethod
+    def _is_a_share_or_whole(cls, value: float) -> float:
+        if value > 1 and not value.is_integer():
+            what = f"Ray gives a process a share of one GPU or whole GPUs, and not {value:g}."
+            raise invalid("gpus_per_replica", what, "Give a whole number, or one below 1.")
         return value
 
     @field_validator("objective")

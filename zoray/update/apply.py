@@ -1,30 +1,34 @@
 """The exact update: theta <- decay * theta - eta * sum_k c_k z_k, bit for bit the same everywhere.
 
-One kernel makes it on a GPU (`zoray.update.triton_kernel`), torch's operations make it elsewhere
-(`zoray.update.reference`). The result does not depend on the device, on how weights are split into
-blocks and shards, or on how commits are grouped. The sketches of a backward pass are applied by
-`zoray.update.sketched`.
+On a GPU, Triton kernels make it (`zoray.update.gpu`). Elsewhere torch's operations do: `zoray.update.reference` for
+directions, and `zoray.update.sketched` for the sketches of a backward pass. The result does not depend on the device,
+on how weights are split into blocks and shards, or on how commits are grouped.
 """
 
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
 import torch
 
+from zoray.devices import out_of_memory
 from zoray.directions.random_signs import Directions
 from zoray.ledger.commits import Commit, Ranks
 from zoray.update.reference import Shard, Terms, apply_with_torch
-from zoray.update.sketched import SketchedCommits
+from zoray.update.sketched import SketchedCommits, sketch_layout
 
 if TYPE_CHECKING:
-    from zoray.update.triton_kernel import TermsOnGpu
+    from zoray.update.gpu import CommitsOnGpu
 
-_GROUP_DIRECTIONS, _GROUP_BYTES = 1024, 64 << 20
-"""Directions in a group of commits, and their bytes, unless a single commit has more."""
+_GROUP_DIRECTIONS = 1024
+"""Most directions in a group of commits, unless a single commit has more."""
+
+_GROUP_BYTES = 64 << 20
+"""The same for the bytes of its directions, bases and sketches."""
 
 
 def apply_commits(directions: Directions, shards: Iterable[Shard], commits: Sequence[Commit]) -> None:
@@ -40,16 +44,21 @@ def apply_commits(directions: Directions, shards: Iterable[Shard], commits: Sequ
 
 
 def commit_groups(commits: Sequence[Commit], directions: Directions) -> Iterator[CommitGroup]:
-    """Split commits into groups whose directions fit in memory together, and whose sketches have equal ranks."""
-    most = min(_GROUP_DIRECTIONS, _GROUP_BYTES // directions.layout.total_bytes)
+    """Split commits into groups whose signs fit in memory together, and whose sketches have equal ranks."""
     group: list[Commit] = []
     count = 0
+    sketch_bytes = 0  # of each commit of the group
     for commit in commits:
-        if group and (count + len(commit.coefficients) > most or _ranks(commit) != _ranks(group[0])):
-            yield CommitGroup(directions, group)
-            group, count = [], 0
-        group.append(commit)
         count += len(commit.coefficients)
+        size = count * directions.layout.total_bytes + (len(group) + 1) * sketch_bytes
+        if group and (count > _GROUP_DIRECTIONS or size > _GROUP_BYTES or _ranks(commit) != _ranks(group[0])):
+            yield CommitGroup(directions, group)
+            group = []
+            count = len(commit.coefficients)
+        if not group:
+            layout = sketch_layout(directions, commit)
+            sketch_bytes = layout.basis_bytes + layout.entries
+        group.append(commit)
     if group:
         yield CommitGroup(directions, group)
 
@@ -64,43 +73,52 @@ class CommitGroup:
     def __init__(self, directions: Directions, commits: Sequence[Commit]) -> None:
         self._terms = Terms(directions, commits)
         self._sketched = SketchedCommits(directions, commits)
-        self._copies: dict[torch.device, TermsOnGpu] = {}
+        self._on_gpu: dict[tuple[torch.device, bool], CommitsOnGpu] = {}
 
     def apply(self, shards: Iterable[Shard]) -> None:
         """Apply the commits to shards in place; no gradients may be recorded."""
-        on_gpu: dict[torch.device, list[Shard]] = {}
+        for_kernels = defaultdict(list)
         for shard in shards:
-            device = shard.values.device
-            if self._sketched.covers(shard.spec):
-                self._sketched.apply(shard)
-            elif not self._terms.commits:
+            sketched = self._sketched.covers(shard.spec)
+            if not sketched and not self._terms.commits:
                 continue
-            elif has_kernel(device, shard.values.dtype):
-                on_gpu.setdefault(device, []).append(shard)
+            if has_kernel(shard.values.device, shard.values.dtype, sketched):
+                for_kernels[shard.values.device, sketched].append(shard)
+            elif sketched:
+                self._sketched.apply(shard)
             else:
                 apply_with_torch(self._terms, shard)
-        for device, own in on_gpu.items():
-            if device not in self._copies:
-                from zoray.update.triton_kernel import TermsOnGpu
+        for (device, sketched), own_shards in for_kernels.items():
+            self._copied_to(device, sketched).apply(own_shards)
 
-                self._copies[device] = TermsOnGpu(self._terms, device)
-            self._copies[device].apply(own)
+    def _copied_to(self, device: torch.device, sketched: bool) -> CommitsOnGpu:
+        from zoray.update.gpu import SketchesOnGpu, TermsOnGpu
+
+        if (device, sketched) not in self._on_gpu:
+            copy = SketchesOnGpu(self._sketched, device) if sketched else TermsOnGpu(self._terms, device)
+            self._on_gpu[device, sketched] = copy
+        return self._on_gpu[device, sketched]
 
 
 @lru_cache
-def has_kernel(device: torch.device, dtype: torch.dtype) -> bool:
-    """Whether the kernel works for weights of this dtype on this device, which is proved once."""
+def has_kernel(device: torch.device, dtype: torch.dtype, sketched: bool = False) -> bool:
+    """Whether the kernel for directions, or for sketches, works on this device and dtype. If not, it warns once."""
     if device.type != "cuda":
         return False
-    try:
-        from zoray.update.triton_kernel import gives_the_same_bits
-
-        reason = None if gives_the_same_bits(device, dtype) else "it gives other bits"
-    except torch.OutOfMemoryError:
-        raise
-    except Exception as error:  # a compiler that is missing, a driver that is too old, ...
-        reason = f"{type(error).__name__}: {error}"
-    if reason:
+    fault = kernel_fault(device, dtype, sketched)
+    if fault:
         text = "Updates of %s weights take dozens of times as long as they could, because Triton fails: %s"
-        logging.getLogger(__name__).warning(text, dtype, reason)
-    return reason is None
+        logging.getLogger(__name__).warning(text, dtype, fault)
+    return fault is None
+
+
+def kernel_fault(device: torch.device, dtype: torch.dtype, sketched: bool) -> str | None:
+    """Why a kernel cannot be used on this GPU; None if it gives the CPU's bits."""
+    try:
+        from zoray.update.kernel_check import gives_the_same_bits
+
+        return None if gives_the_same_bits(device, dtype, sketched) else "it gives other bits than the CPU"
+    except Exception as error:  # a C compiler that is missing, a driver that is too old, ...
+        if out_of_memory(error):
+            raise
+        return f"{type(error).__name__}: {error}"

@@ -13,10 +13,13 @@ from ctypes import c_int64
 
 import torch
 
-_CHUNK, _CHUNK_ON_GPU = 1 << 16, 1 << 20
-"""Elements at a time: on a processor what fits into its cache, which halves the time."""
+_CHUNK = 1 << 16
+"""Elements that a CPU hashes at a time: what fits into its cache, which halves the time."""
 
-_A, _B = 0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9
+_CHUNK_ON_GPU = 1 << 20
+
+_INDEX_MULTIPLIER = 0x9E3779B97F4A7C15
+_MIX_MULTIPLIER = 0xBF58476D1CE4E5B9
 _INTEGER_VIEW = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -29,12 +32,14 @@ def tensor_digest(name: str, values: torch.Tensor, start: int = 0) -> int:
     """
     key = int.from_bytes(hashlib.blake2s(name.encode(), digest_size=8).digest(), "little")
     flat = values.detach().reshape(-1).view(_INTEGER_VIEW[values.element_size()])
-    total, chunk = 0, _CHUNK if flat.device.type == "cpu" else _CHUNK_ON_GPU
-    index = torch.arange(min(chunk, flat.numel()), dtype=torch.int64, device=flat.device).mul_(c_int64(_A).value)
+    chunk = _CHUNK if flat.device.type == "cpu" else _CHUNK_ON_GPU
+    total = torch.zeros((), dtype=torch.int64, device=flat.device)  # on the device, so that a GPU is waited for once
+    index = torch.arange(min(chunk, flat.numel()), dtype=torch.int64, device=flat.device)
+    index.mul_(c_int64(_INDEX_MULTIPLIER).value)
     for begin in range(0, flat.numel(), chunk):
         bits = flat[begin : begin + chunk].to(torch.int64)
-        odd = index[: bits.numel()].add(c_int64((start + begin) * _A + key).value)
-        odd = odd.bitwise_xor_(odd >> 29).mul_(c_int64(_B).value)
+        odd = index[: bits.numel()].add(c_int64((start + begin) * _INDEX_MULTIPLIER + key).value)
+        odd = odd.bitwise_xor_(odd >> 29).mul_(c_int64(_MIX_MULTIPLIER).value)
         odd = odd.bitwise_xor_(odd >> 32).bitwise_or_(1)
-        total += int(odd.mul_(bits).sum())
-    return total % 2**64
+        total += odd.mul_(bits).sum()
+    return int(total) % 2**64

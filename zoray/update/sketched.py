@@ -1,4 +1,4 @@
-"""The exact update of a backward pass's commit: W <- decay W - eta A C B^T, on any device.
+"""The exact update of a backward pass's commit in torch's operations: W <- decay W - eta A C B^T.
 
 A and B are signs and C is int8, so S = A C B^T is a product of small integers. With at most `MAX_SKETCH` numbers in C,
 every partial sum is an integer that float32 holds, in any order. Rounding is that of `zoray.update.reference`.
@@ -7,69 +7,81 @@ every partial sum is an integer that float32 holds, in any order. Rounding is th
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import accumulate
 
 import torch
 
 from zoray.directions.layout import ParamSpec
 from zoray.directions.random_signs import Directions
+from zoray.directions.sketch_layout import SketchLayout
 from zoray.errors import LedgerError
 from zoray.ledger.commits import Commit
-from zoray.update.reference import Shard, block_size, blocks, rounding_key, stochastic_round
+from zoray.update.reference import Shard, block_size, blocks
+from zoray.update.rounding import rounding_key, stochastic_round
 
 _TF32_STEP = 2.0**11
 """TensorFloat-32 keeps 11 bits of a factor."""
 
 
+def sketch_layout(directions: Directions, commit: Commit) -> SketchLayout:
+    """The layout of a commit's sketches, which is empty if it has none.
+
+    Raises:
+        LedgerError: the commit belongs to another set of parameters.
+    """
+    count = len(directions.layout.specs)
+    ranks = commit.sketches.ranks if commit.sketches else ((0, 0),) * count
+    if len(ranks) != count:
+        what = f"step {commit.step} updates {len(ranks)} parameters, and the model trains {count}"
+        raise LedgerError(what, advice="train the parameters that the run trained")
+    return SketchLayout(directions, ranks)
+
+
 class SketchedCommits:
     """Consecutive commits whose sketches have the same ranks.
+
+    Attributes:
+        updates: each commit that has sketches, with them.
 
     Raises:
         LedgerError: they belong to another set of parameters.
     """
 
     def __init__(self, directions: Directions, commits: Sequence[Commit]) -> None:
-        self._directions = directions
-        self._updates = [(commit, commit.sketches) for commit in commits if commit.sketches]
-        specs = directions.layout.specs
-        self._ranks = self._updates[0][1].ranks if self._updates else ((0, 0),) * len(specs)
-        if len(self._ranks) != len(specs):
-            what = f"step {commits[0].step} updates {len(self._ranks)} parameters, and the model trains {len(specs)}"
-            raise LedgerError(what, advice="train the parameters that the run trained")
-        self._indices = {spec.name: index for index, spec in enumerate(specs)}
-        self._starts = list(accumulate((left * right for left, right in self._ranks), initial=0))
+        self.directions = directions
+        self.layout = sketch_layout(directions, commits[0])
+        self.updates = [(commit, commit.sketches) for commit in commits if commit.sketches]
 
     def covers(self, spec: ParamSpec) -> bool:
         """Whether the parameter has a sketch. The others follow the commits' directions."""
-        return all(self._ranks[self._indices[spec.name]])
+        return spec.name in self.layout.specs
 
     def apply(self, shard: Shard) -> None:
-        """Apply the commits to a shard in place."""
-        spec, device = shard.spec, shard.values.device
-        index = self._indices[spec.name]
-        ranks = self._ranks[index]
-        for commit, update in self._updates:
-            packed = bytearray(update.coefficients[self._starts[index] : self._starts[index + 1]])
-            sketch = torch.frombuffer(packed, dtype=torch.int8).view(ranks).to(device).float()
+        """Apply the commits to a shard in place, on any device."""
+        parameter = shard.spec
+        spec = self.layout.specs[parameter.name]
+        device = shard.values.device
+        for commit, update in self.updates:
+            entries = torch.frombuffer(bytearray(update.coefficients[spec.entries]), dtype=torch.int8)
+            sketch = entries.view(spec.ranks).to(device).float()
             left, right = (
                 None if signs is None else torch.from_numpy(signs).to(device).float()
-                for signs in self._directions.bases(commit.step, spec, ranks)
+                for signs in self.directions.bases(commit.step, parameter, spec.ranks)
             )
-            by_row = sketch if left is None else left.t() @ sketch
+            expanded = sketch if left is None else left.t() @ sketch  # A C
             if right is not None and device.type != "cpu":
-                by_row, right = split_for_tf32(by_row, right)
-            key = rounding_key(self._directions.run_seed, commit.step, spec.name)
+                expanded, right = split_for_tf32(expanded, right)
+            key = rounding_key(self.directions.run_seed, commit.step, parameter.name)
             for values, row, col in blocks(shard, block_size(device)):
                 height, width = values.shape
-                rows = by_row[row : row + height]
+                rows = expanded[row : row + height]
                 sums = rows[:, col : col + width].clone() if right is None else rows @ right[:, col : col + width]
                 exact = values.float()
                 if commit.decay != 1:
                     exact.mul_(commit.decay)
                 # A sum of zeros has a sign that depends on the kernel, and would reach weights that are -0.
-                exact.sub_(sums.add_(0.0).mul_(update.etas[index]))
+                exact.sub_(sums.add_(0.0).mul_(update.etas[spec.index]))
                 if values.dtype != torch.float32:  # else `exact` is `values`
-                    values.copy_(stochastic_round(exact, values.dtype, key, row * spec.cols + col))
+                    values.copy_(stochastic_round(exact, values.dtype, key, row * parameter.cols + col))
 
 
 def split_for_tf32(integers: torch.Tensor, signs: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:

@@ -174,8 +174,8 @@ def agrees(model: nn.Module, replica: Replica, data: dict[str, torch.Tensor]) ->
 def test_rows_with_directions_of_their_own_where_that_is_right(loss: Any) -> None:
     model = Plain(nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, WIDTH), nn.Tanh()))
     replica = Replica(model, loss=loss)
-    proof = replica.prove(batch())
-    assert proof.by_row and not proof.reasons, proof.reasons
+    checked = replica.run_self_check(batch())
+    assert checked.by_row and not checked.reasons, checked.reasons
     for length in (6, 2 * ROWS):
         agrees(model, replica, batch(length))
 
@@ -201,8 +201,8 @@ def test_a_forward_for_each_point_where_one_for_all_would_be_wrong(core: nn.Modu
     """Whatever the length of the first batch, which may be the number of rows."""
     model = Plain(core)
     replica = Replica(model)
-    proof = replica.prove(batch(length))
-    assert not proof.by_row and reason in proof.reasons[0], proof.reasons
+    checked = replica.run_self_check(batch(length))
+    assert not checked.by_row and reason in checked.reasons[0], checked.reasons
     agrees(model, replica, batch(2 * ROWS))
 
 
@@ -216,15 +216,26 @@ class Large(nn.Module):
 def test_a_lack_of_memory_is_not_taken_for_a_property_of_the_model() -> None:
     """Or this replica would run the model in another way than others, and be refused."""
     with pytest.raises(RuntimeError, match="can't allocate memory"):
-        Replica(Plain(Large())).prove(batch())
+        Replica(Plain(Large())).run_self_check(batch())
+
+
+def test_a_full_gpu_is_not_taken_for_a_property_of_the_model() -> None:
+    def fail(module: nn.Module, args: Any) -> None:
+        if len(args[0]) > ROWS:
+            raise RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`")
+
+    model = Plain(nn.Identity())
+    model.core.register_forward_pre_hook(fail)
+    with pytest.raises(RuntimeError, match="ALLOC_FAILED"):
+        Replica(model).run_self_check(batch())
 
 
 def test_a_loss_that_mixes_rows_takes_two_forwards() -> None:
     def contrastive(model: nn.Module, data: Any) -> RowLosses:
         return RowLosses(own_loss(model, data).sums.sum().sqrt() * data["labels"], data["labels"] + 1)
 
-    proof = Replica(Plain(nn.Identity()), loss=contrastive).prove(batch())
-    assert not proof.by_row and "rows come out wrong together" in proof.reasons[0]
+    checked = Replica(Plain(nn.Identity()), loss=contrastive).run_self_check(batch())
+    assert not checked.by_row and "rows come out wrong together" in checked.reasons[0]
 
 
 def test_a_loss_may_read_parameters_itself() -> None:
@@ -243,7 +254,7 @@ def test_a_loss_may_read_parameters_itself() -> None:
     z = dense(replica.directions, (0, 3), replica.layout.specs[0])
     found = replica.probe(0, 3, {"x": torch.zeros(1)}, 1e-3).slope
     assert found == pytest.approx(float(-2 * (target * z).sum()), abs=1e-3)
-    assert replica.proof is not None and "the loss uses weights of the model" in replica.proof.reasons[0]
+    assert replica.self_check is not None and "the loss uses weights of the model" in replica.self_check.reasons[0]
 
 
 class Widths(nn.Module):
@@ -266,12 +277,12 @@ class Widths(nn.Module):
 def test_a_later_batch_that_needs_two_forwards_takes_them() -> None:
     model = Widths()
     replica = Replica(model)
-    assert replica.prove(batch(5)).by_row
+    assert replica.run_self_check(batch(5)).by_row
     for length in (5, 8, 9, 16, 5):
         agrees(model, replica, batch(length))
 
 
 @pytest.mark.parametrize("rows", [1, 2])
 def test_a_batch_of_few_rows_proves_as_much(rows: int) -> None:
-    assert Replica(Plain(nn.LayerNorm(WIDTH))).prove(batch(9, rows)).by_row
-    assert not Replica(Plain(Experts())).prove(batch(9, rows)).by_row
+    assert Replica(Plain(nn.LayerNorm(WIDTH))).run_self_check(batch(9, rows)).by_row
+    assert not Replica(Plain(Experts())).run_self_check(batch(9, rows)).by_row
