@@ -34,7 +34,7 @@ class IdleReplicas:
     """Answers for all replicas, at once and alike."""
 
     def __init__(self, introduction: Introduction) -> None:
-        self._replies: dict[str, Any] = {"introduce": introduction, "load": None, "report": ({}, None, ())}
+        self._replies: dict[str, Any] = {"handshake": introduction, "load": None, "report": ({}, None, ())}
         self._pass = encode_answer(Answer("", None, PassResult((100,), 0.1, 2.0)))
         self._digest = encode_answer(Answer("", None, DigestValue(1)))
 
@@ -93,7 +93,7 @@ def main() -> None:
 
         async def train() -> None:
             await coordinator.prepare()
-            while len(coordinator.fleet.introductions) < REPLICAS or coordinator.events.qsize() < REPLICAS:
+            while len(coordinator.fleet.handshakes) < REPLICAS or coordinator.events.qsize() < REPLICAS:
                 await asyncio.sleep(0.1)
             finish = await coordinator.run()
             assert finish.reason == "done", finish
