@@ -167,8 +167,10 @@ class Coordinator:
             if resume:  # before the model is loaded, so that damaged files are reported at once
                 self.ledger = Ledger.open(self.folder.ledger, writable=True, quick=True)
                 self.fleet.core_file = self.folder.read_core(self.ledger)
+                self.fleet.dtype = self.ledger.header["mathematics"]["dtype"]  # a takeover may be given `auto`
             first = await self.fleet.start(self.term, handover)
             self.term.check()
+            self._record_dtype()
             if self.ledger is None:
                 self.ledger = create_ledger(self.folder, first, self.fleet.core_file)
             else:
@@ -281,6 +283,13 @@ class Coordinator:
         )
         return state if handover is None else handover.continued(state)
 
+    def _record_dtype(self) -> None:
+        """Replace `dtype: auto` by the replicas' choice, also in config.yaml. A ledger is made only after that."""
+        if self.config.dtype == "auto":
+            self.config = self.config.with_dtype(self.fleet.dtype)
+            self.folder.write_config(self.config)
+            self.journal.say(f"dtype: auto is {self.config.dtype}, by the first replica's device")
+
     def _announce(self, first: HandshakeReply, url: str, resume: bool) -> None:
         """Say in the log, the metrics and the run's state that training begins."""
         assert self.ledger is not None
@@ -295,7 +304,7 @@ class Coordinator:
         else:
             self.journal.say(f"{'resumed' if resume else 'started'} at step {self.ledger.next_step}")
             # If they cannot, the replica has warned of it.
-            if first.identity.proof.get("by_row") and not self.config.engine_rule.is_external:
+            if self.ledger.header["identity"]["proof"].get("by_row") and not self.config.engine_rule.is_external:
                 self.journal.say("self-check on the first batch: all directions of a pass can share one forward")
         self._write_state("running", metrics_url=url)
 

@@ -65,6 +65,7 @@ class Fleet:
         members: what is known of the replicas and their machines.
         handshakes: the replies of the replicas that have loaded the model, by name.
         core_file: the run's core.safetensors, if it has one.
+        dtype: the run's; `auto` until `start` has returned, unless the configuration or the ledger names one.
         on_change: is called when `members` has changed, before anything is done about it.
     """
 
@@ -72,6 +73,7 @@ class Fleet:
         self.members = Membership(config.replicas, shards=config.memory.shards)
         self.handshakes: dict[str, HandshakeReply] = {}
         self.core_file = b""
+        self.dtype: str = config.dtype
         self.on_change: Callable[[], None] = lambda: None
         self._config = config
         self._snapshots = snapshots
@@ -108,12 +110,14 @@ class Fleet:
         self._term = term
         self._handshake = Handshake(self._snapshots, self._journal)
         self._handshake.core_file = self.core_file
+        self._handshake.dtype = self.dtype
         self.handshakes = self._handshake.replies
         if handover is not None:
             self._adopt(handover)
         self._run(self._watch_machines())
         first = await self._handshake.first
         self.core_file = self._handshake.core_file
+        self.dtype = self._handshake.dtype
         return first
 
     def stop_start(self) -> None:

@@ -35,6 +35,7 @@ class Handshake:
         ledger: replicas wait for it before they replay. In a new run it is made from `first`.
         replies: by name, of the replicas that have loaded the model.
         core_file: the run's core.safetensors. In a new run, the first replica makes it.
+        dtype: the run's. While it is `auto`, the first replica that is asked chooses it.
     """
 
     def __init__(self, snapshots: str, journal: Journal) -> None:
@@ -42,6 +43,7 @@ class Handshake:
         self.ledger: asyncio.Future[Ledger] = asyncio.get_running_loop().create_future()
         self.replies: dict[str, HandshakeReply] = {}
         self.core_file = b""
+        self.dtype = "auto"
         self._snapshots = snapshots
         self._journal = journal
         self._making_core = asyncio.Lock()
@@ -67,7 +69,11 @@ class Handshake:
         return await self._replay(replica, ledger, step)
 
     async def _load_and_compare(self, replica: ReplicaProcesses) -> None:
-        config = replica.config
+        if replica.config.dtype == "auto" and self.dtype == "auto":
+            chosen = await replica.reach(Stage.LOADING, replica.choose_dtype())
+            if self.dtype == "auto":  # or another replica has been faster
+                self.dtype = chosen
+        config = replica.config.with_dtype(self.dtype)
         who = f"replica {replica.name}"
         loading = replica.reach(Stage.LOADING, replica.load(replica.name, config, self._snapshots))
         await self._with_progress(replica, loading)

@@ -162,10 +162,14 @@ class ReplicaProcesses:
             what = f"it hangs: {stage.value} has taken {timeout:g} s"
             raise ResourceError(what, advice="look at its machine and at the storage it reads from") from None
 
+    async def choose_dtype(self) -> str:
+        """What `dtype: auto` means on the GPU of the first process."""
+        await self._share_gpus()
+        return str(await self._send(self.actors[0], "choose_dtype", self.config))
+
     async def load(self, name: str, config: RunConfig, snapshots: str) -> None:
         """Load the model; the arguments are those of `ReplicaActor.load`."""
-        if config.gpus_per_replica and len(self.actors) > 1:
-            await self._share_gpus()
+        await self._share_gpus()
         rendezvous = self._send(self.actors[0], "open_rendezvous") if config.memory.kind == "zero3" else None
         calls = [
             self._send(actor, "load", name, config, snapshots, rank, rendezvous)
@@ -224,6 +228,9 @@ class ReplicaProcesses:
             remove_placement_group(self._group)
 
     async def _share_gpus(self) -> None:
+        """It must come before any call that initializes CUDA."""
+        if not self.config.gpus_per_replica or len(self.actors) == 1:
+            return
         by_process = zip(self.actors, gpus_to_share(self.nodes, await self.call("gpus")), strict=True)
         await asyncio.gather(*(self._send(actor, "share_gpus", gpus) for actor, gpus in by_process))
 

@@ -22,6 +22,7 @@ import psutil
 from actors.gpus import make_visible, own_gpus
 from actors.yielding import Yielding
 from zoray.config import RunConfig
+from zoray.devices import require_gpu
 from zoray.engines import make_engine
 from zoray.errors import EngineEnded, ResourceError, RunError
 from zoray.estimators import make_estimator
@@ -87,6 +88,13 @@ class ReplicaActor:
         """See `actors.gpus.make_visible`. It comes before all that imports torch."""
         self._gpu_index = make_visible(gpus)
 
+    def choose_dtype(self, config: RunConfig) -> str:
+        """See `zoray.loading.choose_dtype`."""
+        _import_libraries()
+        from zoray.loading import choose_dtype
+
+        return choose_dtype(config)
+
     def open_rendezvous(self) -> str:
         """Open the rendezvous of a sharded replica's processes, in rank 0; returns its address."""
         _import_libraries()
@@ -133,6 +141,8 @@ class ReplicaActor:
         torch.set_num_threads(config.threads_per_replica)
         self._device = device_of(config)
         with self._explained("loading the model", loading=True):
+            if self._device == "cuda":
+                require_gpu()  # before torch and NCCL fail in their own words
             if self._gpu_index is not None:
                 torch.cuda.set_device(self._gpu_index)
             if rendezvous is not None:
@@ -199,6 +209,8 @@ class ReplicaActor:
         from zoray.snapshot import load_newest
 
         assert self.replica is not None
+        with self._explained("its first forwards"):
+            self.replica.adopt_self_check(header)
         self._estimator = make_estimator(self.config).for_ledger(header)
         blocks = [] if self.config.compiled else blocks_of(self._model)  # compiled code cannot pause halfway
         self._yielding = Yielding(genesis, blocks or [self._model], make_engine(self.config).processes())

@@ -36,6 +36,12 @@ class Search:
         self._pool = pool
         self._console = console
 
+    def settle_dtype(self) -> RunConfig:
+        """The configuration without `dtype: auto`, so that all trials have one. A run of one step chooses it."""
+        if self._config.dtype == "auto":
+            self._config = self._config.with_dtype(self._train("dtype", 1, {}).config().dtype)
+        return self._config
+
     def run(self, trials: Sequence[Trial], steps: int) -> list[Result]:
         """Train trials up to a step; returns the losses of their evaluations there."""
         self._console.print(f"{steps} steps of each of {len(trials)} trials")
@@ -111,7 +117,7 @@ class Search:
         return folder
 
     def _require_same_run(self, before: RunConfig, config: RunConfig) -> None:
-        differences = changed(before, config)
+        differences = changed(before, config.with_dtype(before.dtype))
         if differences or before.files != config.files:
             what = differences[0][0] if differences else "The model or the data"
             raise RunError(

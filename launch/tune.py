@@ -54,6 +54,7 @@ def tune(
     folder = Path(config.output_dir).expanduser().absolute() / f"{config.run_name or Path(path).stem}-tune"
     with ReplicaPool(embedded=connect()) as pool:
         search = Search(config, folder, pool, console)
+        config = search.settle_dtype()
         if not rates:
             guess = configured_rate or search.first_guess()
             rates = [float(f"{factor * guess:.0e}") for factor in _FACTORS]  # rounded to one digit
