@@ -21,7 +21,7 @@ import yaml
 
 from actors.status import ReplicaStatus, RunStatus
 from launch.control import Run
-from launch.job_server import JobServer
+from launch.job_client import JobServer
 from tests.conftest import SENTENCES, make_model
 
 ROOT = Path(__file__).parents[2]

@@ -15,7 +15,8 @@ import actors.provisioning
 from actors.coordinator import Coordinator
 from actors.lock import RunLock
 from actors.machines import find_machines
-from actors.pool import ReplicaPool, ReplicaProcesses, Stage
+from actors.pool import ReplicaPool
+from actors.processes import ReplicaProcesses, Stage
 from benchmarks.liar import negate_slopes
 from tests.integration.conftest import LONG, Inputs, Launch, Ran, after, assert_same_result, kill, until, until_active
 from zoray.errors import ConfigError, DataError, RunError
@@ -123,7 +124,7 @@ def test_wrong_slopes_are_found_and_their_steps_are_computed_again(estimator, in
     assert_same_result(ran, alone)
     counters = ran.coordinator.state.counters
     assert (counters.wrong_slopes, counters.diverged, counters.undecided) == (1, 0, 0)
-    assert "r1" not in ran.coordinator.state.members and ran.logged("r1", "slopes")
+    assert "r1" not in ran.coordinator.state.members and ran.logged("r1", "pass", "differs")
 
 
 @pytest.mark.slow

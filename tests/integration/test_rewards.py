@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from psutil import Process
 
-from actors.yielding import answering
+from actors.yielding import serving_request
 from launch.view import facts
 from tests.conftest import make_model
 from tests.integration.conftest import Inputs, Launch, after, assert_same_result, kill, until, until_active
@@ -67,7 +67,7 @@ def test_endless_requests_pause_a_run_and_change_nothing(inputs: Inputs, launch:
         paused.extend(await replica.call("__ray_call__", lambda actor: actor._yielding._paused))
 
     with ExitStack() as requests:
-        actions = {1: note, 2: lambda run: requests.enter_context(answering(run.ledger.genesis)), 4: note}
+        actions = {1: note, 2: lambda run: requests.enter_context(serving_request(run.ledger.genesis)), 4: note}
         assert_same_result(launch(config, at=after(actions)), alone)
     assert paused[0] == 0 < paused[1]
 
@@ -121,7 +121,7 @@ def test_vllm_finds_the_same_as_transformers_and_is_replaced_when_it_dies(
     keys["model"] = str(make_model("llama", tmp_path, **sizes))
 
     def kill_vllm(coordinator: Any) -> None:
-        (replica,) = coordinator.fleet.introductions.values()
+        (replica,) = coordinator.fleet.handshakes.values()
         server = next(child for child in Process(replica.pids[0]).children() if "--enable-lora" in child.cmdline())
         os.killpg(server.pid, signal.SIGKILL)
 

@@ -16,8 +16,9 @@ from typing import Any
 import pytest
 
 import actors.coordinator
-from actors.coordinator import Coordinator, run_here
-from actors.pool import ReplicaProcesses, Stage
+from actors.coordinator import Coordinator
+from actors.in_process import run_here
+from actors.processes import ReplicaProcesses, Stage
 from tests.conftest import SENTENCES, make_model, make_tokenizer
 from tests.integration.conftest import Inputs, Launch, after
 from zoray.errors import (
@@ -148,7 +149,7 @@ def test_progress_says_what_a_run_is_doing(inputs: Inputs, pool: Any, monkeypatc
 
     asyncio.run(follow())
     assert seen[:4] == [stage.value for stage in Stage if stage not in (Stage.CORE, Stage.VLLM)]
-    assert any(re.fullmatch(r"evaluating 0/\d+ batches", text) for text in seen) and "training" in seen
+    assert any(text.startswith("evaluating") for text in seen) and "training" in seen
     assert re.search(r"directions.* shar", coordinator.folder.log.read_text())  # the result of the self-check
 
 

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from launch.tune import Search, Trial, compare, halve
+from launch.halving import Trial, compare, halve
+from launch.trials import Search
 from tests.integration.conftest import Inputs, Launch
 from zoray.errors import RunError
 from zoray.runs import RunFolder
