@@ -1,0 +1,12 @@
+"""`zoray doctor`: whether this machine or a cluster can run a configuration.
+
+| module | job |
+|---|---|
+| `command` | reads the configuration, reaches the cluster, prints, and sets the exit status |
+| `machines` | finds the machines that could hold a replica, and checks their versions and storage |
+| `replicas` | starts a trial replica on each of them, and takes it through the checks |
+| `process` | the Ray actor of a trial replica's process |
+| `hardware`, `timing` | what that process measures |
+| `sample` | the model and the data for a check without a run file |
+| `report` | results, and their text without secrets |
+"""

@@ -1,0 +1,131 @@
+"""The command itself. The checks always run through Ray, as a run does: on a cluster, or on one that starts here."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import platform
+import shlex
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from launch.doctor.report import Report
+from launch.doctor.sample import sample_config
+from zoray import stores
+from zoray.config import load
+from zoray.errors import ResourceError, ZorayError
+from zoray.schema import RunConfig
+
+if TYPE_CHECKING:
+    from launch.doctor.machines import Machine
+
+
+def doctor(path: str | None, overrides: Sequence[str], address: str | None = None) -> None:
+    """Run all checks, and print each result and a report.
+
+    Args:
+        path: the run's YAML file. Without one, a tiny sample model is checked, on GPUs if there are any.
+        address: of a cluster's job server, on whose head the command then runs.
+
+    Raises:
+        ConfigError: the configuration is wrong.
+        SystemExit: a check has failed.
+    """
+    if path is not None and "=" in path and not os.path.exists(path):  # there is no file, only overrides
+        overrides = [path, *overrides]
+        path = None
+    config = sample_config(overrides) if path is None else load(path, overrides)
+    if address is not None:
+        _run_on_head(address, None if path is None else config, overrides)
+        return
+
+    import ray
+
+    from launch.cluster import connect
+
+    report = Report()
+    try:
+        embedded = connect()
+    except ResourceError as error:
+        report.failed("Ray", "head", error)
+    else:
+        if path is None and ray.cluster_resources().get("GPU"):  # type: ignore[no-untyped-call]
+            config = sample_config(["gpus_per_replica=1", *overrides])
+        config = asyncio.run(_check_cluster(config, embedded, report))
+    print(f"\nReport to paste into a bug:\n{report.text(_facts(config))}")
+    if report.has_failed:
+        raise SystemExit(ResourceError.exit_code)
+
+
+async def _check_cluster(config: RunConfig, embedded: bool, report: Report) -> RunConfig:
+    """Returns the configuration with the dtype that was checked."""
+    from actors.machines import no_room
+    from actors.pool import ReplicaPool
+    from launch.doctor.machines import check_machines, suitable_machines
+    from launch.doctor.replicas import check_replicas, place_replicas
+
+    pool = ReplicaPool(embedded=embedded)
+    needs = pool.needs_of_process(config)
+    machines = suitable_machines(needs)
+    placements = place_replicas(machines, config.memory.shards)
+    if placements:
+        count = f"{len(machines)} machine(s) could hold a replica"
+        report.passed("Ray", "head", "it starts on this machine" if embedded else count)
+    else:
+        report.failed("Ray", "head", no_room(pool.needs(config), config.memory.shards))
+        report.not_run("replica", "any machine", "there is no room for one, so no device, kernel or model is checked")
+    await check_machines(machines, config, report)
+    if placements:
+        _report_busy([machine for machine in machines if not machine.room], report)
+    first = await check_replicas(placements, config, needs, report)
+    return config.with_dtype(first.dtype)
+
+
+def _report_busy(machines: Sequence[Machine], report: Report) -> None:
+    for machine in machines:
+        report.not_run("replica", machine.name, "other work has its CPUs or GPUs, and is not disturbed")
+
+
+def _facts(config: RunConfig) -> dict[str, str]:
+    """What a bug report needs, without the user's prompts and data."""
+    from launch.doctor.machines import installed_versions
+
+    run = {
+        "model": stores.shown(config.model),
+        "task": config.task.kind,
+        "engine": config.task.engine_name,
+        "trainable": config.trainable_name,
+        "estimator": config.estimator,
+        "dtype": config.dtype,
+        "bits": config.quantization and config.quantization.bits,
+        "memory": config.memory.kind,
+        "shards": config.memory.shards,
+        "gpus_per_replica": f"{config.gpus_per_replica:g}",
+        "threads_per_replica": config.threads_per_replica,
+    }
+    return {
+        "versions": ", ".join(f"{name} {version}" for name, version in installed_versions().items()),
+        "platform": platform.platform(),
+        "run": ", ".join(f"{name} {value}" for name, value in run.items() if value is not None),
+    }
+
+
+def _run_on_head(address: str, config: RunConfig | None, overrides: Sequence[str]) -> None:
+    """Run the command as a job, and print its output as it comes. The configuration travels in the command."""
+    from launch.job_client import JobServer
+
+    command = shlex.join(["zoray", "doctor", *overrides])
+    if config is not None:
+        text = json.dumps(config.model_dump(mode="json"), ensure_ascii=False)
+        command = f"printf %s {shlex.quote(text)} | zoray doctor /dev/stdin"
+    server = JobServer(address)
+    job = server.submit(command, {}, {})
+    for line in server.follow(job, seconds=0.5):
+        print(line, flush=True)
+    ended = server.job(job)
+    server.delete(job)
+    if ended["driver_exit_code"] is None:
+        raise ZorayError(f"The checks did not end: {ended['message']}", where=server.address)
+    if ended["driver_exit_code"]:
+        raise SystemExit(ended["driver_exit_code"])

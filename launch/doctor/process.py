@@ -1,0 +1,62 @@
+"""One process of a trial replica. It starts as a run's replica does, with checks in between."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from actors.replica import HandshakeReply, ReplicaActor
+from launch.doctor.report import shareable
+from launch.doctor.sample import with_local_sample
+from zoray.schema import RunConfig
+
+
+class TrialProcess(ReplicaActor):
+    """Ray makes it an actor, which is called through `call`. Torch is imported late: the command imports this too."""
+
+    def call(self, method: str, *arguments: Any) -> Any:
+        """Call a method of this class.
+
+        Raises:
+            ZorayError: whatever went wrong, without this machine's secrets.
+        """
+        try:
+            return getattr(self, method)(*arguments)
+        except Exception as error:
+            raise shareable(error) from None
+
+    def check_hardware(self, function: str, *arguments: Any) -> str:
+        """Call a function of `launch.doctor.hardware` on this process's device."""
+        import torch
+
+        from launch.doctor import hardware
+
+        if self._gpu_index is not None and torch.cuda.is_available():
+            torch.cuda.set_device(self._gpu_index)
+        return str(getattr(hardware, function)(*arguments))
+
+    def check_collective(self, rendezvous: str, rank: int, size: int, device: str) -> str:
+        """Join the replica's other processes, and gather from them."""
+        from zoray.memory.process_group import join_process_group
+
+        join_process_group(rendezvous, rank, size, accelerator=device == "cuda")
+        return self.check_hardware("check_collective", device)
+
+    def load_for_trial(self, config: RunConfig, rank: int) -> None:
+        """Load the model and the data. A sharded replica's processes have joined each other already."""
+        self.load("doctor", with_local_sample(config), snapshots="", rank=rank)
+
+    def self_check(self, core_file: bytes) -> tuple[HandshakeReply, bool | None]:
+        """The handshake, and whether directions share a forward; None if the estimator perturbs nothing."""
+        reply = self.handshake(core_file)
+        assert self.replica is not None
+        return reply, self.replica.self_check and self.replica.self_check.by_row
+
+    def time_step(self, header: dict[str, Any]) -> str:
+        """See `launch.doctor.timing`. `header` is that of the handshake."""
+        from launch.doctor.timing import time_step
+        from zoray.estimators import make_estimator
+
+        assert self.replica is not None and self._batches is not None
+        estimator = make_estimator(self.config).for_ledger(header)
+        with self._explained("a step"):
+            return time_step(self.replica, estimator, self._batches, self.config.rate_at(0))

@@ -1,0 +1,115 @@
+"""The results of checks, and their text. Everything that is printed has its secrets removed."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from pathlib import Path
+
+from zoray.errors import ZorayError, reason
+
+_SECRET_NAME = re.compile("TOKEN|SECRET|PASSW|CREDENTIAL|KEY", re.IGNORECASE)
+"""Of an environment variable whose value is a secret."""
+
+_SHORTEST_SECRET = 6
+"""Shorter values are switches, such as TOKENIZERS_PARALLELISM=false."""
+
+_SECRET_TEXTS = (
+    r"(?<=://)[^/\s]+(?=@)",  # the user and the password of a URL
+    r"(?<=\w\?)\w[\w.-]*=[^\s'\"]*",  # the query of a URL, which may be its signature
+    r"(?<=Bearer )\S+",
+    r"\bhf_[A-Za-z0-9]{20,}",
+)
+
+
+class Status(StrEnum):
+    """How a check has ended."""
+
+    PASSED = "passed"
+    FAILED = "failed"
+    NOT_RUN = "not run"
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """One check on one machine, or on the machines of one replica.
+
+    Attributes:
+        detail: what was seen, or why the check was not run.
+        advice: what to do, if it has failed.
+    """
+
+    check: str
+    machine: str
+    status: Status
+    detail: str
+    advice: str | None = None
+
+    def __str__(self) -> str:
+        text = f"{self.status:<8} {self.check:<13} {self.machine}: {self.detail}"
+        if self.advice:
+            text += f"\n{'':<8} to do: {self.advice}"
+        return without_secrets(text)
+
+
+class Report:
+    """Prints each result when it comes, and all of them again at the end."""
+
+    def __init__(self) -> None:
+        self.results: list[Result] = []
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether any check has."""
+        return any(result.status is Status.FAILED for result in self.results)
+
+    def passed(self, check: str, machine: str, detail: str) -> None:
+        """Record a check that has passed."""
+        self._add(Result(check, machine, Status.PASSED, detail))
+
+    def not_run(self, check: str, machine: str, why: str) -> None:
+        """Record a check that was not run."""
+        self._add(Result(check, machine, Status.NOT_RUN, why))
+
+    def failed(self, check: str, machine: str, error: ZorayError) -> None:
+        """Record a check that has failed."""
+        detail = f"{error.what} ({error.where})" if error.where else error.what
+        self._add(Result(check, machine, Status.FAILED, detail, error.advice or "report it, with the text below"))
+
+    def text(self, facts: Mapping[str, str]) -> str:
+        """The report to paste into a bug. Machines with equal results share a line."""
+        machines = defaultdict(list)
+        for result in self.results:
+            machines[replace(result, machine="")].append(result.machine)
+        lines = [without_secrets(f"{name}: {value}") for name, value in facts.items()]
+        lines += [str(replace(result, machine=", ".join(names))) for result, names in machines.items()]
+        counts = Counter(result.status for result in self.results)
+        lines.append(", ".join(f"{counts[status]} {status}" for status in Status))
+        return "\n".join(["```", *lines, "```"])
+
+    def _add(self, result: Result) -> None:
+        self.results.append(result)
+        print(result, flush=True)
+
+
+def without_secrets(text: str) -> str:
+    """The text without the secrets of this process's environment, credentials in URLs, tokens, and the home folder."""
+    values = [value for name, value in os.environ.items() if _SECRET_NAME.search(name)]
+    for value in sorted(values, key=len, reverse=True):
+        if len(value) >= _SHORTEST_SECRET:
+            text = text.replace(value, "***")
+    for pattern in _SECRET_TEXTS:
+        text = re.sub(pattern, "***", text)
+    return text.replace(f"{Path.home()}/", "~/")
+
+
+def shareable(error: Exception) -> ZorayError:
+    """Any error as a `ZorayError` without secrets. A worker calls this, because only it knows its own."""
+    if not isinstance(error, ZorayError):
+        error = ZorayError(f"{type(error).__name__}: {reason(error)}.")
+    where, advice = (text and without_secrets(text) for text in (error.where, error.advice))
+    return ZorayError(without_secrets(error.what), where=where, advice=advice)
