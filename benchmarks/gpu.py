@@ -22,7 +22,9 @@ from benchmarks.common import Row, seconds, write_section
 from zoray.ledger.commits import float32, make_commit
 from zoray.replica import Replica
 
-ROWS, TOKENS, REPEATS = 8, 512, 5
+ROWS = 8
+TOKENS = 512
+REPEATS = 5
 
 
 def make_model(layers: int, small: bool, device: str) -> torch.nn.Module:
@@ -61,7 +63,8 @@ def median(work: Callable[[], Any], device: str) -> float:
 def measure(layers: int, small: bool, device: str) -> list[Row]:
     """Probe and steps against their plain forwards."""
     model = make_model(layers, small, device)
-    replica, steps = Replica(model), count()
+    replica = Replica(model)
+    steps = count()
     ids = torch.randint(3, 500, (ROWS, TOKENS), generator=torch.Generator().manual_seed(0)).to(device)
     batch = {"input_ids": ids, "attention_mask": torch.ones_like(ids), "labels": ids}
 
@@ -80,7 +83,8 @@ def measure(layers: int, small: bool, device: str) -> list[Row]:
         coefficients = [1 + k % 100 for k in range(directions)]
         replica.apply(make_commit(replica.step, float32(1e-12), 1.0, 1.0, coefficients, bytes(32)))
 
-    forwards, probing = median(plain, device), median(probe, device)
+    forwards = median(plain, device)
+    probing = median(probe, device)
     one, sixteen = (median(lambda k=k: update(k), device) for k in (1, 16))  # type: ignore[misc]
     weights = sum(parameter.numel() for parameter in model.parameters())
     title = f"OPT-13B's shape, {layers} layers, {weights / 1e9:.1f}B weights, bfloat16"
@@ -109,19 +113,19 @@ def main() -> None:
     parser.add_argument("--device", default="cuda")
     parser.add_argument("--small", action="store_true", help="a tiny model, to try the script out")
     parser.add_argument("--report", type=Path, help="put this file into RESULTS.md")
-    asked = parser.parse_args()
-    if asked.report:
-        found = json.loads(asked.report.read_text())
-        rows = [Row(**row) for row in found["rows"]]
-        write_section("gpu", "A large model on one GPU", "python -m benchmarks.gpu", rows, found["machine"])
+    options = parser.parse_args()
+    if options.report:
+        report = json.loads(options.report.read_text())
+        rows = [Row(**row) for row in report["rows"]]
+        write_section("gpu", "A large model on one GPU", "python -m benchmarks.gpu", rows, report["machine"])
         return
-    rows = measure(asked.layers, asked.small, asked.device)
-    name = torch.cuda.get_device_name() if asked.device == "cuda" else platform.machine()
+    rows = measure(options.layers, options.small, options.device)
+    name = torch.cuda.get_device_name() if options.device == "cuda" else platform.machine()
     facts = {"machine": f"{name}, torch {torch.__version__}", "rows": [asdict(row) for row in rows]}
     print(*rows, sep="\n")
-    if asked.out:
-        asked.out.mkdir(parents=True, exist_ok=True)
-        (asked.out / "gpu.json").write_text(json.dumps(facts, indent=1))
+    if options.out:
+        options.out.mkdir(parents=True, exist_ok=True)
+        (options.out / "gpu.json").write_text(json.dumps(facts, indent=1))
 
 
 if __name__ == "__main__":

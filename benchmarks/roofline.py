@@ -99,7 +99,7 @@ def make_model(name: str, layers: int, gpu: FakeGPU) -> Any:
 
 
 def make_batch(rows: int, tokens: int = TOKENS) -> dict[str, torch.Tensor]:
-    """Rows of tokens, all of them labelled."""
+    """Rows of tokens, all of them labeled."""
     ids = torch.ones(rows, tokens, dtype=torch.int64).to("cuda:0")
     return {"input_ids": ids, "attention_mask": torch.ones_like(ids), "labels": torch.ones_like(ids)}
 
@@ -207,9 +207,11 @@ def run_recorded(name: str, layers: int) -> Work:
 
 def recorded_linear(module: nn.Linear, x: torch.Tensor) -> torch.Tensor:
     """x W^T + bias, and a rank-1 term whose sign differs between the halves of the rows."""
-    flat, (width, depth) = x.reshape(-1, x.shape[-1]), module.weight.shape
+    flat = x.reshape(-1, x.shape[-1])
+    width, depth = module.weight.shape
     along = (flat @ flat.new_empty(depth, 1)).mul_(1e-3)
-    out, half = flat.new_empty(len(flat), width), len(flat) // 2
+    out = flat.new_empty(len(flat), width)
+    half = len(flat) // 2
     for part in (slice(0, half), slice(half, None)):
         torch.addcmul(module.bias, along[part], flat.new_empty(1, width), out=out[part])
     return out.addmm_(flat, module.weight.t()).view(*x.shape[:-1], width)

@@ -117,7 +117,8 @@ def _fits_on_gpu(config: RunConfig, model: torch.nn.Module) -> bool:
     """Whether a replica has its weights on a GPU, and this machine has one with room: replay is much faster there."""
     if device_of(config) == "cpu" or config.memory.kind != "resident" or not torch.cuda.is_available():
         return False
-    return torch.cuda.mem_get_info()[0] > 2**31 + sum(each.nbytes for each in model.parameters() if not each.is_cuda)
+    needed = sum(parameter.nbytes for parameter in model.parameters() if not parameter.is_cuda)
+    return torch.cuda.mem_get_info()[0] > 2**31 + needed
 
 
 def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any) -> Task:
@@ -156,7 +157,7 @@ def has_examples(config: RunConfig) -> bool:
 
 def place_of(replica: Replica) -> str:
     """The device of a replica's trained weights."""
-    return next(each for each in replica.model.parameters() if each.requires_grad).device.type
+    return next(parameter for parameter in replica.model.parameters() if parameter.requires_grad).device.type
 
 
 def require_step(ledger: Ledger, step: int | None) -> None:

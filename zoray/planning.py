@@ -132,7 +132,8 @@ def shapes_of(config: RunConfig) -> Shapes:
     Raises:
         ModelError: see `zoray.models.checkpoint.meta_model`.
     """
-    if config.layers is None and (shapes := stored_shapes(Path(config.model))):
+    shapes = stored_shapes(Path(config.model)) if config.layers is None else {}
+    if shapes:
         return shapes
     from zoray.models.checkpoint import meta_model
 

@@ -138,7 +138,8 @@ class Sketcher:
         """What linear layers and blocks run in place of their own forward."""
         forwards: dict[nn.Module, Callable[..., Any]] = {}
         for module in self._model.modules():
-            if is_linear(module) and (weight := module._parameters.get("weight")) in taps:
+            weight = module._parameters.get("weight")
+            if is_linear(module) and weight is not None and weight in taps:
                 forwards[module] = TappedLinear(module, taps[weight], taps)
 
         def run(part: _Part, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
