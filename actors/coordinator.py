@@ -373,12 +373,3 @@ class Coordinator:
                 with suppress(OSError):
                     self.journal.finish(self.finish)
                     self._write_state(self.finish.reason, step=self.finish.step, text=self.finish.text)
-
-
-def __getattr__(name: str) -> object:  # moved
-    from pkgutil import resolve_name
-
-    moved = {"run_here": "actors.in_process:run_here", "tolerance": "actors.settings:tolerance"}
-    if name not in moved:
-        raise AttributeError(name)
-    return resolve_name(moved[name])

@@ -85,8 +85,6 @@ class Fleet:
         self._provisioning = Provisioning(pool, journal)
         self._lost_races = 0  # replicas whose room other work has taken
 
-    introductions = property(lambda self: self.handshakes)  # moved
-
     @property
     def activity(self) -> str:
         """What the replica that is nearest to joining does, in words."""

@@ -11,8 +11,6 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from actors.claims import ORPHAN_TIMEOUT, ClaimedReplicaActor
 from actors.processes import NAMESPACE
-from actors.processes import ReplicaProcesses as ReplicaProcesses  # moved
-from actors.processes import Stage as Stage  # moved
 from actors.remote import remote_class
 from zoray.config import RunConfig
 

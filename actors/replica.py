@@ -100,10 +100,10 @@ class ReplicaActor:
         _import_libraries()
         import ray
 
-        from zoray.memory.partitioned import Meeting
+        from zoray.memory.process_group import Rendezvous
 
-        self._rendezvous = Meeting(str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
-        return self._rendezvous.place
+        self._rendezvous = Rendezvous(str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
+        return self._rendezvous.address
 
     def load(self, name: str, config: RunConfig, snapshots: str, rank: int = 0, rendezvous: str | None = None) -> None:
         """Load the model and the data. A process that did so before goes back to the base weights, in any run.
@@ -123,7 +123,7 @@ class ReplicaActor:
         from zoray.data.load import check_tokens, load_task
         from zoray.load_check import Reference
         from zoray.loading import load_placed
-        from zoray.memory.partitioned import form
+        from zoray.memory.process_group import join_process_group
         from zoray.models.checkpoint import device_of
         from zoray.models.checks import check_lengths
         from zoray.models.source import load_tokenizer
@@ -146,7 +146,7 @@ class ReplicaActor:
             if self._gpu_index is not None:
                 torch.cuda.set_device(self._gpu_index)
             if rendezvous is not None:
-                form(rendezvous, rank, shards, accelerator=self._device == "cuda")
+                join_process_group(rendezvous, rank, shards, accelerator=self._device == "cuda")
             tokenizer = load_tokenizer(config)
             self.task = load_task(config, tokenizer)
             self._reference = Reference(config, tokenizer, self._device)
@@ -179,7 +179,7 @@ class ReplicaActor:
             self._batches = make_batches(self.config, self.task, self.replica.model, self._device)
         with self._explained("its first forwards"):
             prepared = make_estimator(self.config).prepare(self.replica, self._batches.first())
-        reasons = self.replica.proof.reasons if self.replica.proof else ()
+        reasons = self.replica.self_check.reasons if self.replica.self_check else ()
         identity = identify(self.replica, self.task.digest, self.config)
         with self._explained("its first forwards"):
             self._reference.check(self.replica)  # last, so that it covers all that has touched the weights
@@ -196,8 +196,6 @@ class ReplicaActor:
             pids=(os.getpid(),),
         )
 
-    introduce = handshake  # moved
-
     def join(self, header: dict[str, Any], genesis: bytes, agreed: Agreed) -> tuple[int, tuple[str, ...]]:
         """Load the newest snapshot that is right, if there is one; returns the step of the weights and warnings.
 
@@ -205,14 +203,14 @@ class ReplicaActor:
             header, genesis: the ledger's header, and its hash of 32 bytes.
             agreed: digests of the run's steps, which tell the snapshots that are right.
         """
-        from zoray.forward.rows import blocks_of
+        from zoray.memory.blocks import transformer_blocks
         from zoray.snapshot import load_newest
 
         assert self.replica is not None
         with self._explained("its first forwards"):
             self.replica.adopt_self_check(header)
         self._estimator = make_estimator(self.config).for_ledger(header)
-        blocks = [] if self.config.compiled else blocks_of(self._model)  # compiled code cannot pause halfway
+        blocks = [] if self.config.compiled else transformer_blocks(self._model)  # compiled code cannot pause halfway
         self._yielding = Yielding(genesis, blocks or [self._model], make_engine(self.config).processes())
         self._head = load_newest(self._snapshots, self.replica, agreed) or genesis
         return self.replica.step, self._warnings.take()
@@ -238,7 +236,7 @@ class ReplicaActor:
         Raises:
             ResourceError: this replica cannot go on.
         """
-        from zoray.memory.partitioned import lost_touch
+        from zoray.memory.process_group import peer_failed
 
         item, commits = decode_request(request)
         assert self.replica is not None
@@ -255,7 +253,7 @@ class ReplicaActor:
             # These say nothing about the item, and another replica will run it.
             engine_ended = isinstance(error, EngineEnded)
             gpu_failed = type(error).__name__ == "AcceleratorError"  # from then on, this process can use none
-            if engine_ended or gpu_failed or self.replica.incomplete_update or lost_touch(error.__cause__ or error):
+            if engine_ended or gpu_failed or self.replica.incomplete_update or peer_failed(error.__cause__ or error):
                 raise
             return encode_reply(Failed.of(self.name, item, error))
 
@@ -294,16 +292,17 @@ class ReplicaActor:
     @contextmanager
     def _explained(self, doing: str, loading: bool = False) -> Iterator[None]:
         """Turn out-of-memory errors, and the death of another shard, into errors with advice."""
-        from zoray.memory.base import explain, out_of_memory
-        from zoray.memory.partitioned import lost_touch
+        from zoray.devices import out_of_memory
+        from zoray.memory.process_group import peer_failed
+        from zoray.memory.shortage import shortage_error
 
         try:
             yield
         except Exception as error:
             cause = error.__cause__ or error  # the error around it may blame the model, or a function of the user
             if out_of_memory(cause):
-                raise explain(cause, self.config, f"{self._who}, {doing}", loading=loading) from cause
-            if self.config.memory.shards > 1 and lost_touch(cause):
+                raise shortage_error(cause, self.config, f"{self._who}, {doing}", loading=loading) from cause
+            if self.config.memory.shards > 1 and peer_failed(cause):
                 what = f"{self._who} has lost the others: {cause}"
                 advice = "the log of the one that died says why"
                 raise ResourceError(what, where="memory", advice=advice) from cause

@@ -120,12 +120,3 @@ def describe_replicas(target: int, active: int, starting: int) -> str:
     if target > active + starting:
         parts.append(f"{target - active - starting} waiting for a machine")
     return "; ".join(parts)
-
-
-def __getattr__(name: str) -> object:  # moved
-    from pkgutil import resolve_name
-
-    moved = {"Introduction": "actors.replica:HandshakeReply"}
-    if name not in moved:
-        raise AttributeError(name)
-    return resolve_name(moved[name])

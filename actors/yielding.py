@@ -104,7 +104,3 @@ class Yielding:
             while time.monotonic() - started < self._allowed - self._paused and is_serving(self._genesis):
                 time.sleep(_POLL_SECONDS)
         self._paused += time.monotonic() - started
-
-
-answering = serving_request  # moved
-is_answering = is_serving  # moved

@@ -27,16 +27,16 @@ from torch import distributed
 from benchmarks.commands import rows, start, zoray
 from benchmarks.common import Row, seconds, small_run, write_section
 from benchmarks.learning_tasks import configure
-from launch.restore import open_run, restore
+from launch.stored import open_run, restore
 from zoray import Ledger
 from zoray.config import dump
 from zoray.estimators.backprop import Backprop
 from zoray.ledger.commits import make_commit
 from zoray.methods.passes import PassResult, PassSketches
-from zoray.protocol.kernel import transition
-from zoray.protocol.messages import Answer, AppendCommit, Assign, CommitDurable, Item, Kind, ReplicaReady
+from zoray.protocol.messages import AppendCommit, Assign, CommitDurable, Item, Kind, ReplicaReady, Reply
 from zoray.protocol.state import Settings, initial_state
-from zoray.protocol.wire import decode_answer, encode_answer, encode_request
+from zoray.protocol.state_machine import transition
+from zoray.protocol.wire import decode_reply, encode_reply, encode_request
 from zoray.snapshot import save
 
 PASSES = 256
@@ -59,7 +59,7 @@ def coordinator_rows(data: Path) -> Iterator[Row]:
     for _ in range(PASSES):
         slopes = rng.integers(-127, 128, MATRICES * RANK**2, np.int8).tobytes()
         sketches = PassSketches(4, rng.random(MATRICES, np.float32).tobytes(), slopes)
-        replies.append(encode_answer(Answer("r0", Item(Kind.PASS, 0), PassResult((), 0.0, 1.0, sketches=sketches))))
+        replies.append(encode_reply(Reply("r0", Item(Kind.PASS, 0), PassResult((), 0.0, 1.0, sketches=sketches))))
     estimator = Backprop(PASSES, 1, 64_000, ranks=((RANK, RANK),) * MATRICES, units=(0.01,) * MATRICES)
     steps = 21
     times = []
@@ -73,7 +73,7 @@ def coordinator_rows(data: Path) -> Iterator[Row]:
                 if isinstance(action, Assign):
                     (item,) = action.items
                     encode_request(item, ledger.records(action.commits_from, item.step))
-                    events.append(decode_answer("r0", item, replies[item.part]))
+                    events.append(decode_reply("r0", item, replies[item.part]))
                 elif isinstance(action, AppendCommit):
                     ledger.append(action.commit)
                     events.append(CommitDurable(action.commit.step))

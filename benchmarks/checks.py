@@ -16,15 +16,15 @@ from pathlib import Path
 
 import torch
 
-from actors.coordinator import tolerance
+from actors.settings import tolerance
 from benchmarks.common import Row, small_run, write_section
 from benchmarks.local_run import LocalRun
 from zoray.config import load
 from zoray.estimators import make_estimator
 from zoray.estimators.two_sided import TwoSided
 from zoray.protocol import messages as m
-from zoray.protocol.kernel import transition
 from zoray.protocol.state import Settings, initial_state
+from zoray.protocol.state_machine import transition
 
 OLD_CPU = {"ATEN_CPU_CAPABILITY": "default", "MKL_ENABLE_INSTRUCTIONS": "SSE4_2", "ONEDNN_MAX_CPU_ISA": "SSE41"}
 

@@ -26,7 +26,7 @@ from typing import Any
 import psutil
 import ray
 
-from actors.yielding import answering
+from actors.yielding import serving_request
 from benchmarks.commands import ROOT, rows, zoray
 from benchmarks.common import Row, small_run, write_section
 from benchmarks.liar import corrupt
@@ -210,7 +210,7 @@ def soak(folder: Path) -> Iterator[Row]:
         job = Job(folder, "soak", [*keys, "replicas=2", "coordinator_node=worker"])
         job.go_on(1)
         with Ledger.open(job.path / "ledger") as ledger:
-            yielding.enter_context(answering(ledger.genesis))
+            yielding.enter_context(serving_request(ledger.genesis))
         end = time.monotonic() + SOAK_SECONDS
         reached = lost = 0
         while time.monotonic() < end:

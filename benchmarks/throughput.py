@@ -16,15 +16,15 @@ import ray
 
 from actors.coordinator import Coordinator
 from actors.pool import ReplicaPool
-from actors.status import Introduction
+from actors.replica import HandshakeReply
 from benchmarks.common import Row, write_section
 from launch.cluster import connect
 from zoray import __version__
 from zoray.config import RunConfig
 from zoray.identity import Identity, _config_digest, code_digest
 from zoray.methods.passes import PassResult
-from zoray.protocol.messages import Answer, DigestValue, Kind, StepRecord
-from zoray.protocol.wire import decode_request, encode_answer
+from zoray.protocol.messages import DigestValue, Kind, Reply, StepRecord
+from zoray.protocol.wire import decode_request, encode_reply
 from zoray.runs import RunFolder
 
 REPLICAS, PASSES, WARM_UP, STEPS = 256, 512, 10, 50
@@ -33,10 +33,10 @@ REPLICAS, PASSES, WARM_UP, STEPS = 256, 512, 10, 50
 class IdleReplicas:
     """Answers for all replicas, at once and alike."""
 
-    def __init__(self, introduction: Introduction) -> None:
+    def __init__(self, introduction: HandshakeReply) -> None:
         self._replies: dict[str, Any] = {"handshake": introduction, "load": None, "report": ({}, None, ())}
-        self._pass = encode_answer(Answer("", None, PassResult((100,), 0.1, 2.0)))
-        self._digest = encode_answer(Answer("", None, DigestValue(1)))
+        self._pass = encode_reply(Reply("", None, PassResult((100,), 0.1, 2.0)))
+        self._digest = encode_reply(Reply("", None, DigestValue(1)))
 
     def claim(self, tenant: str, epoch: int) -> int:
         """See `ClaimedReplicaActor`."""
@@ -86,7 +86,7 @@ def main() -> None:
         keys |= {"replicas": REPLICAS, "max_steps": WARM_UP + STEPS, "output_dir": folder}
         config = RunConfig.model_validate({"model": "none", "task": {"kind": "causal_lm", "train": "none"}, **keys})
         identity = Identity(__version__, code_digest(), _config_digest(config), "", "", "", {})
-        introduction = Introduction(identity, {}, 1, 1, 0, 1.0, (), "here", ())
+        introduction = HandshakeReply(identity, {"identity": {"proof": {}}}, 1, 1, 0, 1.0, (), "here", ())
         pool = SharedProcess(ray.remote(IdleReplicas).remote(introduction))
         coordinator = Timed(config, str(RunFolder.create(config, Path(folder).name).path), pool=pool)
         coordinator.times = []

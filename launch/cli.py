@@ -76,7 +76,7 @@ def _job_server(address: str | None) -> str | None:
 def _on_cluster(address: str | None, output_dir: str, command: str, run: str, *words: str) -> bool:
     """Run a command on the head of a cluster if there is an address; returns whether there is."""
     if server := _job_server(address):
-        from launch.job_server import run_on_head
+        from launch.remote import run_on_head
 
         run_on_head(server, command, run, *words, output_dir=output_dir)
     return server is not None
@@ -178,9 +178,9 @@ def resume(
 def listing(as_json: Json = False, output_dir: Runs = "runs", address: Address = None) -> None:
     """Show all runs."""
     if server := _job_server(address):
-        import launch.job_server
+        import launch.remote
 
-        launch.job_server.listing(server, as_json, output_dir)
+        launch.remote.listing(server, as_json, output_dir)
         return
     import launch.status
 

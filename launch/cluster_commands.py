@@ -145,6 +145,6 @@ def submit(
 
 def logs(run: Run, address: Address = None, follow: Follow = False) -> None:
     """Show what a submitted run prints."""
-    import launch.job_server
+    import launch.remote
 
-    launch.job_server.logs(run, address, follow)
+    launch.remote.logs(run, address, follow)

@@ -9,8 +9,8 @@ import torch
 from rich.console import Console
 from rich.progress import track
 
+from launch.console import plain_console
 from launch.stored import open_run, open_task, place_of, restore
-from launch.view import plain_console
 from zoray.errors import ConfigError
 from zoray.evaluation import Evaluation
 from zoray.loading import make_batches

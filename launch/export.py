@@ -9,6 +9,7 @@ from typing import Any
 
 from safetensors import SafetensorError
 
+from launch.console import plain_console
 from launch.stored import (
     base_replica,
     has_examples,
@@ -19,7 +20,6 @@ from launch.stored import (
     require_model,
     require_step,
 )
-from launch.view import plain_console
 from zoray import stores
 from zoray.config import LabelWordsTask, RunConfig
 from zoray.data.encoders.choices import prompt_with_examples

@@ -16,11 +16,11 @@ from typing import Any
 import torch
 from transformers import AutoConfig
 
+from launch.console import plain_console
 from launch.legacy import OLD_COMMIT
 from launch.legacy.config import translate
 from launch.legacy.folder import OldRun, Snapshot
 from launch.stored import require_model
-from launch.view import plain_console
 from zoray.config import RunConfig
 from zoray.config.load import from_document
 from zoray.config.yaml12 import Document

@@ -15,7 +15,7 @@ from pydantic import ValidationError
 from rich.console import Console
 from rich.table import Table
 
-from launch.view import size
+from launch.console import size
 from zoray.config import RunConfig, load
 from zoray.errors import ConfigError, ResourceError
 from zoray.planning import Needs, Shapes, ledger_bytes, needs, shapes_of

@@ -24,7 +24,6 @@ from launch.kubernetes.templates import (
     worker_group,
 )
 from launch.local_files import local_files, with_cluster_paths
-from launch.local_files import paths_relative_to as paths_relative_to  # moved
 from zoray.config import RunConfig, dump, load
 from zoray.errors import ConfigError
 from zoray.runs import new_name

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from launch.answers import show_answers as show_answers  # moved
-from launch.evaluate import evaluate as evaluate  # moved
-from launch.export import export as export  # moved
+from launch.console import plain_console
 from launch.stored import base_replica, open_run
-from launch.stored import restore as restore  # moved
-from launch.view import plain_console
 from zoray.errors import LedgerError, NumericsError
 from zoray.identity import check_base
 from zoray.runs import RunFolder

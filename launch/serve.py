@@ -10,10 +10,9 @@ from contextlib import closing, suppress
 
 from aiohttp import web
 
-from launch.serving.http_server import handler_for as handler_for  # moved
+from launch.console import plain_console
 from launch.serving.routes import application
 from launch.serving.served import Served, ServedByVllm
-from launch.view import plain_console
 from zoray.errors import LedgerError, ResourceError
 from zoray.runs import RunFolder
 

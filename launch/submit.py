@@ -13,8 +13,9 @@ import sys
 from pathlib import Path, PurePath
 from typing import Any
 
-from launch.job_server import ENDED, FOLDER_KEY, JobServer, print_output
+from launch.job_client import ENDED, FOLDER_KEY, JobServer
 from launch.local_files import paths_relative_to
+from launch.remote import print_output
 from zoray.config import RunConfig, load
 from zoray.errors import RunError
 from zoray.runs import new_name

@@ -8,7 +8,6 @@ from typing import Any
 import pydantic_core
 
 from actors.lock import held_by
-from launch.outcome import outcome as outcome  # moved
 from zoray.aliases import with_old_keys
 from zoray.errors import ZorayError
 from zoray.evaluation import LOSS, Metric

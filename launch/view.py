@@ -10,9 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from actors.status import Progress, ReplicaStatus, RunStatus, describe_replicas
-from launch.console import clock
-from launch.console import plain_console as plain_console  # moved
-from launch.console import size as size  # moved
+from launch.console import clock, size
 
 _MAX_REPLICAS = 12
 """Rows of the table of replicas."""

@@ -68,15 +68,18 @@ def _add_aliases(module: ModuleType) -> None:
 
     vars(module).setdefault("__getattr__", old_name)
     for path, new in entry.get("members", {}).items():
-        owner, old = path.split(".")
-        setattr(getattr(module, owner), old, _DERIVED.get(new) or _renamed_member(new))
+        class_name, old = path.split(".")
+        owner = getattr(module, class_name)
+        setattr(owner, old, _DERIVED.get(new) or _renamed_member(owner, new))
     for path, renamed in entry.get("arguments", {}).items():
         *owners, name = path.split(".")
         owner = functools.reduce(getattr, owners, module)
         setattr(owner, name, _with_old_arguments(getattr(owner, name), renamed))
 
 
-def _renamed_member(new: str) -> property:
+def _renamed_member(owner: type, new: str) -> Any:
+    if inspect.isfunction(method := vars(owner).get(new)):
+        return method
     return property(attrgetter(new), lambda self, value: setattr(self, new, value))
 
 
@@ -96,7 +99,18 @@ def _with_old_arguments(function: Callable[..., Any], renamed: dict[str, str]) -
     return call
 
 
-_DERIVED = {
+def _estimator_from_flags(cls: Any) -> None:
+    """`Method.__init_subclass__`. Flags chose a method's estimator: programs may read them, and subclasses set them."""
+    flags = {"measures_curvature": "two_sided_with_curvature", "one_sided": "one_sided"}
+    for flag, estimator in flags.items():
+        if vars(cls).get(flag):
+            cls.estimator = estimator
+    for flag, estimator in flags.items():
+        setattr(cls, flag, cls.estimator == estimator)
+
+
+_DERIVED: dict[str, Any] = {
+    "estimator from flags": classmethod(_estimator_from_flags),
     "metric is REWARD": property(lambda self: self.metric == REWARD),
     "engine is vLLM": property(lambda self: self.task.engine_name == "vllm"),
 }

@@ -11,8 +11,8 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
+from zoray.devices import out_of_memory
 from zoray.errors import ModelError, NumericsError, ZorayError, reason, shorten
-from zoray.memory.base import out_of_memory
 from zoray.models.bnb import eight_bit_layers, unrounded_activations
 from zoray.models.checkpoint import load_checkpoint, load_export
 from zoray.models.outputs import difference, moved, sample_batch, tolerance

@@ -25,7 +25,7 @@ from zoray.memory.base import Resident, WeightStore
 from zoray.memory.disk import loading_to_disk
 from zoray.memory.streamed import Streamed
 from zoray.models.checkpoint import Checkpoint, align, device_of
-from zoray.models.source import quiet
+from zoray.models.quiet import quiet
 from zoray.replica import Replica
 from zoray.schema import RunConfig
 from zoray.trainables import make_trainable

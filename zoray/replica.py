@@ -116,9 +116,6 @@ class Replica:
         self._repeat_self_check = check
         return self.self_check
 
-    prove = run_self_check  # moved
-    proof = property(lambda self: self.self_check)  # moved
-
     def adopt_self_check(self, header: Mapping[str, Any]) -> None:
         """Run passes as a ledger's header records it, also if this replica's own self-check came out otherwise.
 

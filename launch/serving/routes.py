@@ -11,7 +11,7 @@ from typing import Any
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from actors.yielding import answering
+from actors.yielding import serving_request
 from launch.serving.replies import EVENTS, error_reply, event, model_card
 from launch.serving.request import RequestError
 from launch.serving.served import Pieces, Served
@@ -36,7 +36,7 @@ def application(served: Served) -> web.Application:
 
     async def completions(request: web.Request) -> web.StreamResponse:
         body = read_body(request.path, await request.read())
-        with answering(served.genesis):
+        with serving_request(served.genesis):
             return await _complete(served, request, body)
 
     app = web.Application(middlewares=[_errors_as_json], client_max_size=_MAX_REQUEST_BYTES)

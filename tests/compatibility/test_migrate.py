@@ -11,10 +11,13 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from launch.evaluate import evaluate
+from launch.export import export
 from launch.legacy.config import translate
 from launch.migrate import migrate
-from launch.restore import evaluate, export, verify
-from launch.summary import outcome, summarize
+from launch.outcome import outcome
+from launch.restore import verify
+from launch.summary import summarize
 from zoray.config import RunConfig
 from zoray.config.yaml12 import read_document
 from zoray.errors import ModelError, RunError

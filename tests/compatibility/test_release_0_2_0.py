@@ -13,7 +13,10 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from launch.restore import base_replica, evaluate, export, open_run, verify
+from launch.evaluate import evaluate
+from launch.export import export
+from launch.restore import verify
+from launch.stored import base_replica, open_run
 from tests.compatibility.interface import gone, interface
 from zoray.data.load import load_task
 from zoray.identity import identify, ledger_header

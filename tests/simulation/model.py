@@ -73,10 +73,10 @@ class Problem:
             moved = weight + side * epsilon * _sign(step, k)
             return MeanLoss(math.nan if broken else moved * moved + data * moved, data * moved)
 
-        if method.one_sided:
+        if method.estimator == "one_sided":
             return one_sided_probe(step, k, loss(1), loss(0), epsilon)
         found = two_sided_probe(step, k, loss(1), loss(-1), epsilon)
-        curved = method.measures_curvature and k == 0
+        curved = method.estimator == "two_sided_with_curvature" and k == 0
         return replace(found, curvature=math.nan if broken else 2.0) if curved else found
 
 

@@ -478,7 +478,7 @@ class Coordinator:
         """Processes of one replica run in parallel only what takes the same number of forwards."""
         problem = self.world.problem
         first = m.Item(m.Kind.PASS, items[0].step)
-        alone = problem.settings.estimator.method.measures_curvature and first in items
+        alone = problem.settings.estimator.method.estimator == "two_sided_with_curvature" and first in items
         together = {item.kind for item in items} in ({m.Kind.PASS}, {m.Kind.EVAL}) and not alone
         if items[0].kind is m.Kind.PASS:
             together &= len({len(problem.directions(item.part)) for item in items}) == 1

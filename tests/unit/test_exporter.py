@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from actors.exporter import Exporter
-from actors.status import Split
+from actors.step_times import Split
 from tests.unit.test_journal import record
 from zoray.estimators.two_sided import TwoSided
 from zoray.evaluation import REWARD, Evaluation

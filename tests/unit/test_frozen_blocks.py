@@ -8,13 +8,13 @@ import pytest
 import torch
 
 from tests.unit.test_architectures import MODELS, MORE_MODELS, batch_for, make
-from zoray.forward.rows import blocks_of
+from zoray.memory.blocks import transformer_blocks
 from zoray.replica import Replica
 
 
 def with_last_block_trained(name: str) -> Any:
     model = make(name).requires_grad_(False)
-    for block in blocks_of(model)[-1:] or [model]:
+    for block in transformer_blocks(model)[-1:] or [model]:
         block.requires_grad_(True)
     return model
 

@@ -16,7 +16,8 @@ from torch.nn import functional
 from tests.unit.helpers import really_perturbed
 from tests.unit.test_architectures import SIZE, TEXT, batch_for, bert, gpt2, mixtral
 from zoray.errors import ModelError
-from zoray.forward.loss import IGNORED, RowLosses, joined, parted, resized
+from zoray.forward.batch import IGNORED, join_batches, resize_batch, split_batch
+from zoray.forward.loss import RowLosses
 from zoray.forward.model_loss import ModelLoss
 from zoray.replica import Replica
 
@@ -188,12 +189,12 @@ def test_the_loss_of_a_model_in_half_precision_is_recognised(dtype: torch.dtype)
 def test_batches_are_joined_and_resized() -> None:
     data = {"ids": torch.arange(6).view(2, 3), "labels": torch.tensor([[7, 8], [9, 9]]), "shared": torch.ones(1, 4)}
     short = {**data, "ids": torch.tensor([[6], [7]]), "labels": torch.tensor([[5], [6]])}
-    both = joined([data, short])
+    both = join_batches([data, short])
     assert both["ids"].tolist() == [[0, 1, 2], [3, 4, 5], [6, 0, 0], [7, 0, 0]]
     assert both["labels"].tolist() == [[7, 8], [9, 9], [5, -100], [6, -100]] and both["shared"].shape == (1, 4)
-    assert joined([{"prompt_ids": x} for x in (data["ids"], short["ids"])])["prompt_ids"][2].tolist() == [0, 0, 6]
-    assert all(torch.equal(value, data[name]) for name, value in parted(both, [2, 2])[0].items())
-    more = resized({**data, "labels": torch.tensor([7, 8])}, 3)
+    assert join_batches([{"prompt_ids": x} for x in (data["ids"], short["ids"])])["prompt_ids"][2].tolist() == [0, 0, 6]
+    assert all(torch.equal(value, data[name]) for name, value in split_batch(both, [2, 2])[0].items())
+    more = resize_batch({**data, "labels": torch.tensor([7, 8])}, 3)
     assert more["ids"].tolist() == [[0, 1, 2], [3, 4, 5], [0, 0, 1]] and more["labels"].tolist() == [7, 8, 7]
 
 

@@ -14,10 +14,11 @@ from torch import nn
 from tests.conftest import TinyModel
 from tests.unit.helpers import commit_of
 from zoray.config import RunConfig
+from zoray.devices import out_of_memory
 from zoray.errors import ConfigError, ResourceError
 from zoray.loading import load_model
-from zoray.memory.base import explain, out_of_memory
 from zoray.memory.disk import is_on_disk, loading_to_disk
+from zoray.memory.shortage import shortage_error
 from zoray.memory.streamed import Streamed
 from zoray.replica import Replica
 from zoray.snapshot import load_newest, save
@@ -150,6 +151,6 @@ def test_shortage_of_memory_is_told_with_numbers_and_advice() -> None:
         torch.empty(2**52)
     assert out_of_memory(caught.value) and out_of_memory(MemoryError())
     assert not out_of_memory(RuntimeError("shape mismatch"))
-    error = explain(caught.value, config, "replica r0")
+    error = shortage_error(caught.value, config, "replica r0")
     assert f"{2**54 / 2**30:.2f} GiB more were asked for" in error.what and "replica r0" in error.what
     assert "directions_per_pass" in str(error.advice) and "zoray plan" in str(error.advice)

@@ -15,7 +15,8 @@ from tests.unit.scores import last_logit, length, margin
 from tests.unit.test_architectures import batch_for, make
 from zoray.errors import ConfigError, NumericsError, RunError, ZorayError
 from zoray.forward.loss import RowLosses
-from zoray.forward.objective import ACCURACY, Candidates, Objective, Score, Text, load_function
+from zoray.forward.objective import Candidates, Objective, Text
+from zoray.forward.score import ACCURACY, Score, load_function
 from zoray.replica import Replica
 
 EPSILON = 0.05

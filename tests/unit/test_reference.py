@@ -9,8 +9,7 @@ import pytest
 import torch
 
 import zoray.loading
-from actors.replica import ReplicaActor
-from actors.status import Introduction
+from actors.replica import HandshakeReply, ReplicaActor
 from tests.conftest import make_model
 from tests.unit.run_builder import write_config
 from zoray.config import load
@@ -27,11 +26,11 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> str:
     return str(make_model("llama", tmp_path_factory.mktemp("base"), hidden_size=64, intermediate_size=64))
 
 
-def start(folder: Path, **keys: Any) -> Introduction:
+def start(folder: Path, **keys: Any) -> HandshakeReply:
     actor = ReplicaActor()
     config = load(write_config(folder, threads_per_replica=torch.get_num_threads(), **keys))
     actor.load("a", config, str(folder / "snapshots"))
-    return actor.introduce(actor.make_core_file())
+    return actor.handshake(actor.make_core_file())
 
 
 def scale(model: Any, factor: float) -> None:

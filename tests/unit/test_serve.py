@@ -23,7 +23,7 @@ import pytest
 import torch
 from aiohttp import web
 
-from actors.yielding import is_answering
+from actors.yielding import is_serving
 from launch.export import export
 from launch.serve import Served, ServedByVllm, handler_for
 from launch.serving.routes import application
@@ -130,8 +130,8 @@ def test_bad_requests_are_refused_with_a_reason(tmp_path: Path) -> None:
 
 def test_replicas_can_see_that_a_request_is_being_answered(tmp_path: Path) -> None:
     served = Served("tiny", build_run(tmp_path, max_steps=1, trainable="subspace").output_dir)
-    seen = [is_answering(served.genesis)]
-    served.model.register_forward_hook(lambda *_: seen.append(is_answering(served.genesis)))
+    seen = [is_serving(served.genesis)]
+    served.model.register_forward_hook(lambda *_: seen.append(is_serving(served.genesis)))
     with address_of(served) as url:
         ask(f"{url}/completions", **ASKED)
     assert seen[:2] == [False, True]

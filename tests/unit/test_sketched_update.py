@@ -17,8 +17,8 @@ from zoray.estimators.backprop import Backprop
 from zoray.ledger.commits import MAX_SKETCH, Commit, SketchUpdate, make_commit
 from zoray.methods.muon import orthogonalize
 from zoray.methods.passes import PassResult, PassSketches
-from zoray.protocol.messages import Answer, Item, Kind
-from zoray.protocol.wire import decode_answer, encode_answer
+from zoray.protocol.messages import Item, Kind, Reply
+from zoray.protocol.wire import decode_reply, encode_reply
 from zoray.update.apply import apply_commits
 from zoray.update.reference import Shard
 from zoray.update.sketched import split_for_tf32
@@ -121,8 +121,8 @@ def test_records_and_results_survive_their_bytes():
     commit, item = commit_of(4), Item(Kind.PASS, 4, 1)
     assert Commit.decode(commit.encode(), bytes(32)) == commit
     for result in (replace(pass_result(1), slopes=(127,), noise=0.5, curvature=2.0), NOT_FINITE):
-        data = encode_answer(Answer("r0", item, result))
-        received = decode_answer("r0", item, data).payload
+        data = encode_reply(Reply("r0", item, result))
+        received = decode_reply("r0", item, data).payload
         assert (repr(received), received.sketches) == (repr(result), result.sketches)
         assert len(data) <= SLOPES + 4 * len(RANKS) + 40
 

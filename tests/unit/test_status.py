@@ -14,7 +14,8 @@ import pytest
 from rich.console import Console
 
 from actors.lock import RunLock
-from actors.status import Progress, ReplicaStatus, RunStatus, Split
+from actors.status import Progress, ReplicaStatus, RunStatus
+from actors.step_times import Split
 from launch import status as commands
 from launch.control import Run
 from launch.display import Display

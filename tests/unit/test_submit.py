@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from launch.job_server import FOLDER_KEY, JobServer
+from launch.job_client import FOLDER_KEY, JobServer
 from launch.submit import resume, train_command
 from zoray.config import RunConfig, dump, load
 from zoray.errors import ResourceError

@@ -12,7 +12,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from launch.export import export
-from launch.render import paths_relative_to
+from launch.local_files import paths_relative_to
 from launch.restore import verify
 from tests.conftest import make_model
 from tests.unit.run_builder import BuiltRun, build_run, write_config
@@ -39,7 +39,7 @@ def test_a_run_is_verified_and_exported(model: str, bases: str, tmp_path: Path) 
     from peft import PeftModel
 
     run = subspace_run(tmp_path, model, bases=bases)
-    assert 9 < run.replica.layout.numel <= 14 and run.replica.proof.by_row
+    assert 9 < run.replica.layout.numel <= 14 and run.replica.self_check.by_row
     verify("tiny", run.output_dir)
     with warnings.catch_warnings(action="error", category=FutureWarning):  # users would see them
         for name in ("adapter", "merged"):

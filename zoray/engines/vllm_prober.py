@@ -11,7 +11,8 @@ from torch import nn
 
 from zoray.directions.random_signs import Directions
 from zoray.engines.vllm_server import VllmServer
-from zoray.forward.loss import Batch, RowLosses, count_rows, joined, parted
+from zoray.forward.batch import Batch, count_rows, join_batches, split_batch
+from zoray.forward.loss import RowLosses
 from zoray.forward.slots import Point, Slots
 from zoray.methods.step import MeanLoss
 from zoray.trainables.adapter_files import save_adapter
@@ -37,11 +38,11 @@ class VllmProber:
 
     def losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
         """The negative rewards at each point, on its own batch."""
-        all_rows = joined(batches)
+        all_rows = join_batches(batches)
         sizes = [count_rows(batch) for batch in batches]
         losses_by_point = self._generate_and_score(points, batches, epsilon, all_rows).split(sizes)
         means = []
-        for losses, batch in zip(losses_by_point, parted(all_rows, sizes), strict=True):
+        for losses, batch in zip(losses_by_point, split_batch(all_rows, sizes), strict=True):
             minimized = self._objective.minimised(losses, batch)
             means.append(MeanLoss(minimized.mean(), minimized.noise()))
         return means

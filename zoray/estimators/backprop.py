@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from torch import nn
 
     from zoray.data.base import Task
-    from zoray.forward.loss import Batch
+    from zoray.forward.batch import Batch
     from zoray.replica import Replica
 
 _RATE = 0.022

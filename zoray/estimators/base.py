@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from torch import nn
 
     from zoray.data.base import Task
-    from zoray.forward.loss import Batch
+    from zoray.forward.batch import Batch
     from zoray.methods.base import State
     from zoray.methods.passes import PassResult
     from zoray.methods.step import StepUpdate

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from torch import nn
 
     from zoray.data.base import Task
-    from zoray.forward.loss import Batch
+    from zoray.forward.batch import Batch
     from zoray.replica import Replica
 
 
@@ -60,7 +60,7 @@ class Hybrid(Backprop):
 
     def prepare(self, replica: Replica, batch: Batch) -> dict[str, Any]:
         """Get ready for both kinds of slopes."""
-        replica.prove(batch, perturbed=self._without_sketch(replica))
+        replica.run_self_check(batch, perturbed=self._without_sketch(replica))
         return super().prepare(replica, batch)
 
     def measure(self, replica: Replica, step: int, part: int, batches: Sequence[Batch]) -> PassResult:

@@ -11,7 +11,7 @@ from zoray.methods.step import ProbeResult
 
 if TYPE_CHECKING:
     from zoray.data.base import Task
-    from zoray.forward.loss import Batch
+    from zoray.forward.batch import Batch
     from zoray.replica import Replica
 
 

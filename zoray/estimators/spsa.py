@@ -17,7 +17,7 @@ from zoray.schema import RunConfig
 from zoray.schema.section import invalid
 
 if TYPE_CHECKING:
-    from zoray.forward.loss import Batch
+    from zoray.forward.batch import Batch
     from zoray.replica import Replica
 
 _RECORD_BYTES = 109
@@ -34,7 +34,7 @@ class Spsa(Estimator):
         batch_size: examples for each direction.
         epsilon: distance between the weights and where losses are taken.
         seed: of the order of the examples.
-        compiled: see `Replica.prove`.
+        compiled: see `Replica.run_self_check`.
     """
 
     directions: int
@@ -131,7 +131,7 @@ class Spsa(Estimator):
 
     def prepare(self, replica: Replica, batch: Batch) -> dict[str, Any]:
         """Find the fastest right way to run perturbed forwards."""
-        replica.prove(batch, self.compiled)
+        replica.run_self_check(batch, self.compiled)
         return {}
 
     def measure(self, replica: Replica, step: int, part: int, batches: Sequence[Batch]) -> PassResult:

@@ -14,16 +14,8 @@ import torch
 from torch import nn
 
 from zoray.evaluation import Evaluation
-from zoray.forward.batch import IGNORED as IGNORED  # moved
-from zoray.forward.batch import Batch as Batch  # moved
-from zoray.forward.batch import count_rows as count_rows  # moved
-from zoray.forward.batch import join_batches, pad_to_width, resize_batch, split_batch  # moved
+from zoray.forward.batch import Batch
 from zoray.methods.base import total
-
-joined = join_batches  # moved
-padded = pad_to_width  # moved
-parted = split_batch  # moved
-resized = resize_batch  # moved
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,10 +14,7 @@ from torch.nn import functional
 from zoray.evaluation import AnswerReport
 from zoray.forward.batch import Batch
 from zoray.forward.loss import RowLosses
-from zoray.forward.score import ACCURACY as ACCURACY  # moved
-from zoray.forward.score import F1 as F1  # moved
-from zoray.forward.score import Score as Score  # moved
-from zoray.forward.score import load_function as load_function  # moved
+from zoray.forward.score import ACCURACY, F1, Score
 from zoray.rewards import exact
 
 Losses = Callable[[], RowLosses]

@@ -17,9 +17,6 @@ from torch import nn
 from torch.utils._pytree import tree_leaves
 
 from zoray.errors import ModelError
-from zoray.memory.blocks import transformer_blocks  # moved
-
-blocks_of = transformer_blocks  # moved
 
 FEW = 2
 """Rows of the first of the two forwards."""

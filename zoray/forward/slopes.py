@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Protocol
 
-from zoray.forward.loss import Batch
+from zoray.forward.batch import Batch
 from zoray.forward.slots import Point
 from zoray.ledger.commits import float32
 from zoray.methods.step import MeanLoss, ProbeResult, one_sided_probe, two_sided_probe

@@ -9,12 +9,10 @@ from typing import TypeVar
 import torch
 from torch import nn
 
-from zoray.devices import out_of_memory as out_of_memory  # moved
 from zoray.directions.layout import ParamSpec, trainable_parameters
 from zoray.directions.random_signs import Directions
 from zoray.ledger.commits import Commit
 from zoray.memory.partitioned import own_part
-from zoray.memory.shortage import shortage_error  # moved
 from zoray.update.apply import apply_commits
 from zoray.update.digest import tensor_digest
 from zoray.update.reference import Shard
@@ -131,7 +129,3 @@ def _aligned(tensor: torch.Tensor) -> torch.Tensor:
     if tensor.device.type == "cpu" and (tensor.data_ptr() % ALIGNMENT or not tensor.is_contiguous()):
         return tensor.clone(memory_format=torch.contiguous_format)
     return tensor.contiguous()
-
-
-Memory = WeightStore  # moved
-explain = shortage_error  # moved

@@ -13,13 +13,6 @@ from typing import Any, NamedTuple
 
 import torch
 
-from zoray.directions.layout import shape_of as shape_of  # moved
-from zoray.memory.process_group import Rendezvous, join_process_group, peer_failed  # moved
-
-Meeting = Rendezvous  # moved
-form = join_process_group  # moved
-lost_touch = peer_failed  # moved
-
 _USER = "zoray"
 """An entry among the modules that use a parameter. While there is one, DeepSpeed does not partition it."""
 

@@ -34,8 +34,6 @@ class Rendezvous:
         self._store = _TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
         self.address = f"{host}:{self._store.port}"
 
-    place = property(lambda self: self.address)  # moved
-
 
 def join_process_group(address: str, rank: int, size: int, accelerator: bool) -> None:
     """Initialize torch.distributed as process `rank` of `size`; returns once all processes are connected.

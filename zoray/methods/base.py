@@ -59,18 +59,6 @@ class Method(ABC):
     def check(self, step: int, slopes: Slopes) -> None:  # noqa: B027 (most methods take any slopes)
         """Raise a `ZorayError` if the slopes lack something that the method needs."""
 
-    # Aliases: the flags by which release 0.2.0 chose the estimator. Programs may read them, and subclasses set them.
-
-    def __init_subclass__(cls) -> None:
-        for flag, estimator in _FLAGS.items():
-            if cls.__dict__.get(flag):
-                cls.estimator = estimator
-        for flag, estimator in _FLAGS.items():
-            setattr(cls, flag, cls.estimator == estimator)
-
-
-_FLAGS = {"measures_curvature": "two_sided_with_curvature", "one_sided": "one_sided"}
-
 
 def total(values: Sequence[float]) -> float:
     """Sum from first to last. The built-in `sum` rounds differently since Python 3.12, and ledgers must be equal."""

@@ -16,11 +16,13 @@ from zoray.devices import out_of_memory
 from zoray.errors import ConfigError, ZorayError
 from zoray.memory.disk import is_on_disk
 from zoray.models.bnb import identify_by_checkpoint, quantization_arguments
-from zoray.models.checks import describe_loading, explain, require_kind, require_weights
+from zoray.models.checks import require_kind, require_weights
 from zoray.models.heads import choose_head, default_names, output_layer
 from zoray.models.initial import initialize_head
+from zoray.models.load_messages import describe_loading, loading_error
+from zoray.models.quiet import quiet
 from zoray.models.seq2seq import is_seq2seq
-from zoray.models.source import find, load_tokenizer, padding_id, quiet
+from zoray.models.source import find, load_tokenizer, padding_id
 from zoray.schema import RunConfig
 from zoray.stores import is_uri, shown
 
@@ -122,7 +124,7 @@ def _explained(config: RunConfig) -> Iterator[None]:
     except Exception as error:
         if isinstance(error, ZorayError) or out_of_memory(error):
             raise
-        raise explain(config, error) from error
+        raise loading_error(config, error) from error
 
 
 def _configure(model: Any, config: RunConfig) -> None:

@@ -7,12 +7,8 @@ from typing import Any
 from torch import nn
 
 from zoray.errors import ConfigError, ModelError, shorten
-from zoray.models.load_messages import describe_loading as describe_loading  # moved
-from zoray.models.load_messages import loading_error as explain  # moved
 from zoray.models.seq2seq import check_seq2seq, is_seq2seq
 from zoray.schema import RunConfig
-
-__all__ = ["check_lengths", "explain", "max_positions", "require_kind", "require_weights"]  # moved
 
 
 def require_kind(config: RunConfig, settings: Any, auto: Any) -> None:

@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 
 from zoray.directions.layout import shape_of
-from zoray.forward.loss import IGNORED, Batch
+from zoray.forward.batch import IGNORED, Batch
 from zoray.forward.model_loss import ModelLoss
 from zoray.models.checks import max_positions
 from zoray.models.source import padding_id

@@ -8,7 +8,7 @@ from functools import cache
 import torch
 from torch import nn
 
-from zoray.forward.rows import blocks_of
+from zoray.memory.blocks import transformer_blocks
 from zoray.models.linear import linear_shape
 
 
@@ -25,7 +25,7 @@ def split_across_devices(model: nn.Module, devices: Sequence[str]) -> None:
             return nn.Parameter(tensor.to(device), requires_grad=False)
         return tensor.to(device)
 
-    blocks = blocks_of(model)
+    blocks = transformer_blocks(model)
     device_map: dict[nn.Module, str] = {}
     for number, block in enumerate(blocks):
         block_device = devices[number * len(devices) // len(blocks)]

@@ -15,7 +15,7 @@ from zoray import stores
 from zoray.errors import ModelError, reason
 from zoray.models.folders import check_folder, download_folder
 from zoray.models.hub import cached_commit, find_snapshot
-from zoray.models.quiet import quiet as quiet  # moved
+from zoray.models.quiet import quiet
 from zoray.schema import RunConfig
 
 if TYPE_CHECKING:

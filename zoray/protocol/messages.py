@@ -284,5 +284,3 @@ class Finish:
 
 
 Action = Assign | AppendCommit | Rewind | Report | Release | Avoid | Warn | Finish
-
-Answer = Reply  # moved

@@ -129,7 +129,3 @@ def _decode_payload(kind: Kind, body: bytes) -> Payload:
     if kind is Kind.EVAL:
         return Evaluation(*_EVALUATION.unpack(body))
     return DigestValue(*_DIGEST.unpack(body))
-
-
-encode_answer = encode_reply  # moved
-decode_answer = decode_reply  # moved

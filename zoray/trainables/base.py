@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from torch import nn
 
     from zoray.data.base import Task
-    from zoray.forward.loss import Batch
+    from zoray.forward.batch import Batch
     from zoray.trainables.batches import Batches
 
 Logits = Callable[["nn.Module", "Batch"], "torch.Tensor"]

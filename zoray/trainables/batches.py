@@ -11,7 +11,7 @@ import numpy.typing as npt
 from zoray.data.base import Task
 from zoray.data.examples import sample_ids
 from zoray.estimators import make_estimator
-from zoray.forward.loss import Batch, joined
+from zoray.forward.batch import Batch, join_batches
 from zoray.schema import RunConfig
 
 
@@ -65,7 +65,7 @@ class CachedFeatures(Batches):
             ids = self._task.longest_first(self._examples(number))
             rows = self._config.rows_read
             parts = [self._features(ids[first : first + rows]) for first in range(0, len(ids), rows)]
-            self._passes[number] = joined(parts)
+            self._passes[number] = join_batches(parts)
         return [self._passes[number]] * len(self._estimator.passes[number])
 
     def of_evaluation(self, number: int) -> Batch:

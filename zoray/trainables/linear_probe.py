@@ -19,11 +19,10 @@ from safetensors.torch import load
 from torch import nn
 from torch.nn import functional
 
-from zoray.forward.loss import IGNORED, Batch
+from zoray.forward.batch import IGNORED, Batch
 from zoray.models.outputs import logits_of
 from zoray.models.quiet import quiet
 from zoray.trainables.linear_probe_features import PrefixCache, head_inputs, head_of, is_classifier
-from zoray.trainables.linear_probe_scale import measure_scale as measure_scale  # moved
 
 
 class LinearProbe(nn.Module):

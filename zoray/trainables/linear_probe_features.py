@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from zoray.errors import ModelError
-from zoray.forward.loss import IGNORED, Batch
+from zoray.forward.batch import IGNORED, Batch
 from zoray.forward.perturbed_model import replaced_forwards
 from zoray.models.heads import output_layer
 

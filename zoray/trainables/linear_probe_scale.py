@@ -15,7 +15,7 @@ from torch.nn import functional
 from zoray.data.base import Task
 from zoray.data.choices import alike
 from zoray.errors import ConfigError, DataError, ModelError
-from zoray.forward.loss import Batch
+from zoray.forward.batch import Batch
 from zoray.models.outputs import moved
 from zoray.trainables.linear_probe_features import PrefixCache, common_prefix, head_inputs, head_of, is_classifier
 

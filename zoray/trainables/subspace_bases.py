@@ -22,7 +22,7 @@ from torch import nn
 
 from zoray.data.base import Task, WeightedBatch
 from zoray.forward.model_loss import ModelLoss
-from zoray.forward.proof import find_loss
+from zoray.forward.self_check.loss import find_loss
 from zoray.models.linear import linear_shape
 from zoray.models.outputs import moved
 from zoray.schema import SubspaceConfig

@@ -17,10 +17,10 @@ from torch.utils.checkpoint import checkpoint
 
 from zoray.data.base import Task, WeightedBatch
 from zoray.errors import ModelError
-from zoray.forward.loss import IGNORED, Batch
+from zoray.forward.batch import IGNORED, Batch
 from zoray.forward.model_loss import ModelLoss
 from zoray.forward.perturbed_model import replaced_forwards
-from zoray.forward.rows import blocks_of
+from zoray.memory.blocks import transformer_blocks
 from zoray.models.linear import linear_shape
 
 TOKENS_PER_EXAMPLE = 8
@@ -117,7 +117,7 @@ def _select_tokens(batch: Batch, inputs: torch.Tensor, outputs: torch.Tensor, *,
 
 def _upper_blocks(model: nn.Module) -> list[nn.Module]:
     """The blocks that get adapters: the upper half. Lower ones do not help, and would double the backward pass."""
-    blocks = blocks_of(model.get_decoder())  # type: ignore[operator]
+    blocks = transformer_blocks(model.get_decoder())  # type: ignore[operator]
     return blocks[len(blocks) // 2 :]
 
 

@@ -1,4 +1,7 @@
-"""`handler_for`, for programs written for release 0.2.0, which put a model into an `http.server` of their own."""
+"""What only the table of old names (`zoray.aliases`) refers to, and needs the package `launch`.
+
+Programs written for release 0.2.0 put a served model into an `http.server` of their own.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from http.server import BaseHTTPRequestHandler
 from itertools import chain
 from typing import Any
 
-from actors.yielding import answering
+from actors.yielding import serving_request
 from launch.serving.replies import JSON, error_reply, model_card
 from launch.serving.request import RequestError
 from launch.serving.routes import COMPLETIONS, read_body
@@ -28,7 +31,7 @@ def handler_for(served: Served) -> type[BaseHTTPRequestHandler]:
 
         def do_POST(self) -> None:
             content = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-            with answering(served.genesis):
+            with serving_request(served.genesis):
                 try:
                     if self.path not in COMPLETIONS:
                         raise RequestError(f"There is no {self.path}.", status=404)
