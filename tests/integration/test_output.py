@@ -22,13 +22,13 @@ def test_a_killed_replica_is_reported_once_and_by_the_name_of_its_machine(inputs
     (tmp_path / "run.yaml").write_text(yaml.safe_dump(config))
     command = [sys.executable, "-u", "-m", "zoray", "train", "run.yaml"]
     lines = []
+    killed = False
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as train:
         try:
             for line in train.stdout:
-                if lines:
-                    lines.append(line)
-                elif line.startswith("step ") and "/100000" in line:
-                    lines.append(line)
+                lines.append(line)
+                if not killed and line.startswith("step ") and "/100000" in line:
+                    killed = True
                     (replica,) = Run("a", str(tmp_path / "runs")).status().replicas
                     os.kill(replica.pids[0], signal.SIGKILL)
                 if "r1 joins" in line:
