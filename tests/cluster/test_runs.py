@@ -113,18 +113,23 @@ def test_a_run_is_controlled_through_the_job_server_alone(cluster: Cluster, undi
     assert cluster.ledger("far") == undisturbed
 
 
+def start_options(group):
+    """The options of `ray start` in a group's pods, without addresses: here all nodes share one machine."""
+    return {name: value for name, value in group["rayStartParams"].items() if not name.endswith(("-port", "-host"))}
+
+
 def test_a_rendered_job_continues_on_a_new_cluster(cluster: Cluster, undisturbed: Ledger) -> None:
     """KubeRay starts the job again on another Ray cluster when the head is lost."""
     text = cluster.run("render", "run.yaml", "run_name=pods", "--memory", "1Gi")
-    config_map, job = yaml.safe_load_all(text.partition("note: ")[0])
-    (cluster.folder / "config.yaml").write_text(config_map["data"]["run.yaml"])
-    spec = job["spec"]
+    objects = {manifest["kind"]: manifest for manifest in yaml.safe_load_all(text.partition("note: ")[0])}
+    (cluster.folder / "config.yaml").write_text(objects["ConfigMap"]["data"]["run.yaml"])
+    spec = objects["RayJob"]["spec"]
     nodes = spec["rayClusterSpec"]
     command = spec["entrypoint"].replace("/etc/zoray/run.yaml", "config.yaml")
     cluster.slow.touch()
     for attempt in range(2):
-        head = cluster.start_head(jobs=True, **nodes["headGroupSpec"]["rayStartParams"])
-        worker = cluster.add(**nodes["workerGroupSpecs"][0]["rayStartParams"])
+        head = cluster.start_head(jobs=True, **start_options(nodes["headGroupSpec"]))
+        worker = cluster.add(**start_options(nodes["workerGroupSpecs"][0]))
         jobs = JobServer(cluster.http)
         assert spec["metadata"][FOLDER_KEY] == "runs/pods"
         submitted = jobs.submit(command, spec["metadata"], {})
