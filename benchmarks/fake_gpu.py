@@ -85,15 +85,18 @@ def directions_update(weights: int, directions: int) -> Kernel:
     return Kernel("update_tile", int(weights * (directions + 30 * FLOPS / INTEGER_OPERATIONS)), 4 * weights)
 
 
-def sketches_update(weights: int, left_rank: int, right_rank: int) -> Kernel:
-    """The update by a sketch, counted in the same way.
+def sketches_update(weights: int, arguments: dict[str, Any]) -> Kernel:
+    """The update by a sketch, counted in the same way, from the arguments of its launch.
 
-    Ranks are padded to multiples of 32. For each 32 columns of C, a tile of 64 x 64 weights unpacks its bases again
-    and splits A C into two digits, about 5 integer operations a weight for each of these.
+    A tile of 64 x 64 weights goes through C in blocks. Assumed integer operations a weight, for 32 vectors: 5 to unpack
+    A and load C, 2.5 to unpack B, and 2.5 to split A C into two digits.
     """
-    left, right = math.ceil(left_rank / 32), math.ceil(right_rank / 32)
-    products = 2 * 32 * right * (2 + 32 * left / 64)
-    integer_operations = 30 + 5 * right * (1 + left)
+    right_blocks = math.ceil(arguments["right_rank"] / arguments["RIGHT_DEPTH"])
+    right = right_blocks * arguments["RIGHT_DEPTH"]
+    left = math.ceil(arguments["left_rank"] / arguments["LEFT_DEPTH"]) * arguments["LEFT_DEPTH"]
+    digits = 1 if arguments["ONE_DIGIT"] else 2
+    products = 2 * right * (digits + left / 64)
+    integer_operations = 30 + (5 * right_blocks * left + 2.5 * digits * right) / 32
     flops = weights * (products + integer_operations * FLOPS / INTEGER_OPERATIONS)
     return Kernel("update_tile_by_sketches", int(flops), 4 * weights)
 
@@ -248,7 +251,7 @@ class _Launches:
         def launch(values: torch.Tensor, **arguments: Any) -> None:
             weights = values.numel() * grid[1]
             if "sketches" in arguments:
-                kernel = sketches_update(weights, arguments["left_rank"], arguments["right_rank"])
+                kernel = sketches_update(weights, arguments)
             else:
                 kernel = directions_update(weights, len(arguments["coefficients"]))
             self._gpu.kernels.append(kernel)

@@ -309,7 +309,8 @@ def main() -> None:
     warnings.simplefilter("ignore")  # torch's, of fake tensors
     rows = []
     for name in ("OPT-13B", "Llama-8B"):
-        rows += spsa_rows(name, verbose) + backprop_rows(name, verbose)
+        rows += backprop_rows(name, verbose) + spsa_rows(name, verbose)
+        print(*rows[-6:], sep="\n", flush=True)
     rows.append(short_rows("SST-2, one label a row", 1, verbose))
     rows.append(short_rows("SST-2's row length, all tokens labelled", None, verbose))
     one = {device: directions_update(5120**2, 16).seconds(device) / 5120**2 * 1e12 for device in BANDWIDTH}

@@ -147,7 +147,7 @@ def inspect_the_compilers_output() -> None:
     def by_directions(count: int) -> Commit:
         return make_commit(0, 1.0, 1.0, 1.0, [3] * count, bytes(32))
 
-    by_sketch = make_commit(0, 0.0, 1.0, 1.0, (), bytes(32), sketches=SketchUpdate(((16, 17),), (1.0,), bytes(272)))
+    by_sketch = make_commit(0, 0.0, 1.0, 1.0, (), bytes(32), sketches=SketchUpdate(((17, 16),), (1.0,), bytes(272)))
     for commit, tensor_cores in ((by_directions(1), ""), (by_directions(16), "IGMMA"), (by_sketch, "HGMMA")):
         code = compiled_for(90, commit).asm["sass"]
         assert tensor_cores in code

@@ -17,7 +17,7 @@ import torch
 
 from zoray.directions.layout import ParamSpec
 from zoray.directions.random_signs import Directions, vector_bytes
-from zoray.ledger.commits import Commit
+from zoray.ledger.commits import COEFFICIENT_LIMIT, Commit
 from zoray.update.reference import Shard, Terms
 from zoray.update.rounding import rounding_key
 from zoray.update.sketched import SketchedCommits
@@ -158,6 +158,9 @@ class SketchesOnGpu(CommitsOnGpu):
             "right_bytes": vector_bytes(right_rank, spec.cols),
             "LEFT_IDENTITY": left_rank == spec.rows,
             "RIGHT_IDENTITY": right_rank == spec.cols,
+            "LEFT_DEPTH": 16 if left_rank <= 16 else 32,
+            "RIGHT_DEPTH": 16 if right_rank <= 16 else 32,
+            "ONE_DIGIT": left_rank == spec.rows or COEFFICIENT_LIMIT * left_rank <= 2**11,
         }
 
 

@@ -21,8 +21,8 @@ _ETAS = (float32(1.2345e-5), float32(1.7e-41))
 
 _DECAY = float32(0.999)
 
-_RANKS = (80, 40)
-"""With so many rows of large entries, A C has integers above 2,048, which float16 does not hold."""
+_RANKS = ((80, 16), (16, 40))
+"""With 80 rows of large entries, A C has integers above 2,048, which float16 does not hold. With 16 it has none."""
 
 
 def gives_the_same_bits(device: torch.device, dtype: torch.dtype, sketched: bool = False) -> bool:
@@ -42,10 +42,13 @@ def _directions_agree(directions: Directions, spec: ParamSpec, eta: float, devic
 
 
 def _sketches_agree(directions: Directions, spec: ParamSpec, eta: float, device: torch.device) -> bool:
-    entries = (127 - np.arange(_RANKS[0] * _RANKS[1]) % 7).astype(np.int8)
-    update = SketchUpdate((_RANKS,), (eta,), entries.tobytes())
-    commits = SketchedCommits(directions, [make_commit(0, 0.0, _DECAY, 1.0, (), bytes(32), sketches=update)])
-    return _agree(spec, commits.apply, SketchesOnGpu(commits, device), device)
+    for left_rank, right_rank in _RANKS:
+        entries = (127 - np.arange(left_rank * right_rank) % 7).astype(np.int8)
+        update = SketchUpdate(((left_rank, right_rank),), (eta,), entries.tobytes())
+        commits = SketchedCommits(directions, [make_commit(0, 0.0, _DECAY, 1.0, (), bytes(32), sketches=update)])
+        if not _agree(spec, commits.apply, SketchesOnGpu(commits, device), device):
+            return False
+    return True
 
 
 def _agree(spec: ParamSpec, on_cpu: Callable[[Shard], None], on_gpu: CommitsOnGpu, device: torch.device) -> bool:

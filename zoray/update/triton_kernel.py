@@ -112,6 +112,9 @@ def update_tile_by_sketches(
     right_bytes,
     LEFT_IDENTITY: tl.constexpr,
     RIGHT_IDENTITY: tl.constexpr,
+    LEFT_DEPTH: tl.constexpr,
+    RIGHT_DEPTH: tl.constexpr,
+    ONE_DIGIT: tl.constexpr,
     TILE: tl.constexpr,
 ):
     """W <- decay W - eta A C B^T.
@@ -121,6 +124,8 @@ def update_tile_by_sketches(
         sketches: C of each parameter, int8, `sketches_stride` entries for each commit.
         scales: eta and decay, (parameters, commits, 2).
         left_bytes, right_bytes: of one vector of A and of B.
+        LEFT_DEPTH, RIGHT_DEPTH: vectors of A and of B at a time.
+        ONE_DIGIT: float16 holds every entry of A C.
     """
     member = members + 4 * tl.program_id(1)
     keys += tl.load(member + 1)
@@ -135,20 +140,22 @@ def update_tile_by_sketches(
         right = left + left_rank * left_bytes
         sketch = sketches + commit * sketches_stride
         sums = tl.zeros((TILE, TILE), tl.float32)
-        for first_j in range(0, right_rank, _DEPTH):
-            j = first_j + tl.arange(0, _DEPTH)
-            expanded = tl.zeros((TILE, _DEPTH), tl.float32)  # these columns of A C
-            for first_i in range(0, left_rank, _DEPTH):
-                i = first_i + tl.arange(0, _DEPTH)
+        for first_j in range(0, right_rank, RIGHT_DEPTH):
+            j = first_j + tl.arange(0, RIGHT_DEPTH)
+            expanded = tl.zeros((TILE, RIGHT_DEPTH), tl.float32)  # these columns of A C
+            for first_i in range(0, left_rank, LEFT_DEPTH):
+                i = first_i + tl.arange(0, LEFT_DEPTH)
                 in_sketch = (i < left_rank)[:, None] & (j < right_rank)[None, :]
                 c = tl.load(sketch + i[:, None] * right_rank + j[None, :], mask=in_sketch, other=0)
                 a = basis_tile(left, i, left_rank, left_bytes, first_row, LEFT_IDENTITY, TILE)
                 expanded = tl.dot(a, c.to(tl.float16), expanded)
             b = tl.trans(basis_tile(right, j, right_rank, right_bytes, first_col, RIGHT_IDENTITY, TILE))
-            # The entries of A C are below 2^22, so two digits to the base 2^11 hold them.
-            high = (expanded * (1 / _HALF_LIMIT)).to(tl.int32).to(tl.float32)
-            sums = tl.dot(high.to(tl.float16), (b * _HALF_LIMIT).to(tl.float16), sums)
-            sums = tl.dot((expanded - high * _HALF_LIMIT).to(tl.float16), b, sums)
+            if not ONE_DIGIT:
+                # The entries of A C are below 2^22, so two digits to the base 2^11 hold them.
+                high = (expanded * (1 / _HALF_LIMIT)).to(tl.int32).to(tl.float32)
+                sums = tl.dot(high.to(tl.float16), (b * _HALF_LIMIT).to(tl.float16), sums)
+                expanded -= high * _HALF_LIMIT
+            sums = tl.dot(expanded.to(tl.float16), b, sums)
         delta = (sums + 0.0) * tl.load(scales + 2 * commit)  # + 0.0 turns -0 into 0
         exact = weights * tl.load(scales + 2 * commit + 1) - delta
         weights = rounded_like(stored, exact, indices, tl.load(keys + commit))
