@@ -10,6 +10,7 @@ import argparse
 import warnings
 from collections.abc import Callable
 from functools import cache, partial
+from itertools import product
 from typing import Any
 
 import torch
@@ -308,9 +309,10 @@ def main() -> None:
     verbose = parser.parse_args().kernels
     warnings.simplefilter("ignore")  # torch's, of fake tensors
     rows = []
-    for name in ("OPT-13B", "Llama-8B"):
-        rows += backprop_rows(name, verbose) + spsa_rows(name, verbose)
-        print(*rows[-6:], sep="\n", flush=True)
+    for rows_of, name in product((backprop_rows, spsa_rows), ("Llama-8B", "OPT-13B")):
+        for row in rows_of(name, verbose):
+            print(row, flush=True)
+            rows.append(row)
     rows.append(short_rows("SST-2, one label a row", 1, verbose))
     rows.append(short_rows("SST-2's row length, all tokens labelled", None, verbose))
     one = {device: directions_update(5120**2, 16).seconds(device) / 5120**2 * 1e12 for device in BANDWIDTH}
