@@ -39,6 +39,7 @@ nav:
       - Models and exports: docs/models.md
       - Serving: docs/serve.md
       - Memory: docs/memory.md
+      - GPUs: docs/gpus.md
   - Clusters:
       - Ray clusters: docs/cluster.md
       - Kubernetes: k8s/README.md
@@ -57,4 +58,5 @@ nav:
   - Internals:
       - Design: docs/design.md
       - Numerics: docs/numerics.md
+      - Extending: docs/extending.md
       - Contributing: CONTRIBUTING.md

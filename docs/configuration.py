@@ -110,7 +110,3 @@ def _type(schema: dict[str, Any]) -> str:
         return f"list of {_type(schema['items'])}"
     names = {"integer": "integer", "number": "number", "string": "text", "boolean": "true or false"}
     return names.get(str(schema.get("type")), "mapping")
-
-
-if __name__ == "__main__":
-    print(markdown(), end="")

@@ -54,7 +54,7 @@ def test_every_command_of_zoray_parses() -> None:
     commands: Any = typer.main.get_command(app).commands  # type: ignore[attr-defined]
     lines = tutorial_commands(*sections(DOCS / "tutorial.md"))
     calls = [call for line in lines for call in re.findall(r"(?:^|-- )zoray ([^|]*)", line)]
-    assert len(calls) >= 4
+    assert len(calls) >= 6
     for name, *arguments in map(shlex.split, calls):
         overrides = commands[name].make_context(name, arguments).params.get("overrides") or ()
         # A command that takes overrides takes an unknown option for one.
@@ -62,6 +62,8 @@ def test_every_command_of_zoray_parses() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)  # five commands, beside other jobs
+@pytest.mark.usefixtures("forked_workers")
 def test_from_a_csv_file_to_an_exported_model(folder: Path) -> None:
     printed = {" ".join(line.split()[:2]): shell(line, folder) for line in tutorial_commands(*ON_THE_LAPTOP)}
     assert "⟦Passed on to billing." in printed["zoray preview"]
@@ -72,3 +74,15 @@ def test_from_a_csv_file_to_an_exported_model(folder: Path) -> None:
     assert run.last("digests")["digest"] in printed["zoray verify"]
     assert any(name.endswith("c_attn.weight") for name in load_file(folder / "tickets-model" / "model.safetensors"))
     assert "python ask.py" in printed
+
+
+@pytest.mark.slow
+def test_kubectl_is_given_the_names_of_the_rendered_objects(folder: Path) -> None:
+    lines = tutorial_commands(ON_THE_CLUSTER)
+    (render,) = {line.partition("|")[0] for line in lines if line.startswith("zoray render")}
+    manifests = [manifest for manifest in yaml.safe_load_all(shell(render, folder)) if manifest]
+    rendered = {f"{manifest['kind'].lower()}/{manifest['metadata']['name']}" for manifest in manifests}
+    named = set(re.findall(r"\b(?:job|deployment)/[\w-]+", "\n".join(lines)))
+    assert len(named) == 2
+    assert named <= rendered
+    assert {manifest["metadata"]["namespace"] for manifest in manifests} == {"zoray"}
