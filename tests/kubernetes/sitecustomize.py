@@ -21,7 +21,7 @@ def exec_module(loader, module):
 def fsync(descriptor):
     """While the file `slow` exists, a commit takes long: the run lasts, and leaves the CPUs to pods that start."""
     if os.path.exists("/zoray/slow") and os.readlink(f"/proc/self/fd/{descriptor}").endswith("commits.bin"):
-        time.sleep(1.5)
+        time.sleep(2.0)
     _fsync(descriptor)
 
 

@@ -7,17 +7,15 @@ import re
 import secrets
 from typing import Any
 
-import numpy as np
 import pytest
 import yaml
-from safetensors.numpy import load_file
 
 from benchmarks.dashboards import Api, unanswered
 from tests.kubernetes.cluster import IMAGE, ROOT, WORK, Cluster, wait_for
 from tests.kubernetes.kuberay import pod_of
 from tests.kubernetes.prometheus import start_prometheus
 
-STEPS = 300
+STEPS = 160
 RUN = "run.yaml run_name=first --plain"
 LEDGER = "ledger/commits.bin"
 
@@ -88,7 +86,7 @@ def assert_nothing_was_sent_out(cluster: Cluster, *pods: str) -> None:
 
 
 def test_one_command_uploads_and_one_starts_a_run(cluster: Cluster, prometheus: Api) -> None:
-    cluster.write_run(max_steps=STEPS, directions=6, per_direction_batch_size=1)
+    cluster.write_run(max_steps=STEPS, directions=6, per_direction_batch_size=2)
     (cluster.volume / "slow").touch()
     cluster.run("zoray upload run.yaml")
     cluster.apply(*cluster.render(RUN))
@@ -105,7 +103,7 @@ def test_the_run_follows_kubectl_scale_and_a_raylet_that_aborts_is_replaced(clus
     wait_for_replicas(cluster, 3)
     assert cluster.get(f"pod/{new}")["status"]["containerStatuses"][0]["restartCount"] == 1
     assert "3 of 3" in cluster.run("kubectl -n zoray exec job/first -- zoray status first")
-    assert b"1 of 3 replicas" in cluster.file("first", "log.txt")
+    assert "1 of 3 replicas" in cluster.run("kubectl -n zoray logs job/first")
 
 
 def test_applying_again_changes_nothing(cluster: Cluster) -> None:
@@ -189,9 +187,11 @@ def test_one_command_downloads_the_model(cluster: Cluster) -> None:
     cluster.apply(claim, *cluster.render("run.yaml run_name=refused --plain --storage-claim=roots --retries=0"))
 
     cluster.run("zoray download first --to model")
+    from safetensors.torch import load_file
+
     base = load_file(cluster.laptop / "base" / "model.safetensors")
     trained = load_file(cluster.laptop / "model" / "model.safetensors")
-    assert trained.keys() == base.keys() and not any(np.array_equal(trained[name], base[name]) for name in base)
+    assert trained.keys() == base.keys() and not any(trained[name].float().equal(base[name].float()) for name in base)
     assert (cluster.laptop / "model" / "tokenizer.json").is_file()
     assert not list(cluster.volume.glob(".export-*"))
 
