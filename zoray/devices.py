@@ -99,7 +99,7 @@ def has_bfloat16() -> bool:
     """Whether this process's GPU computes in bfloat16 on tensor cores: NVIDIA's do from Ampere on."""
     import torch
 
-    return torch.cuda.is_bf16_supported(including_emulation=False)
+    return bool(torch.cuda.is_bf16_supported(including_emulation=False))
 
 
 def best_dtype(needs_16_bits: bool = False) -> Dtype:

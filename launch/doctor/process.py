@@ -49,7 +49,8 @@ class TrialProcess(ReplicaActor):
         """The handshake, and whether directions share a forward; None if the estimator perturbs nothing."""
         reply = self.handshake(core_file)
         assert self.replica is not None
-        return reply, self.replica.self_check and self.replica.self_check.by_row
+        checked = self.replica.self_check
+        return reply, None if checked is None else checked.by_row
 
     def time_step(self, header: dict[str, Any]) -> str:
         """See `launch.doctor.timing`. `header` is that of the handshake."""
