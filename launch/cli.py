@@ -365,6 +365,18 @@ def plan(
     launch.plan.plan(config, overrides or [], device_memory, host_memory, devices_per_machine, as_json)
 
 
+@app.command(context_settings=_OVERRIDES_LIKE_OPTIONS)
+def doctor(
+    config: Annotated[str | None, typer.Argument(help="The run's YAML file; by default a tiny sample model.")] = None,
+    overrides: Overrides = None,
+    address: Address = None,
+) -> None:
+    """Check that this machine or a cluster can run a configuration. Exit status 7 if a check fails."""
+    import launch.doctor.command
+
+    launch.doctor.command.doctor(config, overrides or [], _job_server(address))
+
+
 add_commands(app)
 
 
