@@ -23,3 +23,5 @@ The other modules, by what they are for:
 - Reporting: `status`, `describe`, `step_times`, `curve`, `run_log`, `exporter`, `trackers`, `server`.
 - Sharing a machine with `zoray serve`: `yielding`.
 """
+
+import zoray  # noqa: F401 (its hook for the names of earlier releases must come before any module of this package)

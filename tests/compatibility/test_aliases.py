@@ -1,6 +1,8 @@
 """Every function, class and constant of release 0.2.0 can be imported from where it was."""
 
 import json
+import subprocess
+import sys
 from dataclasses import asdict
 from importlib import import_module
 from pathlib import Path
@@ -49,3 +51,8 @@ def test_old_members_of_a_configuration():
     task = {"kind": "reward", "train": "t", "reward": "zoray.rewards:exact", "engine": "vllm"}
     config = RunConfig.model_validate({"model": "m", "trainable": "core", "task": task})
     assert (config.has_core, config.in_vllm, config.trainable.core.numbers) == (True, True, 256)
+
+
+@pytest.mark.parametrize("module", ["actors.status", "launch.summary", "launch.job_server"])
+def test_a_module_with_old_names_may_be_the_first_import(module):
+    subprocess.run([sys.executable, "-c", f"import {module}"], check=True)

@@ -24,8 +24,9 @@ import torch
 from aiohttp import web
 
 from actors.yielding import is_serving
+from launch.aliases import handler_for
 from launch.export import export
-from launch.serve import Served, ServedByVllm, handler_for
+from launch.serve import Served, ServedByVllm
 from launch.serving.routes import application
 from launch.status import next_commands
 from launch.summary import summarize
