@@ -5,9 +5,9 @@ task:
   kind: classification
   train: quickstart/data/reviews.jsonl    # rows: {"sentence": "a fine film", "label": 1}
   eval: quickstart/data/reviews-eval.jsonl
-  prompt: "{sentence} It was"    # after four reviews with their answers
+  prompt: "{sentence} It was"    # after four few-shot examples
   label_words: {0: terrible, 1: great}
-trainable: core               # a small matrix before the head
+trainable: head               # a linear probe: a small matrix before the frozen head
 layers: 20                    # of 30: faster, and as good on film reviews
 per_direction_batch_size: 128  # 1,024 examples in all. The default of 256 takes a minute longer
 replicas: 2

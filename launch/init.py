@@ -11,7 +11,9 @@ from typing import Any
 from zoray.errors import ConfigError, RunError
 
 _FILES = Path(__file__).with_name("examples")
+
 _HELD_OUT = 24
+"""The last rows of messages.tsv, which become eval.jsonl."""
 
 
 def _chat(team: str, message: str) -> dict[str, Any]:

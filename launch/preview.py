@@ -20,8 +20,9 @@ from rich.text import Text
 
 from launch.view import plain_console
 from zoray.config import ClassificationTask, RunConfig, load
-from zoray.data.classes import Classes, encode_texts, read_classes
+from zoray.data.classes import Classes, read_classes
 from zoray.data.encoders import make_encoder
+from zoray.data.encoders.classification import encode_texts
 from zoray.data.parallel import row_chunks
 from zoray.data.source import CONTINUED, Row, find_files
 from zoray.data.tokens import Example, trained_mask
@@ -40,14 +41,14 @@ _CHUNKS = 2
 _COUNTING_SECONDS = 3.0
 """CPU time for counting the rows after those."""
 
-_MOST_CLASSES = 20
+_MAX_LISTED_CLASSES = 20
 
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 """Characters that a terminal would obey."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Shown:
+class _ModelInput:
     """An example as the model gets it.
 
     Attributes:
@@ -81,7 +82,7 @@ def preview(config_path: str, overrides: list[str], as_json: bool = False, count
     """
     config = load(config_path, overrides)
     with _without_torch(config):
-        data = _Data(config, load_tokenizer(config))
+        data = _Preview(config, load_tokenizer(config))
         try:
             if as_json:
                 data.print_json(10 if count is None else count)
@@ -108,7 +109,7 @@ def _without_torch(config: RunConfig) -> Iterator[None]:
             del sys.modules[name]
 
 
-class _Data:
+class _Preview:
     """The examples of a run's files.
 
     Attributes:
@@ -129,8 +130,8 @@ class _Data:
 
     def print_json(self, count: int) -> None:
         """An object a line for the first examples."""
-        examples = self._examples(row_chunks(self._rows(self._config.task.train, False)))
-        for example in map(self._shown, islice(examples, max(0, count))):
+        examples = self._examples(row_chunks(self._rows(self._config.task.train, held_out=False)))
+        for example in map(self._model_input, islice(examples, max(0, count))):
             trained = self._decode(example.trained) if example.target is None else example.target
             texts = {"text": self._decode(example.input_ids), "trained_text": trained}
             print(json.dumps({**texts, "input_ids": example.input_ids, "labels": example.labels}))
@@ -141,11 +142,11 @@ class _Data:
         for key, path in {"train": task.train, "eval": task.eval}.items():
             if path is None:
                 continue
-            rows = self._rows(path, key == "eval")
+            rows = self._rows(path, held_out=key == "eval")
             chunks = list(islice(row_chunks(rows), _CHUNKS))
             examples = list(self._examples(chunks))
             for number, example in enumerate(examples[: max(0, count)] if key == "train" else (), start=1):
-                self._print_example(console, number, self._shown(example))
+                self._print_example(console, number, self._model_input(example))
             console.print(f"task.{key}: {_printable(shown(path))}", style="bold")
             read = sum(not cells.get(CONTINUED) for chunk in chunks for cells, _ in chunk)
             for line in (*_row_counts(read, rows, len(examples)), *self._counts(examples, key == "train")):
@@ -158,76 +159,103 @@ class _Data:
     def _examples(self, chunks: Iterable[list[Row]]) -> Iterable[Example]:
         return self._encoder.finish(example for chunk in chunks for example in self._encode(iter(chunk)))
 
-    def _shown(self, example: Example) -> _Shown:
+    def _model_input(self, example: Example) -> _ModelInput:
         """An example as it is in a training batch; of several choices, the right one."""
-        tokens, cut = list(example["tokens"]), bool(example["cut"][0])
+        tokens = list(example["tokens"])
+        cut = bool(example["cut"][0])
         if self._classes is not None:
-            return _Shown(tokens, example["label"][0], self._classes.names[example["label"][0]], cut)
-        borders = example["start"]
+            return _ModelInput(tokens, example["label"][0], self._classes.names[example["label"][0]], cut)
+        boundaries = example["start"]
         if "correct" in example:
             right = list(example["correct"]).index(1)
-            tokens = tokens[sum(example["length"][:right]) :][: example["length"][right]]
-            borders = [borders[right]]
+            offset = sum(example["length"][:right])
+            tokens = tokens[offset : offset + example["length"][right]]
+            boundaries = [boundaries[right]]
         if self._encoder.seq2seq:
-            return _Shown(tokens[: borders[0]], tokens[borders[0] :], self._decode(tokens[borders[0] :]), cut)
-        mask = trained_mask(len(tokens), borders if self._config.task.has_targets else [])
+            source = tokens[: boundaries[0]]
+            target = tokens[boundaries[0] :]
+            return _ModelInput(source, target, self._decode(target), cut)
+        mask = trained_mask(len(tokens), boundaries if self._config.task.has_targets else [])
         labels = [token if trained else _IGNORED for token, trained in zip(tokens, mask, strict=True)]
-        return _Shown(tokens, labels, None, cut)
+        return _ModelInput(tokens, labels, None, cut)
 
     def _decode(self, tokens: list[int]) -> str:
         return str(self._tokenizer.decode(tokens, clean_up_tokenization_spaces=False))
 
-    def _print_example(self, console: Console, number: int, example: _Shown) -> None:
-        about = f"example {number}: {len(example.input_ids)} tokens" + ", cut" * example.cut
-        about += f"; {len(example.trained)} are trained, marked ⟦so⟧" * bool(example.trained)
-        console.print(about, style="bold")
-        whole, text = self._decode(example.input_ids), Text()
-        if example.target is not None or isinstance(example.labels, int):
-            parts = [(f"{whole}\n→ ", False), (example.target or "", True)]
-        else:
-            parts, tokens, characters = [], 0, 0
-            for trained, labels in groupby(example.labels, key=lambda label: label != _IGNORED):
-                # A token's text may depend on those before it, so the parts are cut from the whole text.
-                tokens += len(list(labels))
-                end = len(self._decode(example.input_ids[:tokens]))
-                parts.append((whole[characters:end], trained))
-                characters = end
-        for part, trained in parts:
+    def _print_example(self, console: Console, number: int, example: _ModelInput) -> None:
+        title = f"example {number}: {len(example.input_ids)} tokens"
+        if example.cut:
+            title += ", cut"
+        if example.trained:
+            title += f"; {len(example.trained)} are trained, marked ⟦so⟧"
+        console.print(title, style="bold")
+        text = Text()
+        for part, trained in self._parts(example):
             text.append(_printable(f"⟦{part}⟧" if trained else part), "green" if trained else None)
         console.print(text, end="\n\n")
 
+    def _parts(self, example: _ModelInput) -> list[tuple[str, bool]]:
+        """The text of an example in parts, and whether the loss is on each."""
+        whole = self._decode(example.input_ids)
+        if example.target is not None or isinstance(example.labels, int):
+            return [(f"{whole}\n→ ", False), (example.target or "", True)]
+        parts = []
+        token_count = start = 0
+        for trained, labels in groupby(example.labels, key=lambda label: label != _IGNORED):
+            # A token's text may depend on those before it, so the parts are cut from the whole text.
+            token_count += len(list(labels))
+            end = len(self._decode(example.input_ids[:token_count]))
+            parts.append((whole[start:end], trained))
+            start = end
+        return parts
+
     def _counts(self, examples: list[Example], training: bool) -> Iterator[str]:
         """Lines about lengths, cuts and classes."""
-        rows = [self._shown(example) for example in examples]
+        rows = [self._model_input(example) for example in examples]
         lengths = [len(row.input_ids) for row in rows]
         yield f"tokens per example: shortest {min(lengths):,}, median {median(lengths):,.0f}, longest {max(lengths):,}"
         if trained := sum(len(row.trained) for row in rows):
             yield f"trained tokens: {trained:,}; read: {sum(lengths):,}"
         yield f"cut to task.max_length ({self._config.task.max_length}): {sum(row.cut for row in rows):,} examples"
         if self._classes is not None:
-            names, numbers = self._classes.names, [example["label"][0] for example in examples]
+            names = self._classes.names
+            numbers = [example["label"][0] for example in examples]
         elif words := getattr(self._config.task, "label_words", None):
-            names, numbers = list(words.values()), [list(example["correct"]).index(1) for example in examples]
+            names = list(words.values())
+            numbers = [list(example["correct"]).index(1) for example in examples]
         else:
             return
         sizes = self._classes.rows if self._classes and training else [numbers.count(i) for i in range(len(names))]
         listed = [f"{name} {size:,}" for name, size in zip(names, sizes, strict=True)]
-        yield f"{len(names)} classes: {', '.join(listed[:_MOST_CLASSES])}" + ", ..." * (len(listed) > _MOST_CLASSES)
+        if len(listed) > _MAX_LISTED_CLASSES:
+            listed[_MAX_LISTED_CLASSES:] = ["..."]
+        yield f"{len(names)} classes: {', '.join(listed)}"
 
 
 def _row_counts(read: int, others: Iterator[Row], examples: int) -> Iterator[str]:
     """Lines about the number of rows. `read` of them gave the examples, and the others are only counted."""
-    deadline, total, is_all = time.process_time() + _COUNTING_SECONDS, read, True
+    deadline = time.process_time() + _COUNTING_SECONDS
+    total = read
+    has_others = timed_out = False
     for cells, _ in others:
-        total += not cells.get(CONTINUED)
-        is_all = False
+        has_others = True
+        if not cells.get(CONTINUED):
+            total += 1
         if time.process_time() > deadline:
-            yield f"more than {total:,} rows" if total else "a long document"
+            timed_out = True
             break
+    if not has_others:
+        yield f"{_plural(total, 'row')}, {_plural(examples, 'example')}"
+        return
+    if timed_out:
+        yield f"more than {total:,} rows" if total else "a long document"
     else:
-        yield f"{total:,} row{'s' * (total != 1)}" + f", {examples:,} example{'s' * (examples != 1)}" * is_all
-    if not is_all:
-        yield f"the rest is about the first {examples:,} examples"
+        yield _plural(total, "row")
+    yield f"the rest is about the first {examples:,} examples"
+
+
+def _plural(count: int, noun: str) -> str:
+    return f"1 {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
 def _printable(text: str) -> str:

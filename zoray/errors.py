@@ -21,7 +21,9 @@ class ZorayError(Exception):
     exit_code: ClassVar[int] = 1
 
     def __init__(self, what: str, *, where: str | None = None, advice: str | None = None) -> None:
-        self.what, self.where, self.advice = what, where, advice
+        self.what = what
+        self.where = where
+        self.advice = advice
         super().__init__(what)
 
     def __str__(self) -> str:
@@ -71,7 +73,7 @@ class RunError(ZorayError):
 
 
 class ResourceError(ZorayError):
-    """Not enough memory, processors or accelerators, or a port that is taken (exit status 7)."""
+    """Not enough memory, CPUs or GPUs, or a port that is taken (exit status 7)."""
 
     exit_code = 7
 
@@ -87,11 +89,11 @@ class NumericsError(ZorayError):
 
 
 class StoppedAtStart(ZorayError):
-    """The user stopped a run that had not begun. No fault, but it ends the start as one does."""
+    """The user stopped a run that had not begun. It is no fault, but unwinds the start like an error."""
 
 
 def reason(error: BaseException) -> str:
-    """The first line of an error's text without its full stop, or the error's type if it has no text."""
+    """The first line of an error's text without its period, or the error's type if it has no text."""
     lines = str(error).strip().splitlines() or [type(error).__name__]
     text = lines[0].rstrip(". ")
     return text if len(text) <= 300 else text[:297] + "..."

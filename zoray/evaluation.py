@@ -40,7 +40,7 @@ class Evaluation:
         loss_sum: sum of the losses.
         square_sum: sum of the squared losses.
         count: number of examples.
-        correct: number of examples whose most likely answer is right.
+        correct: number of examples whose prediction is right.
         score_sum: sum of the scores (F1 of generated text, or the user's own function); 0 if the task has no score.
         part_losses: mean loss of each part, in order, so that two evaluations can be compared part by part.
     """
@@ -55,21 +55,24 @@ class Evaluation:
     @staticmethod
     def total(parts: Iterable[Evaluation]) -> Evaluation:
         """Add the parts of an evaluation."""
-        found = list(parts)
+        parts = list(parts)
         return Evaluation(
-            math.fsum(part.loss_sum for part in found),
-            math.fsum(part.square_sum for part in found),
-            sum(part.count for part in found),
-            sum(part.correct for part in found),
-            math.fsum(part.score_sum for part in found),
-            tuple(part.loss for part in found),
+            math.fsum(part.loss_sum for part in parts),
+            math.fsum(part.square_sum for part in parts),
+            sum(part.count for part in parts),
+            sum(part.correct for part in parts),
+            math.fsum(part.score_sum for part in parts),
+            tuple(part.loss for part in parts),
         )
 
     def text(self, metric: Metric) -> str:
         """The metric with its standard error, the accuracy and the score."""
         text = f"{metric.text(self.loss)} ± {self.standard_error:.4f}"
-        text += f", accuracy {self.accuracy:.1%}" if self.correct else ""
-        return f"{text}, score {self.score:.4f}" if self.score else text
+        if self.correct:
+            text += f", accuracy {self.accuracy:.1%}"
+        if self.score:
+            text += f", score {self.score:.4f}"
+        return text
 
     @property
     def loss(self) -> float:
@@ -81,12 +84,12 @@ class Evaluation:
         """Standard error of the mean loss; NaN for fewer than two examples."""
         if self.count < 2:
             return math.nan
-        spread = max(0.0, self.square_sum - self.count * self.loss**2)
-        return math.sqrt(spread / (self.count - 1) / self.count)
+        squared_deviations = max(0.0, self.square_sum - self.count * self.loss**2)
+        return math.sqrt(squared_deviations / (self.count - 1) / self.count)
 
     @property
     def accuracy(self) -> float:
-        """Share of examples that are right; NaN without examples."""
+        """Fraction of examples that are right; NaN without examples."""
         return self.correct / self.count if self.count else math.nan
 
     @property
@@ -97,13 +100,15 @@ class Evaluation:
 
 @dataclass(slots=True)
 class AnswerReport:
-    """What has become of answers since the last report.
+    """Statistics of a reward task's completions since the last report.
 
     Attributes:
-        answers, tokens, failed: how many answers there were, with how many tokens, and how many without a reward.
+        answers: number of completions.
+        tokens: number of their tokens.
+        failed: number of completions without a reward.
         spread: standard deviation of the last pass's rewards.
-        reasons: why answers have no reward.
-        best, worst: mean reward of the last pass's best and worst direction, with the first answer there.
+        reasons: why completions have no reward.
+        best, worst: mean reward of the last pass's best and worst direction, with its first completion.
     """
 
     answers: int = 0

@@ -21,13 +21,13 @@ from typing import Any
 from zoray.errors import ConfigError
 
 SOURCE = ", source "
-"""Stands before the digest of a user's function in the name of an objective."""
+"""Separates the name of a user's function from the digest of its source."""
 
 _PACKAGE = "_beside_run_file"
 """The package of a user's module whose own name is taken, such as `launch` or `evaluate`."""
 
 
-class _Neighbors:
+class _UserModuleFinder:
     """Finds modules in the user's folder. It is the last of Python's finders, so it gets only names that are free."""
 
     def __init__(self) -> None:
@@ -56,7 +56,7 @@ class _Neighbors:
         invalidate_caches()
 
 
-_neighbors = _Neighbors()
+_finder = _UserModuleFinder()
 
 
 def has_module(folder: str | Path, name: str) -> bool:
@@ -105,14 +105,14 @@ def import_module_of(name: str, folder: str | None = None) -> ModuleType:
     module = name.partition(":")[0]
     if folder is None or not has_module(folder, name):
         if has_module(os.getcwd(), name):
-            _neighbors.use(os.getcwd())
+            _finder.use(os.getcwd())
         return import_module(module)
-    _neighbors.use(os.path.abspath(folder))
-    if _is_in(_neighbors.folder, module.partition(".")[0]):
+    _finder.use(os.path.abspath(folder))
+    if _is_in(_finder.folder, module.partition(".")[0]):
         return import_module(module)
     if _PACKAGE not in sys.modules:
         spec = ModuleSpec(_PACKAGE, None, is_package=True)
-        spec.submodule_search_locations = [_neighbors.folder]
+        spec.submodule_search_locations = [_finder.folder]
         sys.modules[_PACKAGE] = module_from_spec(spec)
     return import_module(f"{_PACKAGE}.{module}")
 
@@ -120,5 +120,7 @@ def import_module_of(name: str, folder: str | None = None) -> ModuleType:
 def _is_in(folder: str, name: str) -> bool:
     """Whether Python takes a top-level name for the module or package of a folder."""
     spec = getattr(sys.modules[name], "__spec__", None) if name in sys.modules else find_spec(name)
-    places = [] if spec is None else spec.submodule_search_locations or [spec.origin or ""]
-    return any(os.path.realpath(os.path.dirname(place)) == os.path.realpath(folder) for place in places)
+    if spec is None:
+        return False
+    paths = spec.submodule_search_locations or [spec.origin or ""]
+    return any(os.path.realpath(os.path.dirname(path)) == os.path.realpath(folder) for path in paths)

@@ -9,6 +9,7 @@ import asyncio
 import inspect
 import math
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -23,10 +24,10 @@ from zoray.errors import ConfigError, RunError, reason
 from zoray.functions import import_function, import_module_of
 
 Arguments = Mapping[str, Sequence[Any]]
-"""`prompts`, `answers`, their names in TRL, and the columns of the data, with an element for each answer."""
+"""`prompts`, `answers`, their names in TRL, and the columns of the data, with an element for each completion."""
 
-_GRACE = 5.0
-"""Seconds that a process has beyond the limit of its function."""
+_GRACE_SECONDS = 5.0
+"""Seconds that a process has beyond the timeout of its function, before it is killed."""
 
 _LONGEST_IMPORT = 900.0
 """Seconds that the function's module has to load."""
@@ -36,11 +37,11 @@ _runner = asyncio.Runner()
 
 
 class RewardProcess:
-    """Rates answers with a reward function.
+    """Scores completions with a reward function.
 
     Args:
         name: `package.module:function`.
-        seconds: longest time that a call may take.
+        seconds: timeout of one call.
         folder: `task.functions_dir`.
 
     Attributes:
@@ -52,16 +53,18 @@ class RewardProcess:
 
     def __init__(self, name: str, seconds: float, folder: str | None = None) -> None:
         self._process: subprocess.Popen[bytes] | None = None
-        self.name, self.seconds, self._folder = name, seconds, folder
+        self.name = name
+        self.seconds = seconds
+        self._folder = folder
         with suppress(EOFError, OSError):  # if the import fails, `_identity` says why
             self._start()  # before the import in this process, which nothing could end if it hangs
         self.identity = self._identity()
 
     def __call__(self, arguments: Arguments) -> list[float | str]:
-        """A reward for each answer, or the reason why it has none.
+        """A reward for each completion, or the reason why it has none.
 
         Raises:
-            ConfigError: the function does not return one number for each answer.
+            ConfigError: the function does not return one number for each completion.
             RunError: it has to be loaded, and its source is not that of the other replicas any more.
         """
         try:
@@ -69,24 +72,24 @@ class RewardProcess:
                 self._require_same_source()
                 self._start()
             self._pipe.send((arguments, self.seconds))
-            if not self._pipe.poll(self.seconds + _GRACE):
+            if not self._pipe.poll(self.seconds + _GRACE_SECONDS):
                 self.close()
                 return [f"{self.name} takes longer than {self.seconds:g} s"] * len(arguments["answers"])
-            found = self._pipe.recv()
+            reply = self._pipe.recv()
         except (EOFError, OSError):
             self.close()
             return [f"{self.name} has ended its process"] * len(arguments["answers"])
-        if isinstance(found, str):
-            advice = "return a number for each answer, in their order; None where there is none"
-            raise ConfigError(found, where="task.reward", advice=advice)
-        return list(found)
+        if isinstance(reply, str):  # the text of a TypeError of `rate`
+            advice = "return a number for each completion, in their order; None where there is none"
+            raise ConfigError(reply, where="task.reward", advice=advice)
+        return list(reply)
 
     def close(self) -> None:
         """End the process and all that it has started."""
         if self._process is not None:
             self._pipe.close()
             with suppress(ProcessLookupError):
-                os.killpg(self._process.pid, 9)
+                os.killpg(self._process.pid, signal.SIGKILL)
             self._process.wait()
             self._process = None
 
@@ -109,11 +112,15 @@ class RewardProcess:
             command = [sys.executable, "-P", "-m", "zoray.reward_process"]
             command += [self.name, str(theirs.fileno()), self._folder or ""]
             environment = {**os.environ, "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path)}
-            nowhere = subprocess.DEVNULL
             self._process = subprocess.Popen(
-                command, env=environment, pass_fds=[theirs.fileno()], start_new_session=True, stdin=nowhere,
-                stdout=nowhere, stderr=nowhere,
-            )  # fmt: skip
+                command,
+                env=environment,
+                pass_fds=[theirs.fileno()],
+                start_new_session=True,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+            )
         self._pipe = Connection(ours.detach())
         if not self._pipe.poll(_LONGEST_IMPORT):
             self.close()
@@ -124,58 +131,60 @@ class RewardProcess:
 
 
 def rate(function: Callable[..., Any], arguments: Arguments, seconds: float) -> list[float | str]:
-    """A reward for each answer, or the reason why it has none.
+    """A reward for each completion, or the reason why it has none.
 
-    If a function fails for several answers together, it is called again for each of them alone.
+    If a function fails for several completions together, it is called again for each of them alone.
 
     Raises:
-        TypeError: the function does not return one number for each answer.
+        TypeError: the function does not return one number for each completion.
     """
     accepted = inspect.signature(function).parameters
     count = len(arguments["answers"])
     if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in accepted.values()):
         arguments = {name: values for name, values in arguments.items() if name in accepted}
-    alone = [{name: [values[row]] for name, values in arguments.items()} for row in range(count)]
-    if any(map(inspect.iscoroutinefunction, (function, type(function).__call__))):
-        return _runner.run(_side_by_side(function, alone, seconds))
+    single_calls = [{name: [values[row]] for name, values in arguments.items()} for row in range(count)]
+    if inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__):
+        return _runner.run(_rate_concurrently(function, single_calls, seconds))
     try:
-        found = function(**arguments)
+        result = function(**arguments)
     except Exception as error:
-        return [_failure(error)] if count == 1 else [_rate_one(function, each) for each in alone]
-    return _checked(function, found, count)
+        return [_failure(error)] if count == 1 else [_rate_one(function, call) for call in single_calls]
+    return _checked(function, result, count)
 
 
 def _rate_one(function: Callable[..., Any], arguments: Arguments) -> float | str:
     try:
-        found = function(**arguments)
+        result = function(**arguments)
     except Exception as error:
         return _failure(error)
-    return _checked(function, found, 1)[0]
+    return _checked(function, result, 1)[0]
 
 
-async def _side_by_side(function: Callable[..., Any], calls: Sequence[Arguments], seconds: float) -> list[float | str]:
-    async def one(arguments: Arguments) -> float | str:
+async def _rate_concurrently(
+    function: Callable[..., Any], calls: Sequence[Arguments], seconds: float
+) -> list[float | str]:
+    async def rate_one(arguments: Arguments) -> float | str:
         limit = asyncio.timeout(seconds)
         try:
             async with limit:
-                found = await function(**arguments)
+                result = await function(**arguments)
         except Exception as error:  # it may have a TimeoutError of its own
             return f"it takes longer than {seconds:g} s" if limit.expired() else _failure(error)
-        return _checked(function, found if hasattr(found, "__len__") else [found], 1)[0]
+        return _checked(function, result if hasattr(result, "__len__") else [result], 1)[0]
 
-    return list(await asyncio.gather(*map(one, calls)))
+    return list(await asyncio.gather(*map(rate_one, calls)))
 
 
-def _checked(function: Callable[..., Any], found: Any, count: int) -> list[float | str]:
+def _checked(function: Callable[..., Any], result: Any, count: int) -> list[float | str]:
     name = getattr(function, "__name__", "the reward function")
-    if isinstance(found, str) or not hasattr(found, "__len__") or getattr(found, "shape", None) == ():
-        raise TypeError(f"{name} returns {found!r:.60}, not a list of numbers.")
-    if len(found) != count:
-        raise TypeError(f"{name} returns {len(found)} numbers for {count} answers.")
-    checked = list[float | str]()
-    for value in found:
+    if isinstance(result, str) or not hasattr(result, "__len__") or getattr(result, "shape", None) == ():
+        raise TypeError(f"{name} returns {result!r:.60}, not a list of numbers.")
+    if len(result) != count:
+        raise TypeError(f"{name} returns {len(result)} numbers for {count} completions.")
+    checked: list[float | str] = []
+    for value in result:
         if isinstance(value, str) or not (value is None or hasattr(value, "__float__")):
-            raise TypeError(f"{name} returns {value!r:.60} for an answer, not a number.")
+            raise TypeError(f"{name} returns {value!r:.60} for a completion, not a number.")
         try:
             number = math.nan if value is None else float(value)
         except OverflowError:
@@ -188,7 +197,7 @@ def _failure(error: Exception) -> str:
     return f"{type(error).__name__}: {reason(error)}"
 
 
-def _end_with(parent: int) -> None:
+def _exit_with_parent(parent: int) -> None:
     """End this process when the one that has started it is gone, whatever the function does."""
     while os.getppid() == parent:
         time.sleep(1.0)
@@ -196,10 +205,10 @@ def _end_with(parent: int) -> None:
 
 
 def main() -> None:
-    """Answer calls until the pipe is closed."""
-    name, number, folder = sys.argv[1:]
-    threading.Thread(target=_end_with, args=[os.getppid()], daemon=True).start()
-    pipe = Connection(int(number))
+    """Serve calls until the pipe is closed."""
+    name, descriptor, folder = sys.argv[1:]
+    threading.Thread(target=_exit_with_parent, args=[os.getppid()], daemon=True).start()
+    pipe = Connection(int(descriptor))
     function = getattr(import_module_of(name, folder or None), name.partition(":")[2])
     pipe.send("ready")
     while True:

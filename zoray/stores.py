@@ -19,8 +19,8 @@ from typing import IO, Any, NamedTuple
 
 import psutil
 
-_KEYS = re.compile(r"(?<=://).*:.*@")
-_PATIENCE = {"connect_timeout": 5, "read_timeout": 10, "retries": {"mode": "standard", "total_max_attempts": 2}}
+_CREDENTIALS = re.compile(r"(?<=://).*:.*@")
+_S3_TIMEOUTS = {"connect_timeout": 5, "read_timeout": 10, "retries": {"mode": "standard", "total_max_attempts": 2}}
 _ADVICE = (
     "Check the address, the network, AWS_ENDPOINT_URL and the credentials (AWS_ACCESS_KEY_ID, ~/.aws or a role of the "
     "machine; on Google Cloud, application default credentials)."
@@ -32,7 +32,8 @@ class StoreError(OSError):
 
     def __init__(self, what: str, advice: str) -> None:
         super().__init__(what)
-        self.what, self.advice = what, advice
+        self.what = what
+        self.advice = advice
 
 
 class File(NamedTuple):
@@ -60,7 +61,7 @@ def has_keys(path: str) -> bool:
 
 def shown(path: str) -> str:
     """The path as it may be printed: a URI without credentials."""
-    return _KEYS.sub("", path.partition("?")[0]) if is_uri(path) else path
+    return _CREDENTIALS.sub("", path.partition("?")[0]) if is_uri(path) else path
 
 
 def cache_root() -> Path:
@@ -74,10 +75,10 @@ def list_files(path: str) -> list[File]:
     A path may have a `*`, for files whose names are alike.
     """
     with _connected(path) as (filesystem, inner):
-        several = filesystem.glob(inner, detail=True).values() if "*" in inner else filesystem.ls(inner, detail=True)
-        found = sorted(several, key=lambda info: str(info["name"]))
+        listing = filesystem.glob(inner, detail=True).values() if "*" in inner else filesystem.ls(inner, detail=True)
+        entries = sorted(listing, key=lambda info: str(info["name"]))
         # A store may have an empty object for the folder itself, called "folder/".
-        files = [info for info in found if info["type"] != "directory" and not str(info["name"]).endswith("/")]
+        files = [info for info in entries if info["type"] != "directory" and not str(info["name"]).endswith("/")]
         if not is_uri(path):
             return [File(info["name"], info["size"], str(os.stat(info["name"]).st_mtime_ns)) for info in files]
         # What a store says of a file includes a hash of its content, or when it was last changed.
@@ -88,8 +89,8 @@ def list_names(path: str) -> list[str]:
     """Names of the files and folders in a folder; none if it does not exist."""
     with _connected(path) as (filesystem, inner), suppress(FileNotFoundError):
         # A store may have an empty object for the folder itself, as in `list_files`.
-        found = [name for name in filesystem.ls(inner, detail=False) if name != f"{inner.rstrip('/')}/"]
-        return sorted(name.rstrip("/").rpartition("/")[2] for name in found)
+        names = [name for name in filesystem.ls(inner, detail=False) if name != f"{inner.rstrip('/')}/"]
+        return sorted(name.rstrip("/").rpartition("/")[2] for name in names)
     return []
 
 
@@ -130,14 +131,16 @@ def new_files(path: str, last: str | None = None) -> Iterator[Path]:
         if is_uri(path):
             with _connected(path) as (filesystem, inner):
                 for file in files:
-                    put = filesystem.put if file.is_dir() else filesystem.put_file
-                    put(str(file), f"{inner}/{file.name}", **({"recursive": True} if file.is_dir() else {}))
+                    if file.is_dir():
+                        filesystem.put(str(file), f"{inner}/{file.name}", recursive=True)
+                    else:
+                        filesystem.put_file(str(file), f"{inner}/{file.name}")
             return
-        mask = os.umask(0o022)
-        os.umask(mask)
+        umask = os.umask(0o022)  # it can only be read by setting it
+        os.umask(umask)
         for file in files:
             if file.is_file():
-                file.chmod(0o666 & ~mask)  # safetensors lets only the owner read
+                file.chmod(0o666 & ~umask)  # safetensors lets only the owner read
                 with file.open("rb") as written:
                     os.fsync(written.fileno())
             file.replace(Path(path) / file.name)
@@ -158,17 +161,18 @@ def check_writable(path: str) -> None:
 
 @contextmanager
 def _temporary_folder(parent: Path) -> Iterator[Path]:
-    """A folder that is deleted at the end of the block, or when this machine needs the next one."""
+    """A folder that is deleted at the end of the block, or after a crash, by the next call on this machine."""
     prefix = f".new-{os.uname().nodename}_"
     try:
         parent.mkdir(parents=True, exist_ok=True)
-        for left in parent.glob(f"{prefix}*"):
-            if not psutil.pid_exists(int(left.name.removeprefix(prefix).partition("_")[0])):
-                shutil.rmtree(left, ignore_errors=True)  # its process was killed
-        made = tempfile.TemporaryDirectory(prefix=f"{prefix}{os.getpid()}_", dir=parent)
+        for leftover in parent.glob(f"{prefix}*"):
+            pid = int(leftover.name.removeprefix(prefix).partition("_")[0])
+            if not psutil.pid_exists(pid):
+                shutil.rmtree(leftover, ignore_errors=True)  # its process was killed
+        temporary = tempfile.TemporaryDirectory(prefix=f"{prefix}{os.getpid()}_", dir=parent)
     except OSError as error:
         raise StoreError(f"{parent} cannot be written: {error}", "Name a folder that can be written.") from error
-    with made as folder:
+    with temporary as folder:
         yield Path(folder)
 
 
@@ -179,7 +183,7 @@ def _connected(path: str) -> Iterator[tuple[Any, str]]:
 
     if has_keys(path):
         raise StoreError(f"{shown(path)} was given with credentials or a query", "Leave them out of the address.")
-    options: dict[str, Any] = {"config_kwargs": _PATIENCE} if path.startswith("s3") else {}
+    options: dict[str, Any] = {"config_kwargs": _S3_TIMEOUTS} if path.startswith("s3") else {}
     try:
         yield fsspec.url_to_fs(path, use_listings_cache=False, **options)
     except FileNotFoundError as error:

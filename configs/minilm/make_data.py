@@ -24,10 +24,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 LIBRARIES = ("matplotlib", "numpy", "ray", "sympy", "torch", "transformers")
-TRAIN, EVAL = 400, 100
-"""Docstrings of each library in the two parts."""
+PER_LIBRARY = {"train": 400, "eval": 100}
+"""Docstrings of each library in the two splits."""
 
-MIN_WORDS, MAX_WORDS = 12, 80
+MIN_WORDS = 12
+MAX_WORDS = 80
 EVAL_SHARE = 0.2
 _NAMES = re.compile(
     r"\b(matplotlib|mpl|pyplot|plt|numpy|np|ray|sympy|torch|pytorch|transformers|hugging ?face)\b", re.I
@@ -68,17 +69,17 @@ def make(folder: Path) -> None:
     """Write both parts into folder/data."""
     parts: dict[str, list[dict[str, str]]] = {"train": [], "eval": []}
     for library in LIBRARIES:
-        found = importlib.util.find_spec(library)
-        if found is None or found.origin is None:
+        spec = importlib.util.find_spec(library)
+        if spec is None or spec.origin is None:
             sys.exit(f"{library} is not installed: run `make .venv` first")
         kept: dict[str, dict[str, None]] = {"train": {}, "eval": {}}
         seen: set[str] = set()
-        for file, text in docstrings(Path(found.origin).parent):
+        for file, text in docstrings(Path(spec.origin).parent):
             words = clean(text)
             if words and words not in seen:
                 seen.add(words)
                 kept["eval" if held_out(library, file) else "train"][words] = None
-        for part, count in (("train", TRAIN), ("eval", EVAL)):
+        for part, count in PER_LIBRARY.items():
             texts = list(kept[part])
             random.Random(library + part).shuffle(texts)
             parts[part] += [{"text": text, "label": library} for text in texts[:count]]

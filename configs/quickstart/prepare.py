@@ -36,12 +36,12 @@ def download(package: str, folder: Path) -> Path:
 
 
 def make_data(target: Path, folder: Path) -> None:
-    """Write the sentences that people found good or bad, and not neutral."""
+    """Write the sentences that people archive good or bad, and not neutral."""
     package = download("vaderSentiment==3.3.2", folder)
     with tarfile.open(package) as outer:
         inner = next(name for name in outer.getnames() if name.endswith("hutto_ICWSM_2014.tar.gz"))
-        with tarfile.open(fileobj=io.BytesIO(outer.extractfile(inner).read())) as found:
-            text = found.extractfile("hutto_ICWSM_2014/movieReviewSnippets_GroundTruth.txt").read().decode("latin-1")
+        with tarfile.open(fileobj=io.BytesIO(outer.extractfile(inner).read())) as archive:
+            text = archive.extractfile("hutto_ICWSM_2014/movieReviewSnippets_GroundTruth.txt").read().decode("latin-1")
     rated = [line.split("\t") for line in text.splitlines()]
     rows = [
         {"sentence": words.strip(), "label": int(float(mean) > 0)} for _, mean, words in rated if abs(float(mean)) > 1
@@ -84,16 +84,16 @@ def make_model(target: Path) -> None:
 def main() -> None:
     """Make what is missing."""
     os.environ["TQDM_DISABLE"] = "1"
-    with tempfile.TemporaryDirectory(prefix=".new-", dir=HERE) as made:
+    with tempfile.TemporaryDirectory(prefix=".new-", dir=HERE) as temporary:
         if not (HERE / "data" / "reviews-eval.jsonl").exists():
             print("downloading 10,600 rated sentences from film reviews (3 MB)", flush=True)
-            make_data(HERE / "data", Path(made))
+            make_data(HERE / "data", Path(temporary))
         if not (HERE / "data" / "prompts-eval.jsonl").exists():
-            make_prompts(HERE / "data", Path(made))
+            make_prompts(HERE / "data", Path(temporary))
         if not (HERE / "model" / "config.json").exists():
-            make_model(Path(made, "model"))
-            shutil.rmtree(HERE / "model", ignore_errors=True)  # of an earlier version
-            Path(made, "model").rename(HERE / "model")
+            make_model(Path(temporary, "model"))
+            shutil.rmtree(HERE / "model", ignore_errors=True)  # an incomplete one
+            Path(temporary, "model").rename(HERE / "model")
 
 
 if __name__ == "__main__":

@@ -35,7 +35,9 @@ def main() -> int:
             with suppress(KeyboardInterrupt):  # the command gets Ctrl-C too, and stops at its last commit
                 add_replica(name, training)
                 training.wait()
-    return training.returncode or subprocess.run([ZORAY, "answers", name, "--count", "5"], check=False).returncode
+    if training.returncode:
+        return training.returncode
+    return subprocess.run([ZORAY, "answers", name, "--count", "5"], check=False).returncode
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ HERE = Path(__file__).parent
 REVIEWS = HERE.parent / "quickstart" / "data"
 HELD_OUT = 200
 
-FIRST = [
+FIRST_NAMES = [
     "Anna",
     "Tom",
     "Maria",
@@ -37,7 +37,7 @@ FIRST = [
     "Tara",
     "Noah",
 ]
-LAST = [
+LAST_NAMES = [
     "Weber",
     "Baker",
     "Silva",
@@ -86,8 +86,8 @@ Row = dict[str, Any]
 def one_word() -> list[Row]:
     """Reviews, and the word for whether they are good."""
     rows = [json.loads(line) for name in ("reviews-eval", "reviews") for line in (REVIEWS / f"{name}.jsonl").open()]
-    found = [{"review": row["sentence"], "answer": ["negative", "positive"][row["label"]]} for row in rows]
-    return [row for row in found if 4 < len(row["review"].split()) <= 20]
+    prompts = [{"review": row["sentence"], "answer": ["negative", "positive"][row["label"]]} for row in rows]
+    return [row for row in prompts if 4 < len(row["review"].split()) <= 20]
 
 
 def people() -> list[Row]:
@@ -98,24 +98,26 @@ def people() -> list[Row]:
         "required": ["city", "age"],
         "additionalProperties": False,
     }
-    rows, random_ = [], random.Random(0)
+    rng = random.Random(0)
+    rows = []
     for _ in range(4000):
-        name = f"{random_.choice(FIRST)} {random_.choice(LAST)}"
-        facts = {"name": name, "age": random_.randint(18, 80), "city": random_.choice(CITIES)}
-        rows.append({"text": random_.choice(SENTENCES).format(**facts), "schema": schema})
+        name = f"{rng.choice(FIRST_NAMES)} {rng.choice(LAST_NAMES)}"
+        facts = {"name": name, "age": rng.randint(18, 80), "city": rng.choice(CITIES)}
+        rows.append({"text": rng.choice(SENTENCES).format(**facts), "schema": schema})
     return rows
 
 
 def countdown() -> list[Row]:
     """Three numbers, and a target that they can make."""
-    rows, random_ = [], random.Random(0)
+    rng = random.Random(0)
+    rows = []
     for _ in range(4000):
-        numbers = random_.sample(range(1, 20), 3)
-        text = "".join(f" {random_.choice('+-*')} {number}" for number in numbers)[3:]
-        rows.append({"numbers": numbers, "target": eval(text), "prompt": ""})
-    for row in rows:
-        row["prompt"] = "Use {}, {} and {} to make {}.".format(*row["numbers"], row["target"])
-        row["prompt"] += " Write only the calculation, as in 2 * 3 + 4."
+        numbers = rng.sample(range(1, 20), 3)
+        _, first, second = (rng.choice("+-*") for _ in numbers)  # one per number; the first has no left operand
+        a, b, c = numbers
+        target = eval(f"{a} {first} {b} {second} {c}")
+        prompt = f"Use {a}, {b} and {c} to make {target}. Write only the calculation, as in 2 * 3 + 4."
+        rows.append({"numbers": numbers, "target": target, "prompt": prompt})
     return rows
 
 

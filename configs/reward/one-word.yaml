@@ -6,7 +6,7 @@ task:
   prompts: data/one_word.jsonl            # rows: {"review": "a fine film", "answer": "positive"}
   eval: data/one_word-eval.jsonl
   prompt: "Review: {review}\nIs it positive or negative? Answer in one word."
-  reward: zoray.rewards:overlap           # how well the words of an answer agree with the column `answer`
+  reward: zoray.rewards:overlap           # how well the words of a completion agree with the column `answer`
   max_new_tokens: 10
   max_length: 128
 trainable: {lora: {r: 1, target_modules: all-linear}}

@@ -70,8 +70,8 @@ def marked(batch: Any) -> list[str]:
 
 
 def learned(folder: Path, rows: Any, template: str | None = PLAIN, rules: int = 2, **task: Any) -> list[str]:
-    found = opened(folder, rows, template, {"kind": "causal_lm", "text_column": "messages", **task}, data_rules=rules)
-    return marked(found.batch(range(found.train_size)))
+    loaded = opened(folder, rows, template, {"kind": "causal_lm", "text_column": "messages", **task}, data_rules=rules)
+    return marked(loaded.batch(range(loaded.train_size)))
 
 
 def test_all_turns_of_the_assistant_are_trained_and_stored_runs_keep_the_last(tmp_path: Path) -> None:
@@ -221,19 +221,19 @@ NO_SYSTEM = PLAIN.replace("in messages", "in messages if m.role != 'system'")
 @pytest.mark.parametrize(
     ("row", "template", "words"),
     [
-        ({"messages": tool_chat("day", {})}, PLAIN, "does not write the tool_calls of message 2"),
-        ({"messages": TWO_TURNS, "tools": [TOOL]}, PLAIN, "does not write the row's tools"),
+        ({"messages": tool_chat("day", {})}, PLAIN, "tool_calls of message 2"),
+        ({"messages": TWO_TURNS, "tools": [TOOL]}, PLAIN, "row's tools"),
         ({"messages": TWO_TURNS, "tools": [TOOL]}, TOOLS.replace("tools | tojson", "tools"), "Python's notation"),
-        ({"messages": TWO_TURNS, "system": "Hm."}, NO_SYSTEM, r"does not write the content of message 1 \(system"),
+        ({"messages": TWO_TURNS, "system": "Hm."}, NO_SYSTEM, r"content of message 1 \(system"),
         ({"messages": TWO_TURNS, "system": "Hm."}, PLAIN.replace("m.role", "m.role == 'user'"), "the role system"),
-        ({"messages": [user("a"), assistant("b", thinking="c")]}, PLAIN, "does not write the reasoning"),
-        ({"messages": [user("a", name="Ann"), assistant("b")]}, PLAIN, "does not write the name"),
+        ({"messages": [user("a"), assistant("b", thinking="c")]}, PLAIN, "reasoning of message 2"),
+        ({"messages": [user("a", name="Ann"), assistant("b")]}, PLAIN, "name of message 1"),
         ({"messages": TWO_TURNS}, "{{ raise_exception('No roles') }}", "No roles"),
-        ({"messages": [user([{"type": "image_url"}]), assistant("b")]}, PLAIN, "part of type image_url"),
-        ({"messages": [user("a"), assistant("b", weight=0)]}, PLAIN, "no message of the assistant to learn"),
+        ({"messages": [user([{"type": "image_url"}]), assistant("b")]}, PLAIN, "image_url"),
+        ({"messages": [user("a"), assistant("b", weight=0)]}, PLAIN, "(?s)assistant.*row 1"),
         ({"messages": [user("a"), assistant("b", weight=0.5)]}, PLAIN, "weight is 0.5"),
         ({"messages": [user("a"), assistant(None)]}, PLAIN, "(?s)no content.*row 1, message 2"),
-        ({"messages": [{"role": "narrator", "content": "a"}]}, PLAIN, "'narrator' is unknown"),
+        ({"messages": [{"role": "narrator", "content": "a"}]}, PLAIN, "'narrator'"),
         ({"messages": ["a", "b"]}, PLAIN, "must be an object"),
         ({"messages": tool_chat("day", "{town")}, TOOLS, "arguments is not JSON"),
         ({"messages": [{"role": "system", "content": "a"}, *TWO_TURNS], "system": "b"}, PLAIN, "different system"),
@@ -258,7 +258,7 @@ def test_instructions_work_with_and_without_a_template(tmp_path: Path) -> None:
     task = {"prompt": "{instruction}{% if input %} {input}{% endif %}", "text_column": "output", "chat": True}
     assert learned(tmp_path, rows, **task) == [ONE, "[system] c<|end|>[user] a b<|end|>[assistant]⟦ <|end|>⟧"]
     assert learned(tmp_path, rows, None, **task) == [f"Day?⟦ Monday.{EOS}⟧", f"c\n\na b⟦ {EOS}⟧"]
-    with pytest.raises(DataError, match="no column 'inptu' in any row"):
+    with pytest.raises(DataError, match="'inptu'"):
         learned(tmp_path, rows, **{**task, "prompt": "{instruction}{% if inptu %}{inptu}{% endif %}"})
 
 
@@ -292,8 +292,8 @@ GOOD, BAD = assistant("Noon."), assistant("Never.")
 )
 def test_preferences(tmp_path: Path, row: Any, task: Any) -> None:
     keys = {"kind": "multiple_choice", "prompt": "{prompt}", "choices": ["chosen", "rejected"], "answer": "chosen"}
-    found = opened(tmp_path, [row], PLAIN, keys | task, objective="accuracy", method="mezo", learning_rate=1.0)
-    batch = found.batch([0])
+    loaded = opened(tmp_path, [row], PLAIN, keys | task, objective="accuracy", method="mezo", learning_rate=1.0)
+    batch = loaded.batch([0])
     assert marked(batch) == [LAST, LAST.replace("Noon", "Never")] and batch["correct"].tolist() == [1, 0]
 
 

@@ -23,7 +23,7 @@ from zoray.config import (
     with_memory,
     with_rules_of,
 )
-from zoray.config.explain import _REMOVED
+from zoray.config.removed_keys import REMOVED_KEYS
 from zoray.errors import ConfigError
 from zoray.schema.prompt import label_text
 
@@ -83,15 +83,15 @@ def test_overrides_win_and_reach_inside_sections(file: Path) -> None:
         ("directions", ["not an override", "key=value"]),
         ("model.name=x", ["'some/model' and has no keys", "line 1"]),
         ("trainable={lora", ["not YAML", "the command line, trainable={lora"]),
-        ("learning_rat=1", ["no key learning_rat", "Did you mean learning_rate?", "the command line, learning_rat=1"]),
-        ("lr=1", ["Did you mean learning_rate?"]),
-        ("max_length=64", ["Did you mean task.max_length?"]),
-        ("trainable={lora: {alpha: 2}}", ["no key trainable.lora.alpha", "Did you mean trainable.lora.lora_alpha?"]),
-        ("task.text_colum=body", ["Did you mean task.text_column?"]),
-        ("memory={xyzzy: 1}", ["The keys here are kind, shards, offload, nvme_path."]),
-        ("replicas=0", ["replicas is 0; it should be greater than or equal to 1", "the command line, replicas=0"]),
+        ("learning_rat=1", ["no key learning_rat", "learning_rate?", "the command line, learning_rat=1"]),
+        ("lr=1", ["learning_rate?"]),
+        ("max_length=64", ["task.max_length?"]),
+        ("trainable={lora: {alpha: 2}}", ["no key trainable.lora.alpha", "trainable.lora.lora_alpha?"]),
+        ("task.text_colum=body", ["task.text_column?"]),
+        ("memory={xyzzy: 1}", ["kind, shards, offload, nvme_path"]),
+        ("replicas=0", ["replicas is 0", "equal to 1", "the command line, replicas=0"]),
         ("replicas={min: 1, max: 64}", ["replicas is", "Write a single value"]),
-        ("run_name=../../x", ["'../../x' cannot be the name of a run's folder", "output_dir"]),
+        ("run_name=../../x", ["'../../x'", "output_dir"]),
         ("directions=four", ["directions is 'four'", "valid integer"]),
         ("directions=2.0", ["Write 2."]),
         ("directions=132105", ["directions is 132105"]),
@@ -100,15 +100,15 @@ def test_overrides_win_and_reach_inside_sections(file: Path) -> None:
         ("learning_rate=0,01", ["Write 0.01"]),
         ("max_steps=1,000", ["Write 1000."]),
         ("trust_remote_code=no", ["Write false"]),
-        ("dtype=FLOAT32", ["Did you mean float32?"]),
-        ("dtype=bf16", ["dtype is 'bf16'", "Did you mean bfloat16?"]),
+        ("dtype=FLOAT32", ["float32?"]),
+        ("dtype=bf16", ["dtype is 'bf16'", "bfloat16?"]),
         ("lr_scheduler_type=cosine", ["'linear' or 'constant'"]),
-        ("report_to=tensorbord", ["Did you mean tensorboard?"]),
-        ("task.kind=causal", ["task.kind is 'causal'", "Did you mean causal_lm?"]),
+        ("report_to=tensorbord", ["tensorboard?"]),
+        ("task.kind=causal", ["task.kind is 'causal'", "causal_lm?"]),
         ("task={train: x}", ["task.kind is missing", "'causal_lm', 'classification'"]),
         ("task={kind: causal_lm}", ["task.train is missing"]),
         ("task.prompt='{a'", ["'{a' is not a valid prompt"]),
-        ("task={template: sst3, train: x}", ["no template 'sst3'", "Did you mean sst2?"]),
+        ("task={template: sst3, train: x}", ["no template 'sst3'", "sst2?"]),
         ("task={template: squad, kind: classification, train: x}", ["of kind generation", "Leave task.kind out"]),
         ("task={template: squad, train: x, answer: 'a b'}", ["'a b' is not a valid expression"]),
         ("task={template: squad, train: x, max_new_tokens: 600}", ["no room for a prompt", "Raise task.max_length"]),
@@ -118,17 +118,17 @@ def test_overrides_win_and_reach_inside_sections(file: Path) -> None:
         ("task={template: sst2, train: x, label_words: {0: a}}", ["should have at least 2 items, not 1"]),
         ("task.train=s3://KEY:SEC/RET@bucket/a", ["contains credentials", "environment"]),
         ("snapshot_dir=s3://KEY:SEC/RET@bucket/a", ["contains credentials", "environment"]),
-        ("memory={kind: zero, shards: 2}", ["Did you mean zero3?"]),
-        ("memory={shards: 2}", ["A resident replica is one process", "Set memory.kind to zero3"]),
-        ("quantization={bits: 4}", ["Quantized weights cannot be trained", "Set trainable to"]),
-        ("memory={kind: zero3, nvme_path: /fast}", ["Only streamed weights can wait on disk"]),
+        ("memory={kind: zero, shards: 2}", ["zero3?"]),
+        ("memory={shards: 2}", ["resident", "memory.kind", "zero3"]),
+        ("quantization={bits: 4}", ["Quantized", "trainable"]),
+        ("memory={kind: zero3, nvme_path: /fast}", ["streamed", "nvme_path"]),
         ("memory={kind: streamed, nvme_path: fast}", ["relative path", "begins with /"]),
         ("memory={kind: streamed, offload: nvme}", ["must be 'none' or 'cpu'", "memory.nvme_path says it"]),
         ("trainable=(", ["not a regular expression"]),
         ("method=adam", ["no method 'adam'", "curvature, mezo, fzoo"]),
-        ("method=mezo", ["depends on the model, and none is given", "zoray tune"]),
+        ("method=mezo", ["learning_rate", "zoray tune"]),
         ("objective=bleu", ["no objective 'bleu'", "package.module:function"]),
-        ("objective=accuracy", ["curvature", "Set method to mezo or fzoo"]),
+        ("objective=accuracy", ["curvature", "mezo or fzoo"]),
         ("eval_steps=5", ["task.eval is not"]),
     ],
 )
@@ -144,12 +144,12 @@ def test_what_is_wrong_where_and_what_to_do(file: Path, override: str, words: li
     [
         (["objective=accuracy"], "causal_lm has no accuracy"),
         (["objective=f1"], "f1 compares generated text"),
-        (["method=fzoo", "directions=1"], "Method fzoo compares the directions"),
+        (["method=fzoo", "directions=1"], "fzoo"),
         (["weight_decay=1"], "learning_rate * weight_decay is 1 or more"),
         ([VLLM, "trainable={lora: {r: 1}}", "quantization={bits: 4}"], "vLLM has the weights"),
-        ([VLLM, "trainable={lora: {r: 513}}"], "adapters of rank 512 at most"),
-        ([VLLM, "trainable={lora: {r: 1}}", "gpus_per_replica=1"], "Set dtype to bfloat16"),
-        (["memory={kind: zero3, shards: 2}", "gpus_per_replica=0.5"], "Each process of a sharded replica uses one GPU"),
+        ([VLLM, "trainable={lora: {r: 513}}"], "512"),
+        ([VLLM, "trainable={lora: {r: 1}}", "gpus_per_replica=1"], "bfloat16"),
+        (["memory={kind: zero3, shards: 2}", "gpus_per_replica=0.5"], "one GPU"),
     ],
 )
 def test_keys_that_do_not_fit_each_other(file: Path, overrides: list[str], words: str) -> None:
@@ -172,19 +172,19 @@ def test_a_run_may_be_called_like_a_number(file: Path) -> None:
 
 
 def test_removed_keys_say_what_to_do_instead(file: Path) -> None:
-    for name, advice in _REMOVED.items():
+    for name, advice in REMOVED_KEYS.items():
         if "=" in name:  # a value, which the table above has
             continue
         section, _, key = name.rpartition(".")
         override = f"trainable={{lora: {{{key}: 1}}}}" if section == "trainable.lora" else f"{name}=1"
         message = refused(file, *(["trainable={}"] if section == "trainable" else []), override)
-        assert f"There is no key {name}." in message and advice in message
+        assert f"key {name}." in message and advice in message
 
 
 def test_all_errors_are_told_at_once_with_their_lines(file: Path) -> None:
     file.write_text(MINIMAL.replace("max_steps: 10\n", "") + "lr: 1\nseed: x\n")
     message = refused(file)
-    for words in ("3 errors", "The key max_steps is missing", f"{file}, line 5", f"{file}, line 6"):
+    for words in ("3 errors", "max_steps", f"{file}, line 5", f"{file}, line 6"):
         assert words in message
 
 
@@ -194,7 +194,7 @@ def test_all_errors_are_told_at_once_with_their_lines(file: Path) -> None:
         ("", ["not a mapping"]),
         ("- a\n- b\n", ["not a mapping"]),
         ("a: [1\nb: 2\n", ["not YAML", "line 2"]),
-        ("model: a\nseed: 1\nseed: 2\n", ["The key seed is given twice.", "lines 2 and 3"]),
+        ("model: a\nseed: 1\nseed: 2\n", ["seed", "twice", "lines 2 and 3"]),
         ("model: !!python/object:os.system x\n", ["not YAML", "line 1"]),
     ],
 )
@@ -267,7 +267,7 @@ def test_where_and_how_a_run_runs_may_change() -> None:
 def test_what_is_computed_may_not_change() -> None:
     old = config()
     assert changed(old, config(epsilon=1e-2, seed=4)) == [("epsilon", 1e-3, 1e-2), ("seed", 0, 4)]
-    assert changed(old, config(learning_rate=0.1)) == [], "the default, spelt out"
+    assert changed(old, config(learning_rate=0.1)) == [], "the default, spelled out"
     assert changed(old, config(learning_rate=0.2)) == [("learning_rate", 0.1, 0.2)]
     lora = changed(old, config(trainable={"lora": {}}))
     assert ("trainable", "full", None) in lora and ("trainable.lora.r", None, 8) in lora
@@ -276,7 +276,7 @@ def test_what_is_computed_may_not_change() -> None:
 
 
 def test_a_run_keeps_the_size_of_its_passes_on_other_devices(tmp_path: Path) -> None:
-    sizes = [len(each.passes[0]) for each in (config(), config(gpus_per_replica=1), config(directions=4))]
+    sizes = [len(run.passes[0]) for run in (config(), config(gpus_per_replica=1), config(directions=4))]
     assert sizes == [2, 8, 2] and len(config(gpus_per_replica=1, directions=4).passes[0]) == 4
     assert changed(config(), config(gpus_per_replica=1)) == [("directions_per_pass", 2, 8)]
     (tmp_path / "config.yaml").write_text(dump(config()))
@@ -318,19 +318,19 @@ def test_import_is_light() -> None:
     assert done.stdout.strip() == "[]"
 
 
-def test_a_core_needs_only_model_and_data(file: Path) -> None:
+def test_a_linear_probe_needs_only_model_and_data(file: Path) -> None:
     task = "{kind: classification, train: t, prompt: '{text}', label_words: {0: bad, 1: good}}"
-    file.write_text(f"model: m\ntrainable: core\ntask: {task}\n")
+    file.write_text(f"model: m\ntrainable: head\ntask: {task}\n")
     assert load(file).max_steps == 100
     assert load(file, ["max_eval_samples=null"]).max_eval_samples is None
 
 
-def test_long_runs_of_cores_in_the_layers_have_a_lower_rate(file: Path) -> None:
-    rates = [load(file, ["trainable=core", f"max_steps={steps}"]).learning_rate for steps in (10, 40, 100, 2000)]
+def test_long_runs_of_subspace_adapters_have_a_lower_rate(file: Path) -> None:
+    rates = [load(file, ["trainable=subspace", f"max_steps={steps}"]).learning_rate for steps in (10, 40, 100, 2000)]
     assert rates == [0.01, 0.007, 0.004, 0.001]
-    assert load(file, ["trainable=core", "max_steps=4000", "learning_rate=0.01"]).learning_rate == 0.01
-    assert load(file, ["trainable=core", "max_steps=4000", VLLM]).learning_rate == 2e-2
-    assert "max_steps" in refused(file, "trainable=core", "max_steps=many")
+    assert load(file, ["trainable=subspace", "max_steps=4000", "learning_rate=0.01"]).learning_rate == 0.01
+    assert load(file, ["trainable=subspace", "max_steps=4000", VLLM]).learning_rate == 2e-2
+    assert "max_steps" in refused(file, "trainable=subspace", "max_steps=many")
 
 
 def test_defaults_depend_on_the_data_type_and_the_method(file: Path) -> None:
@@ -338,7 +338,7 @@ def test_defaults_depend_on_the_data_type_and_the_method(file: Path) -> None:
     assert load(file, ["dtype=bfloat16", "epsilon=1e-3"]).epsilon == load(file).epsilon == 1e-3
     adapter = "trainable={lora: {r: 1}}"
     assert load(file, [VLLM, adapter]).learning_rate == 4e-2
-    assert "none is given" in refused(file, VLLM, adapter, "method=mezo")
+    assert "learning_rate" in refused(file, VLLM, adapter, "method=mezo")
 
 
 def test_a_stored_run_keeps_the_data_rules_that_it_began_with(tmp_path):

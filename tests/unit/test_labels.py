@@ -97,7 +97,7 @@ def test_labels_become_classes(configure, suffix, labels, names, numbers, warnin
         (["0,8", "0,25"], ["0,8 is a score", "row 1"]),
         ([0, 1, -100], ["-100 is not the number of a class", "row 3"]),
         ([0, 1, -1], ["-1 is not the number of a class", "give them names"]),
-        (["Good", "good"], ["Every row has the label"]),
+        (["Good", "good"], ["label Good", "two classes"]),
     ],
 )
 def test_what_is_no_class_is_refused(configure, suffix, labels, words):

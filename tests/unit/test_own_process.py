@@ -37,5 +37,5 @@ def test_the_command_runs_none_of_the_users_files(project: Path) -> None:
     }
 
 
-def test_a_program_that_imports_the_core_keeps_its_own_modules(project: Path) -> None:
+def test_a_program_that_imports_zoray_keeps_its_own_modules(project: Path) -> None:
     assert python(project, "-c", "import zoray.errors, launch, actors") == "launch of the user\nactors of the user\n"

@@ -1,4 +1,4 @@
-"""Tasks with a prompt: the text of each template, which answer is the likeliest, and generated text."""
+"""Tasks with a prompt: the text of each template, which choice is the most likely, and generated text."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from zoray.evaluation import Evaluation
 from zoray.loading import load_model
 from zoray.replica import Replica
 from zoray.rewards import exact, overlap
-from zoray.schema.tasks import TEMPLATES
+from zoray.schema.templates import TEMPLATES
 
 MODEL = Path(__file__).parents[1] / "model"
 """A small GPT-2 with a real byte-level tokenizer."""
@@ -49,7 +49,7 @@ EXAMPLES: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "multirc": (
         {"paragraph": "Bob fell.", "question": "Who fell?", "answer": "Ann", "label": 0},
-        'Bob fell.\nQuestion: Who fell?\nI found this answer "Ann". Is that correct? Yes or No?\nNo',
+        'Bob fell.\nQuestion: Who fell?\nI loaded this answer "Ann". Is that correct? Yes or No?\nNo',
     ),
     "copa": ({**COPA, "question": "cause"}, "The file was closed because I read the end."),
     "record": (RECORD, "Rain fell.\n- Bob was wet.\n- It was Bob who cried."),
@@ -88,11 +88,12 @@ def test_the_text_of_each_template(tmp_path: Path, name: str) -> None:
     batch = task.batch([0])
     right = batch.get("correct", torch.ones(1)).argmax()
     tokens, labels = batch["input_ids"][right], batch["labels"][right]
-    found, answer = TOKENIZER.decode(tokens[batch["attention_mask"][right] == 1]), TOKENIZER.decode(labels[labels >= 0])
+    decoded = TOKENIZER.decode(tokens[batch["attention_mask"][right] == 1])
+    answer = TOKENIZER.decode(labels[labels >= 0])
     if "words" in batch:  # these need the first token of the answer alone
-        assert text.startswith(found) and " " not in text[len(found) :] and found.endswith(answer)
+        assert text.startswith(decoded) and " " not in text[len(decoded) :] and decoded.endswith(answer)
     else:
-        assert found == text
+        assert decoded == text
         assert text.endswith(answer) and len(answer.split()) == {"copa": 4, "record": 5}.get(name, 1)
 
 
@@ -140,12 +141,12 @@ def test_label_words_may_begin_with_the_same_tokens(tmp_path: Path, ends: str) -
     _, task = opened(tmp_path, rows, task)
     batch = task.batch([0, 1])
     assert [TOKENIZER.decode(word) for word in batch["words"][0]] == ["1", "5"]
-    learnt = batch["labels"][batch["labels"] != -100]
-    assert [TOKENIZER.decode(token) for token in learnt] == ["1", "5"]
+    learned = batch["labels"][batch["labels"] != -100]
+    assert [TOKENIZER.decode(token) for token in learned] == ["1", "5"]
 
 
 @pytest.mark.parametrize("added", ["goodness", "good It was x"])
-def test_label_words_are_tokenised_once_and_not_after_each_text(
+def test_label_words_are_tokenized_once_and_not_after_each_text(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, added: str
 ) -> None:
     """If a token has parts of several words, they are: the text may then change the tokens of a label word."""
@@ -163,31 +164,33 @@ def test_label_words_are_tokenised_once_and_not_after_each_text(
     _, task = opened(tmp_path, rows, {"template": "sst2", "label_words": dict(enumerate(words))}, tokenizer)
     assert max(counts) == (len(rows) if added == "goodness" else len(rows) * len(words))
     batch = task.batch(range(len(rows)))
-    found = [ids[mask == 1].tolist() for ids, mask in zip(batch["input_ids"], batch["attention_mask"], strict=True)]
-    assert found == [tokenizer(f"{row['sentence']} It was {word}")["input_ids"] for row in rows for word in words]
+    sequences = [ids[mask == 1].tolist() for ids, mask in zip(batch["input_ids"], batch["attention_mask"], strict=True)]
+    assert sequences == [tokenizer(f"{row['sentence']} It was {word}")["input_ids"] for row in rows for word in words]
 
 
 def likelihoods(text: str, answers: list[str]) -> torch.Tensor:
-    """Mean log-likelihood of each answer after a text, by transformers alone, a row at a time."""
-    model, start, found = AutoModelForCausalLM.from_pretrained(MODEL).float(), len(TOKENIZER(text)["input_ids"]), []
+    """Mean log-likelihood of row_scores answer after a text, by transformers alone, a row at a time."""
+    model = AutoModelForCausalLM.from_pretrained(MODEL).float()
+    start = len(TOKENIZER(text)["input_ids"])
+    scores = []
     for answer in answers:
         ids = torch.tensor([TOKENIZER(text + answer)["input_ids"]])
         with torch.no_grad():
             logs = model(ids).logits[0, :-1].double().log_softmax(-1)
-        found.append(logs.gather(1, ids[0, 1:, None])[start - 1 :].mean())
-    return torch.stack(found)
+        scores.append(logs.gather(1, ids[0, 1:, None])[start - 1 :].mean())
+    return torch.stack(scores)
 
 
 @pytest.mark.parametrize("words", [["x", "x1"], ["of", "the"]], ids=["tokens", "token"])
-def test_the_likeliest_label_word_counts(tmp_path: Path, words: list[str]) -> None:
+def test_the_most_likely_label_word_counts(tmp_path: Path, words: list[str]) -> None:
     rows = [{"sentence": text, "label": i % 2} for i, text in enumerate(["an error", "the best", "the number", "dull"])]
     label_words = {str(i): word for i, word in enumerate(words)}
     config, task = opened(tmp_path, rows, {"template": "sst2", "label_words": label_words})
     assert len(task.batch([0])["labels"]) == (1 if words == ["of", "the"] else 2), "one row is enough for one token"
-    found = [likelihoods(f"{row['sentence']} It was", [f" {word}" for word in words]) for row in rows]
-    losses = [float(each.logsumexp(0) - each[i % 2]) for i, each in enumerate(found)]
+    scores = [likelihoods(f"{row['sentence']} It was", [f" {word}" for word in words]) for row in rows]
+    losses = [float(row_scores.logsumexp(0) - row_scores[i % 2]) for i, row_scores in enumerate(scores)]
     result = evaluate(config, task)
-    assert result.correct == sum(int(each.argmax()) == i % 2 for i, each in enumerate(found))
+    assert result.correct == sum(int(row_scores.argmax()) == i % 2 for i, row_scores in enumerate(scores))
     assert result.loss == pytest.approx(sum(losses) / 4, rel=1e-4)
 
 
@@ -199,23 +202,24 @@ def test_a_long_prompt_is_cut_alike_for_short_and_long_label_words(tmp_path: Pat
     assert batch["words"].tolist() == [[TOKENIZER(f" {word}")["input_ids"][0] for word in ("terrible", "the")]] * 2
 
 
-def test_a_choice_is_measured_among_all_and_learnt_alone(tmp_path: Path) -> None:
+def test_a_choice_is_measured_among_all_and_learned_alone(tmp_path: Path) -> None:
     rows = [RECORD, {**RECORD, "entities": ["Bob", "Ann", "rain"], "answers": ["Ann", "rain"]}]
     config, task = opened(tmp_path, rows, {"template": "record"})
     assert task.eval_batch(0)["candidate"].tolist() == [0, 1, 0, 1, 2]
     assert task.eval_batch(0)["correct"].tolist() == [0, 1, 0, 1, 1]
     assert [TOKENIZER.decode(row[row >= 0]) for row in task.batch([1, 0])["labels"]] == [
-        " It was Ann who cried.", " It was Bob who cried.",
-    ]  # fmt: skip
-    found = [
+        " It was Ann who cried.",
+        " It was Bob who cried.",
+    ]
+    scores = [
         likelihoods("Rain fell.\n- Bob was wet.\n-", [f" It was {name} who cried." for name in row["entities"]])
         for row in rows
     ]
-    assert evaluate(config, task).correct == int(found[0].argmax() == 1) + int(found[1].argmax() > 0)
+    assert evaluate(config, task).correct == int(scores[0].argmax() == 1) + int(scores[1].argmax() > 0)
 
 
-def written(row: dict[str, Any]) -> str:
-    """What the model writes after a row's prompt, by transformers alone: no padding, no cache, a token at a time."""
+def generated(row: dict[str, Any]) -> str:
+    """What the model generates after a row's prompt, by transformers alone: no padding, no cache, a token at a time."""
     model = AutoModelForCausalLM.from_pretrained(MODEL).float()
     ids = TOKENIZER(f"{row['text']}")["input_ids"]
     start = len(ids)
@@ -227,16 +231,16 @@ def written(row: dict[str, Any]) -> str:
 
 def test_generated_text_is_compared_with_all_answers(tmp_path: Path) -> None:
     texts = ["Return the", "If the argument is not a string, raise", "The number of bytes that were"]
-    answers = [written({"text": text}) for text in texts]
+    answers = [generated({"text": text}) for text in texts]
     assert len(set(answers)) == 3 and all(answers)
     rows = [{"text": text, "answer": ["never", right]} for text, right in zip(texts, [*answers[:2], "x"], strict=True)]
     task = {"kind": "generation", "prompt": "{text}", "stop": "###", "max_new_tokens": 6}
-    config, found = opened(tmp_path, rows, task)
-    assert "prompt_ids" not in found.batch([0]), "the loss needs no text"
-    result = evaluate(config, found)
+    config, loaded = opened(tmp_path, rows, task)
+    assert "prompt_ids" not in loaded.batch([0]), "the loss needs no text"
+    result = evaluate(config, loaded)
     assert (result.correct, result.count) == (2, 3) and 2 <= result.score_sum < 3
     _, other = opened(tmp_path, [{**row, "answer": ["never"]} for row in rows], task)
-    assert other.digest != found.digest
+    assert other.digest != loaded.digest
 
 
 @pytest.mark.parametrize(

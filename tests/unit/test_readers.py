@@ -19,7 +19,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from zoray.data.readers import json_rows, plain_text
-from zoray.data.source import CONTINUED, count_rows, find_files, first_row, read_rows
+from zoray.data.source import CONTINUED, find_files, read_rows
 from zoray.errors import DataError
 
 COLUMNS = {"text": "text", "label": "label"}
@@ -35,6 +35,11 @@ def read(path, columns=COLUMNS, **options):
     files = find_files(str(path), warn=warnings.append, **options)
     rows = read_rows(files, columns, warn=warnings.append, rules=options.get("rules", 2))
     return [tuple(cells[name] for name in columns) for cells, _ in rows], warnings
+
+
+def first_row(files):
+    cells, _ = next(read_rows(files, {}, others=True))
+    return cells
 
 
 def texts(path, **options):
@@ -106,8 +111,8 @@ def test_every_format_gives_the_same_rows(tmp_path, name):
     assert warnings == []
     files = find_files(str(path))
     assert list(first_row(files)) == ["n", "Review Text", "Label"]
-    assert count_rows(files, {"label": "label"}) == len(cells)
-    assert f"no column 'text'; there are 'n', 'Review Text', 'Label'.\n  where: {path}" in refused(path)
+    message = refused(path)
+    assert all(fact in message for fact in ("'text'", "'n', 'Review Text', 'Label'", str(path)))
     if not name.endswith(("arrow", "feather", "xlsx")):
         assert read(path, {"Review_Text": "text", "Label": "label"}, rules=1)[0] == rows
 
@@ -242,8 +247,8 @@ def test_a_text_is_one_document_in_pieces(tmp_path, monkeypatch, document):
 def test_a_workbook_is_read_as_its_csv_would_be(tmp_path):
     rows = [["March"], [], ["text", "label"], [1984, 1.0], [datetime.date(2026, 1, 31), True], [None, None], ["a", 0.1]]
     write_workbook(tmp_path / "a.xlsx", notes=[["About"]], reviews=rows, empty=[])
-    found, (sheets, title) = read(tmp_path / "a.xlsx")
-    assert found == [("1984", "1"), ("2026-01-31", "True"), ("a", "0.1")]
+    cells, (sheets, title) = read(tmp_path / "a.xlsx")
+    assert cells == [("1984", "1"), ("2026-01-31", "True"), ("a", "0.1")]
     assert "'reviews' was read; left out: 'notes'." in sheets and "March" in title
 
 

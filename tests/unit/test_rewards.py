@@ -99,9 +99,9 @@ def test_code_is_rated_by_its_tests(answer: str, reward: float) -> None:
     ("function", "words"),
     [
         (text, "not a list of numbers"),
-        (too_few, "1 numbers for 3 answers"),
+        (too_few, "too_few returns 1 .* 3 "),
         (one_number, "not a list of numbers"),
-        (texts, "'0.5' for an answer, not a number"),
+        (texts, "texts returns '0.5'"),
     ],
 )
 def test_a_function_that_returns_no_rewards_is_refused(function: Any, words: str) -> None:
@@ -110,7 +110,7 @@ def test_a_function_that_returns_no_rewards_is_refused(function: Any, words: str
 
 
 @pytest.mark.parametrize(
-    ("function", "found"),
+    ("function", "expected"),
     [
         (not_a_number, ["it returned nan", "it returned None", 2.0]),
         (huge, [f"it returned {10**400}", 1.0, 2.0]),
@@ -120,11 +120,11 @@ def test_a_function_that_returns_no_rewards_is_refused(function: Any, words: str
         (noisy, [1.0, 2.0, 3.0]),
     ],
 )
-def test_a_reward_that_fails_is_missing(function: Any, found: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zoray.reward_process._GRACE", 10.0 if function is not hangs else 0.0)
+def test_a_reward_that_fails_is_missing(function: Any, expected: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zoray.reward_process._GRACE_SECONDS", 10.0 if function is not hangs else 0.0)
     call = RewardProcess(f"{FUNCTIONS}:{function.__name__}", 0.5)
     for _ in range(2):  # the function can be called again
-        assert call({"answers": ["a", "", "cc"], "prompts": ["p"] * 3}) == found
+        assert call({"answers": ["a", "", "cc"], "prompts": ["p"] * 3}) == expected
 
 
 def test_a_function_that_is_edited_during_a_run_is_not_loaded_again(
@@ -144,7 +144,7 @@ def test_a_function_that_is_edited_during_a_run_is_not_loaded_again(
     assert RewardProcess("judging:score", 30.0).identity != call.identity
 
 
-def test_async_functions_run_side_by_side() -> None:
+def test_async_functions_run_concurrently() -> None:
     all_began = asyncio.Barrier(20)
 
     async def waits_for_others(answers: list[str], prompts: list[str]) -> list[float]:
@@ -181,23 +181,25 @@ def test_async_functions_keep_what_belongs_to_their_event_loop() -> None:
 
 @pytest.mark.slow
 def test_a_model_learns_from_rewards_alone(tmp_path: Path) -> None:
-    """Its answers get more different letters."""
+    """Its completions get more different letters."""
     keys = {"max_steps": 5, "directions": 16, "directions_per_pass": 16, "per_direction_batch_size": 2}
     config, task = opened(tmp_path, ROWS, TASK, **keys, method="evolution", learning_rate=1e-2, epsilon=1e-2)
     replica = zoray.Replica(load_model(config), objective=task.objective)
-    batches, commit, found = make_batches(config, task, torch.nn.Module()), None, []
+    batches = make_batches(config, task, torch.nn.Module())
+    commit = None
+    mean_rewards = []
     for step in range(config.max_steps):
         probes = replica.run_pass(step, config.passes[0], batches.of_pass(step, 0), config.epsilon)
         commit = zoray.commit(step, probes, learning_rate=config.rate_at(step), method=config.method_rule, after=commit)
         replica.apply(commit)
-        found.append(-commit.loss)
-    assert found[-1] > found[0] + 0.05
+        mean_rewards.append(-commit.loss)
+    assert mean_rewards[-1] > mean_rewards[0] + 0.05
     report = task.objective.report()
     assert report.answers == 5 * 16 * 2 * 2 and report.failed == 0 and report.tokens > report.answers
     assert report.best[0] >= report.worst[0] and report.best[1]
 
 
-def test_an_answer_without_a_reward_says_nothing_of_its_direction(tmp_path: Path) -> None:
+def test_a_completion_without_a_reward_says_nothing_of_its_direction(tmp_path: Path) -> None:
     _, task = opened(tmp_path, ROWS, TASK)
     batch = task.batch([0, 1, 0, 1, 2])
     rated = {"a": 1.0, "b": "it failed", "c": 0.0, "d": 0.5}
@@ -207,13 +209,13 @@ def test_an_answer_without_a_reward_says_nothing_of_its_direction(tmp_path: Path
     assert task.objective.report().reasons == ["it failed"]
 
 
-def test_answers_are_drawn_with_the_same_numbers_for_both_signs(tmp_path: Path) -> None:
+def test_completions_are_sampled_with_the_same_seeds_for_both_signs(tmp_path: Path) -> None:
     task = {**TASK, "temperature": 1.0, "samples": 3}
-    config, found = opened(tmp_path, ROWS, task)
-    model, batch = load_model(config), found.batch([0, 1])
-    answers = found.objective.write(model, batch)
-    assert answers == found.objective.write(model, batch) and len(set(answers)) > 3
-    assert answers != found.objective.write(model, found.batch([0, 1], step=1))
+    config, loaded = opened(tmp_path, ROWS, task)
+    model, batch = load_model(config), loaded.batch([0, 1])
+    answers = loaded.objective.write(model, batch)
+    assert answers == loaded.objective.write(model, batch) and len(set(answers)) > 3
+    assert answers != loaded.objective.write(model, loaded.batch([0, 1], step=1))
 
 
 def test_a_column_that_the_function_does_not_get_is_named(tmp_path: Path) -> None:
@@ -221,14 +223,14 @@ def test_a_column_that_the_function_does_not_get_is_named(tmp_path: Path) -> Non
     assert ["the column 'answers' of the data" in text for text in task.warnings] == [True]
 
 
-def test_programs_wait_for_a_free_processor(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rewards, "_at_once", asyncio.Semaphore(1))
+def test_programs_wait_for_a_free_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rewards, "_program_slots", asyncio.Semaphore(1))
     running = list[int]()
     start = asyncio.create_subprocess_exec
 
     async def counted(*command: Any, **keys: Any) -> Any:
         process = await start(*command, **keys)
-        running.append(sum(each.returncode is None for each in started) + 1)
+        running.append(sum(earlier.returncode is None for earlier in started) + 1)
         started.append(process)
         return process
 
@@ -238,7 +240,7 @@ def test_programs_wait_for_a_free_processor(monkeypatch: pytest.MonkeyPatch) -> 
     assert running == [1] * 4
 
 
-def test_a_stop_word_ends_an_answer(tmp_path: Path) -> None:
+def test_a_stop_word_ends_a_completion(tmp_path: Path) -> None:
     config, task = opened(tmp_path, ROWS, TASK)
     model, batch = load_model(config), task.batch([0])
     (whole,) = task.objective.write(model, batch)
@@ -253,8 +255,8 @@ def test_a_stop_word_ends_an_answer(tmp_path: Path) -> None:
     [
         (ROWS, {"reward": "nowhere:f"}, ConfigError, "cannot be imported"),
         (ROWS, {"reward": "zoray.rewards:exact"}, ConfigError, "needs 'answer'; there are .*columns prompt"),
-        (ROWS, {"reward": f"{FUNCTIONS}:of_nothing"}, ConfigError, "does not take the answers"),
-        ([{"prompt": "word " * 50}], {}, DataError, "there is room for 2 to 26"),
+        (ROWS, {"reward": f"{FUNCTIONS}:of_nothing"}, ConfigError, "(?s)of_nothing.*`completions`"),
+        ([{"prompt": "word " * 50}], {}, DataError, "2 to 26"),
         ([{"prompt": [{"role": "user", "content": "Hi"}]}], {}, ModelError, "has no chat template"),
         (ROWS, {"reward": "exact"}, ValidationError, "does not name a function"),
         (ROWS, {"stop": [""]}, ValidationError, "at least 1 character"),

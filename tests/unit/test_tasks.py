@@ -1,4 +1,4 @@
-"""Data: tokenizing them once, which examples a probe sees, and what a batch holds."""
+"""Data: tokenizing them once, which examples a direction sees, and what a batch holds."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zoray.config import RunConfig
-from zoray.data import examples as sampler
+from zoray.data import sampling
 from zoray.data.base import Task
 from zoray.data.examples import open_examples
 from zoray.data.load import load_task
@@ -43,11 +43,13 @@ def refused(call: Callable[[], Any]) -> str:
     return str(caught.value)
 
 
-# ---- tokenised once ----
+# ---- tokenized once ----
 
 
 def test_examples_are_made_once_even_by_many_at_a_time() -> None:
-    made, found, gate = [], [], threading.Barrier(4)
+    made = []
+    opened = []
+    gate = threading.Barrier(4)
 
     def make() -> Any:
         made.append(1)
@@ -56,16 +58,16 @@ def test_examples_are_made_once_even_by_many_at_a_time() -> None:
 
     def run() -> None:
         gate.wait()
-        found.append(open_examples("f", make))
+        opened.append(open_examples("f", make))
 
     threads = [threading.Thread(target=run) for _ in range(4)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert made == [1] and len({each.digest for each in found}) == 1
-    assert [each.tolist() for each in found[0].lists("tokens", [1, 0])] == [[], [1, 2]]
-    assert found[0].integers("label", [1, 0]).tolist() == [8, 7] and len(found[0]) == 2
+    assert made == [1] and len({examples.digest for examples in opened}) == 1
+    assert [row.tolist() for row in opened[0].lists("tokens", [1, 0])] == [[], [1, 2]]
+    assert opened[0].integers("label", [1, 0]).tolist() == [8, 7] and len(opened[0]) == 2
 
 
 def test_a_failure_leaves_nothing_that_looks_like_examples() -> None:
@@ -84,7 +86,7 @@ def test_a_cache_that_cannot_be_written(tmp_path: Path, monkeypatch: pytest.Monk
     assert "ZORAY_CACHE" in refused(lambda: open_examples("f", list))
 
 
-def test_other_data_or_settings_are_tokenised_again(tmp_path: Path, tiny_tokenizer: Any) -> None:
+def test_other_data_or_settings_are_tokenized_again(tmp_path: Path, tiny_tokenizer: Any) -> None:
     def digest(path: str, **keys: Any) -> str:
         return load_task(config({"kind": "causal_lm", "train": path, **keys}), tokenizer).digest
 
@@ -98,21 +100,21 @@ def test_other_data_or_settings_are_tokenised_again(tmp_path: Path, tiny_tokeniz
     assert digest(str(tmp_path / "b.jsonl")) != first
 
 
-# ---- which examples a probe sees ----
+# ---- which examples a direction sees ----
 
 
 @given(seed=st.integers(0, 2**63 - 1), n=st.integers(1, 60), batch_size=st.integers(1, 70))
 def test_each_epoch_sees_every_example_once(seed: int, n: int, batch_size: int) -> None:
-    seen = np.concatenate([sampler.sample_ids(seed, n, batch, batch_size) for batch in range(2 * n // batch_size + 2)])
+    seen = np.concatenate([sampling.sample_ids(seed, n, batch, batch_size) for batch in range(2 * n // batch_size + 2)])
     for epoch in range(len(seen) // n):
         assert sorted(seen[epoch * n : (epoch + 1) * n]) == list(range(n))
 
 
 def test_the_order_never_changes() -> None:
     """Ledgers depend on it: these numbers must hold on every machine and in every later version."""
-    assert sampler.permutation(0, 8, 0).tolist() == [6, 5, 3, 2, 4, 1, 7, 0]
-    assert sampler.sample_ids(7, 10, 8 * 10**12 + 7, 4).tolist() == [3, 1, 0, 4]
-    assert len({tuple(sampler.permutation(seed, 50, epoch)) for seed in range(3) for epoch in range(3)}) == 9
+    assert sampling.permutation(0, 8, 0).tolist() == [6, 5, 3, 2, 4, 1, 7, 0]
+    assert sampling.sample_ids(7, 10, 8 * 10**12 + 7, 4).tolist() == [3, 1, 0, 4]
+    assert len({tuple(sampling.permutation(seed, 50, epoch)) for seed in range(3) for epoch in range(3)}) == 9
 
 
 @pytest.mark.parametrize(("method", "batches"), [("mezo", 6), ("fzoo", 2)])
@@ -139,17 +141,17 @@ def test_examples_of_equal_length_share_a_batch(tmp_path: Path, tiny_tokenizer: 
     data = {"kind": "classification", "train": path, "max_length": 64}
     run = config(data, directions=6, directions_per_pass=2, method="mezo", learning_rate=1.0)
     task = load_task(run, tiny_tokenizer("bert"))
-    found = [batch_for(task, run, 0, k)["attention_mask"].sum(1) for k in range(6)]
-    assert [int(each.max() - each.min()) for each in found] == [3] * 6
-    assert [int(each.max()) - int(found[5].max()) for each in found] == [12, 8, 20, 16, 4, 0]
+    batch_lengths = [batch_for(task, run, 0, k)["attention_mask"].sum(1) for k in range(6)]
+    assert [int(row.max() - row.min()) for row in batch_lengths] == [3] * 6
+    assert [int(row.max()) - int(batch_lengths[5].max()) for row in batch_lengths] == [12, 8, 20, 16, 4, 0]
 
 
 def test_evaluations_take_a_random_sample_that_never_changes(tmp_path: Path, tiny_tokenizer: Any) -> None:
     path = jsonl(tmp_path / "a.jsonl", [{"text": "a film", "label": i // 50} for i in range(100)])
     task = {"kind": "classification", "train": path, "eval": path}
-    found = load_task(config(task, max_eval_samples=20, seed=1), tiny_tokenizer("bert"))
-    batches = [found.eval_batch(i)["labels"] for i in range(found.eval_batches)]
-    assert [len(each) for each in batches] == [6, 7, 7], "at most the rows of the two sides of a probe"
+    loaded = load_task(config(task, max_eval_samples=20, seed=1), tiny_tokenizer("bert"))
+    batches = [loaded.eval_batch(i)["labels"] for i in range(loaded.eval_batches)]
+    assert [len(labels) for labels in batches] == [6, 7, 7], "at most the rows of the two signs of a direction"
     assert 5 <= int(torch.cat(batches).sum()) <= 15, "the file is sorted by label"
     again = load_task(config(task, max_eval_samples=20, seed=2, replicas=5), tiny_tokenizer("bert"))
     assert torch.equal(torch.cat(batches), torch.cat([again.eval_batch(i)["labels"] for i in range(3)]))
@@ -157,7 +159,7 @@ def test_evaluations_take_a_random_sample_that_never_changes(tmp_path: Path, tin
     assert load_task(everything, tiny_tokenizer("bert")).eval_size == 100
 
 
-# ---- causal language modelling ----
+# ---- causal language modeling ----
 
 
 def test_documents_are_packed(tmp_path: Path, tiny_tokenizer: Any) -> None:
@@ -231,7 +233,7 @@ def classified(tokenizer: Any, labels: list[Any], folder: Path, held_out: list[A
 
 
 @pytest.mark.parametrize(("style", "pair"), [("bert", None), ("bert", "b"), ("roberta", "b"), ("gpt2", None)])
-def test_texts_and_pairs_are_tokenised_as_by_the_tokenizer(
+def test_texts_and_pairs_are_tokenized_as_by_the_tokenizer(
     tmp_path: Path, tiny_tokenizer: Any, style: str, pair: str | None
 ) -> None:
     tokenizer = tiny_tokenizer(style)

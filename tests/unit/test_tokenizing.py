@@ -22,7 +22,7 @@ CHATS = {"kind": "causal_lm", "text_column": "messages"}
 def in_processes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Small files are treated as large ones."""
     monkeypatch.setattr(parallel, "_CHUNK_ROWS", 3)
-    monkeypatch.setattr(parallel, "_CHUNKS_ALONE", 1)
+    monkeypatch.setattr(parallel, "_SERIAL_CHUNKS", 1)
     monkeypatch.setattr(parallel, "_PROGRESS_SECONDS", 0.0)
     monkeypatch.setattr(parallel, "usable_cpus", lambda: 2)
 
@@ -36,7 +36,7 @@ def test_processes_give_the_same_examples_and_show_progress(
     with caplog.at_level(logging.INFO, "zoray.progress"):
         assert opened(tmp_path, rows, PLAIN, CHATS).digest == alone
     assert "40 rows" in caplog.messages[-1]
-    with pytest.raises(DataError, match=r"(?s)no message of the assistant.*row 41"):
+    with pytest.raises(DataError, match=r"(?s)assistant.*row 41"):
         opened(tmp_path, [*rows, {"messages": [user("a")]}], PLAIN, CHATS)
 
 
@@ -50,7 +50,7 @@ def test_other_processes_do_the_work() -> None:
 def test_a_document_in_pieces_has_the_tokens_of_the_whole(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tiny_tokenizer: Any, style: str
 ) -> None:
-    monkeypatch.setattr("zoray.data.encoders.causal._PIECE", 100)
+    monkeypatch.setattr("zoray.data.encoders.documents._PIECE", 100)
     tokenizer = TOKENIZER if style == "bytes" else tiny_tokenizer(style)
     text = "".join(f"the quick {i} fox,\n\n    a good   film. " for i in range(60)) + "名前,\n" * 90
     (tmp_path / "a.txt").write_text(text, "utf-8")

@@ -1,6 +1,7 @@
 """What a run file may leave out because its data say it: the kind of task, the columns, and the number of steps.
 
 `load` fills these keys in before it checks the file. A run's config.yaml has them, and so never needs the data.
+The readers are imported late, because a complete run file does not need pyarrow.
 """
 
 from __future__ import annotations
@@ -15,33 +16,24 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from zoray.config.column_forms import CHAT_OPTION_COLUMNS, TaskKeys, identifier, keys_for_columns
 from zoray.config.yaml12 import Keys
+from zoray.data.messages import is_chat
 from zoray.errors import ConfigError, DataError, ModelError, shorten
 from zoray.functions import has_module
 from zoray.registry import TASKS
 from zoray.schema.run import RunConfig
 from zoray.schema.tasks import CausalLMTask, LabelWordsTask, with_template
-from zoray.stores import exists
+from zoray.stores import File, exists
 
 _log = logging.getLogger(__name__)
 
-MOST_STEPS = 1000
-"""Limit of the default of `max_steps`."""
+MAX_DEFAULT_STEPS = 1000
+"""The default of `max_steps` is one epoch, but no more than this."""
 
 _CHARACTERS_PER_TOKEN = 4
 """Of English text. It serves to estimate the epoch of packed documents without a tokenizer."""
 
-_CHATS = ("messages", "conversations", "conversation", "chat", "dialogue", "dialog")
-_PROMPTS = ("prompt", "instruction", "question", "query", "problem", "input", "source")
-_CONTEXTS = ("input", "context")
-_COMPLETIONS = ("completion", "output", "response", "answer", "solution", "target")
-_ARTICLES = ("article", "document", "dialogue", "text")
-_SUMMARIES = ("summary", "highlights")
-_PREFERENCES = (("chosen", "rejected"), ("preferred_output", "non_preferred_output"))
-_TEXTS = ("text", "sentence", "content", "review", "document")
-_PAIRS = (("sentence1", "sentence2"), ("premise", "hypothesis"), ("question1", "question2"), ("text", "text_pair"))
-_LABELS = ("label", "labels", "class", "sentiment", "intent")
-_OF_CHATS = ("system", "system_prompt", "tools", "functions", "history", "documents", "chat_template_kwargs")
 _KIND_OF_KEY = {
     "reward": "reward",
     "label_words": "classification",
@@ -57,9 +49,10 @@ _NAMING_KEYS = {
 """Of each kind, the keys with which a run file names its columns itself."""
 
 _KINDS = ", ".join(repr(kind) for kind in TASKS if kind != "prompted")
-_UNSEEN = "Check task.train. If only the cluster has the data, as may be with `zoray submit` and `zoray render`,"
+_NOT_HERE_ADVICE = (
+    "Check task.train. If only the cluster has the data, as may be with `zoray submit` and `zoray render`,"
+)
 
-Task = dict[str, Any]
 Where = Callable[[Keys], str]
 
 
@@ -96,35 +89,41 @@ def _find_functions(data: dict[str, Any], folders: Sequence[Path]) -> None:
 
 def _fill_in_task(data: dict[str, Any], where: Where) -> None:
     task = data["task"]
-    found, cells = (implied, {}) if (implied := _from_keys(task)) else _from_columns(task, where)
-    added = {name: value for name, value in found.items() if name not in task}
+    cells: dict[str, Any] = {}
+    inferred = _from_keys(task)
+    if not inferred:
+        inferred, cells = _from_columns(task, where)
+    added = {name: value for name, value in inferred.items() if name not in task}
+    if not added:
+        return
     task.update(added)
-    if "kind" in added and "max_length" not in task and (length := _shorter_length(data)):
-        task["max_length"] = added["max_length"] = length
-    if added:
-        _log.warning("recognized: %s", ", ".join(f"task.{name}: {value!r}" for name, value in added.items()))
-    if added and (unread := _unread(cells, task)):
+    if "kind" in added and "max_length" not in task:
+        length = _shorter_length(data)
+        if length:
+            task["max_length"] = added["max_length"] = length
+    _log.warning("recognized: %s", ", ".join(f"task.{name}: {value!r}" for name, value in added.items()))
+    if unread := _unread_columns(cells, task):
         _log.warning("columns that are not read: %s", shorten(unread))
 
 
-def _unread(cells: dict[str, Any], task: Task) -> list[str]:
+def _unread_columns(cells: dict[str, Any], task: TaskKeys) -> list[str]:
     """The columns that no key names, and that are no part of a chat."""
-    from zoray.data.messages import is_chat
-
     values = " ".join(str(value) for name, value in task.items() if name.endswith(("prompt", "_column", "choices")))
-    named = set(re.findall(r"\w+", values.lower())) | ({"text"} if "text_column" not in task else set())
+    named = set(re.findall(r"\w+", values.lower()))
+    if "text_column" not in task:
+        named.add("text")
     if task.get("chat") or any(map(is_chat, cells.values())):
-        named.update(_OF_CHATS)
-    return [name for name in cells if re.sub(r"\W", "_", name).lower() not in named]
+        named.update(CHAT_OPTION_COLUMNS)
+    return [name for name in cells if identifier(name).lower() not in named]
 
 
-def _from_keys(task: Task) -> Task:
+def _from_keys(task: TaskKeys) -> TaskKeys:
     """The kind that the other keys imply."""
     kinds = [kind for name, kind in _KIND_OF_KEY.items() if name in task]
     return {"kind": kinds[0]} if kinds and "kind" not in task else {}
 
 
-def _from_columns(task: Task, where: Where) -> tuple[Task, dict[str, Any]]:
+def _from_columns(task: TaskKeys, where: Where) -> tuple[TaskKeys, dict[str, Any]]:
     """The keys for the form of the data, and the cells that it was recognized from."""
     if not isinstance(task.get("train"), str):
         return {}, {}
@@ -135,7 +134,7 @@ def _from_columns(task: Task, where: Where) -> tuple[Task, dict[str, Any]]:
         if naming and naming.isdisjoint(task) and exists(task["train"]):
             with suppress(DataError):  # the run reports it
                 cells = _first_cells(_files(task["train"]))
-                form = {} if "text" in cells else _form(cells, task)
+                form = {} if "text" in cells else keys_for_columns(cells, task)
                 if form.get("kind") == kind:
                     return form, cells
         return {}, {}
@@ -143,73 +142,14 @@ def _from_columns(task: Task, where: Where) -> tuple[Task, dict[str, Any]]:
         files = _files(task["train"])
     except DataError as error:
         what = f"The key task.kind is missing, and the data that would tell it cannot be opened here. {error.what}"
-        advice = f"{_UNSEEN} give max_steps, the columns, and task.kind: one of {_KINDS}."
+        advice = f"{_NOT_HERE_ADVICE} give max_steps, the columns, and task.kind: one of {_KINDS}."
         raise ConfigError(what, where=where(("task", "train")), advice=advice) from error
     cells = _first_cells(files)
-    if form := _form(cells, task):
+    if form := keys_for_columns(cells, task):
         return form, cells
     what = f"The key task.kind is missing, and the columns are of no known form: {shorten(list(cells))}."
     advice = f"Give task.kind, one of {_KINDS}, and name the columns (docs/tasks.md). docs/chats.md lists the forms."
     raise ConfigError(what, where=where(("task",)), advice=advice)
-
-
-def _form(cells: dict[str, Any], task: Task) -> Task:
-    """The keys of the first form that some columns have; empty if they have none."""
-    from zoray.data.messages import is_chat
-
-    # As a prompt names them.
-    names = {re.sub(r"\W", "_", name).lower(): re.sub(r"\W", "_", name) for name in cells}
-    values = {re.sub(r"\W", "_", name): cell for name, cell in cells.items()}
-
-    def first(wanted: Sequence[str]) -> str | None:
-        return next((names[name] for name in wanted if name in names), None)
-
-    label, completion = first(_LABELS), first(_COMPLETIONS)
-    if "prompt" in task:
-        return {"kind": "causal_lm", "text_column": completion or "text"}
-    if "text_column" in task:
-        is_text = not is_chat(cells.get(str(task["text_column"])))
-        return {"kind": "classification", "label_column": label} if label and is_text else {"kind": "causal_lm"}
-    chat = next((names[name] for name in _CHATS if name in names and is_chat(values[names[name]])), None)
-    prompt = _prompt(names, first(_PROMPTS))
-    if not (prompt and completion) and first(_ARTICLES) and first(_SUMMARIES):
-        prompt, completion = _prompt(names, first(_ARTICLES)), first(_SUMMARIES)
-    for better, worse in _PREFERENCES:
-        if better in names and worse in names:
-            choices = [names[better], names[worse]]
-            prompt = {"prompt": f"{{{chat}}}"} if chat and not prompt else prompt or {"prompt": None}
-            return {"kind": "multiple_choice", **prompt, "choices": choices, "answer": choices[0]}
-    if (chat or (prompt and completion)) and label and str(values[label]).lower() in ("true", "false", "0", "1"):
-        return {}  # unpaired preferences, whose bad completions must not be learned
-    if not chat and first(("choices", "options")):
-        return {}  # the answer may be the number of a choice
-    if chat:
-        return {"kind": "causal_lm", "text_column": chat}
-    if prompt and completion:
-        return {"kind": "causal_lm", **prompt, "text_column": completion}
-    if label is None:
-        return {"kind": "causal_lm", "text_column": text} if (text := first(_TEXTS)) else {}
-    for one, other in _PAIRS:
-        if one in names and other in names:
-            pair = {"text_column": names[one], "text_pair_column": names[other]}
-            return {"kind": "classification", **pair, "label_column": label}
-    others = [name for name in values if name != label]
-    text = first(_TEXTS) or (others[0] if len(others) == 1 else None)
-    return {"kind": "classification", "text_column": text, "label_column": label} if text else {}
-
-
-def _prompt(names: dict[str, str], column: str | None) -> Task:
-    """The keys for the prompt in a column. TRL's `prompt` is continued as it is; the others are a user's message."""
-    if column is None:
-        return {}
-    text = f"{{{column}}}"
-    for name in _CONTEXTS:
-        # Alpaca's `input` may first occur in a late row.
-        context = names.get(name, name if (column, name) == ("instruction", "input") else column)
-        if context != column:
-            text += f"{{% if {context} %}}\n\n{{{context}}}{{% endif %}}"
-    plain = column.lower() == "prompt" and not names.keys() & _OF_CHATS
-    return {"prompt": text} if plain else {"prompt": text, "chat": True}
 
 
 def _shorter_length(data: dict[str, Any]) -> int | None:
@@ -237,27 +177,32 @@ def _fill_in_steps(data: dict[str, Any], where: Where) -> None:
         files = _files(with_template(data["task"])["train"])
     except DataError as error:
         what = f"The key max_steps is missing, and the data that would tell it cannot be opened here. {error.what}"
-        advice = f"{_UNSEEN} give max_steps."
+        advice = f"{_NOT_HERE_ADVICE} give max_steps."
         if isinstance(config.task, LabelWordsTask):
             advice += " Or set trainable to head: it learns to choose between labels soonest, in 100 steps."
         raise ConfigError(what, where=where(("max_steps",)), advice=advice) from error
     per_step = config.estimator_rule.distinct_examples
-    examples, about = 0.0, ""
+    examples = 0.0
+    is_estimate = False
     for cells in _rows(files):
         text = _packed_text(config, cells)
-        examples += 1 if text is None else len(text) / _CHARACTERS_PER_TOKEN / config.task.max_length
-        about = about if text is None else "about "
-        if examples > MOST_STEPS * per_step:
+        if text is None:
+            examples += 1
+        else:
+            examples += len(text) / _CHARACTERS_PER_TOKEN / config.task.max_length
+            is_estimate = True
+        if examples > MAX_DEFAULT_STEPS * per_step:
             break
     steps = max(1, math.ceil(examples / per_step))
-    data["max_steps"] = min(steps, MOST_STEPS)
-    epoch = f"{about}one epoch" if steps <= MOST_STEPS else "the default's limit, and less than one epoch"
+    data["max_steps"] = min(steps, MAX_DEFAULT_STEPS)
+    epoch = "about one epoch" if is_estimate else "one epoch"
+    if steps > MAX_DEFAULT_STEPS:
+        epoch = "the default's limit, and less than one epoch"
     _log.warning("max_steps is not given: %d is %s, at %d examples per step", data["max_steps"], epoch, per_step)
 
 
 def _packed_text(config: RunConfig, cells: dict[str, Any]) -> str | None:
     """The text of a row that is packed with others; None if the row is an example."""
-    from zoray.data.messages import is_chat
     from zoray.data.source import find_column
 
     if not isinstance(config.task, CausalLMTask) or config.task.prompt is not None:
@@ -266,25 +211,25 @@ def _packed_text(config: RunConfig, cells: dict[str, Any]) -> str | None:
     return cell if isinstance(cell, str) and not is_chat(cell) else None
 
 
-def _files(path: str) -> Any:
+def _files(path: str) -> list[File]:
     from zoray.data.source import find_files
 
     return find_files(path)
 
 
-def _rows(files: Any) -> Iterator[dict[str, Any]]:
+def _rows(files: list[File]) -> Iterator[dict[str, Any]]:
     from zoray.data.source import read_rows
 
-    return (cells for cells, _ in read_rows(files, {}, True))
+    return (cells for cells, _ in read_rows(files, {}, others=True))
 
 
-def _first_cells(files: Any) -> dict[str, Any]:
+def _first_cells(files: list[File]) -> dict[str, Any]:
     """The columns of the first rows, each with its first cell that is not null."""
     from zoray.data.parallel import row_chunks
     from zoray.data.source import CONTINUED, read_rows
 
     first: dict[str, Any] = {}
-    for cells, _ in next(row_chunks(read_rows(files, {}, True))):
+    for cells, _ in next(row_chunks(read_rows(files, {}, others=True))):
         first |= {name: cell for name, cell in cells.items() if name not in first and cell is not None}
     first.pop(CONTINUED, None)
     return first

@@ -40,7 +40,7 @@ _NUMBER = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)[eE][-+]?\d+")
 _YAML_1_1 = VersionedResolver(version=(1, 1))
 
 Keys = tuple[str, ...]
-"""The way to a key: ("task", "train"). An item of a list has its index as key."""
+"""The path of a key: ("task", "train"). An item of a list has its index as key."""
 
 
 class _Resolver(VersionedResolver):
@@ -70,7 +70,11 @@ class _Representer(SafeRepresenter):
 
     def text(self, value: str) -> Any:
         is_text = str(_YAML_1_1.resolve(nodes.ScalarNode, value, (True, False))) == f"{_TAG}str"
-        style = '"' if not value.isprintable() else None if is_text else "'"
+        style = None
+        if not value.isprintable():
+            style = '"'  # only double quotes have escapes
+        elif not is_text:
+            style = "'"
         return self.represent_scalar(f"{_TAG}str", value, style=style)
 
     def number(self, value: float) -> Any:
@@ -131,13 +135,13 @@ def parse(text: str, where: str, document: Document | None = None, keys: Keys = 
     Raises:
         ConfigError: it is not YAML, is beyond the limits, or has a key twice.
     """
-    with _explained(text, where):
+    with _as_config_error(text, where):
         _check_limits(text, where)
         yaml = _yaml()
         root = yaml.compose(text)
         if root is None:
             return None
-        _note(root, keys, document or Document(where, {}), where)
+        _record_positions(root, keys, document or Document(where, {}), where)
         constructor: SafeConstructor = yaml.constructor
         return constructor.construct_document(root)
 
@@ -182,31 +186,41 @@ def _read_text(file: Path) -> str:
         raise ConfigError(what, where=f"{file}, line {line}", advice="Save it as UTF-8.") from error
 
 
+@dataclass(slots=True)
+class _OpenCollection:
+    """A mapping or a list that is being parsed."""
+
+    anchor: str | None
+    values_before: int
+    deepest: int
+
+
 def _check_limits(text: str, where: str) -> None:
     """Count while parsing, before anything is built: ten lines of aliases can stand for a billion values."""
     count = 0
-    anchors: dict[str, tuple[int, int]] = {}  # values and levels
-    opened: list[list[Any]] = []  # for each open collection: its anchor, the count before it, its deepest level
+    anchors: dict[str | None, tuple[int, int]] = {}  # the values and the levels that each stands for
+    opened: list[_OpenCollection] = []
     for event in _yaml().parse(text):
         depth = len(opened)
         if isinstance(event, events.AliasEvent):
             # An alias within its own anchor is endless. The composer reports unknown ones.
-            endless = any(event.anchor == anchor for anchor, _, _ in opened)
+            endless = any(event.anchor == collection.anchor for collection in opened)
             values, levels = (MAX_VALUES + 1, 0) if endless else anchors.get(event.anchor, (1, 0))
             count += values
             depth += levels
         elif isinstance(event, events.ScalarEvent):
             count += 1
-            anchors[event.anchor] = (1 + len(event.value) // 1000, 0)
+            anchors[event.anchor] = (1 + len(event.value) // 1000, 0)  # a long text counts as several values
         elif isinstance(event, events.CollectionStartEvent):
             depth += 1
-            opened.append([event.anchor, count, depth])
+            opened.append(_OpenCollection(event.anchor, count, depth))
             count += 1
         elif isinstance(event, events.CollectionEndEvent):
-            anchor, before, depth = opened.pop()
-            anchors[anchor] = (count - before, depth - len(opened))
+            closed = opened.pop()
+            depth = closed.deepest
+            anchors[closed.anchor] = (count - closed.values_before, depth - len(opened))
         if opened:
-            opened[-1][2] = max(opened[-1][2], depth)
+            opened[-1].deepest = max(opened[-1].deepest, depth)
         if depth > MAX_DEPTH or count > MAX_VALUES:
             what = f"is nested more than {MAX_DEPTH} levels deep"
             if count > MAX_VALUES:
@@ -217,14 +231,14 @@ def _check_limits(text: str, where: str) -> None:
             )
 
 
-def _note(node: nodes.Node, keys: Keys, document: Document, where: str) -> None:
-    """Note lines and spellings, and make all keys texts."""
+def _record_positions(node: nodes.Node, keys: Keys, document: Document, where: str) -> None:
+    """Record lines and spellings in the document, and make all keys strings."""
     if isinstance(node, nodes.ScalarNode):
         document.spellings[keys] = node.value
         return
     if isinstance(node, nodes.SequenceNode):
         for index, item in enumerate(node.value):
-            _note(item, (*keys, str(index)), document, where)
+            _record_positions(item, (*keys, str(index)), document, where)
         return
     lines: dict[str, int] = {}
     # What is merged comes first, because the mapping's own keys win.
@@ -240,15 +254,15 @@ def _note(node: nodes.Node, keys: Keys, document: Document, where: str) -> None:
         lines[key.value] = line
         if key.tag == f"{_TAG}merge":
             for merged in reversed(value.value if isinstance(value, nodes.SequenceNode) else [value]):
-                _note(merged, keys, document, where)
+                _record_positions(merged, keys, document, where)
         else:
             key.tag = f"{_TAG}str"
             document.lines[inner] = line
-            _note(value, inner, document, where)
+            _record_positions(value, inner, document, where)
 
 
 @contextmanager
-def _explained(text: str, where: str) -> Iterator[None]:
+def _as_config_error(text: str, where: str) -> Iterator[None]:
     """Turn the parser's errors into a ConfigError with the line and the likely cause."""
     try:
         with warnings.catch_warnings():
@@ -257,7 +271,11 @@ def _explained(text: str, where: str) -> Iterator[None]:
     except (YAMLError, ValueError, KeyError, IndexError, TypeError, AssertionError) as error:
         # The others come from tags that do not fit their values, as `!!int x`, and from unknown versions.
         mark = getattr(error, "problem_mark", None)
-        number = mark.line if mark else text.count("\n", 0, error.position) if hasattr(error, "position") else None
+        number = None  # of the line, from 0
+        if mark:
+            number = mark.line
+        elif hasattr(error, "position"):
+            number = text.count("\n", 0, error.position)
         problem = str(getattr(error, "problem", None) or reason(error))
         lines = text.split("\n")[max(0, number - 1) : number + 1] if number is not None else []
         raise ConfigError(

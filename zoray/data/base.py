@@ -1,7 +1,8 @@
-"""What all kinds of tasks share: examples that are tokenised once, and batches that are a function of their number."""
+"""What all kinds of tasks share: examples that are tokenized once, and batches that are a function of their number."""
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
@@ -12,8 +13,9 @@ import torch
 from torch.nn.utils.rnn import pad_sequence
 
 from zoray.data.encoders import make_encoder
-from zoray.data.examples import Examples, fingerprint, fixed_sample, open_examples, permutation, sample_ids
+from zoray.data.examples import Examples, fingerprint, open_examples
 from zoray.data.parallel import encode_all
+from zoray.data.sampling import fixed_sample, permutation, sample_ids
 from zoray.data.seq2seq import split_batch
 from zoray.data.source import Row, find_files
 from zoray.data.tokens import Example
@@ -41,9 +43,9 @@ class Task(ABC):
     Attributes:
         encoder: turns rows into examples.
         settings: the section `task` of the configuration.
-        objective: what probes minimise and evaluations measure.
+        objective: what training minimizes and evaluations measure.
         num_labels, id2label: classes of a classification with a head, and their names if the data have names.
-        beginning: number of tokens at the beginning of all prompts, which are kept where a long prompt is cut.
+        beginning: length of the few-shot prefix that all prompts share, in tokens. Truncation keeps it.
         warnings: what the user should know about the data.
         eval_size: number of held-out examples that are evaluated; 0 without held-out data.
     """
@@ -55,22 +57,25 @@ class Task(ABC):
         self.encoder = make_encoder(config, tokenizer)
         self.settings: Any = self.encoder.task
         self.beginning = self.encoder.beginning
-        self.tokenizer, self.pad_id = tokenizer, padding_id(tokenizer)
+        self.tokenizer = tokenizer
+        self.pad_id = padding_id(tokenizer)
         self.objective = Objective(score_of(config.objective, config.task.functions_dir))
         self.warnings: list[str] = []
-        # A linear probe reads few examples, and each only once. So the others are not tokenized.
-        few = config.trainable_rule.is_linear_probe
-        train = len(config.passes) * config.per_direction_batch_size if few else None
-        held_out = config.max_eval_samples if few else None
-        self._train = self._open(config.task.train, train, config.seed)
-        self._held_out = None if config.task.eval is None else self._open(config.task.eval, held_out, held_out=True)
+        train_limit = eval_limit = None
+        if config.trainable_rule.is_linear_probe:
+            # It reads few examples, and each only once. So the others are not tokenized.
+            train_limit = len(config.passes) * config.per_direction_batch_size
+            eval_limit = config.max_eval_samples
+        self._train = self._open(config.task.train, train_limit, config.seed)
+        self._held_out = None if config.task.eval is None else self._open(config.task.eval, eval_limit, held_out=True)
         self._eval_ids = fixed_sample(len(self._held_out or ()), config.max_eval_samples)
         if self._held_out is not None:
             # Batches of equal length need little padding.
             sizes = self._held_out.sizes("tokens", self._eval_ids)
             self._eval_ids = self._eval_ids[np.argsort(sizes, kind="stable")]
         self._eval_batch_size = config.rows_read
-        self.train_size, self.eval_size = len(self._train), len(self._eval_ids)
+        self.train_size = len(self._train)
+        self.eval_size = len(self._eval_ids)
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
         """Examples with the columns that `collate` needs. `cut` is [1] where text did not fit into max_length.
@@ -81,27 +86,27 @@ class Task(ABC):
 
     @abstractmethod
     def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:
-        """The batch of some examples, for probes or for an evaluation."""
+        """The batch of some examples, for training or for an evaluation."""
 
     @property
     def eval_batches(self) -> int:
         """Batches of an evaluation. Their number does not depend on the number of replicas."""
-        return -(-self.eval_size // self._eval_batch_size)
+        return math.ceil(self.eval_size / self._eval_batch_size)
 
     @property
     def digest(self) -> str:
-        """SHA-256 (hex) of the tokenised training data."""
+        """SHA-256 (hex) of the tokenized training data."""
         return self._train.digest
 
     @property
     def largest_token(self) -> int:
-        """The largest token of both sets. The model needs an embedding for it."""
-        sets = [each for each in (self._train, self._held_out) if each is not None]
-        return max(self.pad_id, *(int(each.column("tokens").max()) for each in sets))
+        """The largest token id of both splits. The model needs an embedding for it."""
+        splits = [split for split in (self._train, self._held_out) if split is not None]
+        return max(self.pad_id, *(int(split.column("tokens").max()) for split in splits))
 
     @property
     def tokens_per_example(self) -> float:
-        """Tokens that a probe reads for an example, padding not counted: the mean of a sample."""
+        """Mean number of tokens in a training batch per example, without padding; estimated from a sample."""
         sample = fixed_sample(self.train_size, 256)
         return float(self.batch(sample)["attention_mask"].sum()) / len(sample)
 
@@ -118,8 +123,8 @@ class Task(ABC):
         return permutation(0, self.train_size, 0)[start : start + count]
 
     def batch(self, ids: Iterable[int], step: int = 0) -> Batch:
-        """The training examples of those indices, in that order. What is drawn at random depends on the step."""
-        return self.collate(self._train, [int(each) for each in ids], training=True)
+        """The training examples of those indices, in that order. Sampling seeds depend on the step."""
+        return self.collate(self._train, [int(index) for index in ids], training=True)
 
     def gradient_batches(self, model: Any, ids: npt.NDArray[np.int64], rows: int) -> list[WeightedBatch]:
         """Batches of `rows` examples whose weighted losses have the task's gradient. `rows` divides `len(ids)`."""
@@ -134,30 +139,32 @@ class Task(ABC):
         """Batch number `shard` of the evaluation, 0 <= shard < eval_batches. They are equally large, or nearly so."""
         if self._held_out is None or not 0 <= shard < self.eval_batches:
             raise IndexError(f"evaluation batch {shard} of {self.eval_batches}")
-        begin, end = (self.eval_size * each // self.eval_batches for each in (shard, shard + 1))
-        ids = self._eval_ids[begin:end]
+        start = self.eval_size * shard // self.eval_batches
+        end = self.eval_size * (shard + 1) // self.eval_batches
+        ids = self._eval_ids[start:end]
         return self.collate(self._held_out, ids.tolist(), training=False)
 
     def padded(self, rows: Sequence[torch.Tensor], starts: torch.Tensor) -> Batch:
         """Rows of tokens, padded on the right. Labels are the tokens from `starts` (rows,) on."""
         if self.encoder.seq2seq:
             return split_batch(rows, starts, self.pad_id)
-        ids, lengths = self.pad(rows, self.pad_id), torch.tensor([len(row) for row in rows])
-        places = torch.arange(ids.shape[1])
-        mask = places < lengths[:, None]
-        labels = ids.where(mask & (places >= starts[:, None]), IGNORED)
+        ids = self.pad(rows, self.pad_id)
+        lengths = torch.tensor([len(row) for row in rows])
+        positions = torch.arange(ids.shape[1])
+        mask = positions < lengths[:, None]
+        labels = ids.where(mask & (positions >= starts[:, None]), IGNORED)
         return {"input_ids": ids, "attention_mask": mask.long(), "labels": labels}
 
     def prompts(self, rows: Sequence[torch.Tensor]) -> Batch:
         """`prompt_ids` and `prompt_mask`: rows of tokens padded on the left, so that text can follow on the right."""
-        turned = [row.flip(0) for row in rows]
+        flipped = [row.flip(0) for row in rows]
         return {
-            "prompt_ids": self.pad(turned, self.pad_id).flip(1),
-            "prompt_mask": self.pad([torch.ones_like(row) for row in turned], 0).flip(1),
+            "prompt_ids": self.pad(flipped, self.pad_id).flip(1),
+            "prompt_mask": self.pad([torch.ones_like(row) for row in flipped], 0).flip(1),
         }
 
     def pad(self, rows: Sequence[torch.Tensor], value: int) -> torch.Tensor:
-        """Rows as wide as the longest one."""
+        """Rows padded on the right to the length of the longest."""
         return pad_sequence(list(rows), batch_first=True, padding_value=value).long()
 
     def _open(self, path: str, count: int | None, seed: int = 0, held_out: bool = False) -> Examples:
@@ -169,13 +176,13 @@ class Task(ABC):
         def rows() -> Iterator[Row]:
             return encoder.read(files, warnings.append, held_out)
 
-        def chosen() -> Iterator[Row]:
+        def sampled_rows() -> Iterator[Row]:
             total = sum(1 for _ in rows())
             ids = set(permutation(seed, total, 0)[:count].tolist())
             return (row for number, row in enumerate(rows()) if number in ids)
 
         def make() -> Iterable[Example]:
-            return encoder.finish(encode_all(self.encode, rows() if count is None else chosen(), shown(path)))
+            return encoder.finish(encode_all(self.encode, rows() if count is None else sampled_rows(), shown(path)))
 
         settings = self.settings.model_dump(exclude={"template", "train", "eval", "functions_dir"})
         settings |= {"beginning": self.beginning, "classes": self.id2label, "count": self.num_labels}

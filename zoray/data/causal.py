@@ -16,10 +16,11 @@ class CausalLM(Task):
     """`kind: causal_lm`. Labels are the tokens themselves; the loss shifts them, as in `transformers`."""
 
     def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:
-        """Tokens, and the labels of those that are trained."""
-        borders = [row.tolist() for row in examples.lists("start", ids)]
-        batch = self.padded(examples.lists("tokens", ids), torch.tensor([row[0] for row in borders]))
-        for labels, row in zip(batch["labels"], borders, strict=True):
+        """Tokens, with labels where the loss is on them."""
+        # Of each example, the positions where the loss starts, ends, starts again, and so on.
+        boundaries = [row.tolist() for row in examples.lists("start", ids)]
+        batch = self.padded(examples.lists("tokens", ids), torch.tensor([row[0] for row in boundaries]))
+        for labels, row in zip(batch["labels"], boundaries, strict=True):
             for end, start in zip_longest(row[1::2], row[2::2]):  # between the assistant's turns
                 labels[end:start] = IGNORED
         return batch

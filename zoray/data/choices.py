@@ -1,6 +1,6 @@
-"""Which of several answers does a causal language model find most likely after a prompt?
+"""Tasks in which a causal language model ranks several choices after a prompt.
 
-As in MeZO (Malladi et al. 2023, after Brown et al. 2020), an answer is measured by the mean log-likelihood of its
+As in MeZO (Malladi et al. 2023, after Brown et al. 2020), a choice is scored by the mean log-likelihood of its
 tokens. Label words whose first tokens differ are told apart by these alone. All of them are read off one row, which
 costs one row per example in place of one per word.
 """
@@ -14,7 +14,7 @@ import torch
 
 from zoray.data.base import Task, score_of
 from zoray.data.examples import Examples
-from zoray.data.tokens import join
+from zoray.data.tokens import common_tokens, join
 from zoray.forward.loss import Batch
 from zoray.forward.objective import Candidates, Objective
 from zoray.schema import MultipleChoiceTask, RunConfig
@@ -31,7 +31,7 @@ class Choices(Task):
 
     - Label words that begin with different tokens: the row ends with the first token of the right word, `words` (rows,
       words) are the tokens that might stand in its place, and `right` (rows,) is the number of the right one.
-    - Probes of a multiple choice minimise the loss of the first right choice alone, as in MeZO.
+    - Training on a multiple choice minimizes the loss of the first right choice alone, as in MeZO.
     """
 
     def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
@@ -46,36 +46,38 @@ class Choices(Task):
         self.objective = Objective(score) if trainable.is_linear_probe else Candidates(multiple_choice, score)
 
     def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:
-        """See the class."""
-        lengths, starts, correct = (examples.lists(name, ids) for name in ("length", "start", "correct"))
-        tokens = [
-            torch.split(each, sizes.tolist())
-            for each, sizes in zip(examples.lists("tokens", ids), lengths, strict=True)
-        ]
-        words = len(examples.column("words")) == len(examples.column("start"))
-        only_right = words or (training and self._learns_right_choice)
-        rows = [
-            (i, choice)
-            for i, each in enumerate(correct)
-            for choice in ([int(each.argmax())] if only_right else range(len(each)))
-        ]
-        batch = self.padded([tokens[i][choice] for i, choice in rows], torch.stack([starts[i][c] for i, c in rows]))
-        numbers = torch.tensor([choice for _, choice in rows])
-        if words:
-            return {**batch, "words": examples.integers("words", ids).view(len(ids), -1), "right": numbers}
-        right = torch.tensor([int(correct[i][choice]) for i, choice in rows])
-        return {**batch, "candidate": numbers * (not only_right), "correct": right}
+        """A row for each choice, or for the right one alone."""
+        lengths = examples.lists("length", ids)
+        starts = examples.lists("start", ids)
+        correct = examples.lists("correct", ids)
+        joined = examples.lists("tokens", ids)
+        tokens = [torch.split(row, sizes.tolist()) for row, sizes in zip(joined, lengths, strict=True)]
+        # Every example of the data set must have one distinguishing token for each of its choices.
+        by_first_token = len(examples.column("words")) == len(examples.column("start"))
+        only_right = by_first_token or (training and self._learns_right_choice)
+        if only_right:
+            rows = [(i, int(flags.argmax())) for i, flags in enumerate(correct)]
+        else:
+            rows = [(i, choice) for i, flags in enumerate(correct) for choice in range(len(flags))]
+        row_starts = torch.stack([starts[i][choice] for i, choice in rows])
+        batch = self.padded([tokens[i][choice] for i, choice in rows], row_starts)
+        choices = torch.tensor([choice for _, choice in rows])
+        if by_first_token:
+            return {**batch, "words": examples.integers("words", ids).view(len(ids), -1), "right": choices}
+        return {
+            **batch,
+            "candidate": torch.zeros_like(choices) if only_right else choices,
+            "correct": torch.tensor([int(correct[i][choice]) for i, choice in rows]),
+        }
 
 
 def alike(task: Task) -> list[str]:
-    """Label words that begin with the same token, where a prompt ends; all words if it is not known which."""
-    words, end = list(task.settings.label_words.values()), task.settings.prompt[-1:]
-    tokens = task.tokenizer([join(end, word) for word in words], add_special_tokens=False)["input_ids"]
-    common = next(
-        (place for place, each in enumerate(zip(*tokens, strict=False)) if len(set(each)) > 1), min(map(len, tokens))
-    )
-    groups = [
-        [word for word, each in zip(words, tokens, strict=True) if each[common:][:1] == one[common:][:1]]
-        for one in tokens
-    ]
-    return next((group for group in groups if len(group) > 1), words)
+    """Label words that start with the same token after a prompt; all words if it is not known which."""
+    words = list(task.settings.label_words.values())
+    prompt_end = task.settings.prompt[-1:]
+    rows = task.tokenizer([join(prompt_end, word) for word in words], add_special_tokens=False)["input_ids"]
+    shared = min(common_tokens(rows[0], row) for row in rows)
+    groups: dict[tuple[int, ...], list[str]] = {}
+    for word, row in zip(words, rows, strict=True):
+        groups.setdefault(tuple(row[shared : shared + 1]), []).append(word)
+    return next((group for group in groups.values() if len(group) > 1), words)

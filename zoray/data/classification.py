@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING
 import torch
 
 from zoray.data.base import Task
-from zoray.data.classes import encode_texts, read_classes
-from zoray.data.examples import Example, Examples
+from zoray.data.classes import read_classes
+from zoray.data.encoders.classification import encode_texts
+from zoray.data.examples import Examples
 from zoray.data.source import Row
+from zoray.data.tokens import Example
 from zoray.forward.loss import Batch
 from zoray.schema import RunConfig
 

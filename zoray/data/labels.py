@@ -59,20 +59,22 @@ def is_missing(key: str) -> bool:
 def find_label(cell: Any, labels: tuple[str, ...], rules: int = 2) -> str | None:
     """The one of `labels` that a cell means: that with the same spelling, or else the only one with the same key."""
     if rules == 1:
-        return label if (label := label_text(cell)) in labels else None
+        label = label_text(cell)
+        return label if label in labels else None
     return None if cell is None else _find(str(cell), labels)
 
 
 @lru_cache(maxsize=1 << 12)
 def _find(text: str, labels: tuple[str, ...]) -> str | None:
-    if (label := label_text(text)) in labels:
+    label = label_text(text)
+    if label in labels:
         return label
     alike = [label for label in labels if label_key(label) == label_key(text)]
     return alike[0] if len(alike) == 1 else None
 
 
 def number_of_label(task: LabelWordsTask, cells: dict[str, Any], place: str, rules: int = 2) -> int:
-    """The place of a row's label among the labels that have a word.
+    """The index of a row's label among the labels that have a word.
 
     Raises:
         DataError: it has none.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import math
 import multiprocessing
 import os
 import signal
@@ -31,20 +32,23 @@ progress.setLevel(logging.INFO)
 _PROGRESS_SECONDS = 5.0
 
 _CHUNK_ROWS = 1024
-_CHUNK_CHARACTERS = 1 << 18
-"""A chunk ends at one of these limits. A tokenizer takes about 120 bytes a character."""
 
-_CHUNKS_ALONE = 8
+_CHUNK_CHARACTERS = 1 << 18
+"""Ends a chunk of long rows early. A tokenizer takes about 120 bytes of memory per character."""
+
+_SERIAL_CHUNKS = 8
 """Up to so many chunks, processes are not worth starting."""
 
 _WORKER_BYTES = 256 << 20
-_MOST_WORKERS = 32
+"""Memory that must be free for each worker."""
+
+_MAX_WORKERS = 32
 """One process reads the rows, and cannot keep more of them busy."""
 
 Encode = Callable[[Iterator[Row]], Iterable[Example]]
 
 _encode: Encode
-"""Of a worker."""
+"""Set in each worker. It is inherited by the fork, and so never pickled."""
 
 
 def encode_all(encode: Encode, rows: Iterator[Row], name: str) -> Iterator[Example]:
@@ -60,19 +64,21 @@ def encode_all(encode: Encode, rows: Iterator[Row], name: str) -> Iterator[Examp
     """
     remaining = row_chunks(rows)
     workers = usable_cpus()
-    first = islice(remaining, _CHUNKS_ALONE if workers > 1 else None)
-    alone = ((chunk, encode(iter(chunk))) for chunk in first)
-    done = tokens = 0
-    said = time.monotonic()
-    for chunk, examples in chain(alone, _in_processes(encode, remaining, workers)):
+    first = islice(remaining, _SERIAL_CHUNKS if workers > 1 else None)
+    serial = ((chunk, encode(iter(chunk))) for chunk in first)
+    row_count = token_count = 0
+    last_logged = time.monotonic()
+    for chunk, examples in chain(serial, _in_processes(encode, remaining, workers)):
         for example in examples:
-            tokens += len(example["tokens"])
+            token_count += len(example["tokens"])
             yield example
-        done += sum(not cells.get(CONTINUED) for cells, _ in chunk)
-        if time.monotonic() - said >= _PROGRESS_SECONDS:
-            counts = f"{done:,} rows and {tokens:,} tokens" if done else f"{tokens:,} tokens"
+        row_count += sum(not cells.get(CONTINUED) for cells, _ in chunk)
+        if time.monotonic() - last_logged >= _PROGRESS_SECONDS:
+            counts = f"{token_count:,} tokens"
+            if row_count:  # 0 within one long document
+                counts = f"{row_count:,} rows and {counts}"
             progress.info("tokenizing %s: %s so far, on %d CPUs", name, counts, workers)
-            said = time.monotonic()
+            last_logged = time.monotonic()
 
 
 def row_chunks(rows: Iterator[Row]) -> Iterator[list[Row]]:
@@ -84,7 +90,8 @@ def row_chunks(rows: Iterator[Row]) -> Iterator[list[Row]]:
         size += sum(len(cell if isinstance(cell, str) else repr(cell)) for cell in row[0].values())
         if len(chunk) == _CHUNK_ROWS or size >= _CHUNK_CHARACTERS:
             yield chunk
-            chunk, size = [], 0
+            chunk = []
+            size = 0
     if chunk:
         yield chunk
 
@@ -93,14 +100,14 @@ def usable_cpus() -> int:
     """The CPUs of this process, as far as the memory and the limits of its container allow a worker on each."""
     cpus = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     free: int = psutil.virtual_memory().available
-    group = Path("/sys/fs/cgroup")
+    cgroup = Path("/sys/fs/cgroup")
     with suppress(OSError, ValueError):  # no container, or "max"
-        quota, period = map(int, (group / "cpu.max").read_text().split())
-        cpus = min(cpus, -(-quota // period))
+        quota, period = map(int, (cgroup / "cpu.max").read_text().split())
+        cpus = min(cpus, math.ceil(quota / period))
     with suppress(OSError, ValueError):
-        statistics = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
-        free = min(free, int((group / "memory.max").read_text()) - int(statistics.get("anon", 0)))
-    return max(1, min(cpus, free // _WORKER_BYTES, _MOST_WORKERS))
+        statistics = dict(line.split() for line in (cgroup / "memory.stat").read_text().splitlines())
+        free = min(free, int((cgroup / "memory.max").read_text()) - int(statistics.get("anon", 0)))
+    return max(1, min(cpus, free // _WORKER_BYTES, _MAX_WORKERS))
 
 
 def _in_processes(
@@ -113,14 +120,14 @@ def _in_processes(
     # Forked, because a new process would take seconds to import and load the tokenizer.
     context = multiprocessing.get_context("fork")
     pool = ProcessPoolExecutor(workers, context, initializer=_start_worker, initargs=(encode, os.getpid()))
-    waiting: deque[tuple[list[Row], Future[list[Example]]]] = deque()
+    pending: deque[tuple[list[Row], Future[list[Example]]]] = deque()
     try:
         for chunk in chain([first], chunks):
-            waiting.append((chunk, pool.submit(_encode_chunk, chunk)))
-            if len(waiting) >= 2 * workers:
-                oldest, future = waiting.popleft()
+            pending.append((chunk, pool.submit(_encode_chunk, chunk)))
+            if len(pending) >= 2 * workers:
+                oldest, future = pending.popleft()
                 yield oldest, future.result()
-        for chunk, future in waiting:
+        for chunk, future in pending:
             yield chunk, future.result()
     except BrokenProcessPool as error:
         raise ResourceError("A process that tokenizes was killed.", advice="See whether memory ran out.") from error
@@ -135,10 +142,10 @@ def _start_worker(encode: Encode, parent: int) -> None:
     gc.freeze()  # a collection would copy the parent's memory
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    threading.Thread(target=_end_with, args=[parent], daemon=True).start()
+    threading.Thread(target=_exit_with_parent, args=[parent], daemon=True).start()
 
 
-def _end_with(parent: int) -> None:
+def _exit_with_parent(parent: int) -> None:
     while os.getppid() == parent:
         time.sleep(0.5)
     os._exit(1)

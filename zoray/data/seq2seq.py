@@ -33,7 +33,7 @@ def encode_pairs(
     examples: list[Example] = []
     for (source, source_cut), (target, target_cut), (_, _, place) in zip(sources, targets, texts, strict=True):
         if not source or not target:
-            what = f"The {'answer' if source else 'prompt'} has no token."
+            what = f"The {'target' if source else 'prompt'} has no token."
             raise DataError(what, where=place, advice="Remove the row, or complete it.")
         examples.append({"tokens": source + target, "start": [len(source)], "cut": [int(source_cut or target_cut)]})
     return examples
@@ -42,16 +42,19 @@ def encode_pairs(
 def _tokenize(
     tokenizer: PreTrainedTokenizerBase, argument: str, texts: list[str], max_length: int
 ) -> list[tuple[list[int], bool]]:
-    """The tokens of each text, and whether it was cut. Translation models tokenize a `text_target` otherwise."""
+    """The tokens of each text, and whether it was cut. Translation models tokenize a `text_target` differently."""
 
     def tokens(given: list[str], **limits: Any) -> list[list[int]]:
         ids: list[list[int]] = tokenizer(**{argument: given}, verbose=False, **limits)["input_ids"]
         return ids
 
-    return [
-        (ids, False) if len(ids) <= max_length else (tokens([text], truncation=True, max_length=max_length)[0], True)
-        for text, ids in zip(texts, tokens(texts), strict=True)
-    ]
+    results = []
+    for text, ids in zip(texts, tokens(texts), strict=True):
+        is_cut = len(ids) > max_length
+        if is_cut:  # by the tokenizer, which keeps the special tokens at the end
+            ids = tokens([text], truncation=True, max_length=max_length)[0]
+        results.append((ids, is_cut))
+    return results
 
 
 def split_batch(rows: Sequence[torch.Tensor], starts: torch.Tensor, pad_id: int) -> Batch:

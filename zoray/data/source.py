@@ -29,10 +29,8 @@ __all__ = [
     "Cells",
     "Row",
     "class_names",
-    "count_rows",
     "find_column",
     "find_files",
-    "first_row",
     "number_of_label",
     "read_rows",
 ]
@@ -109,7 +107,8 @@ def read_rows(
                 cells = dict(row) if others or CONTINUED in row else {}
                 for column, kind in columns.items():
                     cell = row.get(column)
-                    if not (type(cell) is str and cell and cell.isascii() and not cell.isspace()):
+                    is_plain_text = type(cell) is str and cell and cell.isascii() and not cell.isspace()
+                    if not is_plain_text:  # most cells are, and need no further check
                         cell = _checked(row, column, kind, where)
                         if kind == "text" and not warned and not cell.strip():
                             warn(f"{where}: the column {column} is empty. If this is a row of totals, remove it.")
@@ -122,27 +121,11 @@ def read_rows(
         raise DataError("The data set is empty.", where=files[0].path if files else None, advice=advice)
 
 
-def first_row(files: list[File], *, rules: int = 2) -> Cells:
-    """All cells of the first row, unchecked."""
-    return next(read_rows(files, {}, others=True, rules=rules))[0]
-
-
-def count_rows(files: list[File], columns: Mapping[str, CellKind], *, rules: int = 2) -> int:
-    """The number of rows. Parquet and Arrow files state it; others are read."""
-    if not all(suffix(file.path) in _COLUMNAR for file in files):
-        return sum(1 for _ in read_rows(files, columns, rules=rules))
-    count = 0
-    for file in files:
-        with _reading(file):
-            count += columnar.count_rows(file.path)
-    return count
-
-
 def class_names(files: list[File], column: str) -> list[str] | None:
     """The names that the files give to the numbers in a column (a ClassLabel of `datasets`), if they do.
 
     Raises:
-        DataError: two files have other names.
+        DataError: two files declare different names.
     """
     names = None
     for file in files:
@@ -184,9 +167,8 @@ def _checked(row: Cells, column: str, kind: CellKind, where: str) -> Any:
     cell = row[name]
     accepted, wanted = _ACCEPTED[kind]
     if type(cell) not in accepted or (kind == "label" and type(cell) is str and not cell.strip()):
-        what = "null" if cell is None else "empty" if cell == "" else f"{short(cell)} ({type(cell).__name__})"
-        advice = "Correct the cell, or remove the row."
-        raise DataError(f"The cell is {what}; it must be {wanted}.", where=f"{where}, column {column}", advice=advice)
+        what = f"The cell is {_describe(cell)}; it must be {wanted}."
+        raise DataError(what, where=f"{where}, column {column}", advice="Correct the cell, or remove the row.")
     if type(cell) is str:
         try:
             cell.encode()  # as a tokenizer will
@@ -194,3 +176,9 @@ def _checked(row: Cells, column: str, kind: CellKind, where: str) -> Any:
             what = "The cell has an unpaired surrogate, as where an emoji was cut in half."
             raise DataError(what, where=f"{where}, column {column}", advice="Remove it.") from None
     return cell
+
+
+def _describe(cell: Any) -> str:
+    if cell is None:
+        return "null"
+    return "empty" if cell == "" else f"{short(cell)} ({type(cell).__name__})"

@@ -1,4 +1,4 @@
-"""From texts to the tokens of examples, in memory that does not depend on how long a text is."""
+"""Tokenizes and truncates prompts, completions and chats. Memory does not grow with the length of a text."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 Example = Mapping[str, Sequence[int]]
 """A list of integers (int32) for each column, such as `tokens`. All examples of a file have the same columns."""
 
-_LONGEST_TOKEN = 32
-"""Characters. No text has so many for each token on average."""
+_CHARACTERS_PER_TOKEN = 32
+"""An upper bound: no text has so many on average."""
 
 
 def chunks(rows: Iterator[Any]) -> Iterator[list[Any]]:
@@ -28,30 +28,30 @@ def chunks(rows: Iterator[Any]) -> Iterator[list[Any]]:
 
 
 def clipped(text: str, max_length: int) -> str:
-    """The beginning of a text, with far more than `max_length` tokens. A tokenizer takes 120 bytes a character."""
-    return text[: _most_characters(max_length)]
+    """The beginning of a text, with far more than `max_length` tokens. Tokenizing all of it may exhaust the memory."""
+    return text[: _max_characters(max_length)]
 
 
 def clipped_prompt(text: str, max_length: int) -> str:
     """The beginning and the end of a prompt, each with far more than `max_length` tokens."""
-    most = _most_characters(max_length)
-    return text if len(text) <= 2 * most else text[:most] + text[-most:]
+    limit = _max_characters(max_length)
+    return text if len(text) <= 2 * limit else text[:limit] + text[-limit:]
 
 
-def _most_characters(max_length: int) -> int:
-    return max(1 << 16, _LONGEST_TOKEN * max_length)
+def _max_characters(max_length: int) -> int:
+    return max(1 << 16, _CHARACTERS_PER_TOKEN * max_length)
 
 
 def token_ids(tokenizer: PreTrainedTokenizerBase, texts: list[str], special: bool = False) -> list[list[int]]:
     """The tokens of texts; with `special`, also those that the tokenizer puts around each."""
     if not texts:
         return []
-    found = tokenizer(texts, add_special_tokens=special, return_attention_mask=False, verbose=False)
-    return list(found["input_ids"])
+    encoded = tokenizer(texts, add_special_tokens=special, return_attention_mask=False, verbose=False)
+    return list(encoded["input_ids"])
 
 
 def without_second_bos(tokenizer: PreTrainedTokenizerBase, tokens: list[int]) -> list[int]:
-    """A text may spell out the beginning-of-text token that the tokenizer adds as well."""
+    """A text may spell out the BOS token that the tokenizer adds as well."""
     return tokens[1:] if tokens[:2] == [tokenizer.bos_token_id] * 2 else tokens
 
 
@@ -61,7 +61,7 @@ def closes_texts(tokenizer: PreTrainedTokenizerBase) -> bool:
 
 
 def common_tokens(one: Sequence[int], other: Sequence[int]) -> int:
-    """Tokens at the beginning of two rows that are the same."""
+    """The length of the common prefix of two rows of tokens."""
     if one == other[: len(one)]:
         return len(one)
     return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(one, other, strict=False)))
@@ -69,7 +69,9 @@ def common_tokens(one: Sequence[int], other: Sequence[int]) -> int:
 
 def join(prompt: str, answer: str) -> str:
     """A prompt and its answer, with a space between them unless there is white space."""
-    return prompt + ("" if not prompt or prompt[-1].isspace() or answer[:1].isspace() else " ") + answer
+    if not prompt or prompt[-1].isspace() or answer[:1].isspace():
+        return prompt + answer
+    return f"{prompt} {answer}"
 
 
 def encode_answers(
@@ -86,44 +88,55 @@ def encode_answers(
 
     Both are tokenized together, with a space between them unless the prompt ends in white space. The answer begins with
     the first token that the prompt alone does not have. A long prompt loses what comes first, but not the
-    beginning-of-text token; a long answer loses its end, and leaves the prompt half of the tokens.
+    BOS token; a long answer loses its end, and leaves the prompt half of the tokens.
 
     Args:
         texts: prompt, answer, and the place of the row for messages.
         max_length: most tokens of an example.
         reserved: tokens that must remain free behind the prompt.
-        beginning: tokens at the beginning of prompts that are never cut.
+        beginning: length of the few-shot prefix, which is never cut.
         templated: texts come from a chat template, which has put in all spaces and special tokens.
         whole_words: no token has parts of two words. So an answer is tokenized once for all prompts that end in the
             same word.
-        one_bos: a prompt that spells out the beginning-of-text token does not get a second one.
+        one_bos: a prompt that spells out the BOS token does not get a second one.
 
     Raises:
         DataError: an answer has no token that could be predicted.
     """
-    known = list(dict.fromkeys(prompt for prompt, _, _ in texts))  # every label word has the same prompt
-    # What the tokens of an answer may depend on: the last word of the prompt, or all of it.
-    ends = {prompt: prompt[len("".join(prompt.rsplit(None, 1)[:-1])) if whole_words else 0 :] for prompt in known}
-    samples = {(ends[prompt], answer): (prompt, answer) for prompt, answer, _ in texts}
-    both = [prompt + answer if templated else join(prompt, answer) for prompt, answer in samples.values()]
-    first, whole = (token_ids(tokenizer, each, special=not templated) for each in (known, both))
+    prompts = list(dict.fromkeys(prompt for prompt, _, _ in texts))  # every label word has the same prompt
+    # What the tokens of an answer may depend on. One prompt stands for all with the same context.
+    contexts = {prompt: _last_word(prompt) if whole_words else prompt for prompt in prompts}
+    representatives = {(contexts[prompt], answer): prompt for prompt, answer, _ in texts}
+    joined = [prompt + answer if templated else join(prompt, answer) for (_, answer), prompt in representatives.items()]
+    prompt_rows = token_ids(tokenizer, prompts, special=not templated)
+    joined_rows = token_ids(tokenizer, joined, special=not templated)
     if not templated and closes_texts(tokenizer):
-        first, whole = ([each[:-1] for each in tokens] for tokens in (first, whole))
+        prompt_rows = [row[:-1] for row in prompt_rows]
+        joined_rows = [row[:-1] for row in joined_rows]
     bos = tokenizer.bos_token_id
-    if one_bos and any(tokens[:2] == [bos, bos] for tokens in first):
-        first, whole = ([without_second_bos(tokenizer, each) for each in tokens] for tokens in (first, whole))
-    alone = dict(zip(known, first, strict=True))
-    changes = {}  # how many of the prompt's last tokens an answer replaces, and by which
-    for (sample, (prompt, _)), tokens in zip(samples.items(), whole, strict=True):
-        start = common_tokens(alone[prompt], tokens)
-        changes[sample] = len(alone[prompt]) - start, tokens[start:]
-    found: list[Example] = []
-    for prompt, text, place in texts:
-        replaced, new = changes[ends[prompt], text]
-        start = len(alone[prompt]) - replaced
-        tokens = alone[prompt][:start] + new
-        found.append(_fitted(tokens, [start], place, bos, max_length, reserved, beginning))
-    return found
+    if one_bos and any(row[:2] == [bos, bos] for row in prompt_rows):
+        prompt_rows = [without_second_bos(tokenizer, row) for row in prompt_rows]
+        joined_rows = [without_second_bos(tokenizer, row) for row in joined_rows]
+    prompt_tokens = dict(zip(prompts, prompt_rows, strict=True))
+
+    # An answer may merge with the prompt's last tokens: how many of them it replaces, and by which.
+    endings = {}
+    for (key, prompt), row in zip(representatives.items(), joined_rows, strict=True):
+        start = common_tokens(prompt_tokens[prompt], row)
+        endings[key] = (len(prompt_tokens[prompt]) - start, row[start:])
+    examples = []
+    for prompt, answer, place in texts:
+        replaced, answer_tokens = endings[contexts[prompt], answer]
+        start = len(prompt_tokens[prompt]) - replaced
+        tokens = prompt_tokens[prompt][:start] + answer_tokens
+        examples.append(_truncate(tokens, [start], place, bos, max_length, reserved, beginning))
+    return examples
+
+
+def _last_word(text: str) -> str:
+    """The last word of a text, with the white space on both sides of it."""
+    parts = text.rsplit(None, 1)
+    return text[len(parts[0]) :] if len(parts) == 2 else text
 
 
 def encode_chats(
@@ -131,7 +144,7 @@ def encode_chats(
 ) -> list[Example]:
     """The examples of rendered chats, each with the place of its row. They are cut as by `encode_answers`.
 
-    `start` has the places where training begins, ends, begins again, and so on. A token is trained if any of its
+    `start` has the positions where the loss starts, ends, starts again, and so on. A token is trained if any of its
     characters is.
 
     Raises:
@@ -142,26 +155,27 @@ def encode_chats(
     chats = [_clipped_chat(rendered, max_length) for rendered, _ in texts]
     for chat, (_, place) in zip(chats, texts, strict=True):
         require_unicode(chat.text, place)
-    found = tokenizer(
+    encoded = tokenizer(
         [chat.text for chat in chats], add_special_tokens=False, return_attention_mask=False, verbose=False
     )
-    examples, bos = [], tokenizer.bos_token_id
+    examples = []
     for number, (chat, (whole, place)) in enumerate(zip(chats, texts, strict=True)):
-        tokens = found["input_ids"][number]
-        offsets = found.encodings[number].offsets if found.encodings else None
-        borders: list[int] = []
+        tokens = encoded["input_ids"][number]
+        offsets = encoded.encodings[number].offsets if encoded.encodings else None
+        boundaries: list[int] = []
         for start, end in chat.spans:
             if offsets is None:  # a tokenizer written in Python does not say where its tokens are
-                parts = token_ids(tokenizer, [chat.text[:start], chat.text[:end]])
-                first, last = common_tokens(parts[0], tokens), len(parts[1])
+                up_to_start, up_to_end = token_ids(tokenizer, [chat.text[:start], chat.text[:end]])
+                first = common_tokens(up_to_start, tokens)
+                last = len(up_to_end)
             else:
                 first = bisect_right(offsets, start, key=itemgetter(1))
                 last = bisect_left(offsets, end, key=itemgetter(0)) if end < len(chat.text) else len(tokens)
-            if borders and first <= borders[-1]:
-                borders[-1] = last
+            if boundaries and first <= boundaries[-1]:
+                boundaries[-1] = last
             else:
-                borders += [first, last]
-        example = _fitted(tokens, borders, place, bos, max_length)
+                boundaries += [first, last]
+        example = _truncate(tokens, boundaries, place, tokenizer.bos_token_id, max_length)
         examples.append(example if chat is whole else {**example, "cut": [1]})
     return examples
 
@@ -185,29 +199,30 @@ def _clipped_chat(chat: Rendered, max_length: int) -> Rendered:
     return Rendered(text, tuple(spans))
 
 
-def _fitted(
+def _truncate(
     tokens: list[int],
-    borders: list[int],
+    boundaries: list[int],
     place: str,
     bos: int | None,
     max_length: int,
     reserved: int = 0,
-    beginning: int = 0,
+    prefix_length: int = 0,
 ) -> Example:
-    """An example of at most `max_length` tokens. The prompt is what comes before the first border."""
-    start = borders[0]
-    answer = tokens[start:][: max_length - min(start, max_length // 2)]
+    """An example of at most `max_length` tokens. The prompt is what comes before the head boundary."""
+    start = boundaries[0]
+    answer_room = max_length - min(start, max_length // 2)
+    answer = tokens[start : start + answer_room]
     room = max_length - max(len(answer), reserved)
     kept = tokens[:start]
     if start > room:
-        first = min(room, max(beginning, int(tokens[0] == bos)))
-        kept = tokens[:first] + tokens[start - room + first : start]
+        head = min(room, max(prefix_length, int(tokens[0] == bos)))
+        kept = tokens[:head] + tokens[start - room + head : start]
     if not answer or len(kept) + len(answer) < 2:
         raise DataError("The answer has no token to learn.", where=place, advice="Remove the row, or complete it.")
-    starts = [len(kept) + border - start for border in borders if border - start < len(answer)]
+    starts = [len(kept) + boundary - start for boundary in boundaries if boundary - start < len(answer)]
     return {"tokens": kept + answer, "start": starts, "cut": [int(len(kept) + len(answer) < len(tokens))]}
 
 
-def trained_mask(length: int, borders: Sequence[int]) -> list[bool]:
+def trained_mask(length: int, boundaries: Sequence[int]) -> list[bool]:
     """Which tokens of an example are trained, from its `start`."""
-    return [bisect_right(borders, place) % 2 == 1 for place in range(length)]
+    return [bisect_right(boundaries, position) % 2 == 1 for position in range(length)]

@@ -2,8 +2,6 @@
 
 The language is Jinja's, as in chat templates, with one brace in place of two. It runs in Jinja's sandbox: it can
 compute text and nothing else. Braces inside a cell have no meaning.
-
-`TEMPLATES` has the prompts of known data sets.
 """
 
 from __future__ import annotations
@@ -64,14 +62,21 @@ def _guarded(cell: Any) -> Any:
 
 
 def _printable(value: Any) -> Any:
-    plain = isinstance(value, str | bool | Decimal | datetime.date | datetime.time | datetime.timedelta | Undefined)
-    return value if plain or _is_numbers(_not_null(value)) else _no_repr(value)
+    """Jinja's `finalize`: refuse a value that would be printed as `None`, or with `repr`."""
+    _not_null(value)
+    is_scalar = isinstance(value, str | bool | Decimal | datetime.date | datetime.time | datetime.timedelta | Undefined)
+    if not is_scalar and not _is_numbers(value):
+        _no_repr(value)
+    return value
 
 
 _ENVIRONMENT = ImmutableSandboxedEnvironment(
-    variable_start_string="{", variable_end_string="}", undefined=_Missing, keep_trailing_newline=True,
+    variable_start_string="{",
+    variable_end_string="}",
+    undefined=_Missing,
+    keep_trailing_newline=True,
     finalize=_not_null,
-)  # fmt: skip
+)
 _ENVIRONMENT.tests["none"] = lambda value: value is None or isinstance(value, Undefined)
 _WITHOUT_REPR = _ENVIRONMENT.overlay(finalize=_printable)
 
@@ -108,10 +113,13 @@ def columns(text: str) -> frozenset[str]:
 def optional_columns(text: str) -> frozenset[str]:
     """The columns that a prompt can do without: those in a condition, before `or`, or with a `default`."""
     tree = _ENVIRONMENT.parse(text)
-    asked: list[Any] = [node.test for kind in (nodes.If, nodes.CondExpr) for node in tree.find_all(kind)]  # type: ignore[attr-defined]
-    asked += [node.left for node in tree.find_all(nodes.Or)]
-    asked += [node.node for node in tree.find_all(nodes.Filter) if node.name in ("default", "d") and node.node]
-    names = {name.name for node in asked for name in (node, *node.find_all(nodes.Name)) if isinstance(name, nodes.Name)}
+    guards: list[Any] = [node.test for node in tree.find_all(nodes.If)]
+    guards += [node.test for node in tree.find_all(nodes.CondExpr)]
+    guards += [node.left for node in tree.find_all(nodes.Or)]
+    guards += [node.node for node in tree.find_all(nodes.Filter) if node.name in ("default", "d") and node.node]
+    names = {
+        name.name for node in guards for name in (node, *node.find_all(nodes.Name)) if isinstance(name, nodes.Name)
+    }
     return columns(text) & names
 
 
@@ -119,7 +127,9 @@ def optional_columns(text: str) -> frozenset[str]:
 def sole_expression(prompt: str) -> str | None:
     """The expression of a prompt that has nothing else, such as `{prompt}`. Its value may be messages."""
     match = re.fullmatch(r"\{([^{}%#]+)\}", prompt.strip())
-    return match[1].strip() if match and not match[1].startswith("-") and not match[1].endswith("-") else None
+    if match is None or match[1].startswith("-") or match[1].endswith("-"):  # Jinja's control of white space
+        return None
+    return match[1].strip()
 
 
 def syntax_error(text: str) -> str | None:
@@ -135,7 +145,7 @@ def label_text(label: Any) -> str:
     """A label as a key of `label_words`: `0`, `true`, `entailment`. In a CSV file, `True` is a text."""
     text = str(label).strip()
     if re.fullmatch(r"-?\d+\.0", text):
-        return text[:-2]  # pandas makes numbers of a column with gaps
+        return text[:-2]  # pandas stores a column of integers with gaps as floats
     return text.lower() if text in ("True", "TRUE", "False", "FALSE") else text
 
 
@@ -165,58 +175,3 @@ def _template(text: str, rules: int = 2) -> Callable[..., str]:
 @cache
 def _expression(text: str) -> Callable[..., Any]:
     return _ENVIRONMENT.compile_expression(text, undefined_to_none=False)
-
-
-_COPA = "{premise.rstrip().removesuffix('.')} { {'cause': 'because', 'effect': 'so'}[question] }"
-_LOWER_FIRST = (
-    "{choice if choice.split(' ')[0] == 'I' else choice.split(' ')[0].lower() ~ choice[choice.split(' ')[0] | length:]}"
-)
-_BOOLQ = "{passage} {question[0] | upper}{question[1:]}{'' if question.endswith('?') else '?'}"
-_RTE = '{premise}\nDoes this mean that "{hypothesis}" is true? Yes or No?\n'
-_CB = 'Suppose {premise} Can we infer that "{hypothesis}"? Yes, No, or Maybe?\n'
-_WSC = '{text}\nIn the previous sentence, does the pronoun "{span2_text.lower()}" refer to {span1_text}? Yes or No?\n'
-_WIC = 'Does the word "{word}" have the same meaning in these two sentences? Yes, No?\n{sentence1}\n{sentence2}\n'
-_MULTIRC = '{paragraph}\nQuestion: {question}\nI found this answer "{answer}". Is that correct? Yes or No?\n'
-_TREC = "{text.strip()}\nThis question asks for:"
-
-
-def _words(prompt: str, *words: str) -> dict[str, Any]:
-    """A classification whose labels 0, 1, ... have these words."""
-    return {"kind": "classification", "prompt": prompt, "label_words": {str(i): word for i, word in enumerate(words)}}
-
-
-TEMPLATES: dict[str, dict[str, Any]] = {
-    "sst2": _words("{sentence.strip()} It was", "terrible", "great"),
-    "trec": _words(_TREC, "Description", "Entity", "Expression", "Human", "Location", "Number"),
-    "rte": _words(_RTE, "Yes", "No"),
-    "cb": _words(_CB, "Yes", "No", "Maybe"),
-    "boolq": _words(_BOOLQ, "No", "Yes"),
-    "wsc": _words(_WSC, "No", "Yes"),
-    "wic": _words(_WIC, "No", "Yes"),
-    "multirc": _words(_MULTIRC, "No", "Yes"),
-    "copa": {
-        "kind": "multiple_choice",
-        "prompt": _COPA,
-        "choices": ["choice1", "choice2"],
-        "choice_text": _LOWER_FIRST,
-        "answer": "label",
-    },
-    "record": {
-        "kind": "multiple_choice",
-        "prompt": "{passage.replace('@highlight\n', '- ')}\n-",
-        "choices": "entities",
-        "choice_text": "{query.replace('@placeholder', choice)}",
-        "answer": "answers",
-    },
-    "squad": {
-        "kind": "generation",
-        "prompt": "Title: {title}\nContext: {context}\nQuestion: {question.strip()}\nAnswer:",
-        "answer": "answers.text",
-    },
-    "drop": {
-        "kind": "generation",
-        "prompt": "Passage: {passage}\nQuestion: {question.strip()}\nAnswer:",
-        "answer": "answers_spans.spans",
-    },
-}
-"""The keys of a task by the name of a data set."""

@@ -1,4 +1,4 @@
-"""How each kind of task turns rows into examples. No module here imports torch, so `zoray preview` starts soon."""
+"""How each kind of task turns rows into examples. No module here imports torch, so `zoray preview` starts quickly."""
 
 from __future__ import annotations
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from zoray.data.messages import Chat, is_chat, parsed_chat, plain_texts
@@ -31,7 +32,7 @@ class Encoder:
         task: the section `task` of the configuration.
         rules: `data_rules`.
         seq2seq: the model is an encoder-decoder. An example's tokens are then its source, and from `start` its target.
-        beginning: number of tokens at the beginning of all prompts, which are kept where a long prompt is cut.
+        beginning: length of the few-shot prefix that all prompts share, in tokens. Truncation keeps it.
     """
 
     beginning = 0
@@ -54,9 +55,13 @@ class Encoder:
         Raises:
             DataError: they cannot be read, or no training row has a column that the prompt asks for.
         """
-        needed, optional = self.task.columns, sorted(self.task.optional_columns)
-        if self.rules == 1:  # the order of the cells is part of a reward's examples
-            needed, optional = dict(sorted((dict.fromkeys(optional, "value") | needed).items())), []
+        needed = self.task.columns
+        optional = sorted(self.task.optional_columns)
+        if self.rules == 1:
+            # All columns are required, and sorted: the order of the cells is part of a reward's examples.
+            all_columns = dict.fromkeys(optional, "value") | needed
+            needed = dict(sorted(all_columns.items()))
+            optional = []
         unseen = set(optional) - {"input"}  # Alpaca's files leave it out where they have no use for it
         for cells, place in read_rows(files, needed, self.reads_all_columns, rules=self.rules, warn=warn):
             for wanted in optional:
@@ -74,7 +79,7 @@ class Encoder:
         raise NotImplementedError
 
     def finish(self, examples: Iterable[Example]) -> Iterable[Example]:
-        """What needs the examples of all rows in their order."""
+        """A last pass over the examples of all rows in their order, such as packing."""
         return examples
 
     @cached_property
@@ -90,9 +95,13 @@ class Encoder:
     def text(self, prompt: str, cells: Cells, place: str) -> str:
         """A prompt's text for a row."""
         text = render(prompt, cells, place, self.rules)
-        if self.rules > 1 and (name := next((name for name in columns(prompt) if _has_chat(text, cells, name)), None)):
-            what = f"The column {name!r} has a list of messages, and this prompt needs a text."
-            raise DataError(what, where=place, advice="See docs/chats.md for the tasks that take messages.")
+        if self.rules == 1:
+            return text
+        for name in columns(prompt):
+            cell = cells.get(name)
+            if isinstance(cell, str) and is_chat(cell) and cell in text:
+                what = f"The column {name!r} has a list of messages, and this prompt needs a text."
+                raise DataError(what, where=place, advice="See docs/chats.md for the tasks that take messages.")
         return text
 
     def prompt(self, cells: Cells, place: str) -> Any:
@@ -110,7 +119,7 @@ class Encoder:
         return {name: cell for name, cell in cells.items() if name.lower() not in named}
 
     def without_template(self, chat: Chat, required: bool) -> Pair | None:
-        """Prompt and completion of a chat that goes through no template.
+        """Prompt and completion of a chat as plain texts; None if the chat goes through the template.
 
         Args:
             chat: of a row.
@@ -132,36 +141,45 @@ class Encoder:
         """The examples of prompts with their answers; see `encode_answers`."""
         if not pairs:
             return []
-        length, short = self.task.max_length, pairs
+        length = self.task.max_length
+        clipped_pairs = pairs
         if self.rules > 1:
-            short = [(clipped_prompt(prompt, length), clipped(text, length), place) for prompt, text, place in pairs]
+            clipped_pairs = [
+                (clipped_prompt(prompt, length), clipped(answer, length), place) for prompt, answer, place in pairs
+            ]
         if self.seq2seq:
-            examples = encode_pairs(self.tokenizer, short, length)
+            examples = encode_pairs(self.tokenizer, clipped_pairs, length)
         else:
-            options = {"whole_words": whole_words, "one_bos": self.rules > 1}
-            examples = encode_answers(self.tokenizer, short, length, reserved, self.beginning, **options)
+            examples = encode_answers(
+                self.tokenizer,
+                clipped_pairs,
+                length,
+                reserved,
+                self.beginning,
+                whole_words=whole_words,
+                one_bos=self.rules > 1,
+            )
         return [
             example if kept == pair else {**example, "cut": [1]}
-            for example, kept, pair in zip(examples, short, pairs, strict=True)
+            for example, kept, pair in zip(examples, clipped_pairs, pairs, strict=True)
         ]
 
     def encode_mixed(
         self, items: Sequence[Pair | Chat], reserved: int = 0, whole_words: bool = False
     ) -> list[list[Example]]:
         """The examples of each pair or chat. A chat may have several (`ChatTemplate.render`)."""
-        rendered = [self.template.render(item) if isinstance(item, Chat) else [] for item in items]
-        texts = [
-            (text, item.place)
-            for item, own in zip(items, rendered, strict=True)
-            if isinstance(item, Chat)
-            for text in own
-        ]
-        chats = iter(encode_chats(self.tokenizer, texts, self.task.max_length))
-        pairs = iter(self.encode_pairs([item for item in items if not isinstance(item, Chat)], reserved, whole_words))
-        return [[next(chats) for _ in own] or [next(pairs)] for own in rendered]
-
-
-def _has_chat(text: str, cells: Cells, name: str) -> bool:
-    """Whether a text contains a cell that is a list of messages written as a text."""
-    cell = cells.get(name)
-    return isinstance(cell, str) and is_chat(cell) and cell in text
+        chat_texts = []
+        pairs = []
+        text_counts = []  # 0 for a pair
+        for item in items:
+            if isinstance(item, Chat):
+                rendered = self.template.render(item)
+                chat_texts += [(text, item.place) for text in rendered]
+                text_counts.append(len(rendered))
+            else:
+                pairs.append(item)
+                text_counts.append(0)
+        # Each kind is tokenized in one call, and the examples are put back in the order of the items.
+        of_chats = iter(encode_chats(self.tokenizer, chat_texts, self.task.max_length))
+        of_pairs = iter(self.encode_pairs(pairs, reserved, whole_words))
+        return [list(islice(of_chats, count)) if count else [next(of_pairs)] for count in text_counts]

@@ -1,7 +1,8 @@
-"""`kind: multiple_choice`, and `kind: classification` with a prompt: a prompt with each of its answers."""
+"""`kind: multiple_choice`, and `kind: classification` with a prompt: a prompt with each of its choices."""
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterator, Sequence
 from functools import cached_property
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 _ROWS = 2000
-"""Rows from which examples for the prompt are taken."""
+"""Rows among which few-shot examples are chosen. More are read only while a label has too few."""
 
 _TWO_WORDS = re.compile(r"[^\sĠ▁Ċčĉ][ Ġ▁]+[^\sĠ▁Ċčĉ]")
 """Finds tokens such as `of▁the`. In vocabularies, Ġ and ▁ are spaces, and Ċ, č and ĉ are other white space."""
@@ -38,9 +39,9 @@ class ChoicesEncoder(Encoder):
         self._has_words = isinstance(config.task, LabelWordsTask)
         if self._has_words:
             prompt = prompt_with_examples(config, tokenizer)
-            examples = prompt.removesuffix(self.task.prompt)
+            few_shot_prefix = prompt.removesuffix(self.task.prompt)
             # The last token may be another one where text follows.
-            self.beginning = max(0, len(tokenizer(examples)["input_ids"]) - 1)
+            self.beginning = max(0, len(tokenizer(few_shot_prefix)["input_ids"]) - 1)
             self.task = self.task.model_copy(update={"prompt": prompt})
 
     @property
@@ -49,25 +50,26 @@ class ChoicesEncoder(Encoder):
         return (self.rules > 1 and not self._has_words) or super().reads_all_columns
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
-        """See the class."""
+        """An example for each row."""
         # A long prompt is cut to the same length for all label words, even if some have more tokens than others.
         # After a line break, a word has no space before it and may be other tokens.
         words = self.task.label_words.values() if self._has_words else ()
-        longest = [f"{before}{word}" for word in words for before in " \n"]
-        reserved = max(map(len, token_ids(self.tokenizer, longest)), default=0)
+        spellings = [f"{before}{word}" for word in words for before in " \n"]
+        reserved = max(map(len, token_ids(self.tokenizer, spellings)), default=0)
         for chunk in chunks(rows):
-            found = [self._items(*row) for row in chunk]
-            encoded = iter(self.encode_mixed([item for items, _ in found for item in items], reserved, self._by_words))
-            for (items, right), (_, place) in zip(found, chunk, strict=True):
-                yield self._joined([_one_answer(next(encoded), place) for _ in items], right)
+            parsed = [self._items(cells, place) for cells, place in chunk]
+            all_items = [item for items, _ in parsed for item in items]
+            encoded = iter(self.encode_mixed(all_items, reserved, self._tokens_stay_in_words))
+            for (items, right), (_, place) in zip(parsed, chunk, strict=True):
+                yield self._concatenate([_single_turn(next(encoded), place) for _ in items], right)
 
     @cached_property
-    def _by_words(self) -> bool:
+    def _tokens_stay_in_words(self) -> bool:
         """Whether no token has parts of two words."""
         return not any(map(_TWO_WORDS.search, self.tokenizer.get_vocab()))
 
     def _items(self, cells: Cells, place: str) -> tuple[Sequence[Pair | Chat], set[int]]:
-        """The prompt with each answer, and the numbers of the right ones."""
+        """The prompt with each choice, and the indices of the right ones."""
         task = self.task
         if self._has_words:
             right = {number_of_label(task, cells, place, self.rules)}
@@ -75,14 +77,14 @@ class ChoicesEncoder(Encoder):
             return [(prompt, word, place) for word in task.label_words.values()], right
         choices, right = _choices(task, cells, place)
         choices = [self._continuation(choice, cells, place) for choice in choices]
-        asked = None if task.prompt is None else self.prompt(cells, place)
-        messages = not all(isinstance(part, str) for part in (asked or "", *choices))
-        if asked is None and not messages:
-            asked, choices = _split_off_prompt(choices)
-        if not (messages or task.chat):
-            return [(asked or "", choice, place) for choice in choices], right
-        chats = alternatives(asked or None, choices, self.other_cells(cells), place)
-        return [self.without_template(chat, required=messages) or chat for chat in chats], right
+        question = None if task.prompt is None else self.prompt(cells, place)
+        has_messages = not all(isinstance(part, str) for part in (question or "", *choices))
+        if question is None and not has_messages:
+            question, choices = _split_off_prompt(choices)
+        if not (has_messages or task.chat):
+            return [(question or "", choice, place) for choice in choices], right
+        chats = alternatives(question or None, choices, self.other_cells(cells), place)
+        return [self.without_template(chat, required=has_messages) or chat for chat in chats], right
 
     def _continuation(self, choice: Any, cells: Cells, place: str) -> Any:
         """What continues the prompt for a choice: a text, or messages."""
@@ -90,104 +92,117 @@ class ChoicesEncoder(Encoder):
             return parsed_chat(choice, place)
         return self.text(self.task.choice_text, {**cells, "choice": choice}, place)
 
-    def _joined(self, choices: list[Example], right: set[int]) -> Example:
-        starts = [each["start"][0] for each in choices]
-        tokens = [each["tokens"] for each in choices]
+    def _concatenate(self, choices: list[Example], right: set[int]) -> Example:
+        """The example of a row, from those of its choices."""
+        starts = [choice["start"][0] for choice in choices]
+        rows = [choice["tokens"] for choice in choices]
         comparable = self._has_words and not self.seq2seq and len(set(starts)) == 1
-        first = _where_they_differ(tokens, starts[0]) if comparable else 0
+        position = _first_difference(rows, starts[0]) if comparable else 0
         words: list[int] = []
-        if first > 0 and len({each[first] for each in tokens}) == len(choices):
-            words, starts = [each[first] for each in tokens], [first] * len(choices)
-            # The right word's row serves for all.
-            tokens = [each[: first + 1] if i in right else [] for i, each in enumerate(tokens)]
+        if position > 0 and len({row[position] for row in rows}) == len(choices):
+            # One token tells all label words apart, so the right word's row serves for all.
+            words = [row[position] for row in rows]
+            starts = [position] * len(choices)
+            rows = [row[: position + 1] if i in right else [] for i, row in enumerate(rows)]
         return {
-            "tokens": [token for each in tokens for token in each],
-            "length": [len(each) for each in tokens],
+            "tokens": [token for row in rows for token in row],
+            "length": [len(row) for row in rows],
             "start": starts,
             "correct": [int(i in right) for i in range(len(choices))],
             "words": words,
-            "cut": [max(each["cut"][0] for each in choices)],
+            "cut": [max(choice["cut"][0] for choice in choices)],
         }
 
 
-def _one_answer(examples: list[Example], place: str) -> Example:
+def _single_turn(examples: list[Example], place: str) -> Example:
     """The example of a choice, up to the end of what is trained."""
-    example, borders = examples[0], examples[0]["start"]
-    if len(examples) > 1 or len(borders) > 2:
+    example = examples[0]
+    boundaries = example["start"]
+    if len(examples) > 1 or len(boundaries) > 2:
         what = "A choice has several turns of the assistant, and choices are compared by one."
         raise DataError(what, where=place, advice="Let the choices differ only in their last message.")
-    return example if len(borders) == 1 else {**example, "tokens": example["tokens"][: borders[1]]}
+    return example if len(boundaries) == 1 else {**example, "tokens": example["tokens"][: boundaries[1]]}
 
 
 def _split_off_prompt(texts: list[str]) -> tuple[str, list[str]]:
     """The whole words that all texts begin with, and the rest of each."""
     shared = commonprefix([text[:-1] for text in texts])  # noqa: RUF071 (no paths)
-    size = max(0, *map(shared.rfind, " \n"))
+    size = max(0, shared.rfind(" "), shared.rfind("\n"))
     return shared[:size], [text[size:] for text in texts]
 
 
 def prompt_with_examples(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> str:
-    """The task's prompt, after `task.examples` rather short rows with their answers.
+    """The task's prompt, after `task.examples` few-shot examples.
 
-    There are as many for each label, and at least one. They take at most half of `max_length`.
+    Every label gets equally many, rounded up. They take at most half of `max_length`.
     """
     task: Any = config.task
     count = task.examples if task.examples is not None else config.trainable_rule.few_shot_examples
-    chosen = ""
-    texts: dict[str, list[str]] = {label: [] for label in task.label_words}
-    of_each = -(-count // len(texts))
-    reader, rules = Encoder(config, tokenizer), config.data_rules
-    rows = reader.read(find_files(task.train, rules=rules), lambda warning: None) if count else iter(())
-    for number, (cells, place) in enumerate(rows):
-        if number >= _ROWS and all(len(of_label) >= of_each for of_label in texts.values()):
-            break
-        label = find_label(cells[task.label_column], tuple(task.label_words), rules)
-        if label is not None and (number < _ROWS or len(texts[label]) < of_each):
-            texts[label].append(join(reader.text(task.prompt, cells, place), task.label_words[label]) + "\n\n")
-    # A brace would be read as part of the template.
-    usable = [
-        sorted({text for text in of_label if "{" not in text}, key=lambda text: (len(text), text))
-        for of_label in texts.values()
-    ]
-    for number in range(of_each):
+    per_label = math.ceil(count / len(task.label_words))
+    pools = _few_shot_pools(config, tokenizer, per_label) if count else []
+
+    def fits(text: str) -> bool:
+        (tokens,) = token_ids(tokenizer, [clipped(text, task.max_length)])
+        return len(tokens) <= config.task.max_length // 2
+
+    prefix = ""
+    for shot in range(per_label):
         # Of each label a rather short row, or the shortest if those do not fit.
-        for part in (1 / 3, 0):
-            new = "".join(each[(int(len(each) * part) + number) % len(each)] for each in usable if len(each) > number)
-            if len(token_ids(tokenizer, [clipped(chosen + new, task.max_length)])[0]) <= task.max_length // 2:
-                chosen += new
+        for quantile in (1 / 3, 0):
+            texts = [pool[(int(len(pool) * quantile) + shot) % len(pool)] for pool in pools if len(pool) > shot]
+            if fits(prefix + "".join(texts)):
+                prefix += "".join(texts)
                 break
         else:
             break
-    return f"{chosen}{task.prompt}"
+    return f"{prefix}{task.prompt}"
 
 
-def _where_they_differ(answers: Sequence[Sequence[int]], start: int) -> int:
-    """The place of the first token, from `start` on, that is not the same in all; 0 if one ends before."""
-    for place, tokens in enumerate(zip(*answers, strict=False)):
-        if place >= start and len(set(tokens)) > 1:
-            return place
+def _few_shot_pools(config: RunConfig, tokenizer: PreTrainedTokenizerBase, per_label: int) -> list[list[str]]:
+    """For each label, training rows as prompt and label word, the shortest first."""
+    task: Any = config.task
+    reader = Encoder(config, tokenizer)
+    rows = reader.read(find_files(task.train, rules=reader.rules), warn=lambda warning: None)
+    pools: dict[str, list[str]] = {label: [] for label in task.label_words}
+    for number, (cells, place) in enumerate(rows):
+        if number >= _ROWS and all(len(pool) >= per_label for pool in pools.values()):
+            break
+        label = find_label(cells[task.label_column], tuple(task.label_words), reader.rules)
+        if label is not None and (number < _ROWS or len(pools[label]) < per_label):
+            pools[label].append(join(reader.text(task.prompt, cells, place), task.label_words[label]) + "\n\n")
+    # A brace would be read as part of the template.
+    usable = [{text for text in pool if "{" not in text} for pool in pools.values()]
+    return [sorted(pool, key=lambda text: (len(text), text)) for pool in usable]
+
+
+def _first_difference(rows: Sequence[Sequence[int]], start: int) -> int:
+    """The first position from `start` on where the rows have different tokens; 0 if one ends before."""
+    for position, tokens in enumerate(zip(*rows, strict=False)):
+        if position >= start and len(set(tokens)) > 1:
+            return position
     return 0
 
 
 def _choices(task: Any, cells: Cells, place: str) -> tuple[list[Any], set[int]]:
     """The choices of a row, each a text or messages, and the numbers of the right ones."""
-    named: str | list[str] = task.choices
-    choices: Any = (
-        evaluate(named, cells, place) if isinstance(named, str) else [evaluate(each, cells, place) for each in named]
-    )
+    expressions: str | list[str] = task.choices
+    if isinstance(expressions, str):
+        choices = evaluate(expressions, cells, place)
+    else:
+        choices = [evaluate(expression, cells, place) for expression in expressions]
     if not isinstance(choices, list) or len(choices) < 2 or not all(map(_is_choice, choices)):
         raise DataError(f"task.choices gives {choices!r:.200}, not several texts.", where=place, advice="Correct it.")
     answer = evaluate(task.answer, cells, place)
-    right = _right(choices, answer)
+    right = _right_choices(choices, answer)
     if not right:
         what = f"task.answer is none of the {len(choices)} choices."
         raise DataError(what, where=place, advice="Correct the data or task.answer.")
-    if not isinstance(named, str) and isinstance(answer, str) and answer.isdecimal():
+    if not isinstance(expressions, str) and isinstance(answer, str) and answer.isdecimal():
         # A CSV file has no numbers, only texts.
         number = int(answer)
         if number < len(choices) and right != {number}:
             what = f"The answer {answer!r} is the text of one choice and the number of another."
-            by_text = f"[{', '.join(named)}].index({task.answer})"
+            by_text = f"[{', '.join(expressions)}].index({task.answer})"
             advice = f"Write `answer: {task.answer} | int` for the number, or `answer: {by_text}` for the text."
             raise DataError(what, where=place, advice=advice)
     return choices, right
@@ -197,10 +212,11 @@ def _is_choice(value: Any) -> bool:
     return isinstance(value, str) or is_chat(value)
 
 
-def _right(choices: list[Any], answer: Any) -> set[int]:
+def _right_choices(choices: list[Any], answer: Any) -> set[int]:
     """Numbers of the choices that an answer names by text or by number, or that one of several answers names."""
     if isinstance(answer, list) and not is_chat(answer):
-        return set[int]().union(*(_right(choices, each) for each in answer))
+        return {index for element in answer for index in _right_choices(choices, element)}
     if answer in choices:
         return {i for i, choice in enumerate(choices) if choice == answer}
-    return {int(answer)} & set(range(len(choices))) if str(answer).isdecimal() else set()
+    is_index = str(answer).isdecimal() and int(answer) < len(choices)
+    return {int(answer)} if is_index else set()

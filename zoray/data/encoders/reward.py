@@ -1,4 +1,4 @@
-"""`kind: reward`: prompts, and what the reward function is told of each."""
+"""`kind: reward`: prompts, and the columns that the reward function gets."""
 
 from __future__ import annotations
 
@@ -34,8 +34,9 @@ class RewardEncoder(Encoder):
             texts = [clipped(text, self.task.max_length) if self.rules > 1 else text for _, text in prompts]
             tokens = token_ids(self.tokenizer, texts, special=not templated)
             if self.rules > 1 and not templated:
-                closing = closes_texts(self.tokenizer)
-                tokens = [without_second_bos(self.tokenizer, ids[: len(ids) - closing]) for ids in tokens]
+                if closes_texts(self.tokenizer):
+                    tokens = [ids[:-1] for ids in tokens]
+                tokens = [without_second_bos(self.tokenizer, ids) for ids in tokens]
             for (prompt, whole), text, ids, (cells, place) in zip(prompts, texts, tokens, chunk, strict=True):
                 if not 2 <= len(ids) <= room or text != whole:
                     count = len(ids) if text == whole else f"more than {len(ids)}"
@@ -49,7 +50,8 @@ class RewardEncoder(Encoder):
         prompt = self.prompt(cells, place)
         templated = self.task.chat and self.has_template
         if self.rules == 1:
-            return prompt, in_template(self.tokenizer, [{"role": "user", "content": prompt}]) if templated else prompt
+            text = in_template(self.tokenizer, [{"role": "user", "content": prompt}]) if templated else prompt
+            return prompt, text
         others = self.other_cells(cells)
         if not isinstance(prompt, str):
             if not self.task.chat:
@@ -65,4 +67,5 @@ class RewardEncoder(Encoder):
         others = {name: cell for name, cell in others.items() if name.lower() in ("system", "system_prompt")}
         chat = prompt_chat([{"role": "user", "content": prompt}], others, place)
         pair = self.without_template(chat, required=False)
-        return prompt, self.template.prompt(chat) if pair is None else pair[0]
+        text = self.template.prompt(chat) if pair is None else pair[0]
+        return prompt, text

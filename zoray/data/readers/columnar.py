@@ -1,4 +1,4 @@
-"""Parquet and Arrow files, with what the library `datasets` notes in them."""
+"""Parquet and Arrow files, with the metadata of the library `datasets`."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from zoray.data.readers.columns import Cells, Warn, find_column
 from zoray.data.readers.limits import MAX_ROW, check_expansion, row_too_long
 from zoray.data.readers.streams import suffix
 
-_BATCH = 1024
-_BUFFER = 1 << 20
+_BATCH_ROWS = 1024
+_BUFFER_BYTES = 1 << 20
 
 
 def read_parquet(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]:
     """The rows of a Parquet file."""
     with stores.open_file(path) as stream:
-        file = pa.parquet.ParquetFile(stream, buffer_size=_BUFFER, pre_buffer=False)
-        wanted = _present(file.schema_arrow.names, columns)
+        file = pa.parquet.ParquetFile(stream, buffer_size=_BUFFER_BYTES, pre_buffer=False)
+        wanted = _columns_to_read(file.schema_arrow.names, columns)
         before = 0
         for number in range(file.num_row_groups):
             group = file.metadata.row_group(number)
@@ -31,10 +31,10 @@ def read_parquet(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cell
             chunks = [chunk for chunk in chunks if chunk.path_in_schema.partition(".")[0] in wanted]
             size = sum(chunk.total_uncompressed_size for chunk in chunks)
             check_expansion(sum(chunk.total_compressed_size for chunk in chunks), size, path)
-            # A long text that many rows repeat is stored once: the size of the first row tells.
+            # Dictionary encoding stores a repeated text once, so the decoded first row counts too.
             first = next(file.iter_batches(1, row_groups=[number], columns=wanted), None)
             row_size = max(1, size // max(1, group.num_rows), 0 if first is None else first.nbytes)
-            rows = max(1, min(_BATCH, MAX_ROW // row_size))
+            rows = max(1, min(_BATCH_ROWS, MAX_ROW // row_size))
             for batch in file.iter_batches(rows, row_groups=[number], columns=wanted):
                 yield from _rows(batch, path, before)
                 before += len(batch)
@@ -44,19 +44,10 @@ def read_arrow(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]
     """The rows of an Arrow file, in the stream format or the file format (Feather)."""
     before = 0
     with _open_arrow(path) as (schema, batches):
-        wanted = _present(schema.names, columns)
+        wanted = _columns_to_read(schema.names, columns)
         for batch in batches:
             yield from _rows(batch.select(wanted), path, before)
             before += len(batch)
-
-
-def count_rows(path: str) -> int:
-    """The number of rows, without reading their cells."""
-    if suffix(path) == ".parquet":
-        with stores.open_file(path) as stream:
-            return int(pa.parquet.ParquetFile(stream).metadata.num_rows)
-    with _open_arrow(path) as (_, batches):
-        return sum(map(len, batches))
 
 
 def class_names(path: str, column: str) -> list[str] | None:
@@ -88,15 +79,17 @@ def _open_arrow(path: str) -> Iterator[tuple[Any, Iterator[Any]]]:
             yield reader.schema, iter(reader)
 
 
-def _present(names: list[str], columns: Sequence[str]) -> list[str]:
+def _columns_to_read(names: list[str], columns: Sequence[str]) -> list[str]:
     """The columns to read. All if one is missing, so that the message can name those there are."""
-    found = [find_column(names, column) for column in columns]
-    return [name for name in names if name in found] if found and None not in found else names
+    matches = [find_column(names, column) for column in columns]
+    if not matches or None in matches:
+        return names
+    return [name for name in names if name in matches]
 
 
 def _rows(batch: Any, path: str, before: int) -> Iterator[Cells]:
     """The rows of a batch, converted a few megabytes at a time; `before` rows of the file precede it."""
-    if len(batch) > _BATCH or (len(batch) > 1 and batch.nbytes > MAX_ROW):
+    if len(batch) > _BATCH_ROWS or (len(batch) > 1 and batch.nbytes > MAX_ROW):
         half = len(batch) // 2
         yield from _rows(batch.slice(0, half), path, before)
         yield from _rows(batch.slice(half), path, before + half)

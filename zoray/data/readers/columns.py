@@ -22,7 +22,18 @@ HEADER_ROWS = 20
 
 REMOVE_FENCES = "Remove the lines with ``` around the data."
 
-_USUAL = ("text", "label", "sentence", "prompt", "completion", "instruction", "output", "question", "answer", "chosen")
+_COMMON_COLUMNS = (
+    "text",
+    "label",
+    "sentence",
+    "prompt",
+    "completion",
+    "instruction",
+    "output",
+    "question",
+    "answer",
+    "chosen",
+)
 """Names by which a header is recognized where no columns are asked for."""
 
 
@@ -37,11 +48,11 @@ def find_column(names: Collection[str], wanted: str) -> str | None:
 @lru_cache(maxsize=256)
 def _find_alike(names: tuple[str, ...], wanted: str) -> str | None:
     same_case = next((name for name in names if re.sub(r"\W", "_", name) == wanted), None)
-    alike = [name for name in names if _plain(name) == _plain(wanted)]
+    alike = [name for name in names if _normalize(name) == _normalize(wanted)]
     return same_case or (alike[0] if len(alike) == 1 else None)
 
 
-def _plain(name: str) -> str:
+def _normalize(name: str) -> str:
     return re.sub(r"\W", "_", unicodedata.normalize("NFC", clean_name(name))).casefold()
 
 
@@ -52,10 +63,12 @@ def clean_name(name: str) -> str:
 
 def is_header(row: Sequence[str], columns: Sequence[str]) -> bool:
     """Whether a row names all the columns; without columns, whether it has a usual name."""
-    names = {_plain(cell) for cell in row if len(cell) < 1000}
+    names = {_normalize(cell) for cell in row if len(cell) < 1000}
     if not columns and row[0].startswith("# "):
         return False
-    return all(_plain(column) in names for column in columns) if columns else not names.isdisjoint(_USUAL)
+    if columns:
+        return all(_normalize(column) in names for column in columns)
+    return not names.isdisjoint(_COMMON_COLUMNS)
 
 
 def find_header(rows: Sequence[Sequence[str]], columns: Sequence[str]) -> int | None:
@@ -95,26 +108,26 @@ def table_rows(
     if repeated := [name for name in columns or names if name and names.count(name) > 1]:
         what = f"Several columns are named {repeated[0]!r}."
         raise DataError(what, where=place(), advice="Rename all but one.")
-    plain = [_plain(name) for name in names if name]
+    normalized = [_normalize(name) for name in names if name]
     # Rows are compared with the header only if one cell looks like a name: most rows do not.
-    probe = next((index for index, name in enumerate(names) if name), 0)
+    first_named = next((index for index, name in enumerate(names) if name), 0)
     lowered = {mark + name.lower() for name in names for mark in ("", "\ufeff")}
     lowered |= {f'\ufeff"{name.lower()}"' for name in names}
     warned = False
     for row in rows:
-        first = row[probe].strip() if len(row) > probe else ""
+        first = row[first_named].strip() if len(row) > first_named else ""
         if not first and not any(map(str.strip, row)):
             continue
         if row == ["```"]:
             raise DataError("The table is in a code block of Markdown.", where=place(), advice=REMOVE_FENCES)
         if len(first) < 200 and first.lower() in lowered:
-            cells = [_plain(clean_name(cell).strip('"')) for cell in row if cell.strip()]
-            if cells == plain:
+            cells = [_normalize(clean_name(cell).strip('"')) for cell in row if cell.strip()]
+            if cells == normalized:
                 if not warned:
                     warn(f"{place()}: the header is repeated, as where files were joined. Such rows were skipped.")
                 warned = True
                 continue
-            if sorted(cells) == sorted(plain):
+            if sorted(cells) == sorted(normalized):
                 what = "This row is a second header, with the columns in another order."
                 raise DataError(what, where=place(), advice="Put the joined files into one folder, each by itself.")
         if len(row) > len(names):

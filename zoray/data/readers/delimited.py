@@ -6,7 +6,8 @@ import csv
 import io
 import re
 from collections.abc import Iterator, Sequence
-from itertools import chain, islice
+from itertools import islice
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from zoray.data.readers.columns import HEADER_ROWS, Cells, Warn, find_header, table_rows, warn_of_title
@@ -19,7 +20,7 @@ _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?[,;\t]*\r?\n?', re.IGNORECASE)
 """Excel's way to name the delimiter."""
 
 _QUOTED = re.compile(r'"(?:[^"]|"")*+"')
-_QUOTING = 'Put a cell that has quotation marks in quotation marks, and double its own: """Jaws"" is fine".'
+_QUOTING_ADVICE = 'Put a cell that has quotation marks in quotation marks, and double its own: """Jaws"" is fine".'
 
 
 class _Layout(NamedTuple):
@@ -52,7 +53,7 @@ def read_delimited(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Ce
             unclosed = "end of data" in str(error)
             what = "is never closed" if unclosed else "is closed before the end of the cell"
             raise DataError(
-                f"A quotation mark at the start of a cell {what}.", where=lines.place(), advice=_QUOTING
+                f"A quotation mark at the start of a cell {what}.", where=lines.place(), advice=_QUOTING_ADVICE
             ) from error
 
 
@@ -62,7 +63,7 @@ class _Lines:
     Attributes:
         count: lines that were read.
         done: lines that belong to earlier rows.
-        length: characters of the present row.
+        length: characters of the current row.
     """
 
     def __init__(self, text: io.TextIOWrapper, path: str) -> None:
@@ -77,7 +78,7 @@ class _Lines:
             if self.length > MAX_ROW:
                 error = row_too_long(self.place())
                 if self.count > self.done + 1:
-                    error.advice = f"A quotation mark may not be closed. {_QUOTING}"
+                    error.advice = f"A quotation mark may not be closed. {_QUOTING_ADVICE}"
                 raise error
             yield line
 
@@ -94,10 +95,11 @@ def _records(reader: Iterator[list[str]], lines: _Lines, layout: _Layout, warn: 
     for row in reader:
         if lines.count > lines.done + 1 and len(row) > 1 and not warned:
             parts = filter(str.strip, layout.delimiter.join(row).splitlines())
-            if warned := all(len(separator.findall(part)) >= len(row) - 1 for part in parts):
+            if all(len(separator.findall(part)) >= len(row) - 1 for part in parts):
+                warned = True
                 warn(
                     f"{lines.place()} look like rows, but were read as one, because a cell runs from one quotation "
-                    f"mark to the next. {_QUOTING}"
+                    f"mark to the next. {_QUOTING_ADVICE}"
                 )
         yield row
         lines.done = lines.count
@@ -110,28 +112,33 @@ def _find_layout(path: str, columns: Sequence[str], warn: Warn) -> _Layout:
         lines = enumerate(iter(lambda: text.readline(1 << 20), ""))
         top = list(islice(((number, line) for number, line in lines if line.strip()), HEADER_ROWS))
     delimiters = _DELIMITERS
-    if top and (named := _SEPARATOR_LINE.fullmatch(top[0][1])):
-        delimiters = named[1]
+    declaration = _SEPARATOR_LINE.fullmatch(top[0][1]) if top else None
+    if declaration:
+        delimiters = declaration[1]
         del top[0]
     top = [(number, line) for number, line in top if line.strip().strip(delimiters)]
     if not top:
         return _Layout(",", 0, False)
-    found = []
+    # A header of one column has no delimiter to go by.
+    default = "\t" if suffix(path) != ".csv" and len(delimiters) > 1 else delimiters[0]
+    candidates = []
     for delimiter in delimiters:
         rows = [next(csv.reader([line], delimiter=delimiter, skipinitialspace=True)) for _, line in top]
-        if (index := find_header(rows, columns)) is not None:
-            found.append((index, len(rows[index]), delimiter))
-    # A header of one column has no delimiter to go by.
-    usual = "\t" if suffix(path) != ".csv" and len(delimiters) > 1 else delimiters[0]
-    if found:
-        index, _, delimiter = min(found, key=lambda match: (match[0], -match[1], match[2] != usual))
+        index = find_header(rows, columns)
+        if index is not None:
+            # The earliest header wins, then the widest, then that with the default delimiter.
+            rank = (index, -len(rows[index]), delimiter != default)
+            candidates.append((rank, index, delimiter))
+    _, first_line = top[0]
+    index = 0
+    if candidates:
+        _, index, delimiter = min(candidates, key=itemgetter(0))
+    elif default == "\t" and default in first_line:
+        delimiter = default
     else:
-        index = 0
-        delimiter = (
-            usual if usual == "\t" and usual in top[0][1] else max(chain(usual, delimiters), key=top[0][1].count)
-        )
+        delimiter = max(default + delimiters, key=first_line.count)
     if index:
-        warn_of_title(top[0][1], path, warn)
+        warn_of_title(first_line, path, warn)
     number, header = top[index]
     return _Layout(delimiter, number, f"{delimiter} " in header)
 

@@ -14,10 +14,10 @@ from zoray.data.readers.streams import CODECS, suffix
 from zoray.errors import DataError, shorten
 from zoray.stores import File
 
-_ABOUT_DATA = ("dataset_info.json", "dataset_infos.json", "state.json")
+_METADATA_FILES = ("dataset_info.json", "dataset_infos.json", "state.json")
 """Files that the library `datasets` writes beside the data."""
 
-_NOTES = re.compile(r"(readme|license|licence|notice|citation)\b", re.IGNORECASE)
+_DOCUMENTATION = re.compile(r"(readme|license|licence|notice|citation)\b", re.IGNORECASE)
 _SPLIT = re.compile(r"(?<![a-z])(train|test|val|dev|eval)(?:idation|id|elopment|ing|uation)?(?![a-z])")
 _CONVERTIBLE = (".xls", ".ods", ".numbers")
 
@@ -40,10 +40,13 @@ def data_files(path: str, formats: Collection[str], held_out: bool, warn: Warn) 
         # Other Arrow files there are caches of `Dataset.map`.
         names = [entry["filename"] for entry in _read_json(by_name["state.json"], "_data_files")]
         return [by_name.get(name) or stores.list_files(f"{path}/{name}")[0] for name in names]
-    files = _choose(listed, formats) if is_folder or "*" in path else [f for f in listed if suffix(f.path) in formats]
+    if is_folder or "*" in path:
+        files = _choose(listed, formats)
+    else:
+        files = [file for file in listed if suffix(file.path) in formats]
     folders = [f"{name}/" for name in stores.list_names(path) if name not in by_name] if is_folder else []
     chosen = {file.path for file in files}
-    others = [file.name for file in listed if file.path not in chosen and file.name not in _ABOUT_DATA]
+    others = [file.name for file in listed if file.path not in chosen and file.name not in _METADATA_FILES]
     left_out = [name for name in (*others, *folders) if not _is_hidden(name)]
     if not files:
         raise _no_files(path, left_out, formats)
@@ -54,14 +57,14 @@ def data_files(path: str, formats: Collection[str], held_out: bool, warn: Warn) 
 
 
 def _choose(listed: list[File], formats: Collection[str]) -> list[File]:
-    """Tables, without workbooks and Arrow files that were exported beside them; texts if there is no table."""
-    visible = [file for file in listed if not _is_hidden(file.name) and file.name not in _ABOUT_DATA]
+    """The tables, or the texts if there is none. A workbook or Arrow file yields to its export of the same name."""
+    visible = [file for file in listed if not _is_hidden(file.name) and file.name not in _METADATA_FILES]
     known = [file for file in visible if suffix(file.path) in formats]
     tables = [file for file in known if suffix(file.path) != ".txt"]
-    originals = (".xlsx", ".xlsm", ".arrow", ".feather")
-    exported = {_stem(file) for file in tables if suffix(file.path) not in originals}
-    tables = [file for file in tables if suffix(file.path) not in originals or _stem(file) not in exported]
-    return tables or [file for file in known if not _NOTES.match(file.name)]
+    sources = (".xlsx", ".xlsm", ".arrow", ".feather")
+    exported = {_stem(file) for file in tables if suffix(file.path) not in sources}
+    tables = [file for file in tables if suffix(file.path) not in sources or _stem(file) not in exported]
+    return tables or [file for file in known if not _DOCUMENTATION.match(file.name)]
 
 
 def _stem(file: File) -> str:
@@ -74,21 +77,22 @@ def _is_hidden(name: str) -> bool:
 
 def _require_one_split(files: list[File], path: str) -> None:
     """Held-out data must not be trained on, and the hub puts all splits into one folder."""
-    found = {split[1]: split for file in files if (split := _SPLIT.search(file.name.lower()))}
-    at_start = [split for split in found.values() if not split.start()]
-    if len(found) > 1 and ("train" in found or len(at_start) > 1):
-        folder = stores.shown(files[0].path).rpartition("/")[0]
-        spelled = {
-            name: file.name for file in files for name, split in found.items() if file.name.lower() == split.string
-        }
-        first, second = (
-            f"{folder}/{spelled[name][: found[name].end(1)]}*" for name in sorted(sorted(found), key="train".__ne__)[:2]
-        )
-        raise DataError(
-            f"The folder has several sets: {', '.join(sorted(found))}.",
-            where=stores.shown(path),
-            advice=f"Name the files of one in task.train, as {first}, and of another in task.eval, as {second}.",
-        )
+    prefixes = {}  # of a file of each split: its name up to the end of the split's
+    for file in files:
+        if match := _SPLIT.search(file.name.lower()):
+            prefixes[match[1]] = file.name[: match.end(1)]
+    leading = [split for split, prefix in prefixes.items() if prefix.lower() == split]
+    # Without a file for training, words like "test" inside of names may be chance.
+    if len(prefixes) < 2 or ("train" not in prefixes and len(leading) < 2):
+        return
+    folder = stores.shown(files[0].path).rpartition("/")[0]
+    train_first = sorted(prefixes, key=lambda split: (split != "train", split))
+    first, second = (f"{folder}/{prefixes[split]}*" for split in train_first[:2])
+    raise DataError(
+        f"The folder has several splits: {', '.join(sorted(prefixes))}.",
+        where=stores.shown(path),
+        advice=f"Name the files of one in task.train, as {first}, and of another in task.eval, as {second}.",
+    )
 
 
 def _no_files(path: str, names: list[str], formats: Collection[str]) -> DataError:

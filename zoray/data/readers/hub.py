@@ -26,8 +26,9 @@ def choose_split(splits: Collection[str], held_out: bool, where: str, advice: st
     Raises:
         DataError: no split has a name that tells.
     """
-    if chosen := next((name for name in (_HELD_OUT if held_out else ("train",)) if name in splits), None):
-        return chosen
+    for name in _HELD_OUT if held_out else ("train",):
+        if name in splits:
+            return name
     use = "held-out" if held_out else "training"
     raise DataError(f"There is no {use} split; there are: {', '.join(splits)}.", where=where, advice=advice)
 

@@ -22,6 +22,11 @@ _WRAPPERS = ("data", "rows", "records", "items", "examples", "instances", "sampl
 _WRAPPED = re.compile(rf'"(?:{"|".join(_WRAPPERS)})"\s*:\s*\[\s*\{{')
 _BEFORE_OBJECT = re.compile(r"[ \t\r\n]*,[ \t\r\n]*(?=\{)")
 _BLOCK = 1 << 18
+"""Characters that are read at a time."""
+
+_LONGEST_LITERAL = 16
+"""An error so near the end of the buffer may be a cut number, or a cut word like -Infinity."""
+
 _NOT_SPACE = re.compile(r"[^ \t\r\n\ufeff]")
 """Files that were joined have byte-order marks between their rows."""
 
@@ -32,8 +37,8 @@ _CAUSES = {
     "#": "JSON has no comments.",
     "}": "JSON has no comma after the last item.",
     "]": "JSON has no comma after the last item.",
-    "\n": "Write a line break in a text as \\n, and close each text with a quotation mark.",
-    "\r": "Write a line break in a text as \\n, and close each text with a quotation mark.",
+    "\n": "Write a line break in a text as \\n, and close each text with a quotation character.",
+    "\r": "Write a line break in a text as \\n, and close each text with a quotation character.",
     "\t": "Write a tab in a text as \\t.",
     "\\": "Write a backslash in a text as \\\\.",
     "“": 'JSON has straight quotation marks: ".',
@@ -71,8 +76,8 @@ def _values(scanner: _Scanner, columns: Sequence[str]) -> Iterator[Any]:
         yield from _rows_of_only_object(first, columns, scanner.path)
         return
     yield first
-    while mark := scanner.peek():
-        if mark == ",":  # the lines of an array without its brackets
+    while character := scanner.peek():
+        if character == ",":  # the lines of an array without its brackets
             scanner.take(",")
         else:
             yield scanner.value()
@@ -82,7 +87,7 @@ def _array(scanner: _Scanner) -> Iterator[Any]:
     scanner.take("[")
     while scanner.peek() != "]":
         yield scanner.value()
-        while scanner.skip(_BEFORE_OBJECT):  # as nearly always
+        while scanner.skip(_BEFORE_OBJECT):  # the fast path
             yield scanner.value()
         if scanner.peek() != "]":
             scanner.take(",")
@@ -145,24 +150,26 @@ class _Scanner:
 
     def peek(self) -> str:
         """The next character that is no white space; nothing at the end."""
-        while not (found := _NOT_SPACE.search(self.buffer, self._next)):
+        while True:
+            if match := _NOT_SPACE.search(self.buffer, self._next):
+                self._next = match.start()
+                return match[0]
             self._next = len(self.buffer)
             if not self._read_more():
                 return ""
-        self._next = found.start()
-        return found[0]
 
-    def take(self, mark: str) -> None:
-        if self.peek() != mark:
+    def take(self, character: str) -> None:
+        """Consume a punctuation character, which must come next."""
+        if self.peek() != character:
             self._start = self._next
-            raise self._not_json(f"Expecting {mark!r}", self._next)
+            raise self._not_json(f"Expecting {character!r}", self._next)
         self._next += 1
 
     def skip(self, pattern: re.Pattern[str]) -> bool:
         """Pass over a pattern, if the buffer goes on with it."""
-        if found := pattern.match(self.buffer, self._next):
-            self._next = found.end()
-        return found is not None
+        if match := pattern.match(self.buffer, self._next):
+            self._next = match.end()
+        return match is not None
 
     def expect_end(self) -> None:
         if self.peek():
@@ -171,6 +178,7 @@ class _Scanner:
             raise DataError("More follows after the end of the array.", where=self.place(), advice=advice)
 
     def value(self) -> Any:
+        """Parse the next value, reading more of the text until it is complete."""
         if self.buffer[self._next : self._next + 1] != "{":
             self.peek()
         while True:
@@ -178,8 +186,7 @@ class _Scanner:
             try:
                 value, end = self._decode(self.buffer, start)
             except json.JSONDecodeError as error:
-                # The buffer may end within a text, a number, or a word like -Infinity.
-                incomplete = error.msg.startswith("Unterminated") or error.pos > len(self.buffer) - 16
+                incomplete = error.msg.startswith("Unterminated") or error.pos > len(self.buffer) - _LONGEST_LITERAL
                 if incomplete and self.is_full():
                     raise row_too_long(self.place()) from None
                 ahead = error.pos - start
@@ -191,7 +198,7 @@ class _Scanner:
             if end - start > MAX_ROW:
                 raise row_too_long(self.place())
             if not isinstance(value, dict | list):
-                if end > len(self.buffer) - 16 and self._read_more():
+                if end > len(self.buffer) - _LONGEST_LITERAL and self._read_more():
                     continue  # a number may go on
             elif end - start > 2 * MAX_DEPTH and self._brackets(start, end) > MAX_DEPTH:
                 check_depth(value, self.place)
@@ -226,8 +233,11 @@ class _Scanner:
         line = self._line(index)
         character = index - self.buffer.rfind("\n", 0, index)
         where = f"{self.path}, line {line}, character {character}"
-        if (first := self._line(self._start)) != line:
+        first = self._line(self._start)
+        if first != line:
             where += f", in the row that begins in line {first}"
         stop = "" if message.startswith("Unterminated") else self.buffer[index : index + 1]
-        advice = _CAUSES.get(stop, 'Look for a missing comma or bracket, and write a quotation mark in a text as \\".')
+        advice = _CAUSES.get(
+            stop, 'Look for a missing comma or bracket, and write a quotation character in a text as \\".'
+        )
         return DataError(f"This is not JSON: {message.removesuffix(' at')}.", where=where, advice=advice)

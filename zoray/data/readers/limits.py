@@ -16,7 +16,7 @@ MAX_DEPTH = 100
 MAX_RATIO = 200
 """Bytes that one compressed byte may expand to, on average. Text has 3 to 10."""
 
-SMALL = 64_000_000
+RATIO_FREE_BYTES = 64_000_000
 """Up to this many bytes, a file may expand by any ratio."""
 
 
@@ -32,9 +32,9 @@ def row_too_deep(where: str) -> DataError:
     return DataError(f"The row is nested more than {MAX_DEPTH} levels deep.", where=where, advice=advice)
 
 
-def check_expansion(packed: int, unpacked: int, path: str) -> None:
+def check_expansion(compressed: int, decompressed: int, path: str) -> None:
     """Refuse a decompression bomb; sizes are in bytes."""
-    if unpacked > max(SMALL, MAX_RATIO * packed):
+    if decompressed > max(RATIO_FREE_BYTES, MAX_RATIO * compressed):
         raise DataError(
             f"The file expands to more than {MAX_RATIO} times its size.",
             where=path,

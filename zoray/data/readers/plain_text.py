@@ -17,7 +17,7 @@ CONTINUED = "<continued>"
 PIECE = 1_000_000
 """Most characters of a piece."""
 
-_BORDERS = (re.compile(r".*\S\n(?=\S)", re.DOTALL), re.compile(r".*\S(?=\s)", re.DOTALL))
+_BOUNDARIES = (re.compile(r".*\S\n(?=\S)", re.DOTALL), re.compile(r".*\S(?=\s)", re.DOTALL))
 """Where a piece ends, so that no token is split: after its last line, or else after its last word."""
 
 
@@ -30,8 +30,7 @@ def read_text(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]:
     with open_text(path, newline=None) as text:
         piece = text.read(PIECE + 1)
         while len(piece) > PIECE:
-            ends = (found.end() for border in _BORDERS if (found := border.match(piece, PIECE // 2)))
-            end = next(ends, PIECE)
+            end = _end_of_piece(piece)
             yield {"text": piece[:end], CONTINUED: True}
             piece = piece[end:] + text.read(end)
             if len(piece) <= PIECE:
@@ -39,6 +38,13 @@ def read_text(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]:
                 return
         if piece.strip():
             yield {"text": piece}
+
+
+def _end_of_piece(text: str) -> int:
+    for pattern in _BOUNDARIES:
+        if match := pattern.match(text, PIECE // 2):
+            return match.end()
+    return PIECE
 
 
 def _require_header(path: str, columns: Sequence[str]) -> None:

@@ -24,7 +24,7 @@ from zoray.schema.tasks import CellKind
 from zoray.stores import File
 
 _COMPRESSED = (".gz", ".bz2", ".zst")
-_CHECK = "Check task.train and task.eval."
+_EMPTY_ADVICE = "Check task.train and task.eval."
 _ACCEPTED: dict[CellKind, tuple[tuple[type, ...], str]] = {
     "text": ((str,), "text"),
     "label": ((str, int, float, bool), "an integer or text"),
@@ -32,13 +32,13 @@ _ACCEPTED: dict[CellKind, tuple[tuple[type, ...], str]] = {
     "document": ((str, list), "text, or a list of messages"),
 }
 
-_ABOUT_DATA = ("dataset_info.json", "dataset_infos.json", "state.json")
+_METADATA_FILES = ("dataset_info.json", "dataset_infos.json", "state.json")
 """Files that the library `datasets` writes beside the data."""
 
 _SPLIT = re.compile(r"(train|test|val|dev)(?:idation|id|elopment|ing)?(?![a-z])")
 
-_HALF = re.compile("[\ud800-\udfff]")
-"""Half of a character of two, which no tokenizer takes."""
+_SURROGATE = re.compile("[\ud800-\udfff]")
+"""An unpaired surrogate, which no tokenizer takes."""
 
 
 def find_files(path: str) -> list[File]:
@@ -54,21 +54,23 @@ def find_files(path: str) -> list[File]:
         if not stores.is_uri(path):
             advice = f"{advice} Relative paths begin beside the run file, or where the command runs."
         raise DataError(f"{error.what}.", where=stores.shown(path), advice=advice) from error
-    known = [file for file in files if _suffix(file.path) in _READERS and file.name not in _ABOUT_DATA]
+    known = [file for file in files if _suffix(file.path) in _READERS and file.name not in _METADATA_FILES]
     if not known:
-        found = ", ".join(file.name for file in files[:5]) or "nothing"
+        names = ", ".join(file.name for file in files[:5]) or "nothing"
         raise DataError(
-            f"There is no file of a known format; found: {found}.",
+            f"There is no file of a known format; found: {names}.",
             where=stores.shown(path),
             advice=f"Known are {', '.join(_READERS)}; text also with {', '.join(_COMPRESSED)}. "
             "Write a data set of the library `datasets` with `to_parquet`.",
         )
-    splits = sorted({split[1] for file in known if (split := _SPLIT.match(file.name))})
+    matches = [_SPLIT.match(file.name) for file in known]
+    splits = sorted({match[1] for match in matches if match})
     if len(splits) > 1:
         folder = stores.shown(known[0].path).rpartition("/")[0]
-        names = (f"{folder}/{split}*" for split in sorted(splits, key="train".__ne__)[:2])
-        advice = "Name the files of one in task.train, as {}, and of another in task.eval, as {}.".format(*names)
-        raise DataError(f"The folder has several sets: {', '.join(splits)}.", where=stores.shown(path), advice=advice)
+        train_first = sorted(splits, key=lambda split: split != "train")
+        first, second = (f"{folder}/{split}*" for split in train_first[:2])
+        advice = f"Name the files of one in task.train, as {first}, and of another in task.eval, as {second}."
+        raise DataError(f"The folder has several splits: {', '.join(splits)}.", where=stores.shown(path), advice=advice)
     return known
 
 
@@ -95,7 +97,7 @@ def read_rows(files: list[File], columns: Mapping[str, CellKind], others: bool =
             advice = "Save it as UTF-8." if isinstance(error, UnicodeDecodeError) else None
             raise DataError(f"The file cannot be read: {reason(error)}.", where=file.path, advice=advice) from error
     if empty:
-        raise DataError("The data set is empty.", where=files[0].path, advice=_CHECK)
+        raise DataError("The data set is empty.", where=files[0].path, advice=_EMPTY_ADVICE)
 
 
 def _checked(row: Cells, column: str, kind: CellKind, where: str) -> Any:
@@ -104,7 +106,7 @@ def _checked(row: Cells, column: str, kind: CellKind, where: str) -> Any:
     Raises:
         DataError: the column is missing, or the cell is null or of another type.
     """
-    name = column if column in row else next((each for each in row if re.sub(r"\W", "_", each) == column), None)
+    name = column if column in row else next((key for key in row if re.sub(r"\W", "_", key) == column), None)
     if name is None:
         raise DataError(
             f"There is no column {column!r}; there are {', '.join(map(repr, row)) or 'none'}.",
@@ -117,7 +119,7 @@ def _checked(row: Cells, column: str, kind: CellKind, where: str) -> Any:
     if type(cell) not in accepted or no_label:
         what = "null" if cell is None else f"{_short(cell)} ({type(cell).__name__})"
         raise DataError(f"The cell is {what}; it must be {wanted}.", where=f"{where}, column {column}")
-    if isinstance(cell, str) and not cell.isascii() and _HALF.search(cell):
+    if isinstance(cell, str) and not cell.isascii() and _SURROGATE.search(cell):
         raise DataError("The cell has an unpaired surrogate.", where=f"{where}, column {column}", advice="Remove it.")
     return cell
 

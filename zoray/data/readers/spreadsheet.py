@@ -7,7 +7,7 @@ import warnings
 import zipfile
 from collections.abc import Iterator, Sequence
 from contextlib import closing
-from itertools import chain, islice
+from itertools import islice
 from typing import IO, Any
 
 from zoray import stores
@@ -18,7 +18,7 @@ from zoray.errors import DataError, shorten
 
 def read_workbook(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]:
     """The rows of the first visible sheet that has the columns."""
-    import openpyxl  # late: it takes a while
+    import openpyxl  # slow to import, and rarely needed
 
     with stores.open_file(path) as file:
         _check_archive(file, path)
@@ -33,7 +33,8 @@ def read_workbook(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cel
             chosen = next((sheet for sheet in sheets if find_header(sheet.top, columns) is not None), sheets[0])
             if others := [repr(sheet.name) for sheet in sheets if sheet is not chosen]:
                 warn(f"{path}: only the sheet {chosen.name!r} was read; left out: {shorten(others)}.")
-            if index := find_header(chosen.top, columns) or 0:
+            index = find_header(chosen.top, columns) or 0
+            if index:
                 warn_of_title(" ".join(chosen.top[0]), path, warn)
             rows = islice(chosen.rows(), index, None)
             yield from table_rows(next(rows), rows, columns, chosen.place, warn)
@@ -71,7 +72,7 @@ class _Sheet:
                 raise row_too_long(self.place())
             if any(map(str.strip, row)):
                 width = max(width, len(row))
-                yield list(chain(row, [""] * (width - len(row))))
+                yield row + [""] * (width - len(row))
 
     def place(self) -> str:
         return f"{self._path}, sheet {self.name!r}, row {self._number}"

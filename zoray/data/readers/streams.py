@@ -12,13 +12,13 @@ from typing import Any
 import pyarrow as pa
 
 from zoray import stores
-from zoray.data.readers.limits import MAX_RATIO, SMALL, check_expansion
+from zoray.data.readers.limits import MAX_RATIO, RATIO_FREE_BYTES, check_expansion
 from zoray.errors import DataError
 
 CODECS = {".gz": "gzip", ".bz2": "bz2", ".zst": "zstd"}
 
 _BLOCK = 1 << 18
-_MARKS = {
+_BYTE_ORDER_MARKS = {
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
     codecs.BOM_UTF16_LE: "utf-16",
@@ -62,8 +62,9 @@ def _encoding(start: bytes, path: str) -> str:
         if start.startswith(magic):
             advice = "Fetch it with `git lfs pull`." if "LFS" in kind else "Give it the right suffix, or unpack it."
             raise DataError(f"The file is {kind}.", where=path, advice=advice)
-    if marked := next((name for mark, name in _MARKS.items() if start.startswith(mark)), None):
-        return marked
+    for mark, encoding in _BYTE_ORDER_MARKS.items():
+        if start.startswith(mark):
+            return encoding
     if b"\0" in start[:4]:
         what = "The file begins with zero bytes: it is no text, or UTF-16 without a byte-order mark."
         raise DataError(what, where=path, advice="Save it as UTF-8.")
@@ -87,20 +88,20 @@ def _open_bytes(path: str) -> Iterator[io.BufferedReader]:
     codec = CODECS.get(PurePosixPath(path.lower()).suffix)
     if codec:
         # A bomb is found by decompressing alone, which is many times faster than reading its rows.
-        with stores.open_file(path) as packed:
-            content = _Content(packed, codec, path)
-            while packed.tell() <= SMALL // MAX_RATIO and content.read(_BLOCK):
+        with stores.open_file(path) as compressed:
+            content = _Decompressed(compressed, codec, path)
+            while compressed.tell() <= RATIO_FREE_BYTES // MAX_RATIO and content.read(_BLOCK):
                 pass
-    with stores.open_file(path) as packed:
-        yield io.BufferedReader(_Content(packed, codec, path), _BLOCK)
+    with stores.open_file(path) as compressed:
+        yield io.BufferedReader(_Decompressed(compressed, codec, path), _BLOCK)
 
 
-class _Content(io.RawIOBase):
+class _Decompressed(io.RawIOBase):
     """The decompressed bytes of a file, as long as they stay within the limit."""
 
-    def __init__(self, packed: Any, codec: str | None, path: str) -> None:
-        self._packed = packed
-        self._stream = pa.input_stream(packed, compression=codec)
+    def __init__(self, compressed: Any, codec: str | None, path: str) -> None:
+        self._compressed = compressed
+        self._stream = pa.input_stream(compressed, compression=codec)
         self._path = path
         self._size = 0
 
@@ -110,5 +111,5 @@ class _Content(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         count: int = self._stream.readinto(buffer)
         self._size += count
-        check_expansion(self._packed.tell(), self._size, self._path)
+        check_expansion(self._compressed.tell(), self._size, self._path)
         return count

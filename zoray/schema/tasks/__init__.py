@@ -9,7 +9,6 @@ from pydantic import BaseModel, PlainSerializer, PlainValidator
 from pydantic_core import PydanticCustomError
 
 from zoray.registry import TASKS
-from zoray.schema.prompt import TEMPLATES
 from zoray.schema.section import invalid
 from zoray.schema.tasks.base import FUNCTION, CellKind, PromptTask, TaskSection
 from zoray.schema.tasks.causal import CausalLMTask
@@ -17,6 +16,7 @@ from zoray.schema.tasks.classification import ClassificationTask, LabelWordsTask
 from zoray.schema.tasks.generation import GenerationTask
 from zoray.schema.tasks.multiple_choice import MultipleChoiceTask
 from zoray.schema.tasks.reward import RewardTask
+from zoray.schema.templates import TEMPLATES
 
 __all__ = [
     "FUNCTION",

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 from pydantic import field_validator
 
 from zoray.evaluation import LOSS, Metric
-from zoray.schema.prompt import TEMPLATES, columns, optional_columns, syntax_error
+from zoray.schema.prompt import columns, optional_columns, syntax_error
 from zoray.schema.section import Section, invalid, key, refuse_credentials
+from zoray.schema.templates import TEMPLATES
 
 if TYPE_CHECKING:
     from zoray.schema.run import RunConfig
@@ -28,7 +29,7 @@ class TaskSection(Section):
     """The keys of every task."""
 
     encoder: ClassVar[str] = "zoray.data.encoders.base:Encoder"
-    """The class that turns rows into tokens. It must not import torch, so that `zoray preview` starts soon."""
+    """The class that turns rows into tokens. It must not import torch, so that `zoray preview` starts quickly."""
 
     implementation: ClassVar[str] = "zoray.data.causal:CausalLM"
     """The `zoray.data.base.Task` that makes batches and has the objective."""
@@ -138,7 +139,7 @@ class PromptTask(TaskSection):
     """A prompt puts each row into words, which a causal language model continues."""
 
     given: ClassVar[frozenset[str]] = frozenset()
-    """Names in expressions that are no columns."""
+    """Names in expressions that are not columns, such as `choice`."""
 
     template: str | None = key(
         None, f"Fills in the other keys for a known data set: {', '.join(TEMPLATES)}. Keys that are given win."

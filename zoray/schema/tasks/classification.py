@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import Any, Literal, Self
 
 from pydantic import field_validator, model_validator
 
 from zoray.schema.prompt import label_text
 from zoray.schema.section import invalid, key
 from zoray.schema.tasks.base import CellKind, PromptTask, TaskSection
-
-if TYPE_CHECKING:
-    pass
 
 
 class ClassificationTask(TaskSection):

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal, Self
+from typing import Literal, Self
 
 from pydantic import model_validator
 
 from zoray.schema.section import key
 from zoray.schema.tasks.base import PromptTask, require_room
-
-if TYPE_CHECKING:
-    pass
 
 
 class GenerationTask(PromptTask):

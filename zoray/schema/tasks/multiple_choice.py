@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import ClassVar, Literal
 
 from zoray.schema.section import key
 from zoray.schema.tasks.base import CHAT_DESCRIPTION, PromptTask
-
-if TYPE_CHECKING:
-    pass
 
 
 class MultipleChoiceTask(PromptTask):
