@@ -148,7 +148,7 @@ def test_what_is_wrong_where_and_what_to_do(file: Path, override: str, words: li
         (["weight_decay=1"], "learning_rate * weight_decay is 1 or more"),
         ([VLLM, "trainable={lora: {r: 1}}", "quantization={bits: 4}"], "vLLM has the weights"),
         ([VLLM, "trainable={lora: {r: 513}}"], "512"),
-        ([VLLM, "trainable={lora: {r: 1}}", "gpus_per_replica=1"], "bfloat16"),
+        ([VLLM, "trainable={lora: {r: 1}}", "gpus_per_replica=1", "dtype=float32"], "bfloat16"),
         (["memory={kind: zero3, shards: 2}", "gpus_per_replica=0.5"], "one GPU"),
     ],
 )
