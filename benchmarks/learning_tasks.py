@@ -11,7 +11,7 @@ import torch
 from benchmarks.common import MODEL
 from zoray.config import RunConfig, load
 from zoray.data.base import Task
-from zoray.data.examples import sample_ids
+from zoray.data.sampling import sample_ids
 from zoray.forward.model_loss import ModelLoss
 
 LORA = "trainable={lora: {r: 8, lora_alpha: 16, target_modules: all-linear}}"

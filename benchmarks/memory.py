@@ -18,8 +18,8 @@ import torch
 from benchmarks.common import Row, peak_memory, reset_peak_memory, spread, write_section
 from benchmarks.learning_tasks import configure
 from benchmarks.local_run import LocalRun
-from zoray.data.examples import sample_ids
 from zoray.data.load import load_task
+from zoray.data.sampling import sample_ids
 from zoray.loading import load_model
 from zoray.models.source import load_tokenizer
 

@@ -7,13 +7,14 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Any
 
+from launch.console import plain_console
 from launch.stored import base_replica, open_run, open_task, place_of
-from launch.view import plain_console
 from zoray.config import LabelWordsTask, RewardTask, RunConfig
 from zoray.data.reward import rows_of
 from zoray.data.reward_objective import Rewarded
 from zoray.errors import ConfigError
-from zoray.forward.loss import Batch, RowLosses, count_rows, parted
+from zoray.forward.batch import Batch, count_rows, split_batch
+from zoray.forward.loss import RowLosses
 from zoray.forward.objective import Candidates
 from zoray.loading import make_batches
 from zoray.models.source import load_tokenizer
@@ -61,7 +62,7 @@ def show_answers(run: str, count: int, output_dir: str, overrides: Sequence[str]
 
 def _first_rows(batch: Batch, count: int) -> Batch:
     rows = count_rows(batch)
-    return parted(batch, [count, rows - count])[0] if 0 < count < rows else batch
+    return split_batch(batch, [count, rows - count])[0] if 0 < count < rows else batch
 
 
 def _reward(losses: RowLosses, row: int) -> str:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from rich.console import Console
 from rich.text import Text
 
-from launch.view import plain_console
+from launch.console import plain_console
 from zoray.config import ClassificationTask, RunConfig, load
 from zoray.data.classes import Classes, read_classes
 from zoray.data.encoders import make_encoder

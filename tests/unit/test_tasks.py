@@ -20,7 +20,7 @@ from zoray.data.base import Task
 from zoray.data.examples import open_examples
 from zoray.data.load import load_task
 from zoray.errors import DataError
-from zoray.forward.loss import IGNORED
+from zoray.forward.batch import IGNORED
 from zoray.trainables.batches import batch_for
 
 MODEL = Path(__file__).resolve().parents[1] / "model"

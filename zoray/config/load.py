@@ -9,8 +9,8 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from zoray.config.explain import error_keys, explain
 from zoray.config.recognize import recognize
+from zoray.config.validation_errors import error_keys, to_config_error
 from zoray.config.yaml12 import Document, Keys, dump_yaml, parse, read_document
 from zoray.errors import ConfigError
 from zoray.schema.fixed import UNRECORDED
@@ -88,7 +88,7 @@ def _validate(document: Document) -> RunConfig:
     except ValidationError as error:
         if _keep_spellings(error, document):
             return _validate(document)
-        raise explain(error, document) from None
+        raise to_config_error(error, document) from None
 
 
 def _keep_spellings(error: ValidationError, document: Document) -> bool:

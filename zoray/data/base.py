@@ -20,8 +20,9 @@ from zoray.data.seq2seq import split_batch
 from zoray.data.source import Row, find_files
 from zoray.data.tokens import Example
 from zoray.errors import DataError
-from zoray.forward.loss import IGNORED, Batch
-from zoray.forward.objective import ACCURACY, F1, Objective, Score
+from zoray.forward.batch import IGNORED, Batch
+from zoray.forward.objective import Objective
+from zoray.forward.score import ACCURACY, F1, Score
 from zoray.functions import import_function
 from zoray.models.source import padding_id
 from zoray.stores import shown

@@ -9,7 +9,7 @@ import torch
 
 from zoray.data.base import Task
 from zoray.data.examples import Examples
-from zoray.forward.loss import IGNORED, Batch
+from zoray.forward.batch import IGNORED, Batch
 
 
 class CausalLM(Task):

@@ -15,7 +15,7 @@ import torch
 from zoray.data.base import Task, score_of
 from zoray.data.examples import Examples
 from zoray.data.tokens import common_tokens, join
-from zoray.forward.loss import Batch
+from zoray.forward.batch import Batch
 from zoray.forward.objective import Candidates, Objective
 from zoray.schema import MultipleChoiceTask, RunConfig
 

@@ -13,7 +13,7 @@ from zoray.data.encoders.classification import encode_texts
 from zoray.data.examples import Examples
 from zoray.data.source import Row
 from zoray.data.tokens import Example
-from zoray.forward.loss import Batch
+from zoray.forward.batch import Batch
 from zoray.schema import RunConfig
 
 if TYPE_CHECKING:

@@ -19,7 +19,6 @@ import torch
 from filelock import FileLock
 from safetensors import safe_open
 
-from zoray.data.sampling import sample_ids as sample_ids  # moved
 from zoray.data.tokens import Example
 from zoray.errors import DataError
 from zoray.stores import File, cache_root

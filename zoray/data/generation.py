@@ -11,7 +11,7 @@ from zoray.data.base import Task, score_of
 from zoray.data.encoders.generation import GenerationEncoder
 from zoray.data.examples import Examples
 from zoray.data.generator import Generator
-from zoray.forward.loss import Batch
+from zoray.forward.batch import Batch
 from zoray.forward.objective import Text
 from zoray.schema import RunConfig
 

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from zoray.data.tokens import token_ids
-from zoray.forward.loss import Batch
+from zoray.forward.batch import Batch
 from zoray.models.seq2seq import generate
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from zoray.data.reward_objective import ARGUMENTS, Rewarded
 from zoray.data.source import Cells
 from zoray.data.turns import Message
 from zoray.errors import ConfigError, DataError
-from zoray.forward.loss import Batch
+from zoray.forward.batch import Batch
 from zoray.forward.objective import references
 from zoray.functions import import_function
 from zoray.schema import RunConfig

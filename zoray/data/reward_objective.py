@@ -14,7 +14,8 @@ from torch import nn
 from zoray.data.generator import Generator
 from zoray.data.tokens import token_ids
 from zoray.evaluation import AnswerReport
-from zoray.forward.loss import Batch, RowLosses
+from zoray.forward.batch import Batch
+from zoray.forward.loss import RowLosses
 from zoray.forward.objective import Losses, Objective, references
 from zoray.reward_process import RewardProcess
 

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     import torch
     from transformers import PreTrainedTokenizerBase
 
-    from zoray.forward.loss import Batch
+    from zoray.forward.batch import Batch
 
 
 def encode_pairs(
@@ -59,7 +59,7 @@ def _tokenize(
 
 def split_batch(rows: Sequence[torch.Tensor], starts: torch.Tensor, pad_id: int) -> Batch:
     """Sources as `input_ids` and `attention_mask`, and targets as `labels` with a width of their own."""
-    from zoray.forward.loss import IGNORED
+    from zoray.forward.batch import IGNORED
 
     sources = [row[:start] for row, start in zip(rows, starts.tolist(), strict=True)]
     targets = [row[start:] for row, start in zip(rows, starts.tolist(), strict=True)]

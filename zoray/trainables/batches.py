@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from zoray.data.base import Task
-from zoray.data.examples import sample_ids
+from zoray.data.sampling import sample_ids
 from zoray.estimators import make_estimator
 from zoray.forward.batch import Batch, join_batches
 from zoray.schema import RunConfig
