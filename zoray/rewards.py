@@ -151,7 +151,7 @@ def _valid_json(text: str, schema: dict[str, Any]) -> float:
 
 
 async def _pass_rate(completion: str, tests: list[str]) -> float:
-    """Run the code of a completion, then language assertion."""
+    """Run the code of a completion, then each assertion."""
     # The first fenced block of each language.
     fenced = {language.lower(): code for language, code in reversed(_FENCED.findall(completion))}
     code = next((fenced[language] for language in ("python", "python3", "py", "") if language in fenced), completion)

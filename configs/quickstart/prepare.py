@@ -36,7 +36,7 @@ def download(package: str, folder: Path) -> Path:
 
 
 def make_data(target: Path, folder: Path) -> None:
-    """Write the sentences that people archive good or bad, and not neutral."""
+    """Write the sentences that people found good or bad, and not neutral."""
     package = download("vaderSentiment==3.3.2", folder)
     with tarfile.open(package) as outer:
         inner = next(name for name in outer.getnames() if name.endswith("hutto_ICWSM_2014.tar.gz"))

@@ -126,7 +126,7 @@ def test_overrides_win_and_reach_inside_sections(file: Path) -> None:
         ("memory={kind: streamed, offload: nvme}", ["must be 'none' or 'cpu'", "memory.nvme_path says it"]),
         ("trainable=(", ["not a regular expression"]),
         ("method=adam", ["no method 'adam'", "curvature, mezo, fzoo"]),
-        ("method=mezo", ["learning_rate", "zoray tune"]),
+        ("method=mezo", ["mezo", "zoray tune"]),
         ("objective=bleu", ["no objective 'bleu'", "package.module:function"]),
         ("objective=accuracy", ["curvature", "mezo or fzoo"]),
         ("eval_steps=5", ["task.eval is not"]),
@@ -278,7 +278,7 @@ def test_what_is_computed_may_not_change() -> None:
 def test_a_run_keeps_the_size_of_its_passes_on_other_devices(tmp_path: Path) -> None:
     sizes = [len(run.passes[0]) for run in (config(), config(gpus_per_replica=1), config(directions=4))]
     assert sizes == [2, 8, 2] and len(config(gpus_per_replica=1, directions=4).passes[0]) == 4
-    assert changed(config(), config(gpus_per_replica=1)) == [("directions_per_pass", 2, 8)]
+    assert changed(config(), config(gpus_per_replica=1, dtype="float32")) == [("directions_per_pass", 2, 8)]
     (tmp_path / "config.yaml").write_text(dump(config()))
     assert changed(config(), load(tmp_path / "config.yaml", ["gpus_per_replica=1"])) == []
 
@@ -338,7 +338,7 @@ def test_defaults_depend_on_the_data_type_and_the_method(file: Path) -> None:
     assert load(file, ["dtype=bfloat16", "epsilon=1e-3"]).epsilon == load(file).epsilon == 1e-3
     adapter = "trainable={lora: {r: 1}}"
     assert load(file, [VLLM, adapter]).learning_rate == 4e-2
-    assert "learning_rate" in refused(file, VLLM, adapter, "method=mezo")
+    assert "zoray tune" in refused(file, VLLM, adapter, "method=mezo")
 
 
 def test_a_stored_run_keeps_the_data_rules_that_it_began_with(tmp_path):

@@ -49,7 +49,7 @@ EXAMPLES: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "multirc": (
         {"paragraph": "Bob fell.", "question": "Who fell?", "answer": "Ann", "label": 0},
-        'Bob fell.\nQuestion: Who fell?\nI loaded this answer "Ann". Is that correct? Yes or No?\nNo',
+        'Bob fell.\nQuestion: Who fell?\nI found this answer "Ann". Is that correct? Yes or No?\nNo',
     ),
     "copa": ({**COPA, "question": "cause"}, "The file was closed because I read the end."),
     "record": (RECORD, "Rain fell.\n- Bob was wet.\n- It was Bob who cried."),
@@ -169,7 +169,7 @@ def test_label_words_are_tokenized_once_and_not_after_each_text(
 
 
 def likelihoods(text: str, answers: list[str]) -> torch.Tensor:
-    """Mean log-likelihood of row_scores answer after a text, by transformers alone, a row at a time."""
+    """Mean log-likelihood of each answer after a text, by transformers alone, a row at a time."""
     model = AutoModelForCausalLM.from_pretrained(MODEL).float()
     start = len(TOKENIZER(text)["input_ids"])
     scores = []

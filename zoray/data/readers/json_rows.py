@@ -37,8 +37,8 @@ _CAUSES = {
     "#": "JSON has no comments.",
     "}": "JSON has no comma after the last item.",
     "]": "JSON has no comma after the last item.",
-    "\n": "Write a line break in a text as \\n, and close each text with a quotation character.",
-    "\r": "Write a line break in a text as \\n, and close each text with a quotation character.",
+    "\n": "Write a line break in a text as \\n, and close each text with a quotation mark.",
+    "\r": "Write a line break in a text as \\n, and close each text with a quotation mark.",
     "\t": "Write a tab in a text as \\t.",
     "\\": "Write a backslash in a text as \\\\.",
     "“": 'JSON has straight quotation marks: ".',
@@ -238,6 +238,6 @@ class _Scanner:
             where += f", in the row that begins in line {first}"
         stop = "" if message.startswith("Unterminated") else self.buffer[index : index + 1]
         advice = _CAUSES.get(
-            stop, 'Look for a missing comma or bracket, and write a quotation character in a text as \\".'
+            stop, 'Look for a missing comma or bracket, and write a quotation mark in a text as \\".'
         )
         return DataError(f"This is not JSON: {message.removesuffix(' at')}.", where=where, advice=advice)
