@@ -208,7 +208,7 @@ def _truncate(
     reserved: int = 0,
     prefix_length: int = 0,
 ) -> Example:
-    """An example of at most `max_length` tokens. The prompt is what comes before the head boundary."""
+    """An example of at most `max_length` tokens. The prompt is what comes before the first boundary."""
     start = boundaries[0]
     answer_room = max_length - min(start, max_length // 2)
     answer = tokens[start : start + answer_room]
