@@ -70,7 +70,6 @@ def _unpack(stream: IO[bytes], folder: Path) -> list[str]:
         with tarfile.open(fileobj=stream, mode="r|") as archive:
             for member in archive:
                 if member.name == _END:
-                    stream.read()  # the sender still writes tar's padding
                     return names
                 path = PurePosixPath(member.name)
                 content = archive.extractfile(member) if member.isfile() else None

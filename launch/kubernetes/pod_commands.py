@@ -42,7 +42,9 @@ def digests() -> None:
     from launch.kubernetes import archive
 
     with _on_volume() as volume:
-        print(json.dumps(archive.digests(volume, json.load(sys.stdin))))
+        names = json.load(sys.stdin)
+        tempfile.TemporaryDirectory(dir=volume).cleanup()  # an unwritable volume fails before anything is sent
+        print(json.dumps(archive.digests(volume, names)))
 
 
 @app.command()
@@ -50,8 +52,13 @@ def receive() -> None:
     """Read a stream of files into the working directory."""
     from launch.kubernetes import archive
 
-    with _on_volume() as volume:
-        archive.receive(sys.stdin.buffer, volume)
+    try:
+        with _on_volume() as volume:
+            archive.receive(sys.stdin.buffer, volume)
+    finally:
+        # `kubectl exec` hangs if its command ends before it has read all input.
+        while sys.stdin.buffer.read(1 << 20):
+            pass
 
 
 @app.command()

@@ -92,6 +92,7 @@ def _receive_export(pod: VolumePod, to: Path, arguments: Sequence[str]) -> None:
         assert process.stdout is not None
         try:
             archive.receive(process.stdout, to)
+            process.stdout.read()  # tar's padding
         except ResourceError:
             process.stdout.close()
             _check_exit(process)

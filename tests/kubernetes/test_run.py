@@ -219,6 +219,8 @@ def test_a_run_that_fails_says_why_raises_an_alert_and_ends_its_workers(cluster:
     assert head["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"] == 5
     assert "chown" in cluster.run("kubectl -n zoray logs job/refused")
     wait_for(lambda: workers(cluster, "refused") == 0, "the workers' end")
+    upload = cluster.attempt("zoray upload run.yaml --storage-claim=roots")
+    assert upload.returncode == 5 and "chown" in upload.stderr
     with cluster.network():
         firing = prometheus.now('ALERTS{alertname="ZorayRunFailed",alertstate="firing"}')
     assert [labels["run"] for labels, _ in firing] == ["refused"]
