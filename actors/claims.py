@@ -20,7 +20,7 @@ ORPHAN_TIMEOUT = 120
 """Seconds without a call from a coordinator after which a replica that may outlive its coordinator ends."""
 
 _DONE_ONCE = frozenset(
-    {"gpus", "share_gpus", "choose_dtype", "open_rendezvous", "load", "make_core_file", "handshake", "join"}
+    {"gpus", "share_gpus", "choose_dtype", "open_rendezvous", "load", "make_trainable_file", "handshake", "join"}
 )
 """The calls of the handshake, whose results are kept."""
 

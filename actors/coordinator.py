@@ -166,13 +166,13 @@ class Coordinator:
             self._write_state("starting", metrics_url=url)
             if resume:  # before the model is loaded, so that damaged files are reported at once
                 self.ledger = Ledger.open(self.folder.ledger, writable=True, quick=True)
-                self.fleet.core_file = self.folder.read_core(self.ledger)
+                self.fleet.trainable_file = self.folder.read_trainable_file(self.ledger)
                 self.fleet.dtype = self.ledger.header["mathematics"]["dtype"]  # a takeover may be given `auto`
             first = await self.fleet.start(self.term, handover)
             self.term.check()
             self._record_dtype()
             if self.ledger is None:
-                self.ledger = create_ledger(self.folder, first, self.fleet.core_file)
+                self.ledger = create_ledger(self.folder, first, self.fleet.trainable_file)
             else:
                 continue_ledger(self.ledger, self.folder, self.config, first, self.term.is_takeover)
             self._announce(first, url, resume)

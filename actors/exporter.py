@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disa
 
 from actors.step_times import Split
 from zoray import __version__
-from zoray.evaluation import LOSS, AnswerReport, Evaluation, Metric
+from zoray.evaluation import LOSS, CompletionReport, Evaluation, Metric
 from zoray.protocol.membership import Membership, ReplicaPhase
 from zoray.protocol.messages import Counters, StepRecord
 from zoray.protocol.state import State
@@ -159,7 +159,7 @@ class Exporter:
         exported = metric if metric.name in self._gauges else LOSS
         self._set(**{prefix + exported.name: exported.value(loss)})
 
-    def count_completions(self, report: AnswerReport) -> None:
+    def count_completions(self, report: CompletionReport) -> None:
         """A replica has reported its completions."""
         self._set(reward_spread=report.spread)
         self._totals["answers_total"].inc(report.answers)

@@ -64,7 +64,7 @@ class Fleet:
     Attributes:
         members: what is known of the replicas and their machines.
         handshakes: the replies of the replicas that have loaded the model, by name.
-        core_file: the run's core.safetensors, if it has one.
+        trainable_file: the run's core.safetensors, if it has one.
         dtype: the run's; `auto` until `start` has returned, unless the configuration or the ledger names one.
         on_change: is called when `members` has changed, before anything is done about it.
     """
@@ -72,7 +72,7 @@ class Fleet:
     def __init__(self, config: RunConfig, snapshots: str, journal: Journal, events: Events, pool: ReplicaPool) -> None:
         self.members = Membership(config.replicas, shards=config.memory.shards)
         self.handshakes: dict[str, HandshakeReply] = {}
-        self.core_file = b""
+        self.trainable_file = b""
         self.dtype: str = config.dtype
         self.on_change: Callable[[], None] = lambda: None
         self._config = config
@@ -107,14 +107,14 @@ class Fleet:
         """
         self._term = term
         self._handshake = Handshake(self._snapshots, self._journal)
-        self._handshake.core_file = self.core_file
+        self._handshake.trainable_file = self.trainable_file
         self._handshake.dtype = self.dtype
         self.handshakes = self._handshake.replies
         if handover is not None:
             self._adopt(handover)
         self._run(self._watch_machines())
         first = await self._handshake.first
-        self.core_file = self._handshake.core_file
+        self.trainable_file = self._handshake.trainable_file
         self.dtype = self._handshake.dtype
         return first
 

@@ -34,7 +34,7 @@ class Handshake:
         first: the reply of the first replica that has loaded the model. All others must have its identity.
         ledger: replicas wait for it before they replay. In a new run it is made from `first`.
         replies: by name, of the replicas that have loaded the model.
-        core_file: the run's core.safetensors. In a new run, the first replica makes it.
+        trainable_file: the run's core.safetensors. In a new run, the first replica makes it.
         dtype: the run's. While it is `auto`, the first replica that is asked chooses it.
     """
 
@@ -42,7 +42,7 @@ class Handshake:
         self.first: asyncio.Future[HandshakeReply] = asyncio.get_running_loop().create_future()
         self.ledger: asyncio.Future[Ledger] = asyncio.get_running_loop().create_future()
         self.replies: dict[str, HandshakeReply] = {}
-        self.core_file = b""
+        self.trainable_file = b""
         self.dtype = "auto"
         self._snapshots = snapshots
         self._journal = journal
@@ -78,10 +78,10 @@ class Handshake:
         loading = replica.reach(Stage.LOADING, replica.load(replica.name, config, self._snapshots))
         await self._with_progress(replica, loading)
         async with self._making_core:  # if this replica dies meanwhile, the next one makes the file
-            if config.trainable_rule.has_file and not self.core_file:
-                (self.core_file,) = await replica.reach(Stage.CORE, replica.call("make_core_file"))
+            if config.trainable_rule.has_file and not self.trainable_file:
+                (self.trainable_file,) = await replica.reach(Stage.TRAINABLE, replica.call("make_trainable_file"))
         stage = Stage.VLLM if config.engine_rule.is_external else Stage.CHECKING
-        by_rank = await replica.reach(stage, replica.call("handshake", self.core_file))
+        by_rank = await replica.reach(stage, replica.call("handshake", self.trainable_file))
         reply = replace(by_rank[0], pids=tuple(pid for process in by_rank for pid in process.pids))
         check_newcomer(reply.identity, config, who)
         if not self.first.done():

@@ -15,7 +15,7 @@ from actors.run_log import file_logger
 from actors.status import Progress
 from actors.step_times import Split, StepTimes
 from actors.trackers import Trackers
-from zoray.evaluation import LOSS, AnswerReport, Evaluation, Metric
+from zoray.evaluation import LOSS, CompletionReport, Evaluation, Metric
 from zoray.methods.step import StepUpdate
 from zoray.protocol.messages import Finish, StepRecord
 from zoray.runs import RunFolder
@@ -107,14 +107,14 @@ class Journal:
         self._sent += sent
         self._received += received
 
-    def record_completions(self, report: AnswerReport) -> None:
+    def record_completions(self, report: CompletionReport) -> None:
         """Count a replica's completions, keep the best and the worst, and log why some have no reward."""
         if report.answers:
             self.exporter.count_completions(report)
             if math.isfinite(report.best[0]):  # none of an evaluation, or without rewards
                 self.progress = replace(self.progress, answers=(report.best, report.worst))
         for reason in report.reasons:
-            text = f"an answer has no reward and is left out: {reason}"
+            text = f"a completion has no reward and is left out: {reason}"
             # A function may fail in many ways. The log has them all.
             if len(self.progress.warnings) < _MOST_WARNINGS:
                 self.warn(text)

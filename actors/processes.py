@@ -49,7 +49,7 @@ class Stage(Enum):
 
     STARTING = "starting processes"
     LOADING = "loading the model"
-    CORE = "preparing the core on the first examples"
+    TRAINABLE = "preparing the trained parameters on the first examples"
     CHECKING = "running the self-check"
     VLLM = "starting vLLM, which can take minutes"
     REPLAYING = "replaying commits"

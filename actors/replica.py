@@ -26,7 +26,7 @@ from zoray.devices import require_gpu
 from zoray.engines import make_engine
 from zoray.errors import EngineEnded, ResourceError, RunError
 from zoray.estimators import make_estimator
-from zoray.evaluation import AnswerReport
+from zoray.evaluation import CompletionReport
 from zoray.identity import Identity, identify, ledger_header
 from zoray.protocol.messages import DigestValue, Failed, Item, Kind, Payload, Reply
 from zoray.protocol.wire import decode_request, encode_reply, missing_commits
@@ -158,15 +158,15 @@ class ReplicaActor:
             self._model = model
             self._make_memory = memory
 
-    def make_core_file(self) -> bytes:
+    def make_trainable_file(self) -> bytes:
         """See `zoray.loading.make_trainable_file`."""
         from zoray.loading import make_trainable_file
 
-        with self._explained("preparing the core"):
+        with self._explained("preparing the trained parameters"):
             return make_trainable_file(self.config, self._model, self.task)
 
-    def handshake(self, core_file: bytes) -> HandshakeReply:
-        """Add the run's core if it has one, run the self-check on the first batch, and describe the replica.
+    def handshake(self, trainable_file: bytes) -> HandshakeReply:
+        """Attach the trained parameters, run the self-check on the first batch, and describe the replica.
 
         Raises:
             ZorayError: the model cannot run, or there is too little memory.
@@ -175,7 +175,9 @@ class ReplicaActor:
         from zoray.loading import make_batches, make_replica
 
         with self._explained("loading the model", loading=True):
-            self.replica = make_replica(self.config, self._model, core_file, self.task.objective, self._make_memory)
+            self.replica = make_replica(
+                self.config, self._model, trainable_file, self.task.objective, self._make_memory
+            )
             self._batches = make_batches(self.config, self.task, self.replica.model, self._device)
         with self._explained("its first forwards"):
             prepared = make_estimator(self.config).prepare(self.replica, self._batches.first())
@@ -186,7 +188,7 @@ class ReplicaActor:
         weights = sum(math.prod(shape_of(parameter)) for parameter in self.replica.model.parameters())
         return HandshakeReply(
             identity=identity,
-            header=ledger_header(self.config, identity, self.task, core_file, prepared),
+            header=ledger_header(self.config, identity, self.task, trainable_file, prepared),
             weights=weights,
             trainable=self.replica.layout.numel,
             eval_batches=self.task.eval_batches,
@@ -257,13 +259,13 @@ class ReplicaActor:
                 raise
             return encode_reply(Failed.of(self.name, item, error))
 
-    def report(self) -> tuple[dict[str, int], AnswerReport | None, tuple[str, ...]]:
+    def report(self) -> tuple[dict[str, int], CompletionReport | None, tuple[str, ...]]:
         """Bytes of memory by kind; of a reward task, its completions since the last call; warnings."""
         completions = self.task.objective.report() if self.replica is not None else None
         return self._memory(), completions, self._warnings.take()
 
     def _memory(self) -> dict[str, int]:
-        """Bytes this process uses: `resident` now, `peak` so far, and `reserved` on an accelerator."""
+        """Bytes this process uses: `resident` now, `peak` so far, and `reserved` on a GPU."""
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
         sizes = {"resident": psutil.Process().memory_info().rss, "peak": peak}
         if self._device == "cuda":

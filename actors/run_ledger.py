@@ -32,9 +32,9 @@ def read_end(ledger: Ledger) -> LedgerEnd:
     return LedgerEnd(len(skipped), last[-1].method_state if last else ())
 
 
-def create_ledger(folder: RunFolder, first: HandshakeReply, core_file: bytes) -> Ledger:
+def create_ledger(folder: RunFolder, first: HandshakeReply, trainable_file: bytes) -> Ledger:
     """The ledger of a new run, with the header that its first replica has made."""
-    folder.write_core(core_file)
+    folder.write_trainable_file(trainable_file)
     return Ledger.create(folder.ledger, first.header)
 
 

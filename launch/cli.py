@@ -289,9 +289,9 @@ def serve(
 @app.command()
 def verify(run: Run, output_dir: Runs = "runs", overrides: Places = None) -> None:
     """Check the ledger's hashes, then replay it from the base model to every recorded digest."""
-    import launch.restore
+    import launch.verify
 
-    launch.restore.verify(run, output_dir, overrides or [])
+    launch.verify.verify(run, output_dir, overrides or [])
 
 
 @app.command()

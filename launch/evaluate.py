@@ -38,7 +38,7 @@ def evaluate(run: str, step: int | None, as_json: bool, output_dir: str, overrid
     result = Evaluation.total(replica.evaluate(batches.of_evaluation(number)).summary() for number in numbers)
     report = task.objective.report()
     for reason in report.reasons if report else ():
-        plain_console(stderr=True).print(f"warning: an answer has no {config.task.metric.name}: {reason}")
+        plain_console(stderr=True).print(f"warning: a completion has no {config.task.metric.name}: {reason}")
     if as_json:
         row = {
             "step": replica.step,

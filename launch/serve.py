@@ -12,7 +12,7 @@ from aiohttp import web
 
 from launch.console import plain_console
 from launch.serving.routes import application
-from launch.serving.served import Served, ServedByVllm
+from launch.serving.served import Served, VllmServedModel
 from zoray.errors import LedgerError, ResourceError
 from zoray.runs import RunFolder
 
@@ -29,7 +29,7 @@ def serve(run: str, host: str, port: int, output_dir: str, overrides: Sequence[s
     """
     _listen(host, port).close()  # report a wrong address before the model is loaded
     by_vllm = RunFolder.find(run, output_dir).config(list(overrides)).task.engine_name == "vllm"
-    served_class = ServedByVllm if by_vllm else Served
+    served_class = VllmServedModel if by_vllm else Served
     plain_console().print(f"loading the model of {run} with its updates")  # it can take a minute on busy CPUs
     with closing(served_class(run, output_dir, overrides)) as served:
         asyncio.run(_serve(served, host, _listen(host, port)))

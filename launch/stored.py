@@ -97,7 +97,7 @@ def _load_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Repli
         model = load_model(config, **labels_of(ledger))
     if _fits_on_gpu(config, model):
         model.to(device_of(config))
-    return make_replica(config, model, folder.read_core(ledger))
+    return make_replica(config, model, folder.read_trainable_file(ledger))
 
 
 def labels_of(ledger: Ledger) -> dict[str, Any]:

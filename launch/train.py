@@ -22,7 +22,7 @@ from launch.view import exchanged
 from zoray.config import RunConfig, changed, load
 from zoray.errors import LedgerError, NumericsError, RunError, StoppedAtStart, ZorayError
 from zoray.ledger.log import Ledger
-from zoray.models.source import must_be_downloaded, pin_revision
+from zoray.models.source import needs_download, pin_revision
 from zoray.runs import RunFolder, require_writable
 
 if TYPE_CHECKING:
@@ -122,7 +122,7 @@ def _run(folder: RunFolder, config: RunConfig, lock: RunLock, resume: bool = Fal
     console = plain_console()
     before = folder.read_state()
     console.print(f"run {folder.reference}: {config.model}, {config.max_steps} steps")
-    if not os.environ.get("RAY_ADDRESS") and must_be_downloaded(config):
+    if not os.environ.get("RAY_ADDRESS") and needs_download(config):
         console.print("the model is downloaded first; later runs find it on this machine")
 
     def exit_now() -> None:

@@ -11,6 +11,7 @@ import inspect
 import sys
 import tomllib
 from collections.abc import Callable, Sequence
+from enum import Enum
 from importlib import import_module
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -70,17 +71,35 @@ def _add_aliases(module: ModuleType) -> None:
     for path, new in entry.get("members", {}).items():
         class_name, old = path.split(".")
         owner = getattr(module, class_name)
-        setattr(owner, old, _DERIVED.get(new) or _renamed_member(owner, new))
+        if new in _DERIVED:
+            setattr(owner, old, _DERIVED[new])
+        else:
+            _alias_member(owner, old, new)
     for path, renamed in entry.get("arguments", {}).items():
         *owners, name = path.split(".")
         owner = functools.reduce(getattr, owners, module)
         setattr(owner, name, _with_old_arguments(getattr(owner, name), renamed))
 
 
-def _renamed_member(owner: type, new: str) -> Any:
-    if inspect.isfunction(method := vars(owner).get(new)):
-        return method
-    return property(attrgetter(new), lambda self, value: setattr(self, new, value))
+def _alias_member(owner: Any, old: str, new: str) -> None:
+    """Let programs read, set, call and override a member by its old name."""
+    if inspect.isfunction(vars(owner).get(new)) or issubclass(owner, Enum):
+        setattr(owner, old, getattr(owner, new))
+    else:
+        setattr(owner, old, property(attrgetter(new), lambda self, value: setattr(self, new, value)))
+    earlier = inspect.getattr_static(owner, "__init_subclass__")
+
+    def mirror(subclass: type, /, **keywords: Any) -> None:
+        earlier.__get__(None, subclass)(**keywords)
+        members = vars(subclass)
+        if old in members and new not in members:
+            setattr(subclass, new, members[old])
+        elif old not in members and inspect.isfunction(members.get(new)):
+            setattr(subclass, old, members[new])
+
+    owner.__init_subclass__ = classmethod(mirror)
+    for subclass in owner.__subclasses__():  # those of the same module are there already
+        mirror(subclass)
 
 
 def _with_old_arguments(function: Callable[..., Any], renamed: dict[str, str]) -> Callable[..., Any]:
@@ -92,6 +111,8 @@ def _with_old_arguments(function: Callable[..., Any], renamed: dict[str, str]) -
 
     @functools.wraps(function)
     def call(*arguments: Any, **keywords: Any) -> Any:
+        if "metric" not in parameters and renamed.keys().isdisjoint(keywords):
+            return function(*arguments, **keywords)
         keywords = {renamed.get(name, name): value for name, value in keywords.items()}
         positional = [*map(converted, parameters, arguments), *arguments[len(parameters) :]]
         return function(*positional, **{name: converted(name, value) for name, value in keywords.items()})

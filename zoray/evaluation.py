@@ -99,7 +99,7 @@ class Evaluation:
 
 
 @dataclass(slots=True)
-class AnswerReport:
+class CompletionReport:
     """Statistics of a reward task's completions since the last report.
 
     Attributes:

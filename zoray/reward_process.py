@@ -29,7 +29,7 @@ Arguments = Mapping[str, Sequence[Any]]
 _GRACE_SECONDS = 5.0
 """Seconds that a process has beyond the timeout of its function, before it is killed."""
 
-_LONGEST_IMPORT = 900.0
+_IMPORT_TIMEOUT = 900.0
 """Seconds that the function's module has to load."""
 
 _runner = asyncio.Runner()
@@ -122,9 +122,9 @@ class RewardProcess:
                 stderr=subprocess.DEVNULL,
             )
         self._pipe = Connection(ours.detach())
-        if not self._pipe.poll(_LONGEST_IMPORT):
+        if not self._pipe.poll(_IMPORT_TIMEOUT):
             self.close()
-            what = f"{self.name} cannot be imported: its module takes longer than {_LONGEST_IMPORT:g} s."
+            what = f"{self.name} cannot be imported: its module takes longer than {_IMPORT_TIMEOUT:g} s."
             advice = "see what it waits for; load large models in the first call, with a higher task.reward_timeout"
             raise ConfigError(what, where="task.reward", advice=advice)
         self._pipe.recv()

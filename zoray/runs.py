@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     # Importing it takes longer than `zoray status` does otherwise.
     from zoray.config import RunConfig
 
-_CORE = "core.safetensors"
+_TRAINABLE_FILE = "core.safetensors"
 _TAIL = 1 << 20
 """Bytes at the end of a table that are read for its latest rows: it may have a million."""
 
@@ -157,25 +157,25 @@ class RunFolder:
                 what = f"The run {self.name} is from before release 0.2.0: convert it with `{command}`."
                 raise RunError(what, where=str(self.path))
 
-    def write_core(self, file: bytes) -> None:
-        """Write core.safetensors, if the run has a core."""
+    def write_trainable_file(self, file: bytes) -> None:
+        """Write core.safetensors, if the run's trainable has one."""
         if file:
             with new_files(str(self.path)) as new:
-                (new / _CORE).write_bytes(file)
+                (new / _TRAINABLE_FILE).write_bytes(file)
 
-    def read_core(self, ledger: Ledger) -> bytes:
-        """The bytes of core.safetensors; empty if the run has no core.
+    def read_trainable_file(self, ledger: Ledger) -> bytes:
+        """The bytes of core.safetensors; empty if the run has none.
 
         Raises:
             RunError: the file is missing, or is not the one that the ledger was made with.
         """
         if "scale" not in ledger.header:
             return b""
-        path = self.path / _CORE
+        path = self.path / _TRAINABLE_FILE
         file = path.read_bytes() if path.exists() else b""
         if sha256(file).hexdigest() != ledger.header.get("scale"):
             advice = "copy the file from where the run was made"
-            raise RunError("The file of the run's core is missing, or was changed.", where=str(path), advice=advice)
+            raise RunError("The run's core.safetensors is missing, or was changed.", where=str(path), advice=advice)
         return file
 
     def write_config(self, config: RunConfig) -> None:

@@ -45,9 +45,9 @@ class TrialProcess(ReplicaActor):
         """Load the model and the data. A sharded replica's processes have joined each other already."""
         self.load("doctor", with_local_sample(config), snapshots="", rank=rank)
 
-    def self_check(self, core_file: bytes) -> tuple[HandshakeReply, bool | None]:
+    def self_check(self, trainable_file: bytes) -> tuple[HandshakeReply, bool | None]:
         """The handshake, and whether directions share a forward; None if the estimator perturbs nothing."""
-        reply = self.handshake(core_file)
+        reply = self.handshake(trainable_file)
         assert self.replica is not None
         checked = self.replica.self_check
         return reply, None if checked is None else checked.by_row

@@ -50,7 +50,7 @@ class FirstReplica:
     """What the first replica decides for all others, as in a run."""
 
     dtype: str = "auto"
-    core_files: list[bytes] = field(default_factory=list)
+    trainable_files: list[bytes] = field(default_factory=list)
     reply: HandshakeReply | None = None
     machine: str = ""
 
@@ -170,14 +170,16 @@ class _TrialReplica:
         await self._call_each(
             [("load_for_trial", config, rank) for rank in range(len(self._processes))], _MODEL_TIMEOUT
         )
-        if config.trainable_rule.has_file and not self._first.core_files:
-            made = await self._call("make_core_file", timeout=_MODEL_TIMEOUT)
-            self._first.core_files.extend(made)
+        if config.trainable_rule.has_file and not self._first.trainable_files:
+            made = await self._call("make_trainable_file", timeout=_MODEL_TIMEOUT)
+            self._first.trainable_files.extend(made)
         return f"it loads in {config.dtype}, and so do the data"
 
     async def _self_check(self) -> str:
-        core_file = next(iter(self._first.core_files), b"")  # several replicas may have made one at the same time
-        self._reply, by_row = (await self._call("self_check", core_file, timeout=_MODEL_TIMEOUT))[0]
+        trainable_file = next(
+            iter(self._first.trainable_files), b""
+        )  # several replicas may have made one at the same time
+        self._reply, by_row = (await self._call("self_check", trainable_file, timeout=_MODEL_TIMEOUT))[0]
         notes = [f"{self._reply.weights:,} weights, which compute what the plain model does"]
         if by_row:
             notes.append("all directions of a pass share one forward")

@@ -76,7 +76,7 @@ def _plain_pass(replica: Replica, estimator: Estimator, batches: Sequence[Batch]
         replica.sketcher(batches[0]).backward(0, batches[0], only_lowest, estimator.checkpointing)
         return
     rows = join_batches([*batches] * (1 if isinstance(estimator, OneSided) else 2))
-    if replica.objective.writes:
+    if replica.objective.generates:
         replica.evaluate(rows)
         return
     losses = replica.loss_function(rows)

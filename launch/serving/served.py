@@ -137,7 +137,7 @@ class Served:
             raise RequestError(what, "model", "model_not_found", 404)
 
 
-class ServedByVllm(Served):
+class VllmServedModel(Served):
     """A run whose completions come from vLLM. Its server gets each new adapter, and the requests."""
 
     def _start(self, config: RunConfig) -> None:

@@ -56,3 +56,16 @@ def test_old_members_of_a_configuration():
 @pytest.mark.parametrize("module", ["actors.status", "launch.summary", "launch.job_server"])
 def test_a_module_with_old_names_may_be_the_first_import(module):
     subprocess.run([sys.executable, "-c", f"import {module}"], check=True)
+
+
+@pytest.mark.slow
+def test_a_subclass_may_override_an_old_name():
+    from zoray.forward.objective import Objective
+
+    class Doubled(Objective):
+        writes = True
+
+        def minimised(self, losses, batch):
+            return 2 * super().minimised(losses, batch)
+
+    assert (Doubled().minimized(3, {}), Doubled().generates) == (6, True)

@@ -16,8 +16,8 @@ from launch.export import export
 from launch.legacy.config import translate
 from launch.migrate import migrate
 from launch.outcome import outcome
-from launch.restore import verify
 from launch.summary import summarize
+from launch.verify import verify
 from zoray.config import RunConfig
 from zoray.config.yaml12 import read_document
 from zoray.errors import ModelError, RunError

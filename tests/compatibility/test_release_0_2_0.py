@@ -15,8 +15,8 @@ from safetensors.torch import load_file
 
 from launch.evaluate import evaluate
 from launch.export import export
-from launch.restore import verify
 from launch.stored import base_replica, open_run
+from launch.verify import verify
 from tests.compatibility.interface import gone, interface
 from zoray.data.load import load_task
 from zoray.identity import identify, ledger_header

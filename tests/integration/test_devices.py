@@ -1,4 +1,4 @@
-"""Replicas on accelerators (`make gpu`), placed there by a real Ray: one device a process, and the same ledger."""
+"""Replicas on GPUs (`make gpu`), placed there by a real Ray: one device a process, and the same ledger."""
 
 from __future__ import annotations
 

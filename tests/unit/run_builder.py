@@ -125,12 +125,12 @@ def build_run(
     run.log.write_text("done: all steps are committed\n")
     task = load_task(config, load_tokenizer(config))
     loaded = load_model(config, num_labels=task.num_labels, id2label=task.id2label)
-    core_file = make_trainable_file(config, loaded, task)
-    run.write_core(core_file)
-    replica = make_replica(config, loaded, core_file, task.objective)
+    trainable_file = make_trainable_file(config, loaded, task)
+    run.write_trainable_file(trainable_file)
+    replica = make_replica(config, loaded, trainable_file, task.objective)
     batches = make_batches(config, task, replica.model)
     prepared = make_estimator(config).prepare(replica, batches.first())
-    header = ledger_header(config, identify(replica, task.digest, config), task, core_file, prepared)
+    header = ledger_header(config, identify(replica, task.digest, config), task, trainable_file, prepared)
     digests, evaluations = {0: replica.digest()}, {0: _evaluate(run, replica, task, batches)}
     state: State = ()
     with Ledger.create(run.ledger, header) as ledger:

@@ -9,7 +9,7 @@ import transformers
 from launch.export import export
 from launch.log import log
 from launch.plan import plan
-from launch.restore import verify
+from launch.verify import verify
 from tests.conftest import make_model
 from tests.unit.run_builder import build_run, write_config
 from tests.unit.test_quantization import SIZES

@@ -316,5 +316,5 @@ def test_a_reward_function_of_trl_gets_messages_for_messages(tmp_path: Path) -> 
     task = opened(tmp_path, rows, PLAIN, keys)
     batch = task.batch([0, 1])
     assert TOKENIZER.batch_decode(batch["prompt_ids"]) == ["[system] Hm.<|end|>[user] Day?<|end|>[assistant] "] * 2
-    losses = task.objective.rated(["a", "b"], batch, [[1], [2, 3]])
+    losses = task.objective.score_completions(["a", "b"], batch, [[1], [2, 3]])
     assert (losses.sums.tolist(), losses.counts.tolist(), task.warnings) == ([-0.5, 0.0], [1, 0], [])

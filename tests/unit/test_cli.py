@@ -121,10 +121,10 @@ def test_an_error_is_a_short_message_and_its_exit_status(
     zoray: Zoray, monkeypatch: pytest.MonkeyPatch, kind: type[ZorayError]
 ) -> None:
     def fail(*arguments: Any) -> None:
-        raise kind("It broke [bold].", where="here", advice="mend it")
+        raise kind("It broke [bold].", where="here", advice="fix it")
 
     monkeypatch.setattr("launch.plot.plot", fail)
-    assert zoray("plot", "a") == (kind.exit_code, "", "error: It broke [bold].\n  where: here\n  to do: mend it\n")
+    assert zoray("plot", "a") == (kind.exit_code, "", "error: It broke [bold].\n  where: here\n  to do: fix it\n")
     with pytest.raises(kind):
         zoray("--debug", "plot", "a")
 
@@ -236,7 +236,7 @@ def test_eval_and_answers_of_a_run_with_rewards(zoray: Zoray, tmp_path: Path) ->
     run = build_run(tmp_path / "built", kind="reward", task=task, max_steps=2, learning_rate=1.0, epsilon=0.1)
     said = zoray("eval", str(run.folder.path))
     assert f"held-out reward {-run.evaluations[2].loss:.4f}" in said.out and "on 1 examples" in said.out
-    assert "an answer has no reward: ValueError: not this one" in said.err
+    assert "a completion has no reward: ValueError: not this one" in said.err
     shown = zoray("answers", str(run.folder.path)).out
     (first, before), (last, after), *others = re.findall(r"reward (\S+): (.*)", shown)
     assert [float(first), float(last)] == pytest.approx(variety([before, after]), abs=0.005) and before != after

@@ -1,4 +1,4 @@
-"""On a GPU (`make gpu`): the processor's bits after an update, and the same numbers in every memory."""
+"""On a GPU (`make gpu`): the CPU's bits after an update, and the same numbers in every memory."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def model(dtype: torch.dtype, layers: int = 2, width: int = 64) -> Any:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
 @pytest.mark.parametrize("terms", [1, 5, 64, 4096])
-def test_update_gives_the_processors_bits(dtype: torch.dtype, terms: int) -> None:
+def test_update_gives_the_cpus_bits(dtype: torch.dtype, terms: int) -> None:
     on_cpu = model(dtype)
     cpu, gpu = Replica(on_cpu), Replica(copy.deepcopy(on_cpu).cuda())
     commits = [commit_of(step, [(37 * k + step) % 255 - 127 for k in range(terms)], eta=2.0**-17) for step in range(5)]
@@ -51,7 +51,7 @@ def test_one_kernel_makes_the_update(dtype: torch.dtype) -> None:
 
 
 @pytest.mark.parametrize("compiled", [False, True])
-def test_probe_agrees_with_the_processors(compiled: bool) -> None:
+def test_probe_agrees_with_the_cpus(compiled: bool) -> None:
     on_cpu, batch = model(torch.float32), batch_of(1, length=32)
     cpu, gpu = Replica(on_cpu), Replica(copy.deepcopy(on_cpu).cuda())
     gpu.run_self_check({name: values.cuda() for name, values in batch.items()}, compiled)

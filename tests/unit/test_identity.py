@@ -57,7 +57,7 @@ def test_a_replica_that_differs_is_refused(field: str) -> None:
 
 
 def test_a_measured_error_in_a_reason_is_no_difference() -> None:
-    """Other processors measure other last digits."""
+    """Other CPUs measure other last digits."""
     found = []
     for reason in ("rows come out wrong together (error 0.26)", "rows come out wrong together (error 0.21)"):
         replica = new_replica()

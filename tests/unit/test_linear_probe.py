@@ -16,7 +16,7 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 
 from launch.answers import show_answers
 from launch.export import export
-from launch.restore import verify
+from launch.verify import verify
 from tests.unit.run_builder import BuiltRun, build_run
 from zoray.config import RunConfig
 from zoray.data.encoders.choices import prompt_with_examples
@@ -200,8 +200,8 @@ def test_a_prompt_that_is_too_long_keeps_its_examples(tmp_path: Path) -> None:
     )
     task = load_task(config, load_tokenizer(config))
     short, cut = task.batch([0, task.train_size - 1])["input_ids"]
-    assert len(cut) == 512 and task.beginning > 8
-    assert torch.equal(short[: task.beginning], cut[: task.beginning])
+    assert len(cut) == 512 and task.prefix_length > 8
+    assert torch.equal(short[: task.prefix_length], cut[: task.prefix_length])
 
 
 @pytest.mark.slow
@@ -279,4 +279,4 @@ def test_lora_and_full_runs_have_no_scale_file(tmp_path: Path) -> None:
     for name, trainable in (("adapter", {"lora": {"r": 1}}), ("full", "full")):
         folder = build_run(tmp_path / name, trainable=trainable, max_steps=1).folder
         with Ledger.open(folder.ledger) as ledger:
-            assert folder.read_core(ledger) == b""
+            assert folder.read_trainable_file(ledger) == b""

@@ -179,7 +179,7 @@ def test_a_loss_of_another_kind_is_refused() -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
-def test_the_loss_of_a_model_in_half_precision_is_recognised(dtype: torch.dtype) -> None:
+def test_the_loss_of_a_model_in_half_precision_is_recognized(dtype: torch.dtype) -> None:
     torch.manual_seed(0)
     for make in (gpt2, bert):
         model = make().to(dtype)

@@ -18,7 +18,7 @@ from zoray.errors import ConfigError, ModelError, ZorayError
 from zoray.loading import load_model
 from zoray.models.checkpoint import meta_model
 from zoray.models.checks import check_lengths, max_positions
-from zoray.models.source import load_tokenizer, must_be_downloaded
+from zoray.models.source import load_tokenizer, needs_download
 from zoray.replica import Replica
 from zoray.trainables.selection import select
 
@@ -172,9 +172,9 @@ def test_a_cached_hub_model_is_loaded_without_network(
     (cache / "models--some--model" / "refs" / "main").write_text("0123abcd")
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(cache))
     assert logits(load_model(config("some/model"))).shape == (2, 8, 128)
-    assert must_be_downloaded(config("other/model"))
-    assert not must_be_downloaded(config("some/model"))
-    assert not must_be_downloaded(config("/no/such/model"))
+    assert needs_download(config("other/model"))
+    assert not needs_download(config("some/model"))
+    assert not needs_download(config("/no/such/model"))
 
 
 def test_damaged_checkpoints(tmp_path: Path, tiny_model: Any) -> None:

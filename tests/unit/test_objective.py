@@ -1,4 +1,4 @@
-"""Objectives without a gradient: what probes minimise, and score functions that do not fit."""
+"""Objectives without a gradient: what probes minimize, and score functions that do not fit."""
 
 from __future__ import annotations
 
@@ -65,16 +65,16 @@ CANDIDATES = {
 
 def test_candidates_by_hand() -> None:
     losses = RowLosses(torch.tensor([2.0, 6.0, 1.0, 1.0, 9.0]).double(), torch.tensor([1, 2, 1, 1, 3]))
-    found = Candidates(answer_only=False).minimised(losses, CANDIDATES)
+    found = Candidates(answer_only=False).minimized(losses, CANDIDATES)
     first, second = (torch.tensor(row).double().log_softmax(0) for row in ([-2.0, -3.0], [-1.0, -1.0, -3.0]))
     assert found.sums.tolist() == pytest.approx([-float(first[0]), -float(second[1])])
     # A tie goes to the first candidate, which is wrong here.
     assert found.correct is not None and found.correct.tolist() == [True, False]
-    answer = Candidates(answer_only=True).minimised(losses, CANDIDATES)
+    answer = Candidates(answer_only=True).minimized(losses, CANDIDATES)
     assert answer.sums.tolist() == [2, 1] and answer.counts.tolist() == [1, 1]
-    assert Candidates(True, ACCURACY).minimised(losses, CANDIDATES).mean() == 0.5
+    assert Candidates(True, ACCURACY).minimized(losses, CANDIDATES).mean() == 0.5
     score = Score("margin", margin, 0.0)
-    value = Candidates(True, score).minimised(losses, CANDIDATES).sums
+    value = Candidates(True, score).minimized(losses, CANDIDATES).sums
     assert value.tolist() == [-1, 0], "candidate 1 of the second example is as likely as the best other one"
 
 

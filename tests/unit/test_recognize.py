@@ -132,7 +132,7 @@ def test_an_encoder_decoder_may_answer_in_several_lines(tmp_path: Path, tiny_mod
     config = load(path, ["task.prompt={article}", "task.answer=summary"])
     task = load_task(config, load_tokenizer(config))
     assert task.tokenizer.batch_decode(task.batch([0])["labels"]) == ["good end </s>"]
-    assert (config.task.kind, task.objective.write.stops) == ("generation", [])
+    assert (config.task.kind, task.objective.generator.stops) == ("generation", [])
 
 
 def test_the_folder_of_a_reward_is_recorded(tmp_path: Path, model: Path) -> None:

@@ -30,7 +30,7 @@ def start(folder: Path, **keys: Any) -> HandshakeReply:
     actor = ReplicaActor()
     config = load(write_config(folder, threads_per_replica=torch.get_num_threads(), **keys))
     actor.load("a", config, str(folder / "snapshots"))
-    return actor.handshake(actor.make_core_file())
+    return actor.handshake(actor.make_trainable_file())
 
 
 def scale(model: Any, factor: float) -> None:

@@ -204,7 +204,7 @@ def test_a_completion_without_a_reward_says_nothing_of_its_direction(tmp_path: P
     batch = task.batch([0, 1, 0, 1, 2])
     rated = {"a": 1.0, "b": "it failed", "c": 0.0, "d": 0.5}
     task.objective._rewards = lambda arguments: [rated[answer] for answer in arguments["answers"]]
-    losses = task.objective.rated(["a", "b", "c", "d", "b"], batch)
+    losses = task.objective.score_completions(["a", "b", "c", "d", "b"], batch)
     assert losses.sums.tolist() == [-1.0, -0.5, 0.0, -0.5, 0.0] and losses.counts.tolist() == [1, 1, 1, 1, 0]
     assert task.objective.report().reasons == ["it failed"]
 
@@ -213,9 +213,9 @@ def test_completions_are_sampled_with_the_same_seeds_for_both_signs(tmp_path: Pa
     task = {**TASK, "temperature": 1.0, "samples": 3}
     config, loaded = opened(tmp_path, ROWS, task)
     model, batch = load_model(config), loaded.batch([0, 1])
-    answers = loaded.objective.write(model, batch)
-    assert answers == loaded.objective.write(model, batch) and len(set(answers)) > 3
-    assert answers != loaded.objective.write(model, loaded.batch([0, 1], step=1))
+    answers = loaded.objective.generator(model, batch)
+    assert answers == loaded.objective.generator(model, batch) and len(set(answers)) > 3
+    assert answers != loaded.objective.generator(model, loaded.batch([0, 1], step=1))
 
 
 def test_a_column_that_the_function_does_not_get_is_named(tmp_path: Path) -> None:
@@ -243,11 +243,11 @@ def test_programs_wait_for_a_free_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_stop_word_ends_a_completion(tmp_path: Path) -> None:
     config, task = opened(tmp_path, ROWS, TASK)
     model, batch = load_model(config), task.batch([0])
-    (whole,) = task.objective.write(model, batch)
+    (whole,) = task.objective.generator(model, batch)
     stop = whole.split()[2]
     _, stopped = opened(tmp_path, ROWS, {**TASK, "stop": [stop]})
-    assert stopped.objective.write(model, batch) == [whole.partition(stop)[0].strip()]
-    assert stopped.objective.write.tokens < task.objective.write.tokens
+    assert stopped.objective.generator(model, batch) == [whole.partition(stop)[0].strip()]
+    assert stopped.objective.generator.tokens < task.objective.generator.tokens
 
 
 @pytest.mark.parametrize(
@@ -297,7 +297,7 @@ def test_vllm_gets_an_adapter_for_each_direction_and_sign(tmp_path: Path) -> Non
     class Server:
         folder = tmp_path
 
-        def write(self, adapters: Any, rows: Any) -> Any:
+        def generate(self, adapters: Any, rows: Any) -> Any:
             sizes = [
                 sum(float(x.norm()) for x in load_file(at / "adapter_model.safetensors").values()) for at in adapters
             ]
@@ -340,7 +340,7 @@ def test_an_adapter_never_has_the_name_of_an_earlier_one(monkeypatch: pytest.Mon
     server = VllmServer.__new__(VllmServer)
     server._names, server.sampling = count(), {}
     for _ in range(2):
-        server.write([Path("0"), Path("1")], [(0, [1], 0), (1, [1], 0)])
+        server.generate([Path("0"), Path("1")], [(0, [1], 0), (1, [1], 0)])
     assert len(loaded) == len(set(loaded)) == 4
 
 

@@ -12,7 +12,7 @@ import transformers
 
 from launch.export import export
 from launch.preflight import check_inputs
-from launch.restore import verify
+from launch.verify import verify
 from tests.conftest import SENTENCES, make_model
 from tests.unit.run_builder import build_run
 from tests.unit.test_models import config

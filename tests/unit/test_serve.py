@@ -26,7 +26,7 @@ from aiohttp import web
 from actors.yielding import is_serving
 from launch.aliases import handler_for
 from launch.export import export
-from launch.serve import Served, ServedByVllm
+from launch.serve import Served, VllmServedModel
 from launch.serving.routes import application
 from launch.status import next_commands
 from launch.summary import summarize
@@ -158,7 +158,7 @@ def test_vllm_trains_and_serves_an_adapter_that_others_can_read(tmp_path: Path) 
         build_run(tmp_path, kind="reward", max_steps=STEPS, base=base, task={**task, "engine": "vllm"}, **keys)
     )
     tokenizer, texts = transformers.AutoTokenizer.from_pretrained(base), []
-    served = ServedByVllm("tiny", run.built.output_dir)
+    served = VllmServedModel("tiny", run.built.output_dir)
     with address_of(served) as url:
         for step in (2, STEPS):
             reply = ask(f"{url}/completions", **ASKED)

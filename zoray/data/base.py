@@ -57,7 +57,7 @@ class Task(ABC):
     def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
         self.encoder = make_encoder(config, tokenizer)
         self.settings: Any = self.encoder.task
-        self.beginning = self.encoder.beginning
+        self.prefix_length = self.encoder.prefix_length
         self.tokenizer = tokenizer
         self.pad_id = padding_id(tokenizer)
         self.objective = Objective(score_of(config.objective, config.task.functions_dir))
@@ -186,7 +186,7 @@ class Task(ABC):
             return encoder.finish(encode_all(self.encode, rows() if count is None else sampled_rows(), shown(path)))
 
         settings = self.settings.model_dump(exclude={"template", "train", "eval", "functions_dir"})
-        settings |= {"beginning": self.beginning, "classes": self.id2label, "count": self.num_labels}
+        settings |= {"beginning": self.prefix_length, "classes": self.id2label, "count": self.num_labels}
         settings |= {"rows": count, "seed": seed if count else None}
         settings |= {"data_rules": encoder.rules, "seq2seq": encoder.seq2seq}
         examples = open_examples(fingerprint(files, self.tokenizer, settings), make, warnings)

@@ -37,7 +37,7 @@ class Choices(Task):
     def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
         super().__init__(config, tokenizer)
         trainable = config.trainable_rule
-        if trainable.few_shot_examples and not self.beginning and self.settings.examples != 0:
+        if trainable.few_shot_examples and not self.prefix_length and self.settings.examples != 0:
             self.warnings.append("Prompts have no few-shot examples: none fits into half of task.max_length.")
         multiple_choice = isinstance(config.task, MultipleChoiceTask)
         self._learns_right_choice = multiple_choice and config.objective == "loss"

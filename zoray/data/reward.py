@@ -88,11 +88,11 @@ class Reward(Task):
         completions: list[list[int]] = []
         for first in range(0, len(ids), self._rows_per_pass):
             part = {name: value[first : first + self._rows_per_pass].to(model.device) for name, value in batch.items()}
-            new_texts, new_tokens = self.objective.write.generate(model, part, 1.0)
+            new_texts, new_tokens = self.objective.generator.generate(model, part, 1.0)
             texts += new_texts
             completions += new_tokens
 
-        rewards = -self.objective.rated(texts, batch, completions).sums.view(-1, COMPLETIONS_PER_PROMPT)
+        rewards = -self.objective.score_completions(texts, batch, completions).sums.view(-1, COMPLETIONS_PER_PROMPT)
         advantages = (rewards - rewards.mean(1, keepdim=True)).flatten()
         advantages /= advantages.abs().max().clamp(1e-9)
         sequences = [

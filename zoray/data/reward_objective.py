@@ -13,7 +13,7 @@ from torch import nn
 
 from zoray.data.generator import Generator
 from zoray.data.tokens import token_ids
-from zoray.evaluation import AnswerReport
+from zoray.evaluation import CompletionReport
 from zoray.forward.batch import Batch
 from zoray.forward.loss import RowLosses
 from zoray.forward.objective import Losses, Objective, references
@@ -35,7 +35,7 @@ class Rewarded(Objective):
     So the failure counts neither for nor against a direction.
 
     Args:
-        write: generates a completion for each row.
+        generator: generates a completion for each row.
         name: of the reward function.
         seconds: timeout of one call of it.
         folder: `task.functions_dir`.
@@ -49,16 +49,16 @@ class Rewarded(Objective):
     """
 
     needs_logits = False
-    writes = True
+    generates = True
 
-    def __init__(self, write: Generator, name: str, seconds: float, folder: str | None = None) -> None:
+    def __init__(self, generator: Generator, name: str, seconds: float, folder: str | None = None) -> None:
         super().__init__()
-        self.write = write
+        self.generator = generator
         self.completions: list[str] = []
         self.from_data: set[str] = set()
         self._rewards = RewardProcess(name, seconds, folder)
         self._identity = f"reward {self._rewards.identity}"
-        self._report = AnswerReport()
+        self._report = CompletionReport()
 
     @property
     def identity(self) -> str:
@@ -67,10 +67,10 @@ class Rewarded(Objective):
 
     def forward(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
         """Generate completions and score them."""
-        texts, tokens = self.write.generate(model, batch, self.write.temperature)
-        return self.rated(texts, batch, tokens)
+        texts, tokens = self.generator.generate(model, batch, self.generator.temperature)
+        return self.score_completions(texts, batch, tokens)
 
-    def rated(self, answers: list[str], batch: Batch, tokens: list[list[int]] | None = None) -> RowLosses:
+    def score_completions(self, answers: list[str], batch: Batch, tokens: list[list[int]] | None = None) -> RowLosses:
         """The negative rewards of completions. A row without a reward has the count 0; `outputs` are the row indices.
 
         Args:
@@ -79,7 +79,7 @@ class Rewarded(Objective):
         """
         self.completions = answers
         if tokens is None:
-            tokens = token_ids(self.write.tokenizer, answers)
+            tokens = token_ids(self.generator.tokenizer, answers)
         results = self._rewards(self._arguments(answers, tokens, batch))
         self._record(results)
         values = [math.nan if isinstance(result, str) else result for result in results]
@@ -90,7 +90,7 @@ class Rewarded(Objective):
         has_reward = ~rewards.isnan()
         return RowLosses(-rewards.nan_to_num(), has_reward.long(), outputs=torch.arange(len(answers)))
 
-    def minimised(self, losses: RowLosses, batch: Batch) -> RowLosses:
+    def minimized(self, losses: RowLosses, batch: Batch) -> RowLosses:
         """The losses of one point of a pass, unchanged. The best and the worst point are noted for the report."""
         assert losses.outputs is not None
         first_row = int(losses.outputs[0])
@@ -107,12 +107,12 @@ class Rewarded(Objective):
         """The same as `forward`, on held-out prompts."""
         return self.forward(model, batch, losses)
 
-    def report(self) -> AnswerReport:
+    def report(self) -> CompletionReport:
         """Statistics of the completions since the last call."""
         report = self._report
-        report.tokens = self.write.tokens
-        self._report = AnswerReport(spread=report.spread)
-        self.write.tokens = 0
+        report.tokens = self.generator.tokens
+        self._report = CompletionReport(spread=report.spread)
+        self.generator.tokens = 0
         return report
 
     def _arguments(self, texts: list[str], tokens: list[list[int]], batch: Batch) -> dict[str, Sequence[Any]]:
@@ -145,4 +145,4 @@ class Rewarded(Objective):
         for reason in reasons:
             if reason not in report.reasons and len(report.reasons) < _MAX_REASONS:
                 report.reasons.append(reason)
-                _log.info("an answer has no reward: %s", reason)
+                _log.info("a completion has no reward: %s", reason)

@@ -43,7 +43,7 @@ class VllmProber:
         losses_by_point = self._generate_and_score(points, batches, epsilon, all_rows).split(sizes)
         means = []
         for losses, batch in zip(losses_by_point, split_batch(all_rows, sizes), strict=True):
-            minimized = self._objective.minimised(losses, batch)
+            minimized = self._objective.minimized(losses, batch)
             means.append(MeanLoss(minimized.mean(), minimized.noise()))
         return means
 
@@ -61,9 +61,9 @@ class VllmProber:
         for number, batch in enumerate(batches):
             for ids, mask, seed in zip(batch["prompt_ids"], batch["prompt_mask"], batch["draws"], strict=True):
                 requests.append((number, ids[mask.bool()].tolist(), int(seed)))
-        completions, generated_tokens = self._server.write(folders, requests)
-        self._objective.write.tokens += generated_tokens
-        losses: RowLosses = self._objective.rated(completions, all_rows)
+        completions, generated_tokens = self._server.generate(folders, requests)
+        self._objective.generator.tokens += generated_tokens
+        losses: RowLosses = self._objective.score_completions(completions, all_rows)
         return losses
 
     def _write_adapter(self, number: int, point: Point, epsilon: float) -> Path:

@@ -102,7 +102,7 @@ class VllmServer:
             )
         self._wait_until_ready()
 
-    def write(self, adapters: Sequence[Path], rows: Sequence[Row]) -> tuple[list[str], int]:
+    def generate(self, adapters: Sequence[Path], rows: Sequence[Row]) -> tuple[list[str], int]:
         """Generate a completion for each row. Returns their texts, and the number of generated tokens.
 
         Args:

@@ -76,9 +76,9 @@ class Spsa(Estimator):
             what = f"The best learning rate of method {config.method} depends on the model, and none is given."
             advice = "Give one; `zoray tune` finds it. Or leave method out, which then needs none."
             raise invalid("learning_rate", what, advice)
-        if config.directions < method.least_directions:
+        if config.directions < method.min_directions:
             what = f"Method {config.method} compares the directions of a step."
-            raise invalid("directions", what, f"Use at least {method.least_directions} directions.")
+            raise invalid("directions", what, f"Use at least {method.min_directions} directions.")
         if method.estimator == "two_sided_with_curvature" and config.objective != "loss":
             what = f"Method {config.method} needs the curvature of the loss, and the objective is {config.objective}."
             raise invalid("method", what, "Set method to mezo or fzoo, and give a learning_rate.")

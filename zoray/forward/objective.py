@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from zoray.evaluation import AnswerReport
+from zoray.evaluation import CompletionReport
 from zoray.forward.batch import Batch
 from zoray.forward.loss import RowLosses
 from zoray.forward.score import ACCURACY, F1, Score
@@ -28,7 +28,7 @@ class Objective:
         score: what probes maximize in place of minimizing the loss.
     """
 
-    writes = False
+    generates = False
     """Whether passes generate text, token by token."""
 
     def __init__(self, score: Score | None = None) -> None:
@@ -48,7 +48,7 @@ class Objective:
         """Run the model for a probe."""
         return losses()
 
-    def minimised(self, losses: RowLosses, batch: Batch) -> RowLosses:
+    def minimized(self, losses: RowLosses, batch: Batch) -> RowLosses:
         """What a probe minimizes, for each example; the losses are those of one point."""
         by_example = self.by_example(losses, batch)
         if self.score is None:
@@ -68,7 +68,7 @@ class Objective:
         """The losses of examples, from those of rows."""
         return losses
 
-    def report(self) -> AnswerReport | None:
+    def report(self) -> CompletionReport | None:
         """What has become of a reward task's completions since the last call."""
         return None
 
@@ -127,32 +127,32 @@ class Text(Objective):
     """Text that the model generates after `prompt_ids`, compared with `references`.
 
     Args:
-        write: runs the model and returns a text for each row.
+        generator: runs the model and returns a text for each row.
         score: what probes maximize.
     """
 
     needs_logits = False
 
-    def __init__(self, write: Callable[[nn.Module, Batch], list[str]], score: Score | None = None) -> None:
+    def __init__(self, generator: Callable[[nn.Module, Batch], list[str]], score: Score | None = None) -> None:
         super().__init__(score)
-        self.write = write
-        self.writes = score is not None
+        self.generator = generator
+        self.generates = score is not None
 
     def forward(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
         """The losses of the right answers; with a score, the texts' distance from its maximum."""
         if self.score is None:
             return losses()
-        cost = self.score.maximum - self._text_scores(self.score, self.write(model, batch), batch)
+        cost = self.score.maximum - self._text_scores(self.score, self.generator(model, batch), batch)
         return RowLosses(cost, torch.ones(len(cost), dtype=torch.int64))
 
-    def minimised(self, losses: RowLosses, batch: Batch) -> RowLosses:
+    def minimized(self, losses: RowLosses, batch: Batch) -> RowLosses:
         """What `forward` returned."""
         return losses
 
     def evaluate(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
         """The losses of the right answers, how many texts are exactly right, and their F1 or the user's score."""
         by_example = losses()
-        texts = self.write(model, batch)
+        texts = self.generator(model, batch)
         score = F1 if self.score is None or self.score.function is None else self.score
         correct = self._text_scores(ACCURACY, texts, batch) == 1
         return replace(by_example, correct=correct, scores=self._text_scores(score, texts, batch), outputs=None)

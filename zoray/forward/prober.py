@@ -100,7 +100,7 @@ class Prober:
             batch = pad_to_bucket(batch, self._padding, self._longest)
         with replaced_forwards(self._shared_forwards(batches, sizes)):
             losses = self.forward(points, batch, sizes, epsilon)
-        costs = map(self.objective.minimised, losses, split_batch(batch, sizes))
+        costs = map(self.objective.minimized, losses, split_batch(batch, sizes))
         return [MeanLoss(cost.mean(), cost.noise()) for cost in costs]
 
     def _shared_forwards(self, batches: Sequence[Batch], sizes: Sequence[int]) -> dict[torch.nn.Module, Forward]:

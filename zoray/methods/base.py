@@ -39,13 +39,13 @@ class Method(ABC):
     Attributes:
         estimator: the one that the recipe goes with, by its name in `zoray.registry.ESTIMATOR_VARIANTS`.
         repeats_batches: compares the losses of steps, which must all have the same examples.
-        least_directions: the minimum number of directions in a step.
+        min_directions: the minimum number of directions in a step.
         default_learning_rate: None if the user must choose one.
     """
 
     estimator: ClassVar[str] = "two_sided"
     repeats_batches: ClassVar[bool] = False
-    least_directions: ClassVar[int] = 1
+    min_directions: ClassVar[int] = 1
     default_learning_rate: ClassVar[float | None] = None
 
     @abstractmethod

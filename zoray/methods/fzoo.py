@@ -15,7 +15,7 @@ class Fzoo(Method):
     """c_k = g_k / standard deviation of g. Measured best learning rates: 0.003 to 0.016."""
 
     estimator = "one_sided"
-    least_directions = 2
+    min_directions = 2
 
     def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
         """Slopes over their standard deviation; zeros if all are equal."""

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from zoray.models.checkpoint import meta_model
-from zoray.models.weight_files import digest_of_files
+from zoray.models.weight_files import digest_of_weights
 from zoray.schema import RunConfig
 
 
@@ -20,7 +20,7 @@ def placeholder_model(config: RunConfig) -> nn.Module:
     model = meta_model(config).requires_grad_(False)
     zero = torch.zeros((), dtype=getattr(torch, config.dtype))
     replace_frozen(model, lambda parameter: zero.expand(parameter.shape))
-    model.register_buffer("files", torch.tensor(digest_of_files(config)))
+    model.register_buffer("files", torch.tensor(digest_of_weights(config)))
     return model
 
 

@@ -117,7 +117,7 @@ def local_folder(config: RunConfig) -> Path:
     return Path(snapshot_download(name, allow_patterns=["*.safetensors", "*.json"], **_hub_arguments(source)))
 
 
-def must_be_downloaded(config: RunConfig) -> bool:
+def needs_download(config: RunConfig) -> bool:
     """Whether the weights are on the Hugging Face hub, and not yet on this machine."""
     name = config.model
     if stores.is_uri(name) or os.path.isdir(Path(name).expanduser()) or _is_path(name):

@@ -36,7 +36,7 @@ def weight_files(config: RunConfig) -> list[Path]:
     raise ModelError(f"The model {config.model} lacks a weight file.", where="model", advice=advice)
 
 
-def digest_of_files(config: RunConfig) -> int:
+def digest_of_weights(config: RunConfig) -> int:
     """A 63-bit digest of the model's weight files. For a model on the hub it is that of the commit."""
     source = find(config)
     if "revision" in source:

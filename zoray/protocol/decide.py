@@ -58,7 +58,7 @@ def committed(state: State, step: int, now: float, actions: list[Action]) -> Non
     state.skipped = 0 if commit.applied else state.skipped + 1
     if state.skipped:
         metric = state.settings.metric
-        why = "none of its losses is finite" if metric == LOSS else f"no answer has a {metric.name}"
+        why = "none of its losses is finite" if metric == LOSS else f"no completion has a {metric.name}"
         text = f"step {step} is skipped: {why}"
         actions.append(Warn(f"{text} ({state.skipped} in a row, {MAX_SKIPPED_STEPS} end the run)"))
     state.replay_seconds += record.apply_seconds / max(1, record.processes)
@@ -99,7 +99,7 @@ def give_up(state: State, actions: list[Action]) -> None:
     state.phase = Phase.FINISHED
     metric = state.settings.metric
     if metric != LOSS:
-        text = f"no answer had a {metric.name} in the last {skipped} steps"
+        text = f"no completion had a {metric.name} in the last {skipped} steps"
         advice = f"the run's log says why: fix the {metric.name} function or what it asks, then resume"
     elif skipped >= step:
         text = f"no loss was finite from the first step on ({skipped} steps)"

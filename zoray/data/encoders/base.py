@@ -35,7 +35,7 @@ class Encoder:
         beginning: length of the few-shot prefix that all prompts share, in tokens. Truncation keeps it.
     """
 
-    beginning = 0
+    prefix_length = 0
 
     def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
         self.task: Any = config.task
@@ -155,7 +155,7 @@ class Encoder:
                 clipped_pairs,
                 length,
                 reserved,
-                self.beginning,
+                self.prefix_length,
                 whole_words=whole_words,
                 one_bos=self.rules > 1,
             )

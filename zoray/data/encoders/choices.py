@@ -41,7 +41,7 @@ class ChoicesEncoder(Encoder):
             prompt = prompt_with_examples(config, tokenizer)
             few_shot_prefix = prompt.removesuffix(self.task.prompt)
             # The last token may be another one where text follows.
-            self.beginning = max(0, len(tokenizer(few_shot_prefix)["input_ids"]) - 1)
+            self.prefix_length = max(0, len(tokenizer(few_shot_prefix)["input_ids"]) - 1)
             self.task = self.task.model_copy(update={"prompt": prompt})
 
     @property

@@ -237,7 +237,5 @@ class _Scanner:
         if first != line:
             where += f", in the row that begins in line {first}"
         stop = "" if message.startswith("Unterminated") else self.buffer[index : index + 1]
-        advice = _CAUSES.get(
-            stop, 'Look for a missing comma or bracket, and write a quotation mark in a text as \\".'
-        )
+        advice = _CAUSES.get(stop, 'Look for a missing comma or bracket, and write a quotation mark in a text as \\".')
         return DataError(f"This is not JSON: {message.removesuffix(' at')}.", where=where, advice=advice)

@@ -83,7 +83,7 @@ def run_self_check(
     prober.by_row = obstacle is None
     prober.can_pad = loss is None and "attention_mask" in batch
     # Shortcuts are for Zoray's own loss. Generation looks at the signature of the forward, which compiling hides.
-    has_shortcuts = prober.by_row and loss is None and not objective.writes
+    has_shortcuts = prober.by_row and loss is None and not objective.generates
     if has_shortcuts:
         prober.shared_blocks = shareable_blocks(prober, batch)
     prober.objective = objective
