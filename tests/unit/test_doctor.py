@@ -1,15 +1,20 @@
 """The parts of `zoray doctor` that need no Ray."""
 
 import re
+import subprocess
+from unittest.mock import create_autospec
 
 import pytest
 
 from launch.doctor import hardware
+from launch.doctor.command import doctor
 from launch.doctor.machines import Inspector, Machine, _require_equal, _trial_place
 from launch.doctor.process import TrialProcess
 from launch.doctor.replicas import place_replicas
 from launch.doctor.report import Report
 from launch.doctor.sample import sample_config
+from launch.job_client import JobServer
+from zoray.config import load
 from zoray.errors import NumericsError, ResourceError, ZorayError
 
 
@@ -101,3 +106,18 @@ def test_a_step_is_timed_with_each_estimator(keys, monkeypatch):
     step, ratio, plain = map(float, re.findall(r"\d[\d.e-]*", process.time_step(reply.header)))
     assert ratio == pytest.approx(step / plain, rel=0.02) and process.replica.digest() != before
     assert by_row is (None if "estimator=backprop" in keys else True)
+
+
+def test_with_an_address_the_configuration_travels_to_the_head_and_the_status_comes_back(tmp_path, monkeypatch, capsys):
+    path = tmp_path / "run.yaml"
+    path.write_text("""{model: m, max_steps: 9, task: {kind: causal_lm, train: t, prompt: "it's $HOME `{a}`"}}""")
+    server = create_autospec(JobServer, instance=True)
+    server.follow.return_value = ["failed   device"]
+    server.job.return_value = {"driver_exit_code": 7}
+    monkeypatch.setattr("launch.job_client.JobServer", lambda address: server)
+    with pytest.raises(SystemExit, match="7"):
+        doctor(str(path), ["gpus_per_replica=1"], "http://head:8265")
+    assert "failed   device" in capsys.readouterr().out
+    command = server.submit.call_args.args[0].replace("zoray doctor", "cat")
+    (tmp_path / "sent.yaml").write_bytes(subprocess.check_output(["sh", "-c", command]))
+    assert load(tmp_path / "sent.yaml") == load(path, ["gpus_per_replica=1"])
