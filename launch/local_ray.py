@@ -9,6 +9,9 @@ from unittest.mock import patch
 
 _OBJECT_STORE_BYTES = 100 << 20
 
+_ATTEMPTS = 3
+"""On a busy machine a raylet aborts if its agent takes 15 s to start, and no setting gives it longer."""
+
 _LOOPBACK = {
     # Despite its name, it also works on Linux: Ray then takes 127.0.0.1 as the node's address, and binds to it alone.
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
@@ -22,7 +25,6 @@ _LOOPBACK = {
 
 def start_local_ray(**options: Any) -> None:
     """Start Ray, with further `options` of `ray.init`."""
-    import ray
     from ray._private import ray_constants
     from ray._private.node import Node
 
@@ -31,17 +33,32 @@ def start_local_ray(**options: Any) -> None:
         os.environ["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
     os.environ.update(_LOOPBACK)
     ray_constants.ENABLE_RAY_CLUSTER = False  # this process has read the variable when it imported Ray
+    nodes: list[Any] = []
+
+    def no_api_server(node: Any, **_: object) -> None:
+        node._webui_url = ""  # what Ray sets when there is no dashboard
+        nodes.append(node)
+
     # Without a dashboard, Ray's API server has one job: usage statistics. Even when those are off it asks the clouds'
     # metadata addresses where it runs, and no option keeps it from starting.
-    with patch.object(Node, "start_api_server", _no_api_server):
-        ray.init(
-            address="local",  # or Ray would join a cluster that `ray start` has left on this machine
-            include_dashboard=False,
-            object_store_memory=_OBJECT_STORE_BYTES,
-            resources={"TPU": 0},  # or Ray may take a device in /dev/vfio for one, and ask Google's metadata address
-            **options,
-        )
+    with patch.object(Node, "start_api_server", no_api_server):
+        for attempt in range(1, _ATTEMPTS + 1):
+            try:
+                _init(options)
+                return
+            except Exception:  # Ray's timeout is a plain Exception
+                if attempt == _ATTEMPTS or not nodes or not nodes[-1].dead_processes():
+                    raise
+                nodes.pop().kill_all_processes(check_alive=False)
 
 
-def _no_api_server(node: Any, **_: object) -> None:
-    node._webui_url = ""  # what Ray sets when there is no dashboard
+def _init(options: dict[str, Any]) -> None:
+    import ray
+
+    ray.init(
+        address="local",  # or Ray would join a cluster that `ray start` has left on this machine
+        include_dashboard=False,
+        object_store_memory=_OBJECT_STORE_BYTES,
+        resources={"TPU": 0},  # or Ray may take a device in /dev/vfio for one, and ask Google's metadata address
+        **options,
+    )
