@@ -46,7 +46,8 @@ def serve(address):
 
 def take_place_of(stand_in):
     """Take on the output, arguments and environment of the process at the other end of a connection."""
-    os.setsid()  # Ray kills the process group of a worker that ends
+    # Ray kills the process group of a worker that ends. A session of its own would get a whole share of the CPUs.
+    os.setpgid(0, 0)
     _, (stdout, stderr), _, _ = socket.recv_fds(stand_in, 1, 2)
     for source, target in ((os.open(os.devnull, os.O_RDONLY), 0), (stdout, 1), (stderr, 2)):
         os.dup2(source, target)
