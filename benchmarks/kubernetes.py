@@ -19,6 +19,7 @@ REPEATS = 3
 TARGETS = {
     "`kubectl apply` to the first commit": 45,
     "`kubectl scale` from 1 to 2, to the new replica's first pass": 25,
+    "CPU time of that new pod, mostly imports; the first replica and Kubernetes take the rest of the machine": None,
     "head pod deleted, to the next commit, with no command": 45,
 }
 _POLL_SECONDS = 0.25
@@ -33,8 +34,8 @@ def time_apply(cluster: Cluster, run: str) -> float:
     return time.monotonic() - began
 
 
-def time_scale(cluster: Cluster, run: str) -> float:
-    """Seconds until a second replica has run a pass, while the first goes on at full speed. Then it leaves again."""
+def time_scale(cluster: Cluster, run: str) -> tuple[float, float]:
+    """Seconds, and CPU seconds of its pod, until a second replica has run a pass. The first goes on at full speed."""
 
     def step_of_second() -> int:
         replicas = (cluster.status(run) or {}).get("replicas", ())
@@ -45,9 +46,11 @@ def time_scale(cluster: Cluster, run: str) -> float:
     joined = wait_for(step_of_second, "a second replica", _POLL_SECONDS)
     wait_for(lambda: step_of_second() > joined, "its first pass", _POLL_SECONDS)
     seconds = time.monotonic() - began
+    pod = cluster.status(run)["replicas"][1]["host"]
+    nanoseconds = int(cluster.run(f"kubectl -n zoray exec {pod} -- cat /sys/fs/cgroup/cpuacct/cpuacct.usage"))
     cluster.run(f"kubectl -n zoray scale deployment/{run}-workers --replicas=1")
     wait_for(lambda: (cluster.status(run) or {}).get("target") == 1, "one replica")
-    return seconds
+    return seconds, nanoseconds / 1e9
 
 
 def time_new_head(cluster: Cluster, run: str) -> float:
@@ -66,7 +69,7 @@ def measure(cluster: Cluster) -> list[list[float]]:
     times = []
     for repeat in range(REPEATS):
         run = f"timed-{repeat}"
-        times.append([timer(cluster, run) for timer in (time_apply, time_scale, time_new_head)])
+        times.append([time_apply(cluster, run), *time_scale(cluster, run), time_new_head(cluster, run)])
         print(", ".join(f"{seconds:.1f} s" for seconds in times[-1]), flush=True)
         cluster.run(f"kubectl -n zoray delete job/{run} deployment/{run}-workers --cascade=foreground")
     return times
@@ -85,7 +88,10 @@ def main() -> None:
     for (figure, target), seconds in zip(TARGETS.items(), zip(*times, strict=True), strict=True):
         median = statistics.median(seconds)
         value = f"{median:.0f} s ({min(seconds):.0f} to {max(seconds):.0f})"
-        rows.append(Row(figure, value, f"≤ {target} s", median <= target))
+        if target is None:
+            rows.append(Row(figure, value, "", None))
+        else:
+            rows.append(Row(figure, value, f"≤ {target} s", median <= target))
     title = "Kubernetes: a plain run of the tests' tiny model, with the cluster and all pods on one machine"
     write_section("kubernetes", title, "python -m benchmarks.kubernetes", rows)
 

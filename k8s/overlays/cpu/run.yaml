@@ -8,7 +8,7 @@ task:
   eval: /opt/zoray/configs/quickstart/data/reviews-eval.jsonl
   prompt: "{sentence} It was"
   label_words: {0: terrible, 1: great}
-trainable: core
+trainable: head
 layers: 20
 per_direction_batch_size: 128
 replicas: 2
