@@ -93,7 +93,7 @@ def cost_row() -> Row:
             elif isinstance(action, m.Assign):
                 (item,) = action.items
                 result = m.PassResult((100,), 0.1, 2.0) if item.kind is m.Kind.PASS else m.DigestValue(1)
-                events.append(m.Answer(action.replica, item, result))
+                events.append(m.Reply(action.replica, item, result))
     text = f"{checked / (steps + checked):.1%} of the time, {before / (4 * steps + before):.1%} of the passes"
     return Row(f"cost of checks in {steps:,} steps", text, "≤ 3 %", checked / (steps + checked) <= 0.03)
 

@@ -8,6 +8,7 @@ import pytest
 
 from zoray.estimators.two_sided import TwoSided
 from zoray.methods.aggregation import add_sketches, aggregate
+from zoray.methods.passes import NO_SLOPE, PassSketches
 from zoray.protocol import messages as m
 from zoray.protocol.state import Settings, initial_state
 from zoray.protocol.state_machine import transition
@@ -68,7 +69,7 @@ def test_the_only_machine_is_not_avoided():
 
 def sketches(values, targets=4):
     scale = np.abs(values).max() / 127
-    return m.PassSketches(targets, np.float32([scale]).tobytes(), np.rint(values / scale).astype(np.int8).tobytes())
+    return PassSketches(targets, np.float32([scale]).tobytes(), np.rint(values / scale).astype(np.int8).tobytes())
 
 
 @pytest.mark.parametrize(("bits", "epsilon", "error"), [(32, 1e-3, 0.01), (16, 3e-3, 0.15)])
@@ -80,9 +81,9 @@ def test_rounding_is_tolerated_and_wrong_results_are_not(bits, epsilon, error):
     assert tolerance.agree(spsa, replace(spsa, scale=1 + error))
     assert tolerance.agree(backward, replace(backward, sketches=sketches(values[0] + error * values[1])))
     wrong = [{"slopes": (-127, 50)}, {"slopes": (0, 0)}, {"scale": 3.0}, {"scale": math.inf}, {"loss": 3.0}]
-    for change in [*wrong, {"slopes": (127, m.NO_SLOPE)}, {"curvature": 1.0}]:
+    for change in [*wrong, {"slopes": (127, NO_SLOPE)}, {"curvature": 1.0}]:
         assert not tolerance.agree(spsa, replace(spsa, **change)), change
-    for other in (sketches(-values[0]), sketches(values[1]), sketches(values[0], 5), m.PassSketches(0, b"", b"")):
+    for other in (sketches(-values[0]), sketches(values[1]), sketches(values[0], 5), PassSketches(0, b"", b"")):
         assert not tolerance.agree(backward, replace(backward, sketches=other))
 
 

@@ -84,7 +84,7 @@ def test_a_folder_that_is_not_shared_or_not_writable_fails_and_nothing_is_left(t
 
 def test_a_cpu_that_gives_other_bits_fails(monkeypatch):
     hardware.check_cpu_update()
-    monkeypatch.setattr("zoray.update.rounding.stochastic_round", lambda values, dtype, *_: values.to(dtype))
+    monkeypatch.setattr("zoray.update.reference.stochastic_round", lambda values, dtype, *_: values.to(dtype))
     with pytest.raises(NumericsError):
         hardware.check_cpu_update()
 

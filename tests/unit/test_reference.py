@@ -41,7 +41,7 @@ def scale(model: Any, factor: float) -> None:
 @pytest.mark.parametrize(
     ("method", "keys"),
     [
-        ("prove", {}),
+        ("run_self_check", {}),
         ("base_digest", {"trainable": LORA}),
         pytest.param("base_digest", {"estimator": "backprop", "memory": {"kind": "streamed"}}, marks=pytest.mark.slow),
     ],
