@@ -14,6 +14,9 @@ from actors.processes import NAMESPACE
 from actors.remote import remote_class
 from zoray.config import RunConfig
 
+CALL_OPTIONS: dict[str, Any] = {"max_restarts": 0, "max_task_retries": 0, "enable_task_events": False}
+"""Of a replica's actors. The run repeats failed passes itself, and Ray's record of each call takes time."""
+
 
 class _Slot(NamedTuple):
     """A machine, and what a process reserves on it."""
@@ -68,8 +71,7 @@ class ReplicaPool:
         options = {
             "num_cpus": slot.cpus,
             "num_gpus": slot.gpus,
-            "max_restarts": 0,
-            "max_task_retries": 0,
+            **CALL_OPTIONS,
             # If other work has just taken the machine, the run must look for another one, and not wait for this one.
             "scheduling_strategy": place or NodeAffinitySchedulingStrategy(node, soft=False, _fail_on_unavailable=True),
         }

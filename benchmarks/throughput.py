@@ -15,7 +15,7 @@ from typing import Any
 import ray
 
 from actors.coordinator import Coordinator
-from actors.pool import ReplicaPool
+from actors.pool import CALL_OPTIONS, ReplicaPool
 from actors.replica import HandshakeReply
 from benchmarks.common import Row, write_section
 from launch.cluster import connect
@@ -27,7 +27,11 @@ from zoray.protocol.messages import DigestValue, Kind, Reply, StepRecord
 from zoray.protocol.wire import decode_request, encode_reply
 from zoray.runs import RunFolder
 
-REPLICAS, PASSES, WARM_UP, STEPS = 256, 512, 10, 50
+REPLICAS = 256
+PASSES = 512
+WARM_UP = 10
+STEPS = 30
+_BARE_CALLS = 40
 
 
 class IdleReplicas:
@@ -78,6 +82,19 @@ class Timed(Coordinator):
         self.times.append((time.perf_counter(), time.process_time()))
 
 
+async def bare_calls(actor: Any) -> float:
+    """The baseline: calls a second that Ray alone makes to the same actor, with as many under way."""
+
+    async def call_often() -> None:
+        for _ in range(_BARE_CALLS):
+            await actor.call.remote(0, "load", b"")
+
+    await actor.claim.remote("", 0)
+    began = time.perf_counter()
+    await asyncio.gather(*(call_often() for _ in range(REPLICAS)))
+    return REPLICAS * _BARE_CALLS / (time.perf_counter() - began)
+
+
 def main() -> None:
     """Write the section `throughput` of RESULTS.md."""
     connect()
@@ -87,7 +104,9 @@ def main() -> None:
         config = RunConfig.model_validate({"model": "none", "task": {"kind": "causal_lm", "train": "none"}, **keys})
         identity = Identity(__version__, code_digest(), _config_digest(config), "", "", "", {})
         introduction = HandshakeReply(identity, {"identity": {"proof": {}}}, 1, 1, 0, 1.0, (), "here", ())
-        pool = SharedProcess(ray.remote(IdleReplicas).remote(introduction))
+        actor = ray.remote(IdleReplicas).options(**CALL_OPTIONS).remote(introduction)
+        bare = asyncio.run(bare_calls(actor))
+        pool = SharedProcess(actor)
         coordinator = Timed(config, str(RunFolder.create(config, Path(folder).name).path), pool=pool)
         coordinator.times = []
 
@@ -99,11 +118,16 @@ def main() -> None:
             assert finish.reason == "done", finish
 
         asyncio.run(train())
-    first, last = coordinator.times[WARM_UP - 1], coordinator.times[WARM_UP + STEPS - 1]
-    rate, cpu = STEPS * PASSES / (last[0] - first[0]), 1e3 * (last[1] - first[1]) / (STEPS * PASSES)
+    began, cpu_before = coordinator.times[WARM_UP - 1]
+    ended, cpu_after = coordinator.times[WARM_UP + STEPS - 1]
+    rate = STEPS * PASSES / (ended - began)
+    cpu = 1e3 * (cpu_after - cpu_before) / (STEPS * PASSES)
     figure = f"passes a second through one coordinator, {REPLICAS} replicas that do no work"
-    row = Row(figure, f"{rate:,.0f}; {cpu:.2f} ms of the coordinator's CPU time each", "≥ 1,000", rate >= 1000)
-    write_section("throughput", "One coordinator, many replicas", "python -m benchmarks.throughput", [row])
+    rows = [
+        Row(figure, f"{rate:,.0f}; {cpu:.2f} ms of the coordinator's CPU time each", "≥ 1,000", rate >= 1000),
+        Row("the same / bare calls through Ray", f"{rate / bare:.2f}; {bare:,.0f} calls a second", "reported", None),
+    ]
+    write_section("throughput", "One coordinator, many replicas", "python -m benchmarks.throughput", rows)
 
 
 if __name__ == "__main__":
