@@ -40,7 +40,8 @@ SECONDS_BETWEEN_FAULTS = 30.0
 FREEZES = (2.0, 25.0)
 """Least and most seconds of a freeze. A coordinator is replaced after 10."""
 
-BACKPROP = ["estimator=backprop", "batch_size=4", "per_pass_batch_size=1"]
+# The default rate depends on max_steps, which the undisturbed run has less of.
+BACKPROP = ["estimator=backprop", "batch_size=4", "per_pass_batch_size=1", "learning_rate=0.00017"]
 BACKPROP += [f"{key}=null" for key in ("directions", "directions_per_pass", "per_direction_batch_size")]
 
 
