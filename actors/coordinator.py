@@ -22,6 +22,7 @@ and that another coordinator may take over at any moment (`launch.supervisor`).
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import secrets
 import socket
@@ -71,6 +72,9 @@ from zoray.protocol.state import State, initial_state
 from zoray.protocol.state_machine import transition
 from zoray.runs import RunFolder, storage_error
 
+_GC_THRESHOLD = 100_000
+"""Allocations between two garbage collections. At Python's 700 they take a fifth of a busy coordinator's time."""
+
 
 class Coordinator:
     """One run. Ray makes it an actor, whose methods other processes call while `run` goes on.
@@ -102,6 +106,8 @@ class Coordinator:
         """The training loop: every step from the ledger's end to `max_steps`. `prepare` comes first."""
         assert self.ledger is not None and self.state is not None
         ticking = asyncio.create_task(self._tick())
+        thresholds = gc.get_threshold()
+        gc.set_threshold(_GC_THRESHOLD)
         try:
             while self.finish is None:
                 event = await self.events.get()  # collect losses, and hear of replicas that join or die
@@ -134,6 +140,7 @@ class Coordinator:
         except (OSError, ZorayError) as error:
             self.finish = self._failure(error)
         finally:
+            gc.set_threshold(*thresholds)
             ticking.cancel()
             if self.finish is not None and self.finish.reason not in ("done", "stopped"):
                 await self._export_failure(self.finish.reason)
