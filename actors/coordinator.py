@@ -73,7 +73,7 @@ from zoray.protocol.state_machine import transition
 from zoray.runs import RunFolder, storage_error
 
 _GC_THRESHOLD = 100_000
-"""Allocations between two garbage collections. At Python's 700 they take a fifth of a busy coordinator's time."""
+"""Allocations between two garbage collections. At Python's 700 they slow a coordinator of many replicas."""
 
 
 class Coordinator:
