@@ -20,7 +20,7 @@ from typing import Any
 import torch
 
 from benchmarks.common import Row, commit, cpu_name, write_section
-from benchmarks.learning_tasks import LORA, TASKS, batch_size_of, configure, lora_steps
+from benchmarks.learning_tasks import LORA, TASKS, batch_size_of, configure, lora_steps, unrelated_loss
 from benchmarks.local_run import LocalRun
 
 RUNS = Path(__file__).with_name("learning.jsonl")
@@ -40,7 +40,7 @@ BACKPROP = {
 }
 """Keys of the runs with `estimator: backprop`."""
 
-LORA_RATES = {BASELINE: 3e-3, f"{BASELINE} at rate 1e-3": 1e-3, f"{BASELINE} at rate 6e-3": 6e-3}
+LORA_RATES = {BASELINE: 3e-3} | {f"peft at {rate:g}": rate for rate in (5e-4, 1e-3, 2e-3, 4e-3, 8e-3, 1.6e-2)}
 TRAINERS = [*LORA_RATES, *BACKPROP]
 
 SEEDS = {"trec": (0, 1, 2), "e2e": (0, 1, 2)}
@@ -81,6 +81,7 @@ def train(data: Path, task: str, trainer: str, seed: int) -> Result:
         "seed": seed,
         "loss": round(evaluation.loss, 4),
         "accuracy": round(evaluation.accuracy, 4),
+        "unrelated": round(unrelated_loss(data, run.model, run.task.tokenizer), 4),
         "examples": evaluation.count,
         "minutes": round(minutes, 1),
         "cpu": cpu_name(),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -21,9 +22,10 @@ _E2E = ["task.kind=causal_lm", "task.prompt={facts}\nText:", "max_eval_samples=2
 TASKS = {
     "trec": ["task.template=trec", 'task.prompt="Question: {text}\\nType:"', "max_steps=60"],
     "sst2": ["task.template=sst2", "max_steps=60"],
-    "rte": ["task.template=rte", "max_steps=30"],
     "e2e": [*_E2E, "max_steps=30"],
     "e2e-300": [*_E2E, "max_steps=300"],
+    "e2e-1000": [*_E2E, "max_steps=1000"],
+    "e2e-gpt2": [*_E2E, "max_steps=150", "model=openai-community/gpt2"],
     "gsm8k": [
         "task.kind=causal_lm",
         'task.prompt="Question: {question}\\nAnswer:"',
@@ -36,8 +38,8 @@ TASKS = {
 
 
 def batch_size_of(task: str) -> int:
-    """Examples of a step. The long run has few, or it would take hours on a CPU."""
-    return 4 if task == "e2e-300" else 16
+    """Return the examples of a step. The long runs have few, or they would take hours on a CPU."""
+    return 4 if task.startswith("e2e-") else 16
 
 
 def configure(data: Path, task: str, keys: Sequence[str] = ()) -> RunConfig:
@@ -45,6 +47,19 @@ def configure(data: Path, task: str, keys: Sequence[str] = ()) -> RunConfig:
     folder = (data / task.partition("-")[0]).resolve()
     files = [f"task.train={folder / 'train.jsonl'}", f"task.eval={folder / 'validation.jsonl'}"]
     return load(Path(__file__).with_name("learning.yaml"), [f"model={MODEL}", *files, *TASKS[task], *keys])
+
+
+def unrelated_loss(data: Path, model: Any, tokenizer: Any) -> float:
+    """Return the mean loss of a token in 32 premises of RTE, cut at 64 tokens. It rises as a model forgets."""
+    rows = (data / "rte" / "validation.jsonl").read_text().splitlines()[:32]
+    total = 0.0
+    targets = 0
+    for row in rows:
+        tokens = tokenizer(json.loads(row)["premise"], return_tensors="pt").input_ids[:, :64]
+        with torch.no_grad():
+            total += float(model(input_ids=tokens, labels=tokens).loss) * (tokens.shape[1] - 1)
+        targets += tokens.shape[1] - 1
+    return total / targets
 
 
 def lora_steps(
