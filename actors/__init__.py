@@ -4,24 +4,16 @@ To follow one step from `zoray train` to its commit, read in this order.
 
 Down, from the command to the model:
 
-1. `launch.train` makes the run's folder, and `launch.supervisor` keeps a coordinator at work.
+1. `launch.training.train` makes the run's folder, and `launch.runtime.supervisor` keeps a coordinator at work.
 2. `actors.coordinator` is the training loop. It asks `zoray.protocol.state_machine` which replica runs which pass.
-3. `actors.fleet` and `actors.dispatch` send the pass to the replica's processes (`actors.processes`).
+3. `actors.cluster.fleet` and `actors.cluster.dispatch` send the pass to the replica's processes.
 4. `actors.replica` applies the commits that came with it, and lets an estimator (`zoray.estimators`) measure slopes.
 
 Up, from the slopes to the disk:
 
 5. The reply, one byte a slope (`zoray.protocol.wire`), becomes an event in the coordinator's loop.
 6. With the step's last reply, `zoray.protocol.decide` makes the commit.
-7. The coordinator appends it to the ledger (`zoray.ledger.log`), and `actors.journal` reports the step.
-
-The other modules, by what they are for:
-
-- Starting replicas: `provisioning`, `machines`, `autoscaler`, `pool`, `remote`, `gpus`, `handshake`, `progress_notes`.
-- Starting the coordinator: `settings`, `run_ledger`, `in_process`.
-- Failures and takeovers: `failures`, `lock`, `claims`, `handover`.
-- Reporting: `status`, `describe`, `step_times`, `curve`, `run_log`, `exporter`, `trackers`, `server`.
-- Sharing a machine with `zoray serve`: `yielding`.
+7. The coordinator appends it to the ledger (`zoray.ledger.log`), and `actors.reporting.journal` reports the step.
 """
 
 import zoray  # noqa: F401 (its hook for the names of earlier releases must come before any module of this package)

@@ -16,7 +16,7 @@
                 replica.apply(commit)
 
 The loop of a cluster does one thing at a time too. What it adds is that replicas join, leave, die and are late,
-and that another coordinator may take over at any moment (`launch.supervisor`).
+and that another coordinator may take over at any moment (`launch.runtime.supervisor`).
 """
 
 from __future__ import annotations
@@ -35,19 +35,19 @@ from urllib.parse import urlsplit
 
 import ray
 
-from actors.describe import describe, describe_progress
-from actors.exporter import Exporter
-from actors.fleet import Events, Fleet
-from actors.handover import HandoverFile, remove_handover
-from actors.journal import Journal
-from actors.lock import RunLock, Term
-from actors.pool import ReplicaPool
+from actors.cluster.fleet import Events, Fleet
+from actors.cluster.pool import ReplicaPool
 from actors.replica import HandshakeReply
-from actors.run_ledger import continue_ledger, create_ledger, read_end
-from actors.server import Server, serve, serve_in_place
+from actors.reporting.describe import describe, describe_progress
+from actors.reporting.exporter import Exporter
+from actors.reporting.journal import Journal
+from actors.reporting.server import Server, serve, serve_in_place
+from actors.reporting.status import Progress, RunStatus
+from actors.reporting.trackers import Trackers, require
 from actors.settings import settings
-from actors.status import Progress, RunStatus
-from actors.trackers import Trackers, require
+from actors.storage.handover import HandoverFile, remove_handover
+from actors.storage.lock import RunLock, Term
+from actors.storage.run_ledger import continue_ledger, create_ledger, read_end
 from zoray.config import RunConfig, with_memory
 from zoray.errors import LedgerError, StoppedAtStart, ZorayError
 from zoray.ledger.log import Ledger

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from actors.cluster.pool import ReplicaPool
 from actors.coordinator import Coordinator
-from actors.pool import ReplicaPool
-from actors.status import Progress, RunStatus
+from actors.reporting.status import Progress, RunStatus
 from zoray.config import RunConfig
 from zoray.runs import RunFolder
 

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 
-from actors.gpus import make_visible, own_gpus
-from actors.yielding import Yielding
+from actors.worker.gpus import make_visible, own_gpus
+from actors.worker.yielding import Yielding
 from zoray.config import RunConfig
 from zoray.devices import require_gpu
 from zoray.engines import make_engine
@@ -65,7 +65,7 @@ class HandshakeReply:
 
 
 class ReplicaActor:
-    """One process of a replica; nearly always the only one. Ray makes it an actor (see `actors.pool`).
+    """One process of a replica; nearly always the only one. Ray makes it an actor (see `actors.cluster.pool`).
 
     The processes of a sharded replica are asked for the same things in the same order. Only the passes and evaluations
     that they run at the same time differ.
@@ -81,11 +81,11 @@ class ReplicaActor:
         logging.getLogger("zoray").addHandler(self._warnings)
 
     def gpus(self) -> list[str]:
-        """See `actors.gpus.own_gpus`."""
+        """See `actors.worker.gpus.own_gpus`."""
         return own_gpus()
 
     def share_gpus(self, gpus: list[str]) -> None:
-        """See `actors.gpus.make_visible`. It comes before all that imports torch."""
+        """See `actors.worker.gpus.make_visible`. It comes before all that imports torch."""
         self._gpu_index = make_visible(gpus)
 
     def choose_dtype(self, config: RunConfig) -> str:

@@ -27,7 +27,7 @@ from torch import distributed
 from benchmarks.commands import rows, start, zoray
 from benchmarks.common import Row, seconds, small_run, write_section
 from benchmarks.learning_tasks import configure
-from launch.stored import open_run, restore
+from launch.results.stored import open_run, restore
 from zoray import Ledger
 from zoray.config import dump
 from zoray.estimators.backprop import Backprop

@@ -26,7 +26,7 @@ from typing import Any
 import psutil
 import ray
 
-from actors.yielding import serving_request
+from actors.worker.yielding import serving_request
 from benchmarks.commands import ROOT, rows, zoray
 from benchmarks.common import Row, small_run, write_section
 from benchmarks.liar import corrupt

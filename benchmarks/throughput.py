@@ -14,11 +14,11 @@ from typing import Any
 
 import ray
 
+from actors.cluster.pool import CALL_OPTIONS, ReplicaPool
 from actors.coordinator import Coordinator
-from actors.pool import CALL_OPTIONS, ReplicaPool
 from actors.replica import HandshakeReply
 from benchmarks.common import Row, write_section
-from launch.cluster import connect
+from launch.runtime.cluster import connect
 from zoray import __version__
 from zoray.config import RunConfig
 from zoray.identity import Identity, _config_digest, code_digest

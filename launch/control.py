@@ -21,7 +21,7 @@ from zoray.errors import ResourceError, RunError, ZorayError
 from zoray.runs import RunFolder
 
 if TYPE_CHECKING:
-    from actors.status import RunStatus
+    from actors.reporting.status import RunStatus
 
 _TIMEOUT = 30.0
 """Seconds for a reply, which leave time for a takeover."""
@@ -106,7 +106,7 @@ class Run:
     def _request(self, url: str, with_token: bool) -> RunStatus:
         from pydantic import TypeAdapter
 
-        from actors.status import RunStatus
+        from actors.reporting.status import RunStatus
 
         headers = {"Authorization": f"Bearer {self.folder.token_path.read_text()}"} if with_token else {}
         # An HTTP proxy would not find the machines of a cluster.

@@ -7,8 +7,8 @@ from typing import Any
 
 import pydantic_core
 
-from actors.lock import held_by
-from zoray.aliases import with_old_keys
+from actors.storage.lock import held_by
+from zoray.compat.aliases import with_old_keys
 from zoray.errors import ZorayError
 from zoray.evaluation import LOSS, Metric
 from zoray.ledger.log import Ledger

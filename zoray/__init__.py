@@ -8,7 +8,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from zoray import aliases
+from zoray.compat import aliases
 
 if TYPE_CHECKING:
     from zoray.errors import ZorayError

@@ -20,7 +20,7 @@ _ROOT = str(Path(__file__).absolute().parents[1])
 
 
 class OwnProcess:
-    """A base class whose only effect is that unpickling it imports this module: see `actors.remote`."""
+    """A base class whose only effect is that unpickling it imports this module: see `actors.cluster.remote`."""
 
 
 class _Finder:

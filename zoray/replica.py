@@ -19,8 +19,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from zoray.aliases import engine_of
 from zoray.backward.sketcher import Sketcher
+from zoray.compat.aliases import engine_of
 from zoray.directions.layout import make_layout, trainable_parameters
 from zoray.directions.random_signs import Directions
 from zoray.errors import NumericsError, RunError

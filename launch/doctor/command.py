@@ -42,7 +42,7 @@ def doctor(path: str | None, overrides: Sequence[str], address: str | None = Non
 
     import ray
 
-    from launch.cluster import connect
+    from launch.runtime.cluster import connect
 
     report = Report()
     try:
@@ -60,8 +60,8 @@ def doctor(path: str | None, overrides: Sequence[str], address: str | None = Non
 
 async def _check_cluster(config: RunConfig, embedded: bool, report: Report) -> RunConfig:
     """Returns the configuration with the dtype that was checked."""
-    from actors.machines import no_room
-    from actors.pool import ReplicaPool
+    from actors.cluster.machines import no_room
+    from actors.cluster.pool import ReplicaPool
     from launch.doctor.machines import check_machines, suitable_machines
     from launch.doctor.replicas import check_replicas, place_replicas
 
@@ -113,7 +113,7 @@ def _facts(config: RunConfig) -> dict[str, str]:
 
 def _run_on_head(address: str, config: RunConfig | None, overrides: Sequence[str]) -> None:
     """Run the command as a job, and print its output as it comes. The configuration travels in the command."""
-    from launch.job_client import JobServer
+    from launch.jobs.job_client import JobServer
 
     command = shlex.join(["zoray", "doctor", *overrides])
     if config is not None:

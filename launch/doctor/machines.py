@@ -17,9 +17,9 @@ import ray
 from ray.exceptions import RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from actors.failures import as_zoray_error
-from actors.machines import find_machines
-from actors.remote import remote_class
+from actors.cluster.failures import as_zoray_error
+from actors.cluster.machines import find_machines
+from actors.cluster.remote import remote_class
 from launch.doctor.report import Report, shareable
 from zoray import __version__, stores
 from zoray.errors import ResourceError, ZorayError, reason

@@ -9,8 +9,8 @@ from typing import Any
 
 import ray
 
-from actors.gpus import gpus_to_share
 from actors.replica import HandshakeReply
+from actors.worker.gpus import gpus_to_share
 from launch.doctor.machines import Machine, await_reply
 from launch.doctor.process import TrialProcess
 from launch.doctor.report import Report

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from launch.serving.request import MAX_CHOICES, Request, RequestError
-from zoray.data.messages import plain_texts, prompt_chat
-from zoray.data.template import ChatTemplate
+from zoray.data.chat.messages import plain_texts, prompt_chat
+from zoray.data.chat.template import ChatTemplate
 from zoray.errors import DataError
 from zoray.models.checks import max_positions
 

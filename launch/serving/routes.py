@@ -11,7 +11,7 @@ from typing import Any
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from actors.yielding import serving_request
+from actors.worker.yielding import serving_request
 from launch.serving.replies import EVENTS, error_reply, event, model_card
 from launch.serving.request import RequestError
 from launch.serving.served import Pieces, Served

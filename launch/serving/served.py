@@ -12,12 +12,12 @@ from http.client import HTTPResponse
 from queue import SimpleQueue
 from typing import Any
 
-from launch.log import open_ledger
+from launch.results.stored import open_run, restore
 from launch.serving.generation import Delta, complete
 from launch.serving.prompts import Prompt, Prompts
 from launch.serving.replies import EVENTS, JSON, Reply
 from launch.serving.request import Request, RequestError, parse
-from launch.stored import open_run, restore
+from launch.watching.log import open_ledger
 from zoray.config import RunConfig
 from zoray.engines.vllm_server import VllmServer
 from zoray.errors import RunError

@@ -19,9 +19,9 @@ import psutil
 import pytest
 import yaml
 
-from actors.status import ReplicaStatus, RunStatus
+from actors.reporting.status import ReplicaStatus, RunStatus
 from launch.control import Run
-from launch.job_client import JobServer
+from launch.jobs.job_client import JobServer
 from tests.conftest import SENTENCES, make_model
 
 ROOT = Path(__file__).parents[2]

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from launch.control import Run
-from launch.job_client import FOLDER_KEY, JobServer
+from launch.jobs.job_client import FOLDER_KEY, JobServer
 from tests.cluster.conftest import TIMEOUT, Cluster, free_port, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]

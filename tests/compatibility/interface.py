@@ -13,7 +13,7 @@ import typer
 
 import zoray
 import zoray.rewards
-from actors.exporter import Exporter
+from actors.reporting.exporter import Exporter
 from launch.cli import app
 from zoray.config import RunConfig
 

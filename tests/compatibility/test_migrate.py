@@ -11,13 +11,13 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from launch.evaluate import evaluate
-from launch.export import export
-from launch.legacy.config import translate
-from launch.migrate import migrate
-from launch.outcome import outcome
+from launch.compat.legacy.config import translate
+from launch.compat.migrate import migrate
+from launch.results.evaluate import evaluate
+from launch.results.export import export
+from launch.results.verify import verify
 from launch.summary import summarize
-from launch.verify import verify
+from launch.terminal.outcome import outcome
 from zoray.config import RunConfig
 from zoray.config.yaml12 import read_document
 from zoray.errors import ModelError, RunError

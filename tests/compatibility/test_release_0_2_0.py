@@ -13,10 +13,10 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from launch.evaluate import evaluate
-from launch.export import export
-from launch.stored import base_replica, open_run
-from launch.verify import verify
+from launch.results.evaluate import evaluate
+from launch.results.export import export
+from launch.results.stored import base_replica, open_run
+from launch.results.verify import verify
 from tests.compatibility.interface import gone, interface
 from zoray.data.load import load_task
 from zoray.identity import identify, ledger_header

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from launch.local_ray import start_local_ray
+from launch.runtime.local_ray import start_local_ray
 from tests.conftest import SENTENCES, make_model
 from zoray.config import RunConfig
 from zoray.runs import RunFolder
@@ -46,7 +46,7 @@ def local_ray(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureR
 @pytest.fixture(scope="session")
 def pool(local_ray: None) -> Iterator[Any]:
     """The processes of replicas: the next test goes on with those of the last one."""
-    from actors.pool import ReplicaPool
+    from actors.cluster.pool import ReplicaPool
 
     with ReplicaPool(embedded=True) as pool:
         yield pool

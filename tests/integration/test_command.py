@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from actors.processes import Stage
+from actors.cluster.processes import Stage
 from tests.integration.conftest import Inputs
 from zoray.ledger.log import Ledger
 from zoray.runs import RunFolder

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 import ray
 
-import actors.handshake
-import actors.provisioning
+import actors.cluster.handshake
+import actors.cluster.provisioning
+from actors.cluster.machines import find_machines
+from actors.cluster.pool import ReplicaPool
+from actors.cluster.processes import ReplicaProcesses, Stage
 from actors.coordinator import Coordinator
-from actors.lock import RunLock
-from actors.machines import find_machines
-from actors.pool import ReplicaPool
-from actors.processes import ReplicaProcesses, Stage
+from actors.storage.lock import RunLock
 from benchmarks.liar import negate_slopes
 from tests.integration.conftest import LONG, Inputs, Launch, Ran, after, assert_same_result, kill, until, until_active
 from zoray.errors import ConfigError, DataError, RunError
@@ -131,12 +131,12 @@ def test_wrong_slopes_are_found_and_their_steps_are_computed_again(estimator, in
 def test_a_replica_with_other_code_is_refused_and_the_run_goes_on(
     undisturbed: Ran, inputs: Inputs, launch: Launch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    check_newcomer = actors.handshake.check_newcomer
+    check_newcomer = actors.cluster.handshake.check_newcomer
 
     def other_code(identity: Any, config: Any, who: str) -> None:
         check_newcomer(replace(identity, code="x") if who == "replica r1" else identity, config, who)
 
-    monkeypatch.setattr(actors.handshake, "check_newcomer", other_code)
+    monkeypatch.setattr(actors.cluster.handshake, "check_newcomer", other_code)
 
     async def grow(coordinator: Any) -> None:
         coordinator.scale(2)
@@ -157,7 +157,7 @@ def test_a_replica_that_hangs_while_it_joins_is_replaced(
     async def hang(self: Any, stage: Stage, call: Any) -> Any:
         if stage is Stage.LOADING:
             call.close()
-            monkeypatch.setattr("actors.processes._STAGE_TIMEOUT", 0.1)
+            monkeypatch.setattr("actors.cluster.processes._STAGE_TIMEOUT", 0.1)
             call = asyncio.Event().wait()
         return await reach(self, stage, call)
 
@@ -221,7 +221,7 @@ def test_a_machine_that_is_bad_at_the_start_does_not_end_the_run(
             raise DataError(f"there is no train.jsonl on {self.nodes[0]}")
         await load(self, *arguments)
 
-    monkeypatch.setattr(actors.provisioning, "find_machines", lambda needs: views)
+    monkeypatch.setattr(actors.cluster.provisioning, "find_machines", lambda needs: views)
     monkeypatch.setattr(ReplicaPool, "take", lambda self, _, *others: take(self, node.node, *others))
     monkeypatch.setattr(ReplicaProcesses, "load", load_unless_bad)
     ran = launch(inputs.config(replicas=1, **LONG))

@@ -18,7 +18,7 @@ import pytest
 import yaml
 
 from benchmarks.dashboards import Api, Series, unanswered
-from launch.monitor import SHIPPED
+from launch.watching.monitor import SHIPPED
 from tests.integration import prometheus
 from tests.integration.alerts import CASES
 from tests.integration.conftest import Inputs, Launch
@@ -100,7 +100,7 @@ def monitored(programs: Path, tmp_path: Path) -> Iterator[Api]:
 def test_every_panel_has_data_of_a_live_run_and_its_failure_raises_an_alert(
     kind: str, monitored: Api, inputs: Inputs, launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("actors.exporter._REPLICA_INTERVAL", 0.0)
+    monkeypatch.setattr("actors.reporting.exporter._REPLICA_INTERVAL", 0.0)
     prompts = task(inputs, "variety")
     keys = KEYS if kind == "backprop" else {"task": {**prompts, "eval": prompts["prompts"]}}
     config = inputs.config(

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from psutil import Process
 
-from actors.yielding import serving_request
-from launch.view import facts
+from actors.worker.yielding import serving_request
+from launch.terminal.view import facts
 from tests.conftest import make_model
 from tests.integration.conftest import Inputs, Launch, after, assert_same_result, kill, until, until_active
 

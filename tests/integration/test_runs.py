@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 import actors.coordinator
+from actors.cluster.processes import ReplicaProcesses, Stage
 from actors.coordinator import Coordinator
 from actors.in_process import run_here
-from actors.processes import ReplicaProcesses, Stage
 from tests.conftest import SENTENCES, make_model, make_tokenizer
 from tests.integration.conftest import Inputs, Launch, after
 from zoray.errors import (

@@ -8,12 +8,12 @@ import psutil
 import pytest
 import ray
 
-from actors.claims import ClaimedReplicaActor, Superseded
-from actors.lock import RunLock
-from actors.remote import remote_class
-from launch import supervisor as supervising
+from actors.cluster.claims import ClaimedReplicaActor, Superseded
+from actors.cluster.remote import remote_class
+from actors.storage.lock import RunLock
 from launch.control import Run
-from launch.supervisor import Supervisor
+from launch.runtime import supervisor as supervising
+from launch.runtime.supervisor import Supervisor
 from zoray.errors import ResourceError
 from zoray.runs import RunFolder
 

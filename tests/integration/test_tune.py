@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from launch.halving import Trial, compare, halve
-from launch.trials import Search
+from launch.training.halving import Trial, compare, halve
+from launch.training.trials import Search
 from tests.integration.conftest import Inputs, Launch
 from zoray.errors import RunError
 from zoray.runs import RunFolder

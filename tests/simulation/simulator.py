@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, replace
 from types import SimpleNamespace
 
-from actors.lock import Term
+from actors.storage.lock import Term
 from tests.simulation.disk import FOLDER, Disk, PowerCutError
 from tests.simulation.model import START, Problem, apply, digest, undisturbed
 from zoray.errors import LedgerError

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from actors.lock import Term
+from actors.storage.lock import Term
 from tests.simulation import simulator
 from tests.simulation.simulator import InvariantError, Simulation, with_a_liar
 from zoray.methods.passes import PassResult

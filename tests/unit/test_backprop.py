@@ -6,10 +6,10 @@ import pytest
 import torch
 import transformers
 
-from launch.export import export
-from launch.log import log
-from launch.plan import plan
-from launch.verify import verify
+from launch.preparing.plan import plan
+from launch.results.export import export
+from launch.results.verify import verify
+from launch.watching.log import log
 from tests.conftest import make_model
 from tests.unit.run_builder import build_run, write_config
 from tests.unit.test_quantization import SIZES

@@ -123,7 +123,7 @@ def test_an_error_is_a_short_message_and_its_exit_status(
     def fail(*arguments: Any) -> None:
         raise kind("It broke [bold].", where="here", advice="fix it")
 
-    monkeypatch.setattr("launch.plot.plot", fail)
+    monkeypatch.setattr("launch.watching.plot.plot", fail)
     assert zoray("plot", "a") == (kind.exit_code, "", "error: It broke [bold].\n  where: here\n  to do: fix it\n")
     with pytest.raises(kind):
         zoray("--debug", "plot", "a")
@@ -160,7 +160,7 @@ def test_repair_keeps_the_steps_before_the_damage(
     zoray: Zoray, copied: RunFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     damage(copied, 3)
-    monkeypatch.setattr("launch.train._run", lambda *_, **__: None)
+    monkeypatch.setattr("launch.training.train._run", lambda *_, **__: None)
     assert zoray("resume", str(copied.path), "--repair").status == 0
     with Ledger.open(copied.ledger) as ledger:
         assert ledger.next_step == 3
@@ -178,7 +178,9 @@ def test_the_pages_name_commands_and_options_that_exist() -> None:
 def test_a_damaged_ledger_is_noticed_by_every_command(
     zoray: Zoray, copied: RunFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("launch.train.connect", lambda: pytest.fail("Ray was started for a ledger that is damaged"))
+    monkeypatch.setattr(
+        "launch.training.train.connect", lambda: pytest.fail("Ray was started for a ledger that is damaged")
+    )
     offset = damage(copied, 3)
     before = (copied.ledger / "commits.bin").read_bytes()
     for command in ("resume", "verify", "log", "eval"):
@@ -199,7 +201,9 @@ def test_an_incomplete_last_record_is_a_warning(zoray: Zoray, copied: RunFolder)
 
 
 def test_a_finished_run_is_not_started_again(zoray: Zoray, copied: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("launch.train.connect", lambda: pytest.fail("Ray was started for a run that is finished"))
+    monkeypatch.setattr(
+        "launch.training.train.connect", lambda: pytest.fail("Ray was started for a run that is finished")
+    )
     copied.write_state({"state": "done", "step": 6, "text": "all 6 steps are committed"})
     said = zoray("resume", str(copied.path))
     assert said.status == 0 and "is finished" in said.out and "zoray export" in said.out
@@ -309,7 +313,7 @@ def test_plot_draws_something_in_each_panel(zoray: Zoray, copied: RunFolder) -> 
 
 
 def test_an_unexpected_exception_keeps_its_traceback(zoray: Zoray, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("launch.plot.plot", lambda *arguments: {}["unexpected"])
+    monkeypatch.setattr("launch.watching.plot.plot", lambda *arguments: {}["unexpected"])
     with pytest.raises(KeyError, match="unexpected"):
         zoray("plot", "a")
 

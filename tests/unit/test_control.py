@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from actors.exporter import Exporter
-from actors.server import serve
-from actors.status import Progress, RunStatus
+from actors.reporting.exporter import Exporter
+from actors.reporting.server import serve
+from actors.reporting.status import Progress, RunStatus
 from zoray.runs import RunFolder
 
 

@@ -13,7 +13,7 @@ from launch.doctor.process import TrialProcess
 from launch.doctor.replicas import place_replicas
 from launch.doctor.report import Report
 from launch.doctor.sample import sample_config
-from launch.job_client import JobServer
+from launch.jobs.job_client import JobServer
 from zoray.config import load
 from zoray.errors import NumericsError, ResourceError, ZorayError
 
@@ -114,7 +114,7 @@ def test_with_an_address_the_configuration_travels_to_the_head_and_the_status_co
     server = create_autospec(JobServer, instance=True)
     server.follow.return_value = ["failed   device"]
     server.job.return_value = {"driver_exit_code": 7}
-    monkeypatch.setattr("launch.job_client.JobServer", lambda address: server)
+    monkeypatch.setattr("launch.jobs.job_client.JobServer", lambda address: server)
     with pytest.raises(SystemExit, match="7"):
         doctor(str(path), ["gpus_per_replica=1"], "http://head:8265")
     assert "failed   device" in capsys.readouterr().out

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import nn
 
-from launch.export import export
+from launch.results.export import export
 from tests.unit.run_builder import BuiltRun, build_run, weights
 from zoray.errors import NumericsError, RunError
 from zoray.export import Export

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from actors.exporter import Exporter
-from actors.step_times import Split
+from actors.reporting.exporter import Exporter
+from actors.reporting.step_times import Split
 from tests.unit.test_journal import record
 from zoray.estimators.two_sided import TwoSided
 from zoray.evaluation import REWARD, Evaluation
@@ -25,7 +25,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "monitoring.md"
 
 @pytest.fixture
 def exporter(monkeypatch: pytest.MonkeyPatch) -> Exporter:
-    monkeypatch.setattr("actors.exporter._REPLICA_INTERVAL", 0.0)
+    monkeypatch.setattr("actors.reporting.exporter._REPLICA_INTERVAL", 0.0)
     return Exporter("r", "m", 7)
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from launch.init import EXAMPLES, init
-from launch.preflight import check_inputs
+from launch.preparing.init import EXAMPLES, init
+from launch.runtime.preflight import check_inputs
 from zoray.config import load
 from zoray.data.load import load_task
 from zoray.errors import ConfigError, RunError

@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from launch import status
-from launch.job_client import FOLDER_KEY
-from launch.remote import listing, logs
+from launch.jobs.job_client import FOLDER_KEY
+from launch.jobs.remote import listing, logs
+from launch.watching import status
 from tests.unit.test_runs import config
 from zoray.errors import ResourceError
 from zoray.runs import RunFolder

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from actors.describe import first_estimate
-from actors.exporter import Exporter
-from actors.journal import Journal
-from actors.status import Progress
-from actors.trackers import Trackers
+from actors.reporting.describe import first_estimate
+from actors.reporting.exporter import Exporter
+from actors.reporting.journal import Journal
+from actors.reporting.status import Progress
+from actors.reporting.trackers import Trackers
 from zoray.config import RunConfig
 from zoray.estimators.two_sided import TwoSided
 from zoray.evaluation import Evaluation

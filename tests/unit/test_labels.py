@@ -8,7 +8,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from zoray.config import RunConfig
-from zoray.data.classes import read_classes
+from zoray.data.class_labels.classes import read_classes
 from zoray.data.labels import number_of_label
 from zoray.data.load import load_task
 from zoray.errors import DataError

@@ -14,9 +14,9 @@ from pydantic import ValidationError
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, DynamicLayer
 
-from launch.answers import show_answers
-from launch.export import export
-from launch.verify import verify
+from launch.results.answers import show_answers
+from launch.results.export import export
+from launch.results.verify import verify
 from tests.unit.run_builder import BuiltRun, build_run
 from zoray.config import RunConfig
 from zoray.data.encoders.choices import prompt_with_examples

@@ -8,7 +8,7 @@ import ray
 from ray._private import ray_constants
 from ray._private.node import Node
 
-from launch.local_ray import start_local_ray
+from launch.runtime.local_ray import start_local_ray
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from actors.lock import RunLock, held_by
+from actors.storage.lock import RunLock, held_by
 from zoray.errors import RunError
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -24,7 +24,7 @@ OTHER = {"host": "elsewhere", "pid": 17, "since": "2026-01-02T03:04:05+00:00", "
 HOLDER = """
 import sys
 from pathlib import Path
-from actors.lock import RunLock
+from actors.storage.lock import RunLock
 RunLock(Path(sys.argv[1])).acquire()
 print("held", flush=True)
 sys.stdin.readline()

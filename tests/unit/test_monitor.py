@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from actors.lock import RunLock
-from launch.monitor import SHIPPED, Server, find_prometheus, write_settings, write_targets
+from actors.storage.lock import RunLock
+from launch.watching.monitor import SHIPPED, Server, find_prometheus, write_settings, write_targets
 from tests.unit.run_builder import write_config
 from zoray.config import load
 from zoray.errors import ResourceError

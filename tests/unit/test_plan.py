@@ -11,7 +11,7 @@ import yaml
 from typer.testing import CliRunner
 
 from launch.cli import app
-from launch.plan import Machine
+from launch.preparing.plan import Machine
 from zoray.config import RunConfig
 from zoray.errors import ResourceError
 from zoray.planning import host_bytes, needs, shapes_of

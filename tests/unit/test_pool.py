@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from ray.exceptions import RayTaskError
 
-from actors.failures import as_zoray_error
-from actors.machines import _room
-from actors.processes import ReplicaProcesses, Stage
+from actors.cluster.failures import as_zoray_error
+from actors.cluster.machines import _room
+from actors.cluster.processes import ReplicaProcesses, Stage
 from actors.replica import ReplicaActor
 
 

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 import torch
 
-from launch.evaluate import evaluate
-from launch.export import export
-from launch.verify import verify
+from launch.results.evaluate import evaluate
+from launch.results.export import export
+from launch.results.verify import verify
 from tests.conftest import make_model
 from tests.unit.run_builder import build_run
 from tests.unit.test_models import config
@@ -65,7 +65,7 @@ def test_runs_verify_with_other_cpu_kernels(tmp_path: Path) -> None:
         build_run(tmp_path / "sketches", "llama", estimator="backprop", trainable=LORA, dtype="bfloat16", max_steps=2),
         build_run(tmp_path / "old", "llama", trainable=LORA, model_rules=1, max_steps=2),
     ]
-    code = "import sys\nfrom launch.verify import verify\nfor run in sys.argv[1:]: verify(run, 'runs')"
+    code = "import sys\nfrom launch.results.verify import verify\nfor run in sys.argv[1:]: verify(run, 'runs')"
     command = [sys.executable, "-c", code, *(str(run.folder.path) for run in runs)]
     done = subprocess.run(command, env=os.environ | {"ATEN_CPU_CAPABILITY": "default"}, capture_output=True, text=True)
     assert done.stdout.count("as on the replicas") == len(runs), done.stderr

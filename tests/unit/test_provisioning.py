@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from actors.pool import ReplicaPool
-from actors.provisioning import Provisioning
+from actors.cluster.pool import ReplicaPool
+from actors.cluster.provisioning import Provisioning
 from tests.unit.test_journal import CONFIG, journal_of
 from zoray.protocol.membership import Membership, Placement, ReplicaPhase
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from launch.export import export
-from launch.verify import verify
+from launch.results.export import export
+from launch.results.verify import verify
 from tests.conftest import make_model
 from tests.unit.run_builder import build_run, write_config
 from zoray.config import load

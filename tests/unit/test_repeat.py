@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from actors.lock import RunLock
-from launch import repeat, train
-from launch.train import Stopped
+from actors.storage.lock import RunLock
+from launch.training import repeat, train
+from launch.training.train import Stopped
 from tests.unit.run_builder import BuiltRun, build_run, write_config
 from zoray.config import RunConfig
 from zoray.errors import ConfigError, RunError

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from actors.lock import RunLock
+from actors.storage.lock import RunLock
 from zoray.config import RunConfig
 from zoray.errors import RunError
 from zoray.runs import RunFolder, require_writable

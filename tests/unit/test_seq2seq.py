@@ -10,9 +10,9 @@ import pytest
 import torch
 import transformers
 
-from launch.export import export
-from launch.preflight import check_inputs
-from launch.verify import verify
+from launch.results.export import export
+from launch.results.verify import verify
+from launch.runtime.preflight import check_inputs
 from tests.conftest import SENTENCES, make_model
 from tests.unit.run_builder import build_run
 from tests.unit.test_models import config

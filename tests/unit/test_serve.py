@@ -23,13 +23,13 @@ import pytest
 import torch
 from aiohttp import web
 
-from actors.yielding import is_serving
-from launch.aliases import handler_for
-from launch.export import export
-from launch.serve import Served, VllmServedModel
+from actors.worker.yielding import is_serving
+from launch.compat.aliases import handler_for
+from launch.results.export import export
 from launch.serving.routes import application
-from launch.status import next_commands
+from launch.serving.serve import Served, VllmServedModel
 from launch.summary import summarize
+from launch.watching.status import next_commands
 from tests.conftest import make_model
 from tests.unit.run_builder import BuiltRun, build_run
 from zoray.errors import RunError

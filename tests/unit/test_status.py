@@ -13,15 +13,15 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from actors.lock import RunLock
-from actors.status import Progress, ReplicaStatus, RunStatus
-from actors.step_times import Split
-from launch import status as commands
+from actors.reporting.status import Progress, ReplicaStatus, RunStatus
+from actors.reporting.step_times import Split
+from actors.storage.lock import RunLock
 from launch.control import Run
-from launch.display import Display
-from launch.outcome import outcome
 from launch.summary import summarize
-from launch.view import chart
+from launch.terminal.display import Display
+from launch.terminal.outcome import outcome
+from launch.terminal.view import chart
+from launch.watching import status as commands
 from tests.unit.run_builder import BuiltRun, build_run
 from zoray.errors import ResourceError, RunError
 from zoray.evaluation import Evaluation

@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from launch.export import export
+from launch.results.export import export
 from tests.conftest import S3, SENTENCES
 from tests.unit.run_builder import build_run
 from zoray import stores

@@ -11,9 +11,9 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from launch.export import export
 from launch.local_files import paths_relative_to
-from launch.verify import verify
+from launch.results.export import export
+from launch.results.verify import verify
 from tests.conftest import make_model
 from tests.unit.run_builder import BuiltRun, build_run, write_config
 from tests.unit.test_architectures import MODELS, MORE_MODELS

@@ -9,8 +9,8 @@ from random import Random
 
 import pytest
 
-from launch.halving import Losses, Result, Trial, compare, halve
-from launch.tune import _load
+from launch.training.halving import Losses, Result, Trial, compare, halve
+from launch.training.tune import _load
 
 
 def losses(trial: Trial, steps: int) -> Losses:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from launch.verify import verify
+from launch.results.verify import verify
 from tests.unit.run_builder import BuiltRun, build_run
 from zoray.errors import LedgerError, NumericsError, ZorayError
 from zoray.ledger.log import Ledger
@@ -75,14 +75,14 @@ def test_commits_that_were_lost_are_missed(copied: RunFolder) -> None:
 
 def test_a_run_in_progress_is_not_accused(copied: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
     """A digest that is recorded while the model is being loaded belongs to a commit that was not read."""
-    import launch.verify
+    import launch.results.verify
 
-    load = launch.verify.base_replica
+    load = launch.results.verify.base_replica
 
     def slow(*arguments: Any) -> Any:
         copied.append("digests", {"step": 7, "digest": "0" * 16})
         return load(*arguments)
 
-    monkeypatch.setattr(launch.verify, "base_replica", slow)
+    monkeypatch.setattr(launch.results.verify, "base_replica", slow)
     verify(str(copied.path), "runs")
     assert 7 in {row["step"] for row in copied.rows("digests")}

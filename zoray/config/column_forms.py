@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from zoray.data.messages import is_chat
+from zoray.data.chat.messages import is_chat
 
 TaskKeys = dict[str, Any]
 

@@ -18,7 +18,7 @@ from pydantic import ValidationError
 
 from zoray.config.column_forms import CHAT_OPTION_COLUMNS, TaskKeys, identifier, keys_for_columns
 from zoray.config.yaml12 import Keys
-from zoray.data.messages import is_chat
+from zoray.data.chat.messages import is_chat
 from zoray.errors import ConfigError, DataError, ModelError, shorten
 from zoray.functions import has_module
 from zoray.registry import TASKS

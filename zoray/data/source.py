@@ -11,8 +11,9 @@ from contextlib import contextmanager
 from typing import Any
 
 from zoray import stores
+from zoray.compat.rules_1 import reader as rules_1
 from zoray.data.labels import number_of_label
-from zoray.data.readers import columnar, hub, rules_1
+from zoray.data.readers import columnar, hub
 from zoray.data.readers.columns import Cells, Warn, find_column, short
 from zoray.data.readers.delimited import read_delimited
 from zoray.data.readers.folders import data_files

@@ -8,7 +8,7 @@ from itertools import islice, takewhile
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
-from zoray.data.template import Rendered
+from zoray.data.chat.template import Rendered
 from zoray.errors import DataError
 
 if TYPE_CHECKING:

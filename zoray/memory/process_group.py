@@ -39,7 +39,7 @@ def join_process_group(address: str, rank: int, size: int, accelerator: bool) ->
     """Initialize torch.distributed as process `rank` of `size`; returns once all processes are connected.
 
     If a process dies, gloo raises an error in the others at once. With NCCL the others hang until the timeout, unless
-    they are killed (`actors.fleet` does this).
+    they are killed (`actors.cluster.fleet` does this).
 
     Args:
         address: of rank 0's `Rendezvous`.

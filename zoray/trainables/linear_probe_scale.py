@@ -13,7 +13,7 @@ from torch import nn
 from torch.nn import functional
 
 from zoray.data.base import Task
-from zoray.data.choices import alike
+from zoray.data.tasks.choices import alike
 from zoray.errors import ConfigError, DataError, ModelError
 from zoray.forward.batch import Batch
 from zoray.models.outputs import moved

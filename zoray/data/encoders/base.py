@@ -7,10 +7,10 @@ from functools import cached_property
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from zoray.data.messages import Chat, is_chat, parsed_chat, plain_texts
+from zoray.data.chat.messages import Chat, is_chat, parsed_chat, plain_texts
+from zoray.data.chat.template import ChatTemplate
 from zoray.data.seq2seq import encode_pairs
 from zoray.data.source import Cells, Row, find_column, read_rows
-from zoray.data.template import ChatTemplate
 from zoray.data.tokens import Example, clipped, clipped_prompt, encode_answers, encode_chats
 from zoray.errors import DataError
 from zoray.models.seq2seq import is_seq2seq

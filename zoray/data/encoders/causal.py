@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterable, Iterator
 from os.path import commonprefix
 from typing import TYPE_CHECKING, Any
 
+from zoray.data.chat.messages import Chat, completed, conversation, is_chat
+from zoray.data.chat.template import in_template
 from zoray.data.encoders.base import Encoder, Pair
 from zoray.data.encoders.documents import Documents
-from zoray.data.messages import Chat, completed, conversation, is_chat
 from zoray.data.source import Cells, Row
-from zoray.data.template import in_template
 from zoray.data.tokens import Example, chunks, encode_answers
 from zoray.errors import DataError, reason
 from zoray.schema import RunConfig

@@ -9,9 +9,9 @@ from functools import cached_property
 from os.path import commonprefix
 from typing import TYPE_CHECKING, Any
 
+from zoray.data.chat.messages import Chat, alternatives, is_chat, parsed_chat
 from zoray.data.encoders.base import Encoder, Pair
 from zoray.data.labels import find_label, number_of_label
-from zoray.data.messages import Chat, alternatives, is_chat, parsed_chat
 from zoray.data.source import Cells, Row, find_files
 from zoray.data.tokens import Example, chunks, clipped, join, token_ids
 from zoray.errors import DataError

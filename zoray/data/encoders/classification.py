@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from zoray.data.classes import Classes
+from zoray.data.class_labels.classes import Classes
 from zoray.data.source import Row
 from zoray.data.tokens import Example, chunks, clipped
 from zoray.errors import DataError

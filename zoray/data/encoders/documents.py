@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from zoray.data.messages import is_chat
+from zoray.data.chat.messages import is_chat
 from zoray.data.source import CONTINUED, Row
 from zoray.data.tokens import Example, common_tokens, token_ids, without_second_bos
 from zoray.errors import DataError

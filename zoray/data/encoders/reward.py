@@ -6,10 +6,10 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
+from zoray.data.chat.messages import prompt_chat
+from zoray.data.chat.template import in_template
 from zoray.data.encoders.base import Encoder
-from zoray.data.messages import prompt_chat
 from zoray.data.source import Cells, Row
-from zoray.data.template import in_template
 from zoray.data.tokens import (
     Example,
     chunks,

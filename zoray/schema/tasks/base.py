@@ -31,7 +31,7 @@ class TaskSection(Section):
     encoder: ClassVar[str] = "zoray.data.encoders.base:Encoder"
     """The class that turns rows into tokens. It must not import torch, so that `zoray preview` starts quickly."""
 
-    implementation: ClassVar[str] = "zoray.data.causal:CausalLM"
+    implementation: ClassVar[str] = "zoray.data.tasks.causal:CausalLM"
     """The `zoray.data.base.Task` that makes batches and has the objective."""
 
     metric: ClassVar[Metric] = LOSS

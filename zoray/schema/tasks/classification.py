@@ -14,7 +14,7 @@ from zoray.schema.tasks.base import CellKind, PromptTask, TaskSection
 class ClassificationTask(TaskSection):
     """Sequence classification of a text, or a pair of texts, with a new head."""
 
-    implementation = "zoray.data.classification:Classification"
+    implementation = "zoray.data.tasks.classification:Classification"
     classifies = True
 
     kind: Literal["classification"] = key(..., "What kind of task.", fixed=True)
@@ -38,7 +38,7 @@ class LabelWordsTask(PromptTask):
     """Classification by the label word that a language model finds most likely after a prompt."""
 
     encoder = "zoray.data.encoders.choices:ChoicesEncoder"
-    implementation = "zoray.data.choices:Choices"
+    implementation = "zoray.data.tasks.choices:Choices"
     classifies = True
 
     kind: Literal["classification"] = key(..., "What kind of task.", fixed=True)

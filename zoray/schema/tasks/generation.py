@@ -14,7 +14,7 @@ class GenerationTask(PromptTask):
     """Text that a causal language model generates after a prompt; trained on the first right answer."""
 
     encoder = "zoray.data.encoders.generation:GenerationEncoder"
-    implementation = "zoray.data.generation:Generation"
+    implementation = "zoray.data.tasks.generation:Generation"
     generates = True
 
     kind: Literal["generation"] = key(..., "What kind of task.", fixed=True)

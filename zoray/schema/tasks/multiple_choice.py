@@ -13,7 +13,7 @@ class MultipleChoiceTask(PromptTask):
 
     given: ClassVar[frozenset[str]] = frozenset({"choice"})
     encoder = "zoray.data.encoders.choices:ChoicesEncoder"
-    implementation = "zoray.data.choices:Choices"
+    implementation = "zoray.data.tasks.choices:Choices"
 
     kind: Literal["multiple_choice"] = key(..., "What kind of task.", fixed=True)
     prompt: str | None = key(  # type: ignore[assignment]

@@ -36,7 +36,7 @@ class RewardTask(PromptTask):
     """
 
     encoder = "zoray.data.encoders.reward:RewardEncoder"
-    implementation = "zoray.data.reward:Reward"
+    implementation = "zoray.data.tasks.reward:Reward"
     metric = REWARD
     has_targets = False
     generates = True

@@ -1,0 +1,1 @@
+"""Finds machines for a run's replicas, starts their processes on Ray, and calls them."""

@@ -1,0 +1,53 @@
+"""Requests for more machines to Ray's autoscaler."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import ray
+
+from actors.cluster.machines import draining_nodes, free_resources
+from zoray.errors import reason
+
+
+def request_machines(needs: Mapping[str, float], missing: int, avoided: Collection[str] = ()) -> str | None:
+    """Ask Ray's autoscaler for room for more processes, beside all that runs now; 0 withdraws the request.
+
+    The cluster has one request, which each call replaces. So a run repeats its own as long as replicas are missing.
+
+    Args:
+        needs, missing: CPUs and GPUs of one process, and the number of processes.
+        avoided: machines that count as full.
+
+    Returns:
+        A warning for the run's log if the request fails.
+    """
+    from ray.autoscaler.sdk import request_resources
+
+    try:
+        bundles = [{kind: need for kind, need in needs.items() if need > 0}] * missing
+        if missing:
+            bundles += _in_use(avoided)  # a request is for the whole cluster, and not for an addition to it
+        request_resources(bundles=[_whole_as_int(bundle) for bundle in bundles if bundle])
+    except Exception as error:  # a cluster without an autoscaler works all the same
+        return f"Ray's autoscaler cannot be asked for machines, so it adds none: {reason(error)}."
+    return None
+
+
+def _in_use(avoided: Collection[str]) -> list[dict[str, float]]:
+    """The CPUs and GPUs that are in use on each machine that stays."""
+    free = free_resources()
+    draining = draining_nodes()
+    bundles = []
+    for node in ray.nodes():  # type: ignore[no-untyped-call]
+        if node["Alive"] and node["NodeID"] not in draining:
+            unused = {} if node["NodeID"] in avoided else free.get(node["NodeID"], {})
+            used = {kind: node["Resources"].get(kind, 0) - unused.get(kind, 0) for kind in ("CPU", "GPU")}
+            bundles.append({kind: amount for kind, amount in used.items() if amount > 0})
+    return bundles
+
+
+def _whole_as_int(bundle: Mapping[str, float]) -> dict[str, Any]:
+    """Whole amounts as integers, which every version of the autoscaler takes."""
+    return {kind: int(amount) if amount == int(amount) else amount for kind, amount in bundle.items()}

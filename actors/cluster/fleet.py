@@ -1,0 +1,335 @@
+"""The replicas of a run: starts, adopts and ends them as `zoray.protocol.membership` decides.
+
+`provisioning` finds room for them, `handshake` brings them in, and `dispatch` gives them work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Coroutine
+from dataclasses import replace
+from itertools import count
+from typing import Any
+
+from ray.exceptions import ActorUnschedulableError
+
+from actors.cluster.claims import ORPHAN_TIMEOUT
+from actors.cluster.dispatch import collect_report, run_items
+from actors.cluster.failures import as_zoray_error
+from actors.cluster.handshake import Handshake
+from actors.cluster.machines import host_names
+from actors.cluster.pool import ReplicaPool
+from actors.cluster.processes import ProcessFailed, ReplicaProcesses, RoomTaken, Stage
+from actors.cluster.provisioning import Provisioning
+from actors.replica import HandshakeReply
+from actors.reporting.journal import Journal
+from actors.storage.lock import Term
+from zoray.config import RunConfig
+from zoray.errors import ResourceError, StoppedAtStart, ZorayError
+from zoray.ledger.log import Ledger
+from zoray.protocol.handover import Handover
+from zoray.protocol.membership import (
+    Cancel,
+    GiveUp,
+    Launch,
+    Leave,
+    Membership,
+    MembershipEvent,
+    NodesSeen,
+    Note,
+    ReplicaGone,
+    ReplicaJoined,
+    ScaleRequested,
+    StepCommitted,
+    check_target,
+    rebalance,
+)
+from zoray.protocol.messages import Avoid, Event, Item, RemoveReplica, ReplicaLost, ReplicaReady
+
+Events = asyncio.Queue[Event | ZorayError]
+"""What happens in a run. An error ends it."""
+
+_REPORT_INTERVAL = 15
+"""Seconds between two reports of a replica: its memory, and completions of prompts."""
+
+
+class Fleet:
+    """All replicas of a run. It does nothing before `start`.
+
+    Args:
+        snapshots: folder or URI where the run keeps its snapshots.
+        events: gets the replicas' replies, and the replicas that join or are lost.
+
+    Attributes:
+        members: what is known of the replicas and their machines.
+        handshakes: the replies of the replicas that have loaded the model, by name.
+        trainable_file: the run's core.safetensors, if it has one.
+        dtype: the run's; `auto` until `start` has returned, unless the configuration or the ledger names one.
+        on_change: is called when `members` has changed, before anything is done about it.
+    """
+
+    def __init__(self, config: RunConfig, snapshots: str, journal: Journal, events: Events, pool: ReplicaPool) -> None:
+        self.members = Membership(config.replicas, shards=config.memory.shards)
+        self.handshakes: dict[str, HandshakeReply] = {}
+        self.trainable_file = b""
+        self.dtype: str = config.dtype
+        self.on_change: Callable[[], None] = lambda: None
+        self._config = config
+        self._snapshots = snapshots
+        self._journal = journal
+        self._events = events
+        self._pool = pool
+        self._replicas: dict[str, ReplicaProcesses] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._provisioning = Provisioning(pool, journal)
+        self._lost_races = 0  # replicas whose room other work has taken
+
+    @property
+    def activity(self) -> str:
+        """What the replica that is nearest to joining does, in words."""
+        stages = {replica.stage for replica in self._replicas.values() if replica.joining is not None}
+        waiting = "waiting for a machine with room" if self.members.nodes else Stage.STARTING.value
+        return next((stage.value for stage in reversed(Stage) if stage in stages), waiting)
+
+    def inherit(self, handover: Handover, config: RunConfig) -> None:
+        """Go on with the replicas of an earlier coordinator, and start new ones with this configuration."""
+        self._config = config
+        self.members = handover.members(config.memory.shards, time.monotonic())
+        self.members.hosts = host_names()  # replicas may be adopted before the first look at the machines
+        self._provisioning.requested = True
+
+    async def start(self, term: Term, handover: Handover | None = None) -> HandshakeReply:
+        """Start the first replicas, or adopt those of the handover, and wait until one of them has the model.
+
+        Raises:
+            ZorayError: the model, the data or the configuration are wrong, or no machine can run a replica.
+        """
+        self._term = term
+        self._handshake = Handshake(self._snapshots, self._journal)
+        self._handshake.trainable_file = self.trainable_file
+        self._handshake.dtype = self.dtype
+        self.handshakes = self._handshake.replies
+        if handover is not None:
+            self._adopt(handover)
+        self._run(self._watch_machines())
+        first = await self._handshake.first
+        self.trainable_file = self._handshake.trainable_file
+        self.dtype = self._handshake.dtype
+        return first
+
+    def stop_start(self) -> None:
+        """If `start` is waiting for the first replica, end it with `StoppedAtStart`."""
+        if self._tasks and not self._handshake.first.done():
+            self._fail(StoppedAtStart("stopped while it was starting"))
+
+    def admit(self, ledger: Ledger) -> None:
+        """Let replicas that have loaded the model replay this ledger and join the run."""
+        self._handshake.ledger.set_result(ledger)
+
+    def scale(self, target: int, config: RunConfig | None = None) -> None:
+        """Change how many replicas there should be, and the configuration of those that are started from now on.
+
+        Raises:
+            ConfigError: the run cannot have this number of replicas.
+        """
+        check_target(target)
+        if config is not None:
+            # How many of these fit on a machine is not known before the next look at the machines.
+            self._config = config
+            self._rebalance(NodesSeen((), time.monotonic()))
+        self._rebalance(ScaleRequested(target, self._config.memory.shards))
+
+    def assign(self, name: str, items: tuple[Item, ...], commits: bytes) -> None:
+        """Send items to a replica, with the commits that it lacks. Its replies become events."""
+        # It may have ended a moment ago. That is among the events too.
+        if name in self._replicas:
+            self._run(self._work(self._replicas[name], items, commits))
+
+    def step_committed(self) -> None:
+        """Note that the run makes progress: its replicas can work."""
+        self._rebalance(StepCommitted())
+
+    def avoid(self, machines: Avoid) -> None:
+        """Start no more replicas on some machines."""
+        self._rebalance(machines)
+
+    def end(self, name: str, reason: str, *, fault: bool) -> None:
+        """End a replica, if it has not ended.
+
+        A fault counts against its machine. It is not logged here: the state machine warns of the replicas that it
+        releases or loses, and the caller of those that have not joined.
+        """
+        if name in self._replicas:
+            self._replicas.pop(name).end(healthy=not fault)
+            self._events.put_nowait(ReplicaLost(name, reason))  # without effect if the state machine has released it
+            self._journal.exporter.changed("lost" if fault else "left")
+            if not fault:
+                self._journal.say(f"replica {name} leaves: {reason}")
+            self._rebalance(ReplicaGone(name, reason, fault))
+
+    def restart_joining(self) -> None:
+        """Replace the replicas that are still joining: they may have replayed commits that are now removed."""
+        for name, replica in tuple(self._replicas.items()):
+            if replica.joining is not None:
+                self.end(name, "commits are removed from the ledger", fault=False)
+
+    async def close(self) -> None:
+        """End all replicas, and ask for no more machines; unless another coordinator has taken them over."""
+        started = bool(self._tasks)
+        for name in tuple(self._replicas):
+            self._replicas.pop(name).end(healthy=True)
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        if started and self._term.holds():
+            self._provisioning.withdraw(self._config)
+
+    def ask_for_reports(self) -> None:
+        """Ask the replicas for their reports, which also keeps them from ending as orphans."""
+        for replica in self._replicas.values():
+            if replica.joining is None:
+                self._run(collect_report(replica, self._journal))
+            elif replica.stage is not Stage.STARTING:
+                replica.renew_claim()
+
+    def _adopt(self, handover: Handover) -> None:
+        missing = []
+        for name, nodes in handover.replicas.items():
+            replica = ReplicaProcesses(name, nodes, self._config, self._pool, self._term)
+            is_alive = replica.find()
+            if name in handover.leaving:
+                replica.end(healthy=False)
+                continue
+            self._replicas[name] = replica
+            if is_alive:
+                replica.joining = self._run(self._join(replica, handover))
+            else:
+                missing.append(name)
+        for name in missing:
+            reason = "it has ended while the run had no coordinator"
+            self._journal.warn(f"replica {name} is lost: {reason}")
+            self.end(name, reason, fault=True)
+
+    async def _watch_machines(self) -> None:
+        """Look at the cluster's machines once a second, and start replicas where there is room."""
+        for second in count():
+            config = self._config
+            seen = await self._provisioning.look(config)
+            self._term.check()
+            if seen is not None and config is self._config:
+                self._rebalance(seen)
+                if self.members.launched == self._lost_races:  # no replica has had a machine yet
+                    self._provisioning.wait_for_first_machine(config)
+            self._provisioning.request(self._config, self.members)
+            self._provisioning.report_missing(self._config, self.members)
+            if second % _REPORT_INTERVAL == 0:
+                self.ask_for_reports()
+            await asyncio.sleep(1.0)
+
+    async def _join(self, replica: ReplicaProcesses, handover: Handover | None = None) -> None:
+        """Bring a new or an adopted replica to the run's step. The run goes on meanwhile."""
+        name = replica.name
+        worked = handover is not None and name not in handover.joining
+        try:
+            if handover is None:
+                await replica.reach(Stage.STARTING, replica.claim())
+            else:  # it first finishes what the last coordinator has asked for
+                await replica.reach(Stage.LOADING, replica.claim(), ORPHAN_TIMEOUT if worked else None)
+            step = await self._handshake.bring_in(replica)
+        except (ActorUnschedulableError, RoomTaken):
+            # Until the next look at the machines, these count as full.
+            full = tuple(replace(view, room=0) if view.node in replica.nodes else view for view in self.members.nodes)
+            self._rebalance(NodesSeen(full, self.members.seen))
+            self._lost_races += 1
+            self.end(name, "other work was faster to take its machine", fault=False)
+            return
+        except Exception as error:
+            self._cannot_join(name, as_zoray_error(error, f"replica {name}", self.members.hosts_of(name)))
+            return
+        replica.joining = None
+        hosts = self.members.hosts_of(name)
+        self._journal.say(
+            f"replica {name} {'is adopted' if worked else 'joins'} with the weights of step {step}, on {hosts}"
+        )
+        self._journal.exporter.changed("joined")
+        proven = handover is not None and name in handover.proven
+        self._events.put_nowait(ReplicaReady(name, step, len(replica.actors), replica.nodes, proven))
+        self._rebalance(ReplicaJoined(name))
+
+    def _cannot_join(self, name: str, error: ZorayError) -> None:
+        if self._handshake.first.done() or isinstance(error, ResourceError) or self.members.may_work_elsewhere(name):
+            text = error.what if error.advice is None else f"{error.what} ({error.advice})"
+            self._journal.warn(f"replica {name} cannot join: {text}")
+            self.end(name, text, fault=True)
+        else:  # the model, the data or the configuration are wrong, so every replica would fail
+            self._fail(error)
+
+    async def _work(self, replica: ReplicaProcesses, items: tuple[Item, ...], commits: bytes) -> None:
+        """Let a replica run items, and report the results, unless it was ended meanwhile."""
+        name = replica.name
+        try:
+            outcomes = await run_items(replica, items, commits, self._journal, lambda: name in self._replicas)
+        except ProcessFailed as error:
+            self._events.put_nowait(error.outcome)
+            self.end(name, str(error), fault=True)
+            return
+        except Exception as error:
+            if name in self._replicas:
+                failure = as_zoray_error(error, f"replica {name}", self.members.hosts_of(name))
+                self.end(name, failure.what, fault=True)
+            return
+        if name in self._replicas:
+            for outcome in outcomes:
+                self._events.put_nowait(outcome)
+
+    def _rebalance(self, event: MembershipEvent) -> None:
+        self.members, actions = rebalance(self.members, event, time.monotonic())
+        self.on_change()
+        for action in actions:
+            match action:
+                case Launch(name, node, others):
+                    self._launch(name, (node, *others))
+                case Leave(name):
+                    self._events.put_nowait(RemoveReplica(name))
+                case Cancel(name):
+                    self.end(name, "it is not needed any more", fault=False)
+                case Note(text):
+                    self._journal.say(text)
+                case GiveUp(text):
+                    self._give_up(text)
+
+    def _launch(self, name: str, nodes: tuple[str, ...]) -> None:
+        self._term.check()
+        replica = ReplicaProcesses(name, nodes, self._config, self._pool, self._term)
+        self._replicas[name] = replica
+        replica.start()
+        replica.joining = self._run(self._join(replica))
+        self._journal.exporter.changed("started")
+
+    def _give_up(self, text: str) -> None:
+        if self._handshake.first.done():
+            advice = "see the log; if machines died, memory may be short. Then resume: nothing is lost"
+            self._fail(ResourceError(text, where=str(self._journal.folder.log), advice=advice))
+        else:  # such a run leaves no folder behind
+            self._fail(ResourceError(text, advice="fix the cause, and start the run again"))
+
+    def _fail(self, error: ZorayError) -> None:
+        """End the run with an error."""
+        if self._handshake.first.done():
+            self._events.put_nowait(error)
+        else:
+            self._handshake.first.set_exception(error)
+
+    def _run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Do something beside the training loop. An error that it does not expect ends the run."""
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._ended)
+        return task
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        error = None if task.cancelled() else task.exception()
+        if error is not None:
+            self._fail(as_zoray_error(error, "the coordinator"))

@@ -1,0 +1,116 @@
+"""From a replica's processes to a replica at the run's step: load, compare identities, replay."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from dataclasses import replace
+
+from actors.cluster.processes import ReplicaProcesses, Stage
+from actors.replica import HandshakeReply
+from actors.reporting.journal import Journal
+from actors.worker.progress_notes import take_progress_note
+from zoray.errors import ResourceError
+from zoray.identity import check_newcomer
+from zoray.ledger.log import Ledger
+
+_COMMITS_AT_ONCE = 512
+"""Commits sent at a time to a replica that joins."""
+
+_COMMITS_WITH_FIRST_REQUEST = 2
+"""So few commits need no call of their own."""
+
+_PROGRESS_INTERVAL = 3.0
+"""Seconds between two looks at what a replica that loads says of its progress."""
+
+
+class Handshake:
+    """Brings replicas into one run. A replica that has been through it before does no part of it again.
+
+    Args:
+        snapshots: folder or URI where the run keeps its snapshots.
+
+    Attributes:
+        first: the reply of the first replica that has loaded the model. All others must have its identity.
+        ledger: replicas wait for it before they replay. In a new run it is made from `first`.
+        replies: by name, of the replicas that have loaded the model.
+        trainable_file: the run's core.safetensors. In a new run, the first replica makes it.
+        dtype: the run's. While it is `auto`, the first replica that is asked chooses it.
+    """
+
+    def __init__(self, snapshots: str, journal: Journal) -> None:
+        self.first: asyncio.Future[HandshakeReply] = asyncio.get_running_loop().create_future()
+        self.ledger: asyncio.Future[Ledger] = asyncio.get_running_loop().create_future()
+        self.replies: dict[str, HandshakeReply] = {}
+        self.trainable_file = b""
+        self.dtype = "auto"
+        self._snapshots = snapshots
+        self._journal = journal
+        self._making_core = asyncio.Lock()
+
+    async def bring_in(self, replica: ReplicaProcesses) -> int:
+        """Load the model, the newest snapshot and the commits after it; returns the step of the weights.
+
+        Raises:
+            ZorayError: it cannot load the model or the data, differs from the others, or hangs.
+            RayError: it has died.
+        """
+        await self._load_and_compare(replica)
+        ledger = await asyncio.shield(self.ledger)
+        agreed = self._journal.folder.agreed_digests(ledger)
+        joining = replica.call("join", ledger.header, ledger.genesis, agreed)
+        snapshot_step, warnings = (await replica.reach(Stage.REPLAYING, joining))[0]
+        self._journal.warn(*warnings)
+        step, head = (await replica.reach(Stage.REPLAYING, replica.call("position")))[0]
+        if step > ledger.next_step or head != ledger.hash_before(step):
+            raise ResourceError("it has applied commits that were removed from the ledger")
+        if snapshot_step and snapshot_step == step:
+            self._journal.say(f"replica {replica.name} has loaded the snapshot of step {step}")
+        return await self._replay(replica, ledger, step)
+
+    async def _load_and_compare(self, replica: ReplicaProcesses) -> None:
+        if replica.config.dtype == "auto" and self.dtype == "auto":
+            chosen = await replica.reach(Stage.LOADING, replica.choose_dtype())
+            if self.dtype == "auto":  # or another replica has been faster
+                self.dtype = chosen
+        config = replica.config.with_dtype(self.dtype)
+        who = f"replica {replica.name}"
+        loading = replica.reach(Stage.LOADING, replica.load(replica.name, config, self._snapshots))
+        await self._with_progress(replica, loading)
+        async with self._making_core:  # if this replica dies meanwhile, the next one makes the file
+            if config.trainable_rule.has_file and not self.trainable_file:
+                (self.trainable_file,) = await replica.reach(Stage.TRAINABLE, replica.call("make_trainable_file"))
+        stage = Stage.VLLM if config.engine_rule.is_external else Stage.CHECKING
+        by_rank = await replica.reach(stage, replica.call("handshake", self.trainable_file))
+        reply = replace(by_rank[0], pids=tuple(pid for process in by_rank for pid in process.pids))
+        check_newcomer(reply.identity, config, who)
+        if not self.first.done():
+            self.first.set_result(reply)
+        self.first.result().identity.check(reply.identity, who)
+        self.replies[replica.name] = reply
+        self._journal.warn(*reply.warnings)
+
+    async def _with_progress(self, replica: ReplicaProcesses, loading: Awaitable[None]) -> None:
+        async def follow() -> None:
+            while True:
+                await asyncio.sleep(_PROGRESS_INTERVAL)
+                for actor in replica.actors:
+                    if note := await asyncio.to_thread(take_progress_note, actor):
+                        self._journal.say(f"replica {replica.name}: {note}")
+
+        following = asyncio.create_task(follow())
+        try:
+            await loading
+        finally:
+            following.cancel()
+
+    async def _replay(self, replica: ReplicaProcesses, ledger: Ledger, step: int) -> int:
+        while ledger.next_step - step > _COMMITS_WITH_FIRST_REQUEST:
+            stop = min(ledger.end_of_chunk(step), step + _COMMITS_AT_ONCE)
+            is_last = stop == ledger.next_step
+            commits = ledger.records(step, stop)
+            self._journal.exchanged(sent=len(commits))
+            step = (await replica.reach(Stage.REPLAYING, replica.call("catch_up", commits)))[0]
+            if is_last:
+                break  # what was committed meanwhile comes along with its first request
+        return step

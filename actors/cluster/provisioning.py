@@ -1,0 +1,119 @@
+"""Room for a run's replicas: looks at the cluster's machines, and asks the autoscaler for more."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import replace
+
+from actors.cluster.autoscaler import request_machines
+from actors.cluster.machines import describe_needs, find_machines, no_room
+from actors.cluster.pool import ReplicaPool
+from actors.reporting.journal import Journal
+from actors.reporting.status import describe_replicas
+from zoray.config import RunConfig
+from zoray.protocol.membership import Membership, NodesSeen, ReplicaPhase
+
+_VIEW_LAG = 2.0
+"""Seconds until a new process shows in Ray's view of its machine."""
+
+_WARN_AFTER = 30.0
+"""Seconds that a run waits for a first machine with room before it warns."""
+
+_MACHINE_TIMEOUT = 1800.0
+"""Seconds that it waits before it ends. A cluster may grow."""
+
+_REQUEST_INTERVAL = 5.0
+"""Seconds between two requests for machines, while replicas are missing."""
+
+_HALVING_INTERVAL = 30.0
+"""Seconds after which a request that may be too large is replaced by one for half as many replicas."""
+
+_REPORT_AFTER = 10.0
+"""Seconds for which replicas are missing before the log says so."""
+
+_REPORT_INTERVAL = 300.0
+"""Seconds after which the log says again that the same replicas are missing."""
+
+
+class Provisioning:
+    """The machines of one run. `zoray.protocol.membership` decides which of them get replicas.
+
+    Attributes:
+        requested: the autoscaler may have a request of this run. After a takeover, it may be the last coordinator's.
+    """
+
+    def __init__(self, pool: ReplicaPool, journal: Journal) -> None:
+        self._pool = pool
+        self._journal = journal
+        self._began = time.monotonic()
+        self._next_request = 0.0
+        self._missing = ""
+        self._next_report = 0.0
+        self.requested = False
+
+    async def look(self, config: RunConfig) -> NodesSeen | None:
+        """The live machines, with their room for processes of this configuration; None if Ray does not tell."""
+        seen = time.monotonic() - _VIEW_LAG
+        try:
+            machines = await asyncio.to_thread(find_machines, self._pool.needs_of_process(config))
+        except Exception as error:  # the cluster's head may be restarting
+            self._journal.warn(f"the machines of the cluster cannot be listed: {error}")
+            return None
+        views = (replace(view, room=view.room + self._pool.idle(view.node, config)) for view in machines)
+        return NodesSeen(tuple(views), seen)
+
+    def wait_for_first_machine(self, config: RunConfig) -> None:
+        """Note that there has been no room for a single replica so far.
+
+        Raises:
+            ResourceError: no machine will come, or none has come for too long.
+        """
+        error = no_room(self._pool.needs(config), config.memory.shards)
+        waited = time.monotonic() - self._began
+        if self._pool.embedded or waited >= _MACHINE_TIMEOUT:
+            raise error
+        if waited >= _WARN_AFTER:
+            self._journal.warn(f"{error.what} The run waits for more machines.")
+
+    def request(self, config: RunConfig, members: Membership) -> None:
+        """Ask the autoscaler for room for the replicas that are missing, if it is time."""
+        now = time.monotonic()
+        if now < self._next_request:
+            return
+        self._next_request = now + _REQUEST_INTERVAL
+        missing = max(0, members.target - len(members.staying()))
+        # Ray's autoscaler adds all machines or none. So the request is halved again and again, then begins in full.
+        intervals = int((now - self._began) / _HALVING_INTERVAL)
+        sizes_to_try = max(1, missing.bit_length())
+        halvings = intervals % sizes_to_try
+        self._ask(config, missing // 2**halvings, members.avoided)
+
+    def report_missing(self, config: RunConfig, members: Membership) -> None:
+        """Say in the log that replicas wait for a machine: soon after their number has changed, and then regularly."""
+        now = time.monotonic()
+        phases = [place.phase for place in members.staying().values()]
+        missing = ""
+        if len(phases) < members.target:
+            active = phases.count(ReplicaPhase.ACTIVE)
+            missing = describe_replicas(members.target, active, starting=len(phases) - active)
+        if missing != self._missing:
+            self._missing = missing
+            self._next_report = now + _REPORT_AFTER
+        if not missing or now < self._next_report:
+            return
+        self._next_report = now + _REPORT_INTERVAL
+        needs = describe_needs(self._pool.needs(config))
+        self._journal.say(f"{missing} with {needs} free" if needs else missing)
+
+    def withdraw(self, config: RunConfig) -> None:
+        """Ask for no more machines. What was asked for has to be withdrawn, or its machines stay."""
+        self._ask(config, 0, frozenset())
+
+    def _ask(self, config: RunConfig, missing: int, avoided: frozenset[str]) -> None:
+        if self._pool.embedded or not (missing or self.requested):
+            return
+        warning = request_machines(self._pool.needs_of_process(config), missing * config.memory.shards, avoided)
+        if warning is not None:
+            self._journal.warn(warning)
+        self.requested = missing > 0

@@ -1,0 +1,102 @@
+"""Makes the status of a run (`actors.reporting.status`) from what its coordinator knows."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict, replace
+from statistics import median_low
+
+from actors.replica import HandshakeReply
+from actors.reporting.status import Progress, ReplicaStatus, RunStatus
+from zoray.protocol.membership import Membership
+from zoray.protocol.messages import Finish, Kind
+from zoray.protocol.state import Phase, State
+
+
+def describe(
+    run: str,
+    finish: Finish | None,
+    members: Membership,
+    state: State | None,
+    handshakes: Mapping[str, HandshakeReply],
+    progress: Progress,
+    now: float,
+) -> RunStatus:
+    """The status of a run. `state` is None while it starts, and `now` is the coordinator's clock in seconds."""
+    faults = asdict(state.counters) if state else {}
+    checks = faults.pop("checks", 0)
+    return RunStatus(
+        run=run,
+        state=_phase(finish, state),
+        target=members.target,
+        replicas=tuple(_replica(name, members, state, handshakes.get(name), now) for name in members.replicas),
+        progress=progress,
+        faults=faults,
+        text=finish.text if finish else None,
+        checks=checks,
+    )
+
+
+def describe_progress(progress: Progress, members: Membership, state: State | None, joining: str) -> Progress:
+    """The journal's progress, with what has happened since the last commit.
+
+    Args:
+        joining: what the replica that is nearest to joining does.
+    """
+    remaining = progress.remaining
+    if remaining is None and state is not None:
+        remaining = first_estimate(state, progress)
+    activity = _activity(state, progress) if state is not None and state.members else joining
+    return replace(progress, activity=activity, replicas=len(members.staying()), remaining=remaining)
+
+
+def first_estimate(state: State, progress: Progress) -> float | None:
+    """Seconds that a run will take, from the passes of its first step; None if there is nothing to tell it from."""
+    settings = state.settings
+    durations = state.durations.get(Kind.PASS, ())
+    if settings.keeps_batches:  # the first step reads the examples, and the others take no time beside it
+        steps = 1 if progress.loss is None else 0
+    else:
+        steps = settings.max_steps - state.step
+        durations = durations[len(state.members) :]  # a replica's first pass warms it up, and may compile
+    if state.phase is not Phase.PROBING or not durations or not steps:
+        return None
+    done, total = state.progress_of(Kind.PASS)
+    at_once = min(total, max(1, len(state.members)))
+    return median_low(durations) * (total * steps - done) / at_once
+
+
+def _phase(finish: Finish | None, state: State | None) -> str:
+    if finish is not None:
+        return finish.reason
+    if state is None:
+        return "starting"
+    return "stopping" if state.stopping else "running"
+
+
+def _activity(state: State, progress: Progress) -> str:
+    done, total = state.progress_of(Kind.EVAL)
+    if done < total:
+        return f"evaluating {done}/{total} batches" if total > 1 else "evaluating"
+    if state.settings.keeps_batches and progress.loss is None:
+        return "reading the examples"
+    return "comparing weights" if state.phase is Phase.CLOSING else "training"
+
+
+def _replica(
+    name: str, members: Membership, state: State | None, handshake: HandshakeReply | None, now: float
+) -> ReplicaStatus:
+    place = members.replicas[name]
+    member = state.members.get(name) if state else None
+    return ReplicaStatus(
+        name=name,
+        state=place.phase.value,
+        node=place.node,
+        host=handshake.host if handshake else members.hosts.get(place.node),
+        pids=handshake.pids if handshake else (),
+        step=member.held if member else None,
+        lag=state.step - member.held if state and member else None,
+        item=str(member.items[0]) if member and member.items else None,
+        seconds=now - place.since,
+        nodes=place.nodes,
+    )

@@ -1,0 +1,202 @@
+"""The metrics of a run for Prometheus. `docs/monitoring.md` describes them, and `server` serves them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import asdict
+from typing import Any
+
+import psutil
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics
+
+from actors.reporting.step_times import Split
+from zoray import __version__
+from zoray.evaluation import LOSS, CompletionReport, Evaluation, Metric
+from zoray.protocol.membership import Membership, ReplicaPhase
+from zoray.protocol.messages import Counters, StepRecord
+from zoray.protocol.state import State
+
+# By default, every counter has a second series that says when it was created.
+disable_created_metrics()  # type: ignore[no-untyped-call]
+
+_BUCKETS = (0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 100, 300, 1000, 3000)
+_REPLICA_INTERVAL = 5.0
+"""Seconds between two updates of the metrics that each replica has."""
+
+_GAUGES = {
+    "loss": "Mean loss of the last step's finite probes; none with rewards.",
+    "eval_loss": "Held-out loss of the latest evaluation; none with rewards.",
+    "eval_accuracy_ratio": "Share of held-out examples classified right in the latest evaluation.",
+    "eval_score": "Mean score of the latest evaluation: F1 of generated text, or that of a function.",
+    "reward": "Mean reward of the last step's completions.",
+    "eval_reward": "Mean reward of held-out prompts in the latest evaluation.",
+    "reward_spread": "Standard deviation of the rewards in a recent pass.",
+    "learning_rate": "Learning rate of the last step.",
+    "projected_gradient_rms": "Root mean square of the last step's projected gradients.",
+    "gradient_noise_ratio": "Share of noise of the batches in the last step's projected gradients, squared.",
+    "step_factor": "By how much steps are shortened because the loss has risen; 1 if it has not.",
+    "max_steps": "Steps of the run.",
+    "committed_steps": "Steps in the ledger.",
+    "remaining_seconds": "Estimated time that the remaining steps will take.",
+    "target_replicas": "Replicas there should be.",
+    "last_commit_timestamp_seconds": "When the latest step was committed; at first, when the run began or went on.",
+    "coordinator_memory_bytes": "Memory of the coordinator.",
+}
+_TOTALS = {
+    "tokens_total": "Training tokens.",
+    "directions_total": "Directions probed.",
+    "data_parallel_bytes_total": "Bytes that data-parallel training would have sent for the same steps.",
+    "nonfinite_directions_total": "Directions left out because a loss was not finite.",
+    "skipped_steps_total": "Steps without a finite probe.",
+    "checks_total": "Passes that another replica has repeated, to check their slopes.",
+    "outlier_passes_total": "Backward passes that lay far from the others of their step, with robust aggregation.",
+    "answers_total": "Completions generated.",
+    "answer_tokens_total": "Tokens of these completions.",
+    "failed_rewards_total": "Completions without a reward.",
+}
+
+
+class Exporter:
+    """Metrics of one run; all have the label `run`."""
+
+    def __init__(self, run: str, model: str, max_steps: int, estimator: str = "spsa") -> None:
+        self.registry = CollectorRegistry()
+        self._run = run
+        self._replicas_updated = -_REPLICA_INTERVAL
+        self._faults = Counters()
+        self._memory_sizes: dict[str, Mapping[str, int]] = {}
+        make = self._make
+        info = make(Gauge, "run_info", "Always 1; says what runs.", "version", "model", "estimator")
+        info.labels(run, __version__, model, estimator).set(1)
+        self._failure = make(Gauge, "failure_timestamp_seconds", "When the run failed, if it has.", "reason")
+        # A gauge has no series before its first value: a loss of 0 would be the best there ever was.
+        self._gauges = {name: make(Gauge, name, text) for name, text in _GAUGES.items()}
+        self._totals = {name: make(Counter, name, text).labels(run) for name, text in _TOTALS.items()}
+        self._replicas = make(Gauge, "replicas", "Replicas by state.", "state")
+        self._lag = make(Gauge, "replica_lag_steps", "Committed steps a replica is not known to hold.", "replica")
+        self._memory = make(Gauge, "replica_memory_bytes", "Memory of a replica, by kind.", "replica", "kind")
+        self._replica_events = make(Counter, "replica_events_total", "Replicas by what became of them.", "event")
+        self._step_seconds = make(Histogram, "step_duration_seconds", "Duration of a step.").labels(run)
+        self._append_seconds = make(Histogram, "ledger_append_seconds", "Time to write a commit to disk.").labels(run)
+        self._phase_seconds = make(
+            Counter, "step_phase_seconds_total", "Seconds of steps, by what they went to.", "phase"
+        )
+        self._bytes = make(Counter, "exchanged_bytes_total", "Bytes of requests (sent) and replies (received).", "flow")
+        self._faults_by_kind = make(Counter, "faults_total", "Faults met, by kind.", "kind")
+        for counter, values in (
+            (self._replica_events, ("started", "joined", "left", "lost")),
+            (self._bytes, ("sent", "received")),
+            (self._faults_by_kind, [kind for kind in Counters.__slots__ if kind != "checks"]),
+        ):
+            for value in values:
+                counter.labels(run, value)  # a counter that starts at 0 shows its first increase
+        self._set(max_steps=max_steps, committed_steps=0, last_commit_timestamp_seconds=time.time())
+        self._gauges["coordinator_memory_bytes"].labels(run).set_function(lambda: psutil.Process().memory_info().rss)
+
+    def update(self, members: Membership, state: State) -> None:
+        """Note what the training loop knows of faults and replicas."""
+        now = time.monotonic()
+        self.count_faults(state.counters)
+        if now - self._replicas_updated < _REPLICA_INTERVAL:
+            return
+        self._replicas_updated = now
+        self._set(target_replicas=members.target)
+        phases = [replica.phase for replica in members.replicas.values()]
+        for phase in ReplicaPhase:
+            self._replicas.labels(self._run, phase.value).set(phases.count(phase))
+        self._lag.clear()
+        self._memory.clear()
+        for name, member in state.members.items():
+            self._lag.labels(self._run, name).set(state.step - member.held)
+            for kind, size in self._memory_sizes.get(name, {}).items():
+                self._memory.labels(self._run, name, kind).set(size)
+
+    def count_faults(self, counters: Counters) -> None:
+        """Bring the counters of faults and checks to these values."""
+        if counters is self._faults:
+            return
+        for kind, value in asdict(counters).items():
+            counter = self._totals["checks_total"] if kind == "checks" else self._faults_by_kind.labels(self._run, kind)
+            counter.inc(value - getattr(self._faults, kind))
+        self._faults = counters
+
+    def failed(self, reason: str) -> None:
+        """The run ends with an error; `reason` is that of `Finish`."""
+        self._failure.labels(self._run, reason).set_to_current_time()
+
+    def estimated(self, remaining: float) -> None:
+        """The remaining steps will take so many seconds."""
+        self._set(remaining_seconds=remaining)
+
+    def begin(self, step: int) -> None:
+        """The run goes on from this step."""
+        self._set(committed_steps=step, last_commit_timestamp_seconds=time.time())
+
+    def changed(self, event: str) -> None:
+        """A replica was "started", has "joined", has "left" as it was asked to, or was "lost"."""
+        self._replica_events.labels(self._run, event).inc()
+
+    def memory(self, replica: str, sizes: Mapping[str, int]) -> None:
+        """A replica has said how many bytes of memory it uses, by kind."""
+        self._memory_sizes[replica] = sizes
+
+    def exchanged(self, sent: int, received: int) -> None:
+        """Bytes were exchanged with replicas."""
+        self._bytes.labels(self._run, "sent").inc(sent)
+        self._bytes.labels(self._run, "received").inc(received)
+
+    def evaluated(self, evaluation: Evaluation, metric: Metric = LOSS) -> None:
+        """An evaluation is complete."""
+        for name, value in (("eval_accuracy_ratio", evaluation.accuracy), ("eval_score", evaluation.score)):
+            # A task without an accuracy or a score always reports 0, so a series begins with its first nonzero value.
+            if value or any(metric.samples for metric in self._gauges[name].collect()):
+                self._set(**{name: value})
+        self._set_metric("eval_", metric, evaluation.loss)
+
+    def _set_metric(self, prefix: str, metric: Metric, loss: float) -> None:
+        """A metric without a gauge of its own is exported as the loss that it stands for."""
+        exported = metric if metric.name in self._gauges else LOSS
+        self._set(**{prefix + exported.name: exported.value(loss)})
+
+    def count_completions(self, report: CompletionReport) -> None:
+        """A replica has reported its completions."""
+        self._set(reward_spread=report.spread)
+        self._totals["answers_total"].inc(report.answers)
+        self._totals["answer_tokens_total"].inc(report.tokens)
+        self._totals["failed_rewards_total"].inc(report.failed)
+
+    def committed(
+        self, record: StepRecord, split: Split, row: Mapping[str, float], trainable: int = 0, metric: Metric = LOSS
+    ) -> None:
+        """A step is committed; `row` is that of `metrics/steps.jsonl`."""
+        assert record.update is not None
+        self._set(
+            committed_steps=record.step + 1,
+            last_commit_timestamp_seconds=time.time(),
+            learning_rate=row["learning_rate"],
+            projected_gradient_rms=row["gradient_rms"],
+            gradient_noise_ratio=row["gradient_noise"],
+            step_factor=row["step_factor"],
+        )
+        self._set_metric("", metric, row["loss"])
+        self._step_seconds.observe(split.total)
+        self._append_seconds.observe(split.commit)
+        for phase in ("probe", "commit", "wait"):
+            self._phase_seconds.labels(self._run, phase).inc(getattr(split, phase))
+        self._totals["tokens_total"].inc(row["tokens"])
+        self._totals["directions_total"].inc(row["directions"])
+        self._totals["nonfinite_directions_total"].inc(row["nonfinite"])
+        self._totals["outlier_passes_total"].inc(record.update.outliers)
+        if not record.update.commit.applied:
+            self._totals["skipped_steps_total"].inc()
+        # Data-parallel training sends each gradient as 2 bytes from every replica.
+        self._totals["data_parallel_bytes_total"].inc(2 * trainable * record.replicas)
+
+    def _make(self, kind: Callable[..., Any], name: str, text: str, *labels: str) -> Any:
+        options = {"buckets": _BUCKETS} if kind is Histogram else {}
+        return kind(f"zoray_{name}", text, ("run", *labels), registry=self.registry, **options)
+
+    def _set(self, **values: float) -> None:
+        for name, value in values.items():
+            self._gauges[name].labels(self._run).set(value)

@@ -1,0 +1,233 @@
+"""What happened in each step: in the tables of the run's folder, in its log, in the metrics, and as live progress."""
+
+from __future__ import annotations
+
+import math
+import time
+from dataclasses import asdict, fields, replace
+
+import numpy as np
+
+from actors.reporting.curve import Curve
+from actors.reporting.exporter import Exporter
+from actors.reporting.status import Progress
+from actors.reporting.step_times import Split, StepTimes
+from actors.reporting.trackers import Trackers
+from actors.storage.lock import Term
+from actors.storage.run_log import file_logger
+from zoray.evaluation import LOSS, CompletionReport, Evaluation, Metric
+from zoray.methods.step import StepUpdate
+from zoray.protocol.messages import Finish, StepRecord
+from zoray.runs import RunFolder
+
+_KEPT_WARNINGS = 100
+"""The latest ones, which are not repeated. A run of weeks may have thousands."""
+
+_MOST_WARNINGS = 10
+"""Once a run has so many warnings, completions without a reward are only logged."""
+
+_EVALUATION_KEYS = tuple(field.name for field in fields(Evaluation))
+
+
+class Journal:
+    """Writes down what the coordinator reports.
+
+    Args:
+        metric: what the loss stands for.
+
+    Attributes:
+        progress: where the run is.
+    """
+
+    def __init__(
+        self, folder: RunFolder, exporter: Exporter, max_steps: int, trackers: Trackers, metric: Metric = LOSS
+    ) -> None:
+        self.folder = folder
+        self.exporter = exporter
+        self.progress = Progress(0, max_steps, metric=metric)
+        self._trackers = trackers
+        self._curve = Curve()
+        self._step_times = StepTimes()
+        self._first_step = 0
+        self._tokens = 0.0
+        self._step_factor = 0.0
+        self._sent = 0
+        self._received = 0
+        self._log = file_logger(folder)
+
+    def write_during(self, term: Term) -> None:
+        """Write no more lines in the log once this term is over."""
+        self._log.addFilter(lambda _: term.holds())
+
+    def carry_on_counting(self) -> None:
+        """Go on from the bytes that the earlier coordinators of this job have exchanged."""
+        last = self.folder.last("steps") or {}
+        self.progress = replace(self.progress, sent=last.get("sent", 0), received=last.get("received", 0))
+
+    def begin(self, step: int, metrics_url: str, tokens: float, weights: int = 0, trainable: int = 0) -> None:
+        """Start at `step`, the first one that is not in the ledger.
+
+        Args:
+            step: of the next commit.
+            metrics_url: where Prometheus finds the run.
+            tokens: of training data in a step.
+            weights, trainable: number of weights of the model, and of those that are trained.
+        """
+        self._tokens = tokens
+        self.progress = replace(self.progress, metrics_url=metrics_url, weights=weights, trainable=trainable)
+        self.rewind(step)
+        self._first_step = step
+        for row in self.folder.rows("evaluations"):
+            self._evaluated(Evaluation(*(row[key] for key in _EVALUATION_KEYS)))
+
+    def rewind(self, step: int) -> None:
+        """Forget what was recorded of `step` and later steps: their commits are gone, and will be computed again."""
+        for table in ("steps", "evaluations", "digests"):
+            # An evaluation and a digest at `step` are of weights that stay.
+            self.folder.forget(table, step - 1 if table == "steps" else step)
+        self._curve = Curve.of((int(row["step"]), row["loss"]) for row in self.folder.rows("steps"))
+        self.progress = replace(self.progress, step=step, curve=self._curve.points)
+        self.exporter.begin(step)
+        self._trackers.begin(step)
+
+    def say(self, text: str) -> None:
+        """Write a line in the log."""
+        self._log.info(text)
+
+    def warn(self, *texts: str) -> None:
+        """Write warnings in the log, and show them to the user; each text once, however many replicas say it."""
+        for original in texts:
+            text = " ".join(original.split())  # in one line, as `actors.storage.run_log` reads them
+            if text not in self.progress.warnings:
+                self._log.warning(text)
+                self.progress = replace(self.progress, warnings=(*self.progress.warnings, text)[-_KEPT_WARNINGS:])
+
+    def exchanged(self, sent: int = 0, received: int = 0) -> None:
+        """Count bytes between the coordinator and a replica. They show with the next step."""
+        self._sent += sent
+        self._received += received
+
+    def record_completions(self, report: CompletionReport) -> None:
+        """Count a replica's completions, keep the best and the worst, and log why some have no reward."""
+        if report.answers:
+            self.exporter.count_completions(report)
+            if math.isfinite(report.best[0]):  # none of an evaluation, or without rewards
+                self.progress = replace(self.progress, answers=(report.best, report.worst))
+        for reason in report.reasons:
+            text = f"a completion has no reward and is left out: {reason}"
+            # A function may fail in many ways. The log has them all.
+            if len(self.progress.warnings) < _MOST_WARNINGS:
+                self.warn(text)
+            else:
+                self.say(text)
+
+    def report(self, record: StepRecord) -> None:
+        """Record a committed step, or the evaluation after the last one."""
+        evaluation = record.evaluation
+        if evaluation is not None:
+            row = {"step": record.step, "loss": evaluation.loss, "standard_error": evaluation.standard_error}
+            row |= {"accuracy": evaluation.accuracy, "score": evaluation.score, **asdict(evaluation)}
+            self.folder.append("evaluations", row)
+            self._evaluated(evaluation)
+            self._trackers.evaluation(record.step, evaluation)
+            self._log.info("step %d: held-out %s", record.step, evaluation.text(self.progress.metric))
+        if record.digest is not None:
+            self._digest(record.step, record.digest)
+        if record.update is not None:
+            self._committed(record)
+        self.warn(*self._trackers.dropped())
+
+    def finish(self, finish: Finish) -> None:
+        """Record how the run ended."""
+        if finish.digest is not None and finish.reason == "stopped":
+            self._digest(finish.step, finish.digest)
+        self._log.info("%s: %s", finish.reason, finish.text)
+        self._count_bytes()
+
+    def close(self) -> None:
+        """Wait for the trackers to finish."""
+        self._trackers.close()
+        self.warn(*self._trackers.dropped())
+        for handler in self._log.handlers:
+            handler.close()
+
+    def _evaluated(self, evaluation: Evaluation) -> None:
+        self.progress = replace(self.progress, first=self.progress.first or evaluation, last=evaluation)
+        self.exporter.evaluated(evaluation, self.progress.metric)
+
+    def _digest(self, step: int, digest: int) -> None:
+        self.folder.append("digests", {"step": step, "digest": f"{digest:016x}"})
+
+    def _count_bytes(self) -> None:
+        sent = self.progress.sent + self._sent
+        received = self.progress.received + self._received
+        self.exporter.exchanged(self._sent, self._received)
+        self.progress = replace(self.progress, sent=sent, received=received)
+        self._sent = 0
+        self._received = 0
+
+    def _committed(self, record: StepRecord) -> None:
+        assert record.update is not None
+        total = record.durable - record.opened
+        commit = record.durable - record.decided
+        probe = (record.probe_seconds + record.apply_seconds) / max(record.processes, 1)
+        split = Split(total, probe, commit, max(0.0, total - probe - commit))
+        self._step_times.add(split, record.processes)
+        self._count_bytes()
+        self._warn_of_update(record.step, record.update)
+        row = self._step_row(record, split)
+        self.folder.append("steps", row)
+        self.exporter.committed(record, split, row, self.progress.trainable, self.progress.metric)
+        self._trackers.step(row, record.counters)
+        self._curve.add(record.step, row["loss"])
+        mean = self._step_times.usual()
+        remaining = None
+        if record.step > self._first_step:  # the first step is slower than the others
+            remaining = (self.progress.max_steps - record.step - 1) * mean.total
+            self.exporter.estimated(remaining)
+        self.progress = replace(
+            self.progress,
+            step=record.step + 1,
+            loss=row["loss"],
+            tokens_per_second=row["tokens"] / mean.total if mean.total else 0.0,
+            split=mean,
+            replica_steps=self.progress.replica_steps + record.replicas,
+            curve=self._curve.points,
+            remaining=remaining,
+        )
+
+    def _warn_of_update(self, step: int, update: StepUpdate) -> None:
+        if update.step_factor < self._step_factor:
+            self.warn(
+                f"step {step}: the loss has risen, so steps are {update.step_factor:g} times as long from here on"
+            )
+        self._step_factor = update.step_factor
+        if update.share_left_out and update.commit.applied:
+            share = f"{update.share_left_out:.0%}"
+            self.warn(f"step {step} leaves out {share} of its passes: loss or gradient are not finite")
+        if update.outliers:
+            self.warn(f"step {step}: {update.outliers} of its passes lie far from the others")
+
+    def _step_row(self, record: StepRecord, split: Split) -> dict[str, float]:
+        assert record.update is not None
+        slopes = np.asarray(record.update.slopes)
+        finite = slopes[np.isfinite(slopes)]
+        return {
+            "step": record.step,
+            "loss": record.update.commit.loss,
+            "learning_rate": record.learning_rate,
+            "gradient_rms": math.sqrt(np.square(finite).mean()) if len(finite) else math.nan,
+            "gradient_noise": record.update.noise_share,
+            "step_factor": record.update.step_factor,
+            "nonfinite": max(len(slopes) - len(finite), round(record.update.share_left_out * len(slopes))),
+            "directions": len(slopes),
+            "replicas": record.replicas,
+            "seconds": round(split.total, 6),
+            "probe_seconds": round(split.probe, 6),
+            "commit_seconds": round(split.commit, 6),
+            "wait_seconds": round(split.wait, 6),
+            "tokens": self._tokens,
+            "sent": self.progress.sent,
+            "received": self.progress.received,
+            "time": round(time.time(), 3),
+        }

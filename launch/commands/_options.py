@@ -1,0 +1,36 @@
+"""The arguments and options that several commands share."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from zoray import __version__
+
+Config = Annotated[str, typer.Argument(help="The run's YAML file.")]
+Overrides = Annotated[
+    list[str] | None,
+    typer.Argument(metavar="[KEY=VALUE]...", help="Keys of the configuration to change, as in task.max_length=64."),
+]
+Places = Annotated[
+    list[str] | None,
+    typer.Argument(metavar="[KEY=VALUE]...", help="Where things are if they have moved: model=DIR task.eval=FILE."),
+]
+Run = Annotated[str, typer.Argument(help="Name of a run, or the path of its folder.")]
+Runs = Annotated[str, typer.Option("--output-dir", help="Folder of the runs.")]
+Step = Annotated[int | None, typer.Option(help="Step of the weights; by default the last one.")]
+Json = Annotated[bool, typer.Option("--json", help="JSON instead of text.")]
+Address = Annotated[
+    str | None, typer.Option("--address", help="Ray's job server, as http://HEAD:8265, if the run is on a cluster.")
+]
+Follow = Annotated[bool, typer.Option("--follow", "-f", help="Show what the run prints until it ends.")]
+WorkingDir = Annotated[
+    Path | None, typer.Option(help="Folder with your own code, to upload. By default only the configuration is sent.")
+]
+Image = Annotated[str, typer.Option(help="Image with Zoray, as k8s/Dockerfile makes it.", envvar="ZORAY_IMAGE")]
+Namespace = Annotated[str, typer.Option(help="Kubernetes namespace.")]
+Claim = Annotated[str, typer.Option(help="PersistentVolumeClaim for runs, models and data, mounted as /zoray.")]
+
+DEFAULT_IMAGE = f"zoray:{__version__}"

@@ -1,0 +1,40 @@
+"""The command `zoray download`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from launch.commands._options import (
+    DEFAULT_IMAGE,
+    Claim,
+    Image,
+    Namespace,
+    Runs,
+    Step,
+)
+
+
+def download(
+    run: Annotated[str, typer.Argument(help="Name of a run, or the path of its folder on the volume.")],
+    to: Annotated[Path, typer.Option(help="Folder to make on this machine.")],
+    step: Step = None,
+    adapter: Annotated[bool, typer.Option("--adapter", help="The LoRA adapter alone, not merged.")] = False,
+    output_dir: Runs = "runs",
+    memory: Annotated[str | None, typer.Option(help="Memory of the pod, as 16Gi; by default it has no limit.")] = None,
+    image: Image = DEFAULT_IMAGE,
+    namespace: Namespace = "zoray",
+    storage_claim: Claim = "zoray",
+) -> None:
+    """Export a run in a pod of a Kubernetes cluster, and copy the model to this machine."""
+    from launch.kubernetes import transfer
+    from launch.kubernetes.volume_pod import VolumePod
+
+    arguments = [f"--output-dir={output_dir}"]
+    if step is not None:
+        arguments.append(f"--step={step}")
+    if adapter:
+        arguments.append("--adapter")
+    transfer.download(run, to, arguments, VolumePod(image, namespace, storage_claim, memory))

@@ -1,0 +1,58 @@
+"""The command `zoray render`."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from launch.commands._options import (
+    DEFAULT_IMAGE,
+    Claim,
+    Config,
+    Image,
+    Namespace,
+    Overrides,
+)
+
+
+def render(
+    config: Config,
+    overrides: Overrides = None,
+    image: Image = DEFAULT_IMAGE,
+    namespace: Namespace = "zoray",
+    storage_claim: Claim = "zoray",
+    memory: Annotated[
+        str | None, typer.Option(help="Memory of a worker pod, as 16Gi; by default an estimate from the model.")
+    ] = None,
+    spot: Annotated[bool, typer.Option("--spot", help="Prefer spot machines for workers.")] = False,
+    queue: Annotated[str | None, typer.Option(help="Kueue LocalQueue that admits the RayJob.")] = None,
+    auth: Annotated[bool, typer.Option(help="Ray's token authentication.")] = True,
+    retries: Annotated[int, typer.Option(min=0, help="How often a failed run is resumed on a new head.")] = 3,
+    ttl: Annotated[
+        int | None,
+        typer.Option(min=0, help="Seconds until a finished run's head is deleted; by default 300, never with --plain."),
+    ] = None,
+    pods_per_replica: Annotated[int, typer.Option(min=1, help="Pods over which the shards of a replica spread.")] = 1,
+    plain: Annotated[bool, typer.Option("--plain", help="A Job and a Deployment, which need no operator.")] = False,
+    network_policy: Annotated[bool, typer.Option(help="A NetworkPolicy that keeps other pods out.")] = True,
+) -> None:
+    """Print a run as Kubernetes objects, by default a RayJob for KubeRay. Pipe them into `kubectl apply -f -`."""
+    import launch.kubernetes.render
+
+    launch.kubernetes.render.render(
+        config,
+        overrides or [],
+        image=image,
+        namespace=namespace,
+        claim=storage_claim,
+        memory=memory,
+        spot=spot,
+        queue=queue,
+        auth=auth,
+        retries=retries,
+        ttl=ttl,
+        pods_per_replica=pods_per_replica,
+        plain=plain,
+        network_policy=network_policy,
+    )

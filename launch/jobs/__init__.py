@@ -1,0 +1,1 @@
+"""Runs commands on a remote cluster through Ray's job server."""

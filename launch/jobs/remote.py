@@ -1,0 +1,101 @@
+"""The commands that work on a cluster from another machine: `zoray logs`, and others with `--address`."""
+
+from __future__ import annotations
+
+import json
+import sys
+
+from launch.jobs.job_client import JobServer
+from zoray.errors import ResourceError
+
+_JOB_STATES = {"starting": "running", "done": "succeeded", "numerics": "failed", "storage": "failed"}
+"""States of a run for which its job has another word."""
+
+
+def logs(run: str, address: str | None, follow: bool = False) -> None:
+    """Print what a run has printed, and with `follow` what it prints until it ends.
+
+    Raises:
+        RunError: there is no such run.
+        ResourceError, SystemExit: as `submit`.
+    """
+    server = JobServer(address)
+    job = server.run(run)["submission_id"]
+    if follow:
+        print_output(server, job, run, follow=True)
+    else:
+        print("\n".join(server.output(job)))
+
+
+def run_on_head(address: str, command: str, run: str, *words: str, output_dir: str = "runs") -> None:
+    """Run `zoray COMMAND RUN WORDS` on the cluster's head, and print its output.
+
+    Raises:
+        ResourceError: the job server does not reply.
+        SystemExit: the command's exit status, unless it is 0.
+    """
+    server = JobServer(address)
+    output, status = server.run_command(command, server.folder(run, output_dir), *words)
+    print(output, file=sys.stderr if status else sys.stdout)
+    if status:
+        raise SystemExit(status)
+
+
+def listing(address: str, as_json: bool = False, output_dir: str = "runs") -> None:
+    """Print the runs of a cluster: those that were submitted to its head, and the others in `output_dir` there.
+
+    Raises:
+        ResourceError: the job server does not reply, or the head cannot list its runs.
+    """
+    server = JobServer(address)
+    rows = _stored_runs(server, output_dir) | _submitted_runs(server)
+    if as_json:
+        print(json.dumps(list(rows.values())))
+        return
+    for row in rows.values():
+        print("{name:<24} {state:<9} {text}".format(**row))
+    if not rows:
+        print(f"no runs in {output_dir} on the head: start one with `zoray submit CONFIG`")
+
+
+def _submitted_runs(server: JobServer) -> dict[str, dict[str, str]]:
+    """The state of each run's job, and the last thing that the run has said about itself."""
+    rows = {}
+    for name, job in server.runs().items():
+        lines = [line for line in server.output(job["submission_id"]) if line.startswith(("step ", "error: "))]
+        state = "stopped" if job["driver_exit_code"] == 130 else job["status"].lower()
+        rows[name] = {"name": name, "state": state, "text": lines[-1] if lines else job["message"]}
+    return rows
+
+
+def _stored_runs(server: JobServer, output_dir: str) -> dict[str, dict[str, str]]:
+    """The runs in a folder on the head. Ray's list of jobs ends with its head, but a shared volume stays."""
+    output, status = server.run_command("list", "--json", f"--output-dir={output_dir}")
+    if status:
+        raise ResourceError(f"The head cannot list its runs: {output.removeprefix('error: ')}", where=server.address)
+    rows = {}
+    # Warnings of libraries may stand around the line of JSON.
+    for run in json.loads(next(line for line in output.splitlines() if line.startswith(("[{", "[]")))):
+        steps = f"step {run['step']}/{run['max_steps'] or '?'}"
+        text = f"{steps}  {run['text']}" if run["text"] else steps
+        rows[run["name"]] = {"name": run["name"], "state": _JOB_STATES.get(run["state"], run["state"]), "text": text}
+    return rows
+
+
+def print_output(server: JobServer, job: str, run: str, follow: bool) -> None:
+    """Print a run's output until the run ends, or without `follow` until it starts."""
+    try:
+        for line in server.follow(job):
+            print(line, flush=True)
+            if not follow and not line.startswith("error: "):
+                print(f"  zoray logs {run} --follow --address {server.address}")
+                return
+            follow = True
+    except KeyboardInterrupt:
+        print(f"\nthe run {run} goes on; `zoray stop {run} --address {server.address}` ends it")
+        raise SystemExit(130) from None
+    ended = server.job(job)
+    if ended["status"] != "SUCCEEDED":
+        if ended["driver_exit_code"] is None:
+            print(ended["message"], file=sys.stderr)
+        raise SystemExit(ended["driver_exit_code"] or 1)

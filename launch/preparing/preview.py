@@ -1,0 +1,262 @@
+"""`zoray preview`: what the model will read and learn, by the code that a run uses, without Ray, torch or weights."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from itertools import groupby, islice
+from statistics import median
+from typing import TYPE_CHECKING
+
+from rich.console import Console
+from rich.text import Text
+
+from launch.terminal.console import plain_console
+from zoray.config import ClassificationTask, RunConfig, load
+from zoray.data.class_labels.classes import Classes, read_classes
+from zoray.data.encoders import make_encoder
+from zoray.data.encoders.classification import encode_texts
+from zoray.data.parallel import row_chunks
+from zoray.data.source import CONTINUED, Row, find_files
+from zoray.data.tokens import Example, trained_mask
+from zoray.models.source import load_tokenizer
+from zoray.stores import shown
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+_IGNORED = -100
+"""The label of tokens that are not trained."""
+
+_CHUNKS = 2
+"""Chunks of rows that are tokenized for the counts: up to 2,048 rows, or half a million characters."""
+
+_COUNTING_SECONDS = 3.0
+"""CPU time for counting the rows after those."""
+
+_MAX_LISTED_CLASSES = 20
+
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+"""Characters that a terminal would obey."""
+
+
+@dataclass(frozen=True, slots=True)
+class _ModelInput:
+    """An example as the model gets it.
+
+    Attributes:
+        input_ids: what it reads.
+        labels: one for each of those tokens, an encoder-decoder's target, or the number of a class.
+        target: the text of the labels, unless they are among the tokens that it reads.
+        cut: text did not fit into `max_length`.
+    """
+
+    input_ids: list[int]
+    labels: list[int] | int
+    target: str | None
+    cut: bool
+
+    @property
+    def trained(self) -> list[int]:
+        """The tokens that the loss is on."""
+        return [] if isinstance(self.labels, int) else [label for label in self.labels if label != _IGNORED]
+
+
+def preview(config_path: str, overrides: list[str], as_json: bool = False, count: int | None = None) -> None:
+    """Print the first examples of a run with their trained tokens, and counts of its data.
+
+    Args:
+        config_path, overrides: as for `zoray train`.
+        as_json: print only an object for each example: `text`, `trained_text`, `input_ids`, `labels`.
+        count: of examples. Default: 3, and 10 as JSON.
+
+    Raises:
+        ZorayError: the run would not start with these rows.
+    """
+    config = load(config_path, overrides)
+    with _without_torch(config):
+        data = _Preview(config, load_tokenizer(config))
+        try:
+            if as_json:
+                data.print_json(10 if count is None else count)
+            else:
+                data.print_text(plain_console(), 3 if count is None else count)
+        finally:
+            for warning in dict.fromkeys(data.warnings):
+                plain_console(stderr=True).print(f"warning: {_printable(warning)}")
+
+
+@contextmanager
+def _without_torch(config: RunConfig) -> Iterator[None]:
+    """Hide torch from `transformers`, which then imports in less than half the time. A model's own code may need it."""
+    if config.trust_remote_code or sys.modules.keys() & {"torch", "transformers"}:
+        yield
+        return
+    os.environ.setdefault("TRANSFORMERS_NO_ADVISORY_WARNINGS", "1")
+    sys.modules["torch"] = None  # type: ignore[assignment]
+    try:
+        yield
+    finally:
+        # A later import must see torch.
+        for name in [name for name in sys.modules if name.partition(".")[0] in ("torch", "transformers")]:
+            del sys.modules[name]
+
+
+class _Preview:
+    """The examples of a run's files.
+
+    Attributes:
+        warnings: what has been noticed so far.
+    """
+
+    def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
+        self._config = config
+        self._tokenizer = tokenizer
+        self._encoder = make_encoder(config, tokenizer)
+        self._encode: Callable[[Iterator[Row]], Iterable[Example]] = self._encoder.encode
+        self._classes: Classes | None = None
+        self.warnings: list[str] = []
+        if isinstance(config.task, ClassificationTask):
+            self._classes = read_classes(config)
+            self._encode = partial(encode_texts, config.task, tokenizer, self._classes)
+            self.warnings += self._classes.warnings
+
+    def print_json(self, count: int) -> None:
+        """An object a line for the first examples."""
+        examples = self._examples(row_chunks(self._rows(self._config.task.train, held_out=False)))
+        for example in map(self._model_input, islice(examples, max(0, count))):
+            trained = self._decode(example.trained) if example.target is None else example.target
+            texts = {"text": self._decode(example.input_ids), "trained_text": trained}
+            print(json.dumps({**texts, "input_ids": example.input_ids, "labels": example.labels}))
+
+    def print_text(self, console: Console, count: int) -> None:
+        """The first examples, and the counts of the training and the held-out data."""
+        task = self._config.task
+        for key, path in {"train": task.train, "eval": task.eval}.items():
+            if path is None:
+                continue
+            rows = self._rows(path, held_out=key == "eval")
+            chunks = list(islice(row_chunks(rows), _CHUNKS))
+            examples = list(self._examples(chunks))
+            for number, example in enumerate(examples[: max(0, count)] if key == "train" else (), start=1):
+                self._print_example(console, number, self._model_input(example))
+            console.print(f"task.{key}: {_printable(shown(path))}", style="bold")
+            read = sum(not cells.get(CONTINUED) for chunk in chunks for cells, _ in chunk)
+            for line in (*_row_counts(read, rows, len(examples)), *self._counts(examples, key == "train")):
+                console.print(f"  {_printable(line)}")
+
+    def _rows(self, path: str, held_out: bool) -> Iterator[Row]:
+        files = find_files(path, rules=self._config.data_rules, held_out=held_out, warn=self.warnings.append)
+        return self._encoder.read(files, self.warnings.append, held_out)
+
+    def _examples(self, chunks: Iterable[list[Row]]) -> Iterable[Example]:
+        return self._encoder.finish(example for chunk in chunks for example in self._encode(iter(chunk)))
+
+    def _model_input(self, example: Example) -> _ModelInput:
+        """An example as it is in a training batch; of several choices, the right one."""
+        tokens = list(example["tokens"])
+        cut = bool(example["cut"][0])
+        if self._classes is not None:
+            return _ModelInput(tokens, example["label"][0], self._classes.names[example["label"][0]], cut)
+        boundaries = example["start"]
+        if "correct" in example:
+            right = list(example["correct"]).index(1)
+            offset = sum(example["length"][:right])
+            tokens = tokens[offset : offset + example["length"][right]]
+            boundaries = [boundaries[right]]
+        if self._encoder.seq2seq:
+            source = tokens[: boundaries[0]]
+            target = tokens[boundaries[0] :]
+            return _ModelInput(source, target, self._decode(target), cut)
+        mask = trained_mask(len(tokens), boundaries if self._config.task.has_targets else [])
+        labels = [token if trained else _IGNORED for token, trained in zip(tokens, mask, strict=True)]
+        return _ModelInput(tokens, labels, None, cut)
+
+    def _decode(self, tokens: list[int]) -> str:
+        return str(self._tokenizer.decode(tokens, clean_up_tokenization_spaces=False))
+
+    def _print_example(self, console: Console, number: int, example: _ModelInput) -> None:
+        title = f"example {number}: {len(example.input_ids)} tokens"
+        if example.cut:
+            title += ", cut"
+        if example.trained:
+            title += f"; {len(example.trained)} are trained, marked ⟦so⟧"
+        console.print(title, style="bold")
+        text = Text()
+        for part, trained in self._parts(example):
+            text.append(_printable(f"⟦{part}⟧" if trained else part), "green" if trained else None)
+        console.print(text, end="\n\n")
+
+    def _parts(self, example: _ModelInput) -> list[tuple[str, bool]]:
+        """The text of an example in parts, and whether the loss is on each."""
+        whole = self._decode(example.input_ids)
+        if example.target is not None or isinstance(example.labels, int):
+            return [(f"{whole}\n→ ", False), (example.target or "", True)]
+        parts = []
+        token_count = start = 0
+        for trained, labels in groupby(example.labels, key=lambda label: label != _IGNORED):
+            # A token's text may depend on those before it, so the parts are cut from the whole text.
+            token_count += len(list(labels))
+            end = len(self._decode(example.input_ids[:token_count]))
+            parts.append((whole[start:end], trained))
+            start = end
+        return parts
+
+    def _counts(self, examples: list[Example], training: bool) -> Iterator[str]:
+        """Lines about lengths, cuts and classes."""
+        rows = [self._model_input(example) for example in examples]
+        lengths = [len(row.input_ids) for row in rows]
+        yield f"tokens per example: shortest {min(lengths):,}, median {median(lengths):,.0f}, longest {max(lengths):,}"
+        if trained := sum(len(row.trained) for row in rows):
+            yield f"trained tokens: {trained:,}; read: {sum(lengths):,}"
+        yield f"cut to task.max_length ({self._config.task.max_length}): {sum(row.cut for row in rows):,} examples"
+        if self._classes is not None:
+            names = self._classes.names
+            numbers = [example["label"][0] for example in examples]
+        elif words := getattr(self._config.task, "label_words", None):
+            names = list(words.values())
+            numbers = [list(example["correct"]).index(1) for example in examples]
+        else:
+            return
+        sizes = self._classes.rows if self._classes and training else [numbers.count(i) for i in range(len(names))]
+        listed = [f"{name} {size:,}" for name, size in zip(names, sizes, strict=True)]
+        if len(listed) > _MAX_LISTED_CLASSES:
+            listed[_MAX_LISTED_CLASSES:] = ["..."]
+        yield f"{len(names)} classes: {', '.join(listed)}"
+
+
+def _row_counts(read: int, others: Iterator[Row], examples: int) -> Iterator[str]:
+    """Lines about the number of rows. `read` of them gave the examples, and the others are only counted."""
+    deadline = time.process_time() + _COUNTING_SECONDS
+    total = read
+    has_others = timed_out = False
+    for cells, _ in others:
+        has_others = True
+        if not cells.get(CONTINUED):
+            total += 1
+        if time.process_time() > deadline:
+            timed_out = True
+            break
+    if not has_others:
+        yield f"{_plural(total, 'row')}, {_plural(examples, 'example')}"
+        return
+    if timed_out:
+        yield f"more than {total:,} rows" if total else "a long document"
+    else:
+        yield _plural(total, "row")
+    yield f"the rest is about the first {examples:,} examples"
+
+
+def _plural(count: int, noun: str) -> str:
+    return f"1 {noun}" if count == 1 else f"{count:,} {noun}s"
+
+
+def _printable(text: str) -> str:
+    return _CONTROL.sub(lambda match: match[0].encode("unicode_escape").decode(), text)

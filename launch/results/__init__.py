@@ -1,0 +1,1 @@
+"""Rebuilds the weights of a stored run, to evaluate, export or verify them."""

@@ -1,0 +1,98 @@
+"""`zoray answers`: the outputs of a stored run's model for held-out examples, before training and after."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from itertools import islice
+from typing import Any
+
+from launch.results.stored import base_replica, open_run, open_task, place_of
+from launch.terminal.console import plain_console
+from zoray.config import LabelWordsTask, RewardTask, RunConfig
+from zoray.data.tasks.reward import rows_of
+from zoray.data.tasks.reward_objective import Rewarded
+from zoray.errors import ConfigError
+from zoray.forward.batch import Batch, count_rows, split_batch
+from zoray.forward.loss import RowLosses
+from zoray.forward.objective import Candidates
+from zoray.loading import make_batches
+from zoray.models.source import load_tokenizer
+from zoray.snapshot import replay
+
+
+def show_answers(run: str, count: int, output_dir: str, overrides: Sequence[str] = ()) -> None:
+    """Print up to `count` completions, or predicted label words that training has changed.
+
+    Raises:
+        ConfigError: the run has no held-out data, or neither label words nor rewards.
+    """
+    folder, config, ledger = open_run(run, output_dir, overrides=overrides)
+    has_rewards = isinstance(config.task, RewardTask)
+    if config.task.eval is None or not (has_rewards or isinstance(config.task, LabelWordsTask)):
+        what = "Only runs with held-out data, and with label words or rewards, have answers to show."
+        raise ConfigError(what, where=str(folder.config_path), advice="`zoray eval` measures the loss of any run")
+    replica = base_replica(folder, config, ledger)
+    tokenizer = load_tokenizer(config)
+    task = open_task(config, ledger, tokenizer)
+    replica.objective = task.objective
+    batch = task.eval_batch(0)
+    # What the replica evaluates: for a linear probe, the features of the batch in place of its tokens.
+    inputs = make_batches(config, task, replica.model, place_of(replica)).of_evaluation(0)
+    if has_rewards:  # generating is slow, so only the rows that are shown are run
+        batch = _first_rows(batch, count)
+        inputs = _first_rows(inputs, count)
+
+    def evaluate() -> tuple[RowLosses, list[str]]:
+        losses = replica.evaluate(inputs)
+        return losses, task.objective.completions if isinstance(task.objective, Rewarded) else []
+
+    before, old_completions = evaluate()
+    replay(replica, ledger, folder.snapshots_of(config), folder.agreed_digests(ledger), None)
+    after, new_completions = evaluate()
+    if not has_rewards:
+        _show_choices(config, tokenizer, batch, before.outputs, after.outputs, count)
+        return
+    console = plain_console()
+    for row, (prompt, _) in islice(enumerate(rows_of(batch)), count):
+        console.print(prompt)
+        console.print(f"    before, reward {_reward(before, row)}: {old_completions[row]}")
+        console.print(f"    after,  reward {_reward(after, row)}: {new_completions[row]}")
+
+
+def _first_rows(batch: Batch, count: int) -> Batch:
+    rows = count_rows(batch)
+    return split_batch(batch, [count, rows - count])[0] if 0 < count < rows else batch
+
+
+def _reward(losses: RowLosses, row: int) -> str:
+    return f"{-losses.sums[row]:.2f}" if losses.counts[row] else "unknown"
+
+
+def _show_choices(config: RunConfig, tokenizer: Any, batch: Batch, before: Any, after: Any, count: int) -> None:
+    """Print how the predicted label words have changed; `before` and `after` are scores (examples, words)."""
+    task: Any = config.task
+    words = list(task.label_words.values())
+    prompts = _prompts(tokenizer, batch)
+    right = Candidates(False).score_batch(batch)["labels"].cpu()
+    old = before.argmax(1).cpu()
+    new = after.argmax(1).cpu()
+    changed = (old != new).nonzero().flatten().tolist()
+    console = plain_console()
+    console.print(
+        f"{int((new == right).sum())} of {len(prompts)} answers are right, {int((old == right).sum())} before"
+    )
+    console.print(f"training has changed {len(changed)} of them" + (", for example:" if changed else ""))
+    for row in changed[:count]:
+        verdict = "which is right" if new[row] == right[row] else f"but {words[right[row]]} is right"
+        console.print(f"  {prompts[row]} ...\n    {words[old[row]]} before, {words[new[row]]} after, {verdict}")
+
+
+def _prompts(tokenizer: Any, batch: Batch) -> list[str]:
+    """The prompt of each example, without the lines that all start with, such as few-shot examples."""
+    # Words that start with the same token have a row each, all with the same prompt.
+    rows = batch["candidate"] == 0 if "candidate" in batch else slice(None)
+    starts = (batch["labels"][rows] >= 0).int().argmax(1).tolist()
+    prompts = [tokenizer.decode(ids[:start]) for ids, start in zip(batch["input_ids"][rows], starts, strict=True)]
+    shared = os.path.commonprefix(prompts).rfind("\n") + 1  # noqa: RUF071 (no paths)
+    return [prompt[shared:] for prompt in prompts]

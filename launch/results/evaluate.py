@@ -1,0 +1,54 @@
+"""`zoray eval`: a stored run on its held-out data."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+
+import torch
+from rich.console import Console
+from rich.progress import track
+
+from launch.results.stored import open_run, open_task, place_of, restore
+from launch.terminal.console import plain_console
+from zoray.errors import ConfigError
+from zoray.evaluation import Evaluation
+from zoray.loading import make_batches
+from zoray.models.source import load_tokenizer
+
+
+def evaluate(run: str, step: int | None, as_json: bool, output_dir: str, overrides: Sequence[str] = ()) -> None:
+    """Print the mean loss over all held-out examples, its standard error, and the accuracy of a classification.
+
+    Raises:
+        ConfigError: the run has no held-out data.
+    """
+    folder, config, ledger = open_run(run, output_dir, overrides=overrides)
+    replica = restore(folder, config, ledger, step)
+    unlimited = config.model_copy(update={"max_eval_samples": None})
+    task = open_task(unlimited, ledger, load_tokenizer(config))
+    if not task.eval_batches:
+        where = f"{folder.config_path}, task.eval"
+        raise ConfigError("The run has no held-out data.", where=where, advice="name some there")
+    if not config.gpus_per_replica:
+        torch.set_num_threads(config.threads_per_replica)
+    replica.objective = task.objective
+    batches = make_batches(config, task, replica.model, place_of(replica))
+    numbers = track(range(task.eval_batches), "evaluating", console=Console(stderr=True), transient=True)
+    result = Evaluation.total(replica.evaluate(batches.of_evaluation(number)).summary() for number in numbers)
+    report = task.objective.report()
+    for reason in report.reasons if report else ():
+        plain_console(stderr=True).print(f"warning: a completion has no {config.task.metric.name}: {reason}")
+    if as_json:
+        row = {
+            "step": replica.step,
+            "loss": result.loss,
+            "standard_error": result.standard_error,
+            "count": result.count,
+            "correct": result.correct,
+            "score": result.score,
+        }
+        print(json.dumps(row))
+    else:
+        text = result.text(config.task.metric)
+        plain_console().print(f"step {replica.step}: held-out {text}, on {result.count} examples")

@@ -1,0 +1,179 @@
+"""A stored run: its configuration, its task, and its weights at any step, replayed from the base model."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from launch.watching.log import open_ledger
+from zoray.config import LabelWordsTask, RunConfig, changed, fixed_keys
+from zoray.data.base import Task
+from zoray.data.load import load_task
+from zoray.errors import DataError, LedgerError, ModelError, RunError
+from zoray.identity import has_base
+from zoray.ledger.log import Ledger
+from zoray.loading import load_model, make_replica
+from zoray.memory.disk import loading_to_disk
+from zoray.models.checkpoint import device_of
+from zoray.models.initial import UniformKernel
+from zoray.models.source import find
+from zoray.replica import Replica
+from zoray.runs import RunFolder
+from zoray.snapshot import replay
+from zoray.stores import exists
+
+
+def open_run(
+    run: str, output_dir: str, quick: bool = True, overrides: Sequence[str] = ()
+) -> tuple[RunFolder, RunConfig, Ledger]:
+    """Folder, configuration and ledger of a run, for reading.
+
+    Args:
+        quick: see `Ledger.open`.
+        overrides: `key=value`, for what does not change the run: where its model and its data are on this machine.
+
+    Raises:
+        RunError: there is no such run, it has no ledger, or an override would make it another run.
+        LedgerError: the ledger is damaged, or config.yaml was edited to compute something else.
+    """
+    folder = RunFolder.find(run, output_dir)
+    config = folder.config(list(overrides))
+    for key, old, new in changed(folder.config(), config):
+        what = f"The run was made with {key} = {old!r}, and cannot be opened with {new!r}."
+        advice = "override only where things are: model=, task.train=, task.eval=, snapshot_dir="
+        raise RunError(what, where=f"the command line, {key}", advice=advice)
+    ledger = open_ledger(folder, quick)
+    keys = fixed_keys(config)
+    for key, recorded in sorted(ledger.header["mathematics"].items()):
+        if keys.get(key) != recorded:
+            text = f"config.yaml says {key} = {keys.get(key)!r}, the ledger was made with {recorded!r}."
+            raise LedgerError(text, where=str(folder.config_path), advice="put the old value back")
+    return folder, config, ledger
+
+
+def require_model(config: RunConfig) -> None:
+    """Look for the run's base model.
+
+    Raises:
+        ModelError: it is not where the run had it.
+    """
+    try:
+        find(config, weights=False)
+    except ModelError as error:
+        advice = f"If the run's base model is elsewhere, add model=FOLDER to the command. {error.advice}"
+        raise ModelError(error.what, where=error.where, advice=advice) from error
+
+
+def base_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replica:
+    """A replica of the run's base model, at step 0.
+
+    Raises:
+        ModelError: the model cannot be loaded any more.
+    """
+    from transformers.utils import logging
+
+    require_model(config)
+    logging.set_verbosity_error()  # type: ignore[no-untyped-call]
+    logging.disable_progress_bar()  # type: ignore[no-untyped-call]
+    replica = _load_replica(folder, config, ledger)
+    if config.model_rules > 1 or config.trainable_name != "lora":
+        return replica
+    # These adapters were drawn by torch, perhaps on a CPU that rounds otherwise.
+    for fused in (True, False):
+        if has_base(ledger.header, replica):
+            break
+        del replica
+        with UniformKernel(fused):
+            replica = _load_replica(folder, config, ledger)
+    return replica
+
+
+def _load_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replica:
+    with on_disk(config):
+        model = load_model(config, **labels_of(ledger))
+    if _fits_on_gpu(config, model):
+        model.to(device_of(config))
+    return make_replica(config, model, folder.read_trainable_file(ledger))
+
+
+def labels_of(ledger: Ledger) -> dict[str, Any]:
+    """The run's classes, as the arguments `num_labels` and `id2label` of `load_model`."""
+    labels = ledger.header["labels"]
+    names = {int(key): name for key, name in (labels["id2label"] or {}).items()}
+    return {"num_labels": labels["num_labels"], "id2label": names or None}
+
+
+def on_disk(config: RunConfig) -> AbstractContextManager[None]:
+    """In this block, models are loaded to `memory.nvme_path`, if the run has one and this machine has it too."""
+    path = config.memory.nvme_path
+    return loading_to_disk(path) if path and Path(path).expanduser().is_dir() else nullcontext()
+
+
+def _fits_on_gpu(config: RunConfig, model: torch.nn.Module) -> bool:
+    """Whether a replica has its weights on a GPU, and this machine has one with room: replay is much faster there."""
+    if device_of(config) == "cpu" or config.memory.kind != "resident" or not torch.cuda.is_available():
+        return False
+    needed = sum(parameter.nbytes for parameter in model.parameters() if not parameter.is_cuda)
+    return torch.cuda.mem_get_info()[0] > 2**31 + needed
+
+
+def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any) -> Task:
+    """The run's task.
+
+    Raises:
+        DataError: the data are not where the run had them.
+        LedgerError: the training data have changed, and prompts or classes are made of them.
+    """
+    try:
+        task = load_task(config, tokenizer)
+    except DataError as error:
+        paths = {"task.train": config.task.train, "task.eval": config.task.eval}
+        missing = [f"{key}=PATH" for key, path in paths.items() if path and not exists(path)]
+        if not missing:
+            raise
+        advice = f"If the run's data are elsewhere, add {' '.join(missing)} to the command."
+        raise DataError(error.what, where=error.where, advice=f"{advice} {error.advice or ''}".strip()) from error
+    classes = {str(number): name for number, name in (task.id2label or {}).items()}
+    before = ledger.header["labels"]
+    same = (task.num_labels, classes) == (before["num_labels"], before["id2label"] or {})
+    if has_examples(config):
+        same &= task.digest == ledger.header["identity"]["data"]
+    if not same:
+        what = "The training data have changed since the run, which takes its prompts or classes from them."
+        raise LedgerError(what, where=config.task.train, advice="name the old data: task.train=PATH")
+    return task
+
+
+def has_examples(config: RunConfig) -> bool:
+    """Whether prompts begin with rows of the training data."""
+    if not isinstance(config.task, LabelWordsTask):
+        return False
+    return bool(config.task.examples or config.trainable_rule.few_shot_examples)
+
+
+def place_of(replica: Replica) -> str:
+    """The device of a replica's trained weights."""
+    return next(parameter for parameter in replica.model.parameters() if parameter.requires_grad).device.type
+
+
+def require_step(ledger: Ledger, step: int | None) -> None:
+    """Raise RunError if the run has no such step. None is its last one."""
+    if step is not None and not 0 <= step <= ledger.next_step:
+        advice = f"give a step from 0 to {ledger.next_step}"
+        raise RunError(f"The run has no step {step}.", where=str(ledger.path), advice=advice)
+
+
+def restore(folder: RunFolder, config: RunConfig, ledger: Ledger, step: int | None = None) -> Replica:
+    """A replica with a run's weights at a step (by default the last one), made with the help of its snapshots.
+
+    Raises:
+        ZorayError: the run's model or the step does not exist.
+    """
+    require_step(ledger, step)
+    replica = base_replica(folder, config, ledger)
+    replay(replica, ledger, folder.snapshots_of(config), folder.agreed_digests(ledger), step)
+    return replica

@@ -1,0 +1,55 @@
+"""`zoray verify`: replays a run's ledger, and compares the weights with those that its replicas had."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from launch.results.stored import base_replica, open_run
+from launch.terminal.console import plain_console
+from zoray.errors import LedgerError, NumericsError
+from zoray.identity import check_base
+from zoray.runs import RunFolder
+
+
+def verify(run: str, output_dir: str, overrides: Sequence[str] = ()) -> None:
+    """Check all hashes, then replay from the base model, without snapshots, to every recorded digest.
+
+    Raises:
+        LedgerError: the ledger is damaged, belongs to another model, or has lost its last commits.
+        NumericsError: replay gives other weights than the replicas had.
+        RunError: there is no such run.
+    """
+    console = plain_console()
+    # Read the digests before the ledger: a run in progress keeps recording digests of later commits.
+    recorded = {int(row["step"]): str(row["digest"]) for row in RunFolder.find(run, output_dir).rows("digests")}
+    folder, config, ledger = open_run(run, output_dir, quick=False, overrides=overrides)
+    end = ledger.next_step
+    console.print(f"all hashes of {end} commits are right; replaying them")
+    replica = base_replica(folder, config, ledger)
+    check_base(ledger.header, replica, str(ledger.path))
+    wrong_steps = []
+    for step in [*sorted(step for step in recorded if step < end), end]:
+        for commits in ledger.chunks(replica.step, step):
+            replica.apply(commits)
+        digest = f"{replica.digest():016x}"
+        if step not in recorded:
+            console.print(f"step {step}: digest {digest}")
+        elif recorded[step] == digest:
+            console.print(f"step {step}: digest {digest} as on the replicas")
+        else:
+            console.print(f"step {step}: digest {digest} but {recorded[step]} on the replicas")
+            wrong_steps.append(str(step))
+    if wrong_steps:
+        raise NumericsError(
+            f"Replay gives other weights than the replicas had at step {', '.join(wrong_steps)}.",
+            where=str(folder.path),
+            advice="a replica had other weights than the ledger gives, or the record was changed",
+        )
+    last_recorded = max(recorded, default=0)
+    if last_recorded > end:
+        raise LedgerError(
+            f"A digest was recorded at step {last_recorded}, but the ledger ends at step {end}: commits are lost.",
+            where=str(ledger.path),
+            advice=f"restore the file from a copy, or compute them again with `zoray resume {folder.reference}`",
+        )
+    console.print("verified" if recorded else "the ledger is whole; no digest was recorded to compare the weights with")

@@ -1,0 +1,86 @@
+"""The Ray cluster of a run: the one that `RAY_ADDRESS` names, or one on this machine for this run alone."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import warnings
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+from unittest.mock import patch
+
+from launch.runtime.local_ray import start_local_ray
+from zoray.errors import ResourceError, reason
+
+
+def connect() -> bool:
+    """Start or join Ray; returns whether Ray was started for this run alone.
+
+    Raises:
+        ResourceError: the cluster cannot be reached, or Ray does not start.
+    """
+    os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
+    os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
+    # For the replicas of a Ray that starts here: malloc's thread cache keeps freed activations from being reused.
+    # All of Ray's processes get it, which costs no time. A `runtime_env` for the replicas would slow their start.
+    os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0")
+    warnings.filterwarnings("ignore", category=FutureWarning, module="ray")
+    import ray
+
+    address = os.environ.get("RAY_ADDRESS")
+    if address and address.startswith(("http://", "https://")):
+        raise ResourceError(
+            "RAY_ADDRESS names Ray's job server, but this command joins the cluster itself.",
+            where=f"RAY_ADDRESS={address}",
+            advice="use `zoray submit`; on the head set RAY_ADDRESS=auto; or unset it to run on this machine alone",
+        )
+    if ray.is_initialized():
+        return not address
+    quiet: dict[str, Any] = {"logging_level": logging.ERROR, "log_to_driver": False}
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
+    if not address:  # Ray's processes inherit it: a closed terminal must not end them before the run
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        try:
+            with _without_raylet_messages():
+                if address:
+                    ray.init(address=address, **quiet)
+                else:
+                    start_local_ray(**quiet)
+        finally:
+            # Ray replaces them; its own would abort this process with C++ frames.
+            for number, handler in handlers.items():
+                signal.signal(number, handler)
+    except SystemExit:
+        # Ray's handler got a SIGTERM.
+        signal.raise_signal(signal.SIGTERM)
+    except Exception as error:  # Ray's timeout is a plain Exception
+        raise _no_ray(address, error) from error
+    return not address
+
+
+def _without_raylet_messages() -> AbstractContextManager[object]:
+    """Keep a Ray that connects during the block from printing its "(raylet)" messages, unless `--debug` is given.
+
+    They report every dead process and machine, some with pages of a raylet's state. The run reports these in one line,
+    and Ray's logs keep the rest. `log_to_driver` does not cover them, and no other option does.
+    """
+    if os.environ.get("ZORAY_DEBUG"):
+        return nullcontext()
+    return patch("ray._private.worker.listen_error_messages", lambda *_: None)
+
+
+def _no_ray(address: str | None, error: Exception) -> ResourceError:
+    if address:
+        return ResourceError(
+            f"The Ray cluster cannot be reached: {reason(error)}.",
+            where=f"RAY_ADDRESS={address}",
+            advice="check the address, or unset RAY_ADDRESS to run on this machine alone",
+        )
+    temporary = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"
+    return ResourceError(
+        f"Ray did not start on this machine: {reason(error)}.",
+        where=os.path.join(temporary, "ray", "session_latest", "logs"),
+        advice="if the machine is busy or short of memory, try again when it is not; RAY_TMPDIR moves Ray's folder",
+    )

@@ -1,0 +1,138 @@
+"""What is checked before a run starts, because it would otherwise fail a minute later."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+from importlib.util import find_spec
+from itertools import islice
+from pathlib import Path
+
+import psutil
+
+from zoray import stores
+from zoray.config import CausalLMTask, GenerationTask, LabelWordsTask, RunConfig
+from zoray.errors import ConfigError, ResourceError, RunError
+from zoray.functions import import_function
+from zoray.planning import needs, stored_shapes
+from zoray.runs import RunFolder
+from zoray.schema.prompt import columns
+from zoray.schema.tasks import PromptTask
+
+_ROWS = 2000
+"""Rows of each data set that are read before a run starts."""
+
+
+def check_inputs(config: RunConfig) -> None:
+    """Look for the model and the data, read the first rows, and import the user's objective.
+
+    Raises:
+        ModelError, DataError, ConfigError: one of them is missing or does not fit the task.
+    """
+    from zoray.data.labels import number_of_label
+    from zoray.data.source import find_files, read_rows
+    from zoray.models.seq2seq import check_seq2seq, is_seq2seq
+    from zoray.models.source import find
+
+    find(config, weights=False)
+    if is_seq2seq(config):
+        check_seq2seq(config)
+    if isinstance(config.task, PromptTask | CausalLMTask):
+        _check_prompt(config.task.prompt or "", isinstance(config.task, LabelWordsTask | GenerationTask))
+    task = config.task
+    rules = config.data_rules
+    for path, held_out in ((task.train, False), (task.eval, True)):
+        if path is None:
+            continue
+        files = find_files(path, rules=rules, held_out=held_out)
+        for cells, place in islice(read_rows(files, task.columns, rules=rules), _ROWS):
+            if isinstance(task, LabelWordsTask):
+                number_of_label(task, cells, place, rules)
+    task.try_functions()
+    if ":" in config.objective:
+        import_function(config.objective, "objective", task.functions_dir)
+
+
+def _check_prompt(prompt: str, needs_columns: bool) -> None:
+    """Refuse what is valid, and surely not meant."""
+    if "\\n" in re.sub(r"\{.*?\}", "", prompt):
+        what = f"{prompt!r} has a backslash and an n, and no line break."
+        raise ConfigError(what, where="task.prompt", advice="Write it in double quotes.")
+    if needs_columns and not columns(prompt):
+        what = f"{prompt!r} has no column, so all rows have the same prompt."
+        raise ConfigError(what, where="task.prompt", advice="Write columns in braces: '{question} Answer:'.")
+
+
+def check_snapshots(folder: RunFolder, config: RunConfig) -> None:
+    """Refuse a `snapshot_dir` that cannot be written, or that contains snapshots of another run.
+
+    Raises:
+        RunError: with what is wrong.
+    """
+    if config.snapshot_dir is None:
+        return
+    where = folder.snapshots_of(config)
+    try:
+        taken = stores.list_names(where)
+        stores.check_writable(where)
+    except stores.StoreError as error:
+        raise RunError(
+            f"Snapshots cannot be kept there: {error}.", where="snapshot_dir", advice=error.advice
+        ) from error
+    if taken:
+        advice = "choose another run_name or snapshot_dir, or delete them"
+        raise RunError(f"There are snapshots of another run called {folder.name}.", where=where, advice=advice)
+
+
+def check_machine(config: RunConfig) -> None:
+    """If the run will use this machine: look for its libraries, a free port and enough memory.
+
+    Raises:
+        ConfigError, ResourceError: one of them is missing.
+    """
+    if os.environ.get("RAY_ADDRESS"):
+        return
+    from actors.reporting.trackers import require
+
+    require(config)
+    if config.memory.kind == "zero3" and find_spec("deepspeed") is None:
+        advice = "Install it: pip install deepspeed."
+        raise ConfigError("Sharded replicas need deepspeed, which is not installed.", where="memory", advice=advice)
+    check_port(config.metrics_port)
+    if not config.gpus_per_replica:
+        _check_memory(config)
+
+
+def check_port(port: int, where: str = "metrics_port") -> None:
+    """Refuse a port that another process listens on; 0 is any free one.
+
+    Raises:
+        ResourceError: the port is taken.
+    """
+    with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind(("", port))
+        except OSError as error:
+            advice = "choose another port, or 0 for any free one"
+            raise ResourceError(f"Port {port} is already in use.", where=where, advice=advice) from error
+
+
+def _check_memory(config: RunConfig) -> None:
+    """Refuse more replicas than free memory holds even without activations, if the model is a local folder."""
+    shapes = stored_shapes(Path(config.model)) if config.layers is None else None
+    if not shapes:
+        return
+    sizes = needs(config, shapes).host
+    per_replica = config.memory.shards * (sum(sizes.values()) - sizes["activations"])
+    free = psutil.virtual_memory().available
+    if config.replicas * per_replica > free:
+        raise ResourceError(
+            f"{config.replicas} replicas need {config.replicas * per_replica / 2**30:.1f} GiB of memory, and "
+            f"{free / 2**30:.1f} GiB are free.",
+            where="replicas",
+            advice=f"use at most {free // per_replica}, or see `zoray plan`"
+            if free >= per_replica
+            else "see `zoray plan`",
+        )

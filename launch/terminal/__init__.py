@@ -1,0 +1,1 @@
+"""Formats runs and their results for the terminal."""

@@ -1,0 +1,117 @@
+"""The status of a run as text: one line, or a screen with a chart and a table of the replicas."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from rich.console import Group, RenderableType
+from rich.progress_bar import ProgressBar
+from rich.table import Table
+from rich.text import Text
+
+from actors.reporting.status import Progress, ReplicaStatus, RunStatus, describe_replicas
+from launch.terminal.console import clock, size
+
+_MAX_REPLICAS = 12
+"""Rows of the table of replicas."""
+
+_CHART_HEIGHT = 5
+_LABEL_WIDTH = 10
+"""Columns to the left of the chart."""
+
+
+def line(progress: Progress) -> str:
+    """The progress in one line; empty if there is nothing to say yet."""
+    left = "" if progress.remaining is None else f"  {clock(progress.remaining)} left"
+    if progress.activity != "training":
+        return progress.activity + left if progress.loss is None else progress.activity
+    if progress.loss is None:
+        return f"first step{left}" if left else ""
+    where = f"step {progress.step}/{progress.max_steps}"
+    return f"{where}  {progress.metric.text(progress.loss)}  {progress.split.total:.3g} s per step{left}"
+
+
+def view(status: RunStatus, width: int) -> RenderableType:
+    """Everything about a run in progress, for a terminal of so many columns."""
+    progress = status.progress
+    doing = status.state if status.state == "stopping" else progress.activity
+    grid = Table.grid(padding=(0, 2))
+    grid.add_row(Text("progress", "dim"), ProgressBar(total=progress.max_steps, completed=progress.step, width=60))
+    replicas = describe_replicas(status.target, status.count("active"), status.count("starting"))
+    grid.add_row(Text("cluster", "dim"), Text(replicas))
+    for label, value in facts(progress):
+        grid.add_row(Text(label, "dim"), Text(value))
+    curve = [(step, progress.metric.value(loss)) for step, loss in progress.curve]
+    return Group(
+        Text(f"{status.run}: {doing}, step {progress.step} of {progress.max_steps}", "bold"),
+        grid,
+        *(Text(row, "cyan", no_wrap=True) for row in chart(curve, min(width, 80))),
+        _replicas(status),
+    )
+
+
+def facts(progress: Progress) -> list[tuple[str, str]]:
+    """Label and value of everything that is known of a run's progress."""
+    rows = []
+    if progress.remaining is not None:
+        rows.append(("time left", clock(progress.remaining)))
+    if progress.last is not None:
+        rows.append(("held-out", progress.last.text(progress.metric)))
+    if progress.loss is not None:
+        split = progress.split
+        speed = progress.tokens_per_second
+        parts = ", ".join(f"{part} {getattr(split, part):.3f}" for part in ("probe", "commit", "wait"))
+        rows += [
+            (progress.metric.name, f"{progress.metric.value(progress.loss):.4f}"),
+            ("step", f"{split.total:.3f} s: {parts}" + (f"; {speed:,.0f} tokens/s" if speed else "")),
+            ("exchanged", exchanged(progress)),
+        ]
+    for label, (reward, text) in zip(("best answer", "worst answer"), progress.answers, strict=False):
+        rows.append((label, f"{reward:.3f}  {' '.join(text.split()):.100}"))
+    if progress.metrics_url:
+        rows.append(("metrics", progress.metrics_url))
+    return rows
+
+
+def exchanged(progress: Progress) -> str:
+    """Bytes exchanged, and what data-parallel training would have sent for the same steps."""
+    own = progress.sent + progress.received
+    gradients = 2 * progress.trainable * progress.replica_steps
+    return size(own) + (f"; data-parallel training would send {size(gradients)}" if gradients > own else "")
+
+
+def chart(points: Sequence[tuple[float, float]], width: int) -> list[str]:
+    """The training loss or reward over the steps so far, as lines of text with the highest and the lowest value."""
+    if len(points) < 2:
+        return []
+    values = [value for _, value in points]
+    low = min(values)
+    high = max(values)
+    count = width - _LABEL_WIDTH
+    columns = [values[column * len(values) // count] for column in range(count)]
+    shares = [(value - low) / ((high - low) or 1) for value in columns]
+    heights = [1 + round(share * (8 * _CHART_HEIGHT - 1)) for share in shares]  # in eighths of a line, at least one
+    rows = [
+        "".join(" ▁▂▃▄▅▆▇█"[min(8, max(0, height - 8 * row))] for height in heights)
+        for row in reversed(range(_CHART_HEIGHT))
+    ]
+    labels = [f"{high:.4f}", *[""] * (_CHART_HEIGHT - 2), f"{low:.4f}"]
+    return [f"{label} ".rjust(_LABEL_WIDTH) + row for label, row in zip(labels, rows, strict=True)]
+
+
+def _replicas(status: RunStatus) -> Table:
+    more = len(status.replicas) - _MAX_REPLICAS
+    caption = f"and {more} more" if more > 0 else None
+    table = Table(box=None, caption=caption, caption_justify="left", pad_edge=False)
+    for column in ("replica", "state", "for", "step", "doing", "process", "machine"):
+        table.add_column(column, no_wrap=True)
+    for replica in status.replicas[:_MAX_REPLICAS]:
+        table.add_row(*map(Text, _replica(replica)))
+    return table
+
+
+def _replica(replica: ReplicaStatus) -> tuple[str, ...]:
+    step = "-" if replica.step is None else str(replica.step)
+    processes = ", ".join(map(str, replica.pids)) or "-"
+    machine = replica.host or replica.node[:8]
+    return replica.name, replica.state, clock(replica.seconds), step, replica.item or "-", processes, machine

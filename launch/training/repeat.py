@@ -1,0 +1,93 @@
+"""`zoray train --or-resume`: the same command starts a run and continues it, for schedulers that repeat a job."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from pathlib import Path
+
+from actors.storage.lock import RunLock, held_by
+from launch.terminal.console import plain_console
+from launch.training.train import Stopped, continue_run, train
+from zoray.config import changed, load, with_rules_of
+from zoray.errors import ConfigError, RunError
+from zoray.runs import RunFolder, require_writable
+
+LOCK_TIMEOUT = 180.0
+"""Seconds to wait for another process that still has the run, as a pod that is being ended."""
+
+_MADE_BEFORE_FIRST_STEP = {
+    "config.yaml",
+    "core.safetensors",
+    "handover.json",
+    "ledger",
+    "lock",
+    "log.txt",
+    "metrics",
+    "snapshots",
+    "state.json",
+    "token",
+}
+
+
+def train_or_resume(config_path: str, overrides: list[str]) -> None:
+    """Continue the run of the configuration's `run_name`, or start it if it has no first step.
+
+    Keys that do not change what is computed (replicas, evaluation, more steps) may differ from the run's.
+
+    Raises:
+        ZorayError: the run cannot start or continue, or failed.
+        Stopped: it was stopped by a signal. If `zoray stop` stopped it, the command ends with status 0, so that a
+            scheduler does not start it again.
+    """
+    config = load(config_path, overrides)
+    if config.run_name is None:
+        what = "--or-resume cannot tell which run to continue: run_name is not given."
+        raise ConfigError(what, where=f"{config_path}, run_name", advice="name the run: run_name=...")
+    folder = RunFolder(Path(config.output_dir).expanduser().absolute() / config.run_name)
+    require_writable(folder.path)
+    _wait_for_other(folder)
+    if folder.path.exists() and not (folder.ledger / "commits.bin").exists():
+        # Another process may have made it a moment ago, or be handing its lock to the coordinator.
+        time.sleep(1.0)
+        _wait_for_other(folder)
+    try:
+        if (folder.ledger / "commits.bin").exists():
+            begun = folder.config()
+            config = with_rules_of(begun, config)
+            for key, old, new in changed(begun, config):
+                raise RunError(
+                    f"{key} was {old!r} and would become {new!r}; that would be another run under the same name.",
+                    where=f"{config_path}, {key}",
+                    advice=f"give it another run_name, or continue as it was: `zoray resume {folder.reference}`",
+                )
+            continue_run(folder, config)
+        else:
+            if _is_abandoned(folder.path):
+                with RunLock(folder.path):
+                    aside = folder.set_aside()
+                shutil.rmtree(aside, ignore_errors=True)
+            train(config_path, overrides)
+    except Stopped as stopped:
+        if stopped.by_signal:
+            raise
+
+
+def _is_abandoned(path: Path) -> bool:
+    """Whether a folder is what a run leaves that is killed before its first step, and contains nothing else."""
+    if not path.is_dir():
+        return False
+    names = {entry.name for entry in path.iterdir() if not entry.name.startswith(".") and entry.suffix != ".tmp"}
+    return names <= _MADE_BEFORE_FIRST_STEP
+
+
+def _wait_for_other(folder: RunFolder) -> None:
+    """Wait until no other process has the run, but not forever: the lock then refuses, and says why."""
+    owner = held_by(folder.path)
+    if owner is None:
+        return
+    who = f"process {owner['pid']} on {owner['host']}"
+    plain_console().print(f"{folder.name} is run by {who}: waiting up to {LOCK_TIMEOUT:g} s for it to end")
+    deadline = time.monotonic() + LOCK_TIMEOUT
+    while held_by(folder.path) is not None and time.monotonic() < deadline:
+        time.sleep(1.0)

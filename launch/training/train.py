@@ -1,0 +1,191 @@
+"""`zoray train` and `zoray resume`: run a job on a Ray cluster, and show it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import threading
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from actors.storage.lock import RunLock
+from launch.runtime.cluster import connect
+from launch.runtime.preflight import check_inputs, check_machine, check_snapshots
+from launch.runtime.signals import on_signal
+from launch.summary import summarize
+from launch.terminal.console import clock, plain_console
+from launch.terminal.display import Display
+from launch.terminal.view import exchanged
+from launch.watching.status import show_summary
+from zoray.config import RunConfig, changed, load
+from zoray.errors import LedgerError, NumericsError, RunError, StoppedAtStart, ZorayError
+from zoray.ledger.log import Ledger
+from zoray.models.source import needs_download, pin_revision
+from zoray.runs import RunFolder, require_writable
+
+if TYPE_CHECKING:
+    from actors.reporting.status import Progress
+    from zoray.protocol.messages import Finish
+
+STOPPED = 130
+"""Exit status of a run that was stopped and can be resumed, as after Ctrl-C."""
+
+_ERRORS: dict[str, type[ZorayError]] = {"numerics": NumericsError, "storage": LedgerError, "failed": RunError}
+"""What is raised for each end of a run that is an error."""
+
+
+class Stopped(SystemExit):
+    """The run was stopped, by a signal to this process or by `zoray stop`."""
+
+    def __init__(self, by_signal: bool) -> None:
+        super().__init__(STOPPED)
+        self.by_signal = by_signal
+
+
+def train(config_path: str, overrides: list[str]) -> None:
+    """Start a run and show it until it ends. If it ends before its first step, its folder is deleted.
+
+    Raises:
+        ZorayError: the run cannot start, or failed.
+        Stopped: it was stopped.
+    """
+    config = load(config_path, overrides)
+    # First, because the cache for models is often on the same volume.
+    require_writable(Path(config.output_dir).expanduser())
+    check_machine(config)
+    check_inputs(config)
+    config = pin_revision(config)
+    folder = RunFolder.create(config, Path(config_path).stem)
+    try:
+        # Without the lock, `zoray train --or-resume` in another process would take the new folder for an abandoned one.
+        with RunLock(folder.path) as lock:
+            check_snapshots(folder, config)
+            _run(folder, config, lock)
+    except BaseException:
+        # If another process has the lock, it now uses the folder.
+        with suppress(RunError), RunLock(folder.path):
+            _delete_unless_started(folder)
+        raise
+
+
+def resume(
+    run: str, overrides: list[str], output_dir: str = "runs", break_lock: bool = False, repair: bool = False
+) -> None:
+    """Continue a run after its last committed step. If it is finished, print its result.
+
+    Args:
+        run: its name, or the path of its folder.
+        overrides: keys of the configuration to change.
+        output_dir: folder of the runs.
+        break_lock: continue even if another machine seems to run it.
+        repair: if the ledger is damaged, keep the commits before the damage.
+
+    Raises:
+        ZorayError: the run cannot continue; the error names the key if an override would change what it computes.
+        Stopped: it was stopped again.
+    """
+    folder = RunFolder.find(run, output_dir)
+    config = folder.config(overrides)
+    for key, old, new in changed(folder.config(), config):
+        advice = "resume without it, or start a new run"
+        if key == "max_steps":
+            advice += "; only runs with lr_scheduler_type: constant can be lengthened"
+        what = f"{key} was {old!r} and would become {new!r}; that would change what the run computes."
+        raise RunError(what, where=f"{folder.config_path}, {key}", advice=advice)
+    continue_run(folder, config, break_lock, repair)
+
+
+def continue_run(folder: RunFolder, config: RunConfig, break_lock: bool = False, repair: bool = False) -> None:
+    """See `resume`. `config` computes the same as the run's own, which it replaces when the run goes on."""
+    with RunLock(folder.path).acquire(break_lock) as lock:
+        folder.require_ledger()
+        with Ledger.open(folder.ledger, repair=repair, quick=True) as ledger:
+            for text in ledger.warnings:
+                plain_console(stderr=True).print(f"warning: {text}")
+        summary = summarize(folder)
+        if summary.state == "done" and (summary.step or 0) >= config.max_steps:
+            show_summary(summary, f"{folder.name} is finished: {summary.text}")
+            return
+        check_machine(config)
+        _run(folder, config, lock, resume=True)
+
+
+def _run(folder: RunFolder, config: RunConfig, lock: RunLock, resume: bool = False) -> None:
+    """Start or join Ray, keep a coordinator at work, and show the run until it ends."""
+    import ray
+
+    from actors.cluster.autoscaler import request_machines
+    from launch.runtime.supervisor import Supervisor
+
+    console = plain_console()
+    before = folder.read_state()
+    console.print(f"run {folder.reference}: {config.model}, {config.max_steps} steps")
+    if not os.environ.get("RAY_ADDRESS") and needs_download(config):
+        console.print("the model is downloaded first; later runs find it on this machine")
+
+    def exit_now() -> None:
+        """Exit without Ray's shutdown, which takes seconds, and may hang if Ray's processes got the signal too."""
+        display.close()
+        if os.environ.get("RAY_ADDRESS") and ray.is_initialized():
+            # The autoscaler would go on starting the machines that the coordinator has asked for.
+            withdrawing = threading.Thread(target=request_machines, args=({}, 0), daemon=True)
+            withdrawing.start()
+            withdrawing.join(2.0)
+        console.print("stopped while it was starting")
+        if resume:
+            folder.write_state(before)  # how the run ended is still true
+        _delete_unless_started(folder)
+        os._exit(STOPPED)
+
+    with Display(folder) as display, ExitStack() as job:
+        with on_signal(exit_now):
+            display.say("starting Ray")
+            embedded = connect()
+            gpus = ray.cluster_resources().get("GPU")  # type: ignore[no-untyped-call]
+            if gpus and not config.gpus_per_replica:
+                display.console.print(f"{gpus:g} GPUs are there, and this run uses none; add gpus_per_replica=1")
+            supervisor = job.enter_context(Supervisor(folder, config, lock, embedded, display.show))
+            try:
+                display.console.print(_describe_run(config, supervisor.prepare()))
+            except StoppedAtStart as stopped:
+                console.print(stopped.what)
+                raise Stopped(by_signal=supervisor.interrupted) from None
+        if resume:
+            folder.write_config(config)
+        began = time.monotonic()
+        with on_signal(supervisor.stop):
+            finish = supervisor.run()
+        if supervisor.interrupted and supervisor.without_coordinator and embedded:
+            # `timeout`, Slurm and systemd send a signal to every process of a command, so to this run's Ray too.
+            display.close()
+            advice = f"nothing that was committed is lost: continue with `zoray resume {folder.reference}`"
+            console.print(f"stopped by a signal to all processes of this command; {advice}")
+            os._exit(STOPPED)
+        display.show_warnings()
+    lock.release()
+    took = clock(time.monotonic() - began)
+    end = "ended by an error" if finish.reason in _ERRORS else finish.text
+    show_summary(summarize(folder), f"{end}, in {took}; exchanged {exchanged(supervisor.progress)}")
+    _raise_unless_done(finish, folder, supervisor.interrupted)
+
+
+def _describe_run(config: RunConfig, progress: Progress) -> str:
+    trained = "all" if progress.trainable == progress.weights else f"{progress.trainable:,}"
+    step = config.estimator_rule.describe()
+    first = f", continuing with step {progress.step}" if progress.step else ""
+    replicas = "1 replica" if progress.replicas == 1 else f"{progress.replicas} replicas"
+    return f"{progress.weights:,} weights, {trained} of them trained; {step}; {replicas}{first}"
+
+
+def _raise_unless_done(finish: Finish, folder: RunFolder, interrupted: bool) -> None:
+    if finish.reason == "stopped":
+        raise Stopped(interrupted)
+    if finish.reason in _ERRORS:
+        raise _ERRORS[finish.reason](finish.text, where=f"step {finish.step} of {folder.name}", advice=finish.advice)
+
+
+def _delete_unless_started(folder: RunFolder) -> None:
+    if not (folder.ledger / "commits.bin").exists():
+        shutil.rmtree(folder.set_aside(), ignore_errors=True)

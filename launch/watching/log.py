@@ -1,0 +1,112 @@
+"""`zoray log`: the ledger as a table, as JSON lines, or as a Parquet file."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from rich.table import Table
+
+from launch.summary import in_progress, to_json
+from launch.terminal.console import plain_console
+from zoray.errors import RunError
+from zoray.ledger.log import Ledger
+from zoray.runs import RunFolder
+
+_SHOWN = ("step", "loss", "learning_rate", "gradient_rms", "norm", "seconds")
+_METRICS = ("learning_rate", "gradient_rms", "seconds")
+_ROWS_AT_ONCE = 256
+
+
+def log(run: str, as_json: bool, parquet: Path | None, last: int | None, output_dir: str) -> None:
+    """Show the commits of a run, with the metrics of their steps if there are any.
+
+    Neither the model nor the data nor config.yaml are needed.
+
+    Raises:
+        RunError: there is no such run, or the Parquet file cannot be written.
+        LedgerError: its ledger is damaged.
+    """
+    folder = RunFolder.find(run, output_dir)
+    console = plain_console()
+    ledger = open_ledger(folder)
+    rows = _rows(ledger, max(0, ledger.next_step - last) if last else 0, folder)
+    if parquet is not None:
+        console.print(f"{_write_parquet(rows, parquet)} commits: {parquet}")
+    elif as_json:
+        for row in rows:
+            print(to_json({**row, "coefficients": row["coefficients"].tolist()}))
+    else:
+        table = Table(*_SHOWN, "hash", box=None, pad_edge=False)
+        for row in rows:
+            table.add_row(*(_cell(row[name]) for name in _SHOWN), row["hash"][:12])
+        console.print(table)
+
+
+def open_ledger(folder: RunFolder, quick: bool = True) -> Ledger:
+    """Open the ledger of a run for reading, and print its warnings on standard error. See `Ledger.open` for `quick`.
+
+    Raises:
+        RunError: the run has none.
+        LedgerError: it is damaged.
+    """
+    if in_progress(folder) and not (folder.ledger / "commits.bin").exists():
+        raise RunError(f"The run {folder.name} is still starting.", where=str(folder.path), advice="try again soon")
+    folder.require_ledger()
+    ledger = Ledger.open(folder.ledger, quick=quick)
+    for text in ledger.warnings:
+        plain_console(stderr=True).print(f"warning: {text}")
+    return ledger
+
+
+def _rows(ledger: Ledger, start: int, folder: RunFolder) -> Iterator[dict[str, Any]]:
+    metrics = {int(row["step"]): row for row in folder.rows("steps")}
+    for commit in ledger.commits(start):
+        # Those of the sketches come first, as in the record.
+        sketched = np.frombuffer(commit.sketches.coefficients if commit.sketches else b"", np.int8)
+        coefficients = np.concatenate([sketched, np.array(commit.coefficients, np.int8)])
+        yield {
+            "step": commit.step,
+            "loss": commit.loss,
+            "eta": commit.eta,
+            **({"sketch_ranks": commit.sketches.ranks, "sketch_etas": commit.sketches.etas} if commit.sketches else {}),
+            "decay": commit.decay,
+            "terms": len(coefficients),
+            "norm": math.sqrt(np.square(coefficients, dtype=np.int64).sum()),
+            "applied": commit.applied,
+            **{name: metrics.get(commit.step, {}).get(name, math.nan) for name in _METRICS},
+            "coefficients": coefficients,
+            "hash": commit.hash.hex(),
+        }
+
+
+def _write_parquet(rows: Iterator[dict[str, Any]], path: Path) -> int:
+    """Write the rows, a few at a time, and return their number."""
+    import pyarrow as pa
+    import pyarrow.parquet
+
+    def next_table() -> Any:
+        batch = islice(rows, _ROWS_AT_ONCE)
+        return pa.Table.from_pylist([{**row, "coefficients": row["coefficients"].astype(np.int64)} for row in batch])
+
+    table = next_table()
+    count = 0
+    try:
+        with pa.parquet.ParquetWriter(path, table.schema) as writer:
+            while len(table):
+                writer.write_table(table.cast(writer.schema))
+                count += len(table)
+                table = next_table()
+    except OSError as error:
+        raise RunError(f"The Parquet file cannot be written: {error}.", where=str(path)) from error
+    return count
+
+
+def _cell(value: Any) -> str:
+    if not math.isfinite(value):
+        return "-"
+    return str(value) if isinstance(value, int) else f"{value:.5g}"

@@ -1,0 +1,144 @@
+"""`zoray list`, `status`, `watch`, `scale` and `stop`: look at a run from another process, or change it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from rich.table import Table
+
+from launch.control import Run
+from launch.summary import Summary, in_progress, summarize, to_json
+from launch.terminal.console import plain_console
+from launch.terminal.display import Display
+from launch.terminal.outcome import outcome
+from launch.terminal.view import view
+from zoray.errors import ResourceError, RunError
+from zoray.runs import RunFolder
+
+_POLL_SECONDS = 0.5
+
+
+def listing(as_json: bool, output_dir: str) -> None:
+    """Show all runs of a folder."""
+    runs = [summarize(folder) for folder in RunFolder.all(output_dir)]
+    if as_json:
+        print(to_json(runs))
+        return
+    if not runs:
+        plain_console().print(f"no runs in {output_dir}: start one with `zoray train CONFIG`")
+        return
+    table = Table("run", "state", "step", "loss", "held-out", "", box=None, pad_edge=False)
+    for run in runs:
+        loss = "-" if run.loss is None else run.metric.text(run.loss).removeprefix("loss ")
+        reason = "" if run.state in ("done", "stopped") else run.text
+        held_out = "-" if run.held_out_loss is None else run.metric.text(run.held_out_loss)
+        if (run.held_out_accuracy or 0) > 0:
+            held_out = f"{run.held_out_accuracy:.1%} right"
+        table.add_row(run.name, run.state, f"{run.step}/{run.max_steps or '?'}", loss, held_out, reason)
+    plain_console().print(table)
+
+
+def show(run: str, as_json: bool, output_dir: str) -> None:
+    """Show where a run is and what its replicas do, or what came of it.
+
+    Raises:
+        RunError: there is no such run.
+        ResourceError: its coordinator does not reply.
+    """
+    control = Run(run, output_dir)
+    console = plain_console()
+    shown = control.status() if in_progress(control.folder) else summarize(control.folder)
+    if as_json:
+        print(to_json(shown))
+    elif isinstance(shown, Summary):
+        show_summary(shown)
+    else:
+        console.print(view(shown, console.width))
+
+
+def show_summary(summary: Summary, end: str | None = None) -> None:
+    """Say what came of a run that is not in progress, and how it can go on.
+
+    `end` says how it ended, if more is known than what the run's folder tells.
+    """
+    console = plain_console()
+    if summary.state != "damaged":
+        for text in outcome(RunFolder(Path(summary.path)), summary.step or 0, summary.metric):
+            console.print(text)
+    left = (summary.max_steps or 0) - (summary.step or 0)
+    console.print(end or f"{summary.name}: {summary.text}" + (f"; {left} steps are left" if left else ""))
+    for command in next_commands(summary):
+        console.print(f"  {command}")
+
+
+def next_commands(summary: Summary) -> list[str]:
+    """What can be done with a run that is not in progress."""
+    if summary.state == "damaged":
+        return []
+    name = summary.reference
+    commands = []
+    if summary.state != "done":
+        commands.append(f"zoray resume {name}")
+    if summary.step:
+        commands.append(f"zoray export {name} --to DIR" + (" --adapter" if summary.adapter_only else ""))
+    return commands
+
+
+def watch(run: str, output_dir: str) -> None:
+    """Show a run until it ends.
+
+    Raises:
+        RunError: there is no such run, or its job was killed.
+    """
+    control = Run(run, output_dir)
+    try:
+        with Display(control.folder) as display:
+            show_until_end(control, display)
+    except KeyboardInterrupt:
+        name = control.folder.reference
+        plain_console().print(f"{name} goes on; `zoray stop {name}` ends it")
+        return
+    summary = summarize(control.folder)
+    if summary.state == "lost":
+        advice = f"nothing that was committed is lost: continue with `zoray resume {summary.reference}`"
+        raise RunError(f"{summary.name} is lost: {summary.text}.", where=summary.path, advice=advice)
+    show_summary(summary)
+
+
+def show_until_end(run: Run, display: Display, signals: Sequence[Callable[[], object]] = ()) -> None:
+    """Show a run while a coordinator works on it. Each new element of `signals` is called once."""
+    handled = 0
+    while in_progress(run.folder):
+        if len(signals) > handled:
+            signals[handled]()
+            handled += 1
+        with suppress(ResourceError, RunError):  # it is busy, or has just ended
+            display.show(run.status())
+        time.sleep(_POLL_SECONDS)
+
+
+def scale(run: str, replicas: int, output_dir: str, memory: str | None = None) -> None:
+    """Change how many replicas a run should have, and the memory of those that are started from now on.
+
+    Raises:
+        RunError, ResourceError, ConfigError: as `launch.control.Run.scale`.
+    """
+    before = Run(run, output_dir).scale(replicas, memory)
+    plain_console().print(f"{before.run}: {replicas} replicas wanted, {before.target} before")
+
+
+def stop(run: str, output_dir: str) -> None:
+    """End a run at its next step boundary.
+
+    Raises:
+        RunError, ResourceError: as `launch.control.Run.stop`.
+    """
+    control = Run(run, output_dir)
+    control.stop()
+    name = control.folder.reference
+    begun = (control.folder.ledger / "commits.bin").exists()
+    later = f"at its last committed step; `zoray resume {name}` continues it" if begun else "before its first step"
+    plain_console().print(f"{name} stops {later}")

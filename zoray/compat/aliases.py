@@ -1,0 +1,180 @@
+"""The names of earlier releases, so that programs written against them keep working.
+
+moved.toml lists the modules that have moved, and aliases.toml all else. An import hook adds the old names to the
+modules that had them, and stands in for modules that are gone. So no other module knows what it used to be called.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+import tomllib
+from collections.abc import Callable, Sequence
+from enum import Enum
+from importlib import import_module
+from importlib.abc import Loader
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from operator import attrgetter
+from pathlib import Path
+from pkgutil import resolve_name
+from types import ModuleType
+from typing import Any
+
+from zoray.evaluation import LOSS, REWARD
+
+TABLE: dict[str, dict[str, Any]] = tomllib.loads(Path(__file__).with_suffix(".toml").read_text("utf-8"))
+_MOVED: dict[str, str] = tomllib.loads(Path(__file__).with_name("moved.toml").read_text("utf-8"))
+_ROOT = Path(__file__).parents[2]
+
+
+def install() -> None:
+    """Make the old names importable."""
+    if _Finder not in sys.meta_path:
+        sys.meta_path.insert(0, _Finder)
+    for name in TABLE.keys() & sys.modules.keys():
+        _add_aliases(sys.modules[name])
+
+
+class _Finder:
+    @staticmethod
+    def find_spec(name: str, path: Sequence[str] | None = None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name not in _MOVED and name not in TABLE:
+            return None
+        package = (_ROOT / name.partition(".")[0]).resolve()
+        if not any(Path(folder).resolve().is_relative_to(package) for folder in path or ()):
+            return None  # a program's own package `launch` or `actors`
+        if name in _MOVED:
+            return ModuleSpec(name, _MovedModule())
+        spec = PathFinder.find_spec(name, path)
+        if spec is None or spec.origin is None:
+            return ModuleSpec(name, _FormerModule())
+        spec.loader = _PresentModule(name, spec.origin)
+        return spec
+
+
+class _MovedModule(Loader):
+    def exec_module(self, module: ModuleType) -> None:
+        # Python hands out what is in `sys.modules` afterwards. So a patch under the old name reaches the real module.
+        sys.modules[module.__name__] = import_module(_MOVED[module.__name__])
+
+
+class _FormerModule(Loader):
+    def exec_module(self, module: ModuleType) -> None:
+        _add_aliases(module)
+
+
+class _PresentModule(SourceFileLoader):
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        _add_aliases(module)
+
+
+def _add_aliases(module: ModuleType) -> None:
+    entry = TABLE[module.__name__]
+
+    def old_name(name: str) -> Any:
+        if name in entry.get("names", {}):
+            return resolve_name(entry["names"][name])
+        if "module" in entry and not name.startswith("__"):
+            return getattr(import_module(entry["module"]), name)
+        raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+
+    vars(module).setdefault("__getattr__", old_name)
+    for path, new in entry.get("members", {}).items():
+        class_name, old = path.split(".")
+        owner = getattr(module, class_name)
+        if new in _DERIVED:
+            setattr(owner, old, _DERIVED[new])
+        else:
+            _alias_member(owner, old, new)
+    for path, renamed in entry.get("arguments", {}).items():
+        *owners, name = path.split(".")
+        owner = functools.reduce(getattr, owners, module)
+        setattr(owner, name, _with_old_arguments(getattr(owner, name), renamed))
+
+
+def _alias_member(owner: Any, old: str, new: str) -> None:
+    """Let programs read, set, call and override a member by its old name."""
+    if inspect.isfunction(vars(owner).get(new)) or issubclass(owner, Enum):
+        setattr(owner, old, getattr(owner, new))
+    else:
+        setattr(owner, old, property(attrgetter(new), lambda self, value: setattr(self, new, value)))
+    earlier = inspect.getattr_static(owner, "__init_subclass__")
+
+    def mirror(subclass: type, /, **keywords: Any) -> None:
+        earlier.__get__(None, subclass)(**keywords)
+        members = vars(subclass)
+        if old in members and new not in members:
+            setattr(subclass, new, members[old])
+        elif old not in members and inspect.isfunction(members.get(new)):
+            setattr(subclass, old, members[new])
+
+    owner.__init_subclass__ = classmethod(mirror)
+    for subclass in owner.__subclasses__():  # those of the same module are there already
+        mirror(subclass)
+
+
+def _with_old_arguments(function: Callable[..., Any], renamed: dict[str, str]) -> Callable[..., Any]:
+    """The function, which also takes old keywords. In place of a `metric` it takes the flag `rewards`."""
+    parameters = list(inspect.signature(function).parameters)
+
+    def converted(name: str, value: Any) -> Any:
+        return (REWARD if value else LOSS) if name == "metric" and isinstance(value, bool) else value
+
+    @functools.wraps(function)
+    def call(*arguments: Any, **keywords: Any) -> Any:
+        if "metric" not in parameters and renamed.keys().isdisjoint(keywords):
+            return function(*arguments, **keywords)
+        keywords = {renamed.get(name, name): value for name, value in keywords.items()}
+        positional = [*map(converted, parameters, arguments), *arguments[len(parameters) :]]
+        return function(*positional, **{name: converted(name, value) for name, value in keywords.items()})
+
+    return call
+
+
+def _estimator_from_flags(cls: Any) -> None:
+    """`Method.__init_subclass__`. Flags chose a method's estimator: programs may read them, and subclasses set them."""
+    flags = {"measures_curvature": "two_sided_with_curvature", "one_sided": "one_sided"}
+    for flag, estimator in flags.items():
+        if vars(cls).get(flag):
+            cls.estimator = estimator
+    for flag, estimator in flags.items():
+        setattr(cls, flag, cls.estimator == estimator)
+
+
+_DERIVED: dict[str, Any] = {
+    "estimator from flags": classmethod(_estimator_from_flags),
+    "metric is REWARD": property(lambda self: self.metric == REWARD),
+    "engine is vLLM": property(lambda self: self.task.engine_name == "vllm"),
+}
+"""Members that are computed from today's."""
+
+
+def with_old_keys(items: list[tuple[str, Any]]) -> dict[str, Any]:
+    """A `dict_factory` for `dataclasses.asdict`: the JSON of a status has the flag `rewards` beside its `metric`."""
+    fields = dict(items)
+    if "metric" in fields:
+        fields["rewards"] = fields["metric"]["name"] == REWARD.name
+    return fields
+
+
+def engine_of(objective: object) -> Any:
+    """`Objective.engine`, which a program may set in place of the argument `engine` of a `Replica`."""
+    return vars(objective).get("engine")
+
+
+NO_LEARNING_RATE = "depends on the model, and none is given"
+"""Part of the message for a missing learning rate."""
+
+
+def named(loss: float, rewards: bool) -> str:
+    """`Metric.text`, with a flag for the metric."""
+    return (REWARD if rewards else LOSS).text(loss)
+
+
+def trainable_tag(value: Any) -> str:
+    """Which form `trainable` has: a `name`, `adapters` or `layer_cores`."""
+    if isinstance(value, str) or value is None:
+        return "name"
+    return "adapters" if "lora" in dict(value) else "layer_cores"

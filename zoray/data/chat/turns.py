@@ -1,0 +1,186 @@
+"""Parses one message of a chat, in the formats of OpenAI, ShareGPT, Axolotl and `transformers`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from zoray.data.chat.json_cells import as_list, as_object, chat_error, excerpt
+
+Message = dict[str, Any]
+"""`role` and `content`, a text; perhaps `tool_calls`, `reasoning_content`, and keys that a template knows."""
+
+Span = tuple[int, int]
+"""Start and end of a part of a text, or of a row of tokens."""
+
+ROLES = {
+    "system": "system",
+    "developer": "developer",
+    "user": "user",
+    "human": "user",
+    "prompter": "user",
+    "assistant": "assistant",
+    "gpt": "assistant",
+    "chatgpt": "assistant",
+    "model": "assistant",
+    "bot": "assistant",
+    "ai": "assistant",
+    "function_call": "assistant",
+    "tool_call": "assistant",
+    "tool": "tool",
+    "function": "tool",
+    "observation": "tool",
+    "ipython": "tool",
+    "tool_response": "tool",
+    "function_response": "tool",
+}
+"""The role in a chat template, by its name in a data set."""
+
+MEDIA_KEYS = ("image", "images", "audio", "audios", "video", "videos")
+
+_TRAIN_FLAGS = ("weight", "train", "training", "loss", "loss_mask")
+"""Keys that exclude a message or a part of it from the loss when they are 0 or false."""
+
+_RANGE_KEYS = ("train_detail", "training_detail")
+"""Axolotl's ranges of characters, each with `train`."""
+
+_REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
+_TEXT_TYPES = ("text", "input_text", "output_text")
+
+_MESSAGE_KEYS = ("role", "from", "content", "value", "tool_calls", "function_call", "refusal")
+_PARSED_KEYS = {*_MESSAGE_KEYS, *_TRAIN_FLAGS, *_RANGE_KEYS, "masked"}
+"""All other keys are passed on to the template."""
+
+
+@dataclass(frozen=True, slots=True)
+class Turn:
+    """A message with its loss mask.
+
+    Attributes:
+        message: as a chat template takes it.
+        trained: whether the loss is on it. Only the assistant's messages can be.
+        excluded: character ranges of its content that are not trained.
+    """
+
+    message: Message
+    trained: bool = False
+    excluded: tuple[Span, ...] = ()
+
+
+def parse_turn(raw: Any, place: str) -> Turn:
+    """The turn of a message as a data set has it.
+
+    Raises:
+        DataError: it is malformed, or has something other than text.
+    """
+    if not isinstance(raw, dict):
+        raise chat_error(f"The message is {excerpt(raw)}; it must be an object with role and content.", place)
+    # Arrow gives every message the keys of all others, as nulls.
+    raw = {name: value for name, value in raw.items() if value is not None}
+    raw_role = str(raw.get("role", raw.get("from", ""))).lower()
+    if raw_role not in ROLES:
+        what = f"The role {raw_role!r} is unknown." if raw_role else "The message has no role."
+        raise chat_error(what, place, "Use system, user, assistant and tool.")
+    role = ROLES[raw_role]
+    content = raw.get("content", raw.get("value", raw.get("refusal")))
+    calls = raw.get("tool_calls") or raw.get("function_call")
+    if raw_role in ("function_call", "tool_call") and not calls:  # ShareGPT has the call as the content
+        calls = content
+        content = None
+    if content is None and not calls:
+        raise chat_error("The message has no content.", place, "Remove the row, or complete it.")
+
+    text, excluded = _parse_content(content, role, place)
+    message: Message = {"role": role, "content": text}
+    if calls:
+        message["tool_calls"] = [_parse_tool_call(call, place) for call in as_list(calls, "tool calls", place)]
+    message |= _extra_keys(raw, place)
+    if role == "assistant":
+        excluded += _untrained_ranges(raw, len(text), place)
+        return Turn(message, _is_trained(raw, place), tuple(excluded))
+    if raw.get("train") or raw.get("training"):
+        what = f"A message of the role {role} is marked for training, and only the assistant's can be trained."
+        raise chat_error(what, place, "Remove the mark.")
+    return Turn(message)
+
+
+def _extra_keys(raw: Message, place: str) -> Message:
+    """A message's reasoning, and keys that only a template may know."""
+    extra = {}
+    for name, value in raw.items():
+        if name in _PARSED_KEYS or value in ("", [], {}):
+            continue
+        if name in MEDIA_KEYS:
+            raise chat_error(f"The message has {name}, and Zoray trains on text alone.", place, "Remove the row.")
+        if name in _REASONING_KEYS and not isinstance(value, str):
+            raise chat_error(f"The message's {name} is {excerpt(value)}; it must be a text.", place)
+        extra["reasoning_content" if name in _REASONING_KEYS else name] = value
+    return extra
+
+
+def _is_trained(raw: Mapping[str, Any], place: str) -> bool:
+    """Whether the flags of a message, or of a part of its content, put the loss on it."""
+    flags = {name: raw[name] for name in (*_TRAIN_FLAGS, "masked") if raw.get(name) is not None}
+    for name, flag in flags.items():
+        if flag not in (0, 1):
+            raise chat_error(f"{name} is {excerpt(flag)}; it must be 0 or 1, false or true.", place, "Correct it.")
+    masked = flags.pop("masked", False)
+    return not masked and all(flags.values())
+
+
+def _untrained_ranges(raw: Message, length: int, place: str) -> list[Span]:
+    """The gaps between Axolotl's trained ranges, whose `end_offset` is inclusive."""
+    ranges = next((raw[name] for name in _RANGE_KEYS if raw.get(name)), None)
+    if ranges is None:
+        return []
+    try:
+        trained = sorted((int(part["begin_offset"]), int(part["end_offset"]) + 1) for part in ranges if part["train"])
+    except (KeyError, TypeError, ValueError) as error:
+        raise chat_error("Each train_detail needs begin_offset, end_offset and train.", place) from error
+    gap_starts = [0] + [end for _, end in trained]
+    gap_ends = [start for start, _ in trained] + [length]
+    return [(start, end) for start, end in zip(gap_starts, gap_ends, strict=True) if start < end]
+
+
+def _parse_content(content: Any, role: str, place: str) -> tuple[str, list[Span]]:
+    """The text of a content, which may be a list of parts, and the ranges of it that are not trained."""
+    if content is None or isinstance(content, str):
+        return content or "", []
+    parts = content if isinstance(content, list) else [content]
+    if role == "tool" and not (parts and all(isinstance(part, dict) and part.get("type") == "text" for part in parts)):
+        return json.dumps(content, ensure_ascii=False, default=str), []
+    text = ""
+    excluded = []
+    for part in parts:
+        if type(part) in (str, int, float):
+            part = {"text": str(part)}
+        piece = _text_of_part(part, place)
+        if not _is_trained(part, place):
+            excluded.append((len(text), len(text) + len(piece)))
+        text += piece
+    return text, excluded
+
+
+def _text_of_part(part: Any, place: str) -> str:
+    unsupported = None
+    if isinstance(part, dict):
+        kind = part.get("type") or "text"
+        text = next((part[name] for name in ("text", "content", "value") if part.get(name) is not None), None)
+        if kind not in _TEXT_TYPES:
+            unsupported = f"a part of type {kind}"
+        elif isinstance(text, str):
+            return text
+    what = f"The content has {unsupported or excerpt(part)}, and Zoray trains on text alone."
+    raise chat_error(what, place, "Remove the row.")
+
+
+def _parse_tool_call(raw: Any, place: str) -> dict[str, Any]:
+    """A call as `transformers` has it: its arguments are an object, where OpenAI has a JSON text."""
+    function = (raw.get("function") or raw) if isinstance(raw, dict) else None
+    if not isinstance(function, dict) or not isinstance(function.get("name"), str):
+        raise chat_error(f"The tool call {excerpt(raw)} names no function.", place)
+    arguments = as_object(function.get("arguments") or function.get("parameters") or {}, "arguments", place)
+    call = {"type": "function", "function": {"name": function["name"], "arguments": arguments}}
+    return {"id": raw["id"], **call} if raw.get("id") else call

@@ -1,0 +1,1 @@
+"""Finds the classes of a classification head in the data, and numbers them."""

@@ -1,0 +1,42 @@
+"""Classification of a text, or of a pair of texts, with a new head."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+import torch
+
+from zoray.data.base import Task
+from zoray.data.class_labels.classes import read_classes
+from zoray.data.encoders.classification import encode_texts
+from zoray.data.examples import Examples
+from zoray.data.source import Row
+from zoray.data.tokens import Example
+from zoray.forward.batch import Batch
+from zoray.schema import RunConfig
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+
+class Classification(Task):
+    """`kind: classification` without a prompt. Labels have shape (rows,); `zoray.data.class_labels` numbers them."""
+
+    def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
+        self.classes = read_classes(config)
+        self.num_labels = self.classes.count
+        self.id2label = self.classes.id2label
+        super().__init__(config, tokenizer)
+        self.warnings.extend(self.classes.warnings)
+
+    def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
+        """Tokens, their types for pairs of texts, and the number of the class."""
+        return encode_texts(self.settings, self.tokenizer, self.classes, rows)
+
+    def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:
+        """Tokens with one label per row."""
+        batch = self.padded(examples.lists("tokens", ids), torch.zeros(len(ids)))
+        if len(examples.column("types")):
+            batch = {**batch, "token_type_ids": self.pad(examples.lists("types", ids), 0)}
+        return {**batch, "labels": examples.integers("label", ids)}
