@@ -50,6 +50,7 @@ from actors.storage.lock import RunLock, Term
 from actors.storage.run_ledger import continue_ledger, create_ledger, read_end
 from zoray.config import RunConfig, with_memory
 from zoray.errors import LedgerError, StoppedAtStart, ZorayError
+from zoray.ledger._header import recorded_dtype, shares_forwards
 from zoray.ledger.log import Ledger
 from zoray.protocol.handover import Handover
 from zoray.protocol.membership import check_target
@@ -174,7 +175,7 @@ class Coordinator:
             if resume:  # before the model is loaded, so that damaged files are reported at once
                 self.ledger = Ledger.open(self.folder.ledger, writable=True, quick=True)
                 self.fleet.trainable_file = self.folder.read_trainable_file(self.ledger)
-                self.fleet.dtype = self.ledger.header["mathematics"]["dtype"]  # a takeover may be given `auto`
+                self.fleet.dtype = recorded_dtype(self.ledger.header)  # a takeover may be given `auto`
             first = await self.fleet.start(self.term, handover)
             self.term.check()
             self._record_dtype()
@@ -311,7 +312,7 @@ class Coordinator:
         else:
             self.journal.say(f"{'resumed' if resume else 'started'} at step {self.ledger.next_step}")
             # If they cannot, the replica has warned of it.
-            if self.ledger.header["identity"]["proof"].get("by_row") and not self.config.engine_rule.is_external:
+            if shares_forwards(self.ledger.header) and not self.config.engine_rule.is_external:
                 self.journal.say("self-check on the first batch: all directions of a pass can share one forward")
         self._write_state("running", metrics_url=url)
 

@@ -28,6 +28,7 @@ from zoray.errors import EngineEnded, ResourceError, RunError
 from zoray.estimators import make_estimator
 from zoray.evaluation import CompletionReport
 from zoray.identity import Identity, identify, ledger_header
+from zoray.ledger._header import Header
 from zoray.protocol.messages import DigestValue, Failed, Item, Kind, Payload, Reply
 from zoray.protocol.wire import decode_request, encode_reply, missing_commits
 
@@ -54,7 +55,7 @@ class HandshakeReply:
     """
 
     identity: Identity
-    header: dict[str, object]
+    header: Header
     weights: int
     trainable: int
     eval_batches: int
@@ -198,7 +199,7 @@ class ReplicaActor:
             pids=(os.getpid(),),
         )
 
-    def join(self, header: dict[str, Any], genesis: bytes, agreed: Agreed) -> tuple[int, tuple[str, ...]]:
+    def join(self, header: Header, genesis: bytes, agreed: Agreed) -> tuple[int, tuple[str, ...]]:
         """Load the newest snapshot that is right, if there is one; returns the step of the weights and warnings.
 
         Args:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 from zoray.config import RunConfig
 from zoray.estimators import make_estimator
+from zoray.ledger._header import Header
 from zoray.protocol.state import Settings
 from zoray.protocol.tolerance import Tolerance
 from zoray.stores import is_uri
@@ -15,7 +13,7 @@ _STORE_TIMEOUT = 3600.0
 """Seconds for a snapshot on an object store, which may be slow. One that does not reply at all is noticed earlier."""
 
 
-def settings(config: RunConfig, eval_batches: int, header: Mapping[str, Any]) -> Settings:
+def settings(config: RunConfig, eval_batches: int, header: Header) -> Settings:
     """What the state machine needs to know of a run, whose evaluations have `eval_batches` batches."""
     return Settings(
         max_steps=config.max_steps,
@@ -34,7 +32,7 @@ def settings(config: RunConfig, eval_batches: int, header: Mapping[str, Any]) ->
     )
 
 
-def tolerance(config: RunConfig, header: Mapping[str, Any]) -> Tolerance:
+def tolerance(config: RunConfig, header: Header) -> Tolerance:
     """How far two honest results of one of the run's passes may differ."""
     bits = 32 if config.dtype == "float32" and config.quantization is None else 16
     return Tolerance(bits, config.epsilon, tuple(left * right for left, right, _ in header.get("sketches", ())))

@@ -11,12 +11,13 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import zoray
 from zoray import __version__
 from zoray.errors import LedgerError, RunError
 from zoray.functions import SOURCE
+from zoray.ledger._header import Header, RecordedIdentity
 from zoray.schema import RunConfig, fixed_keys
 
 if TYPE_CHECKING:
@@ -109,19 +110,20 @@ def _config_digest(config: RunConfig) -> str:
 
 def ledger_header(
     config: RunConfig, identity: Identity, task: Task, core: bytes = b"", prepared: Mapping[str, Any] | None = None
-) -> dict[str, Any]:
+) -> Header:
     """The header of a new ledger; `core` is the run's core.safetensors, `prepared` is from `Estimator.prepare`."""
-    return {
-        **(prepared or {}),
-        **({"scale": hashlib.sha256(core).hexdigest()} if core else {}),
+    header: Header = {
         "run_seed": config.seed,
         "identity": _recorded(identity),
         "labels": {"num_labels": task.num_labels, "id2label": task.id2label},
         "mathematics": fixed_keys(config),
     }
+    if core:
+        header["scale"] = hashlib.sha256(core).hexdigest()
+    return cast(Header, {**(prepared or {}), **header})
 
 
-def check_header(header: Mapping[str, Any], identity: Identity, config: RunConfig, where: str) -> None:
+def check_header(header: Header, identity: Identity, config: RunConfig, where: str) -> None:
     """Refuse to continue a ledger with another model, other data, or a configuration that changes the numbers."""
     old = {"estimator": "spsa", **header["mathematics"]}
     new = {"estimator": config.estimator, **fixed_keys(config)}
@@ -132,32 +134,38 @@ def check_header(header: Mapping[str, Any], identity: Identity, config: RunConfi
                 where=f"{where}, {key}",
                 advice=f"resume with {key}={old[key]}, or start a new run",
             )
-    facts = _recorded(identity)
+    facts = dict(_recorded(identity))
     _check_recorded(header, {field: facts[field] for field in sorted(facts.keys() - {"version"})}, where)
 
 
-def _recorded(identity: Identity) -> dict[str, Any]:
+def _recorded(identity: Identity) -> RecordedIdentity:
     """What a ledger keeps. Another version of Zoray, or of a user's function, may continue the run."""
-    facts = asdict(identity)
-    del facts["code"], facts["config"]
-    return {**facts, "objective": identity.objective.partition(SOURCE)[0]}
+    return RecordedIdentity(
+        version=identity.version,
+        base=identity.base,
+        layout=identity.layout,
+        data=identity.data,
+        proof=dict(identity.proof),
+        objective=identity.objective.partition(SOURCE)[0],
+    )
 
 
-def has_base(header: Mapping[str, Any], replica: Replica) -> bool:
+def has_base(header: Header, replica: Replica) -> bool:
     """Whether a replica at step 0 has the weights that a ledger began with."""
     return bool(header["identity"]["base"] == f"{replica.base_digest():016x}")
 
 
-def check_base(header: Mapping[str, Any], replica: Replica, where: str) -> None:
+def check_base(header: Header, replica: Replica, where: str) -> None:
     """Refuse to replay a ledger onto another base model."""
     _check_recorded(header, {"base": f"{replica.base_digest():016x}", "layout": replica.layout.identity}, where)
 
 
-def _check_recorded(header: Mapping[str, Any], facts: Mapping[str, Any], where: str) -> None:
+def _check_recorded(header: Header, facts: Mapping[str, Any], where: str) -> None:
+    recorded = dict(header["identity"])
     for field, value in facts.items():
-        if _differ(field, header["identity"][field], value):
+        if _differ(field, recorded[field], value):
             raise LedgerError(
-                f"The ledger belongs to another {_WORDS[field]}: {header['identity'][field]}, not {value}.",
+                f"The ledger belongs to another {_WORDS[field]}: {recorded[field]}, not {value}.",
                 where=f"{where}, identity.{field}",
                 advice=_advice(header, field),
             )
@@ -169,7 +177,7 @@ def _differ(field: str, one: Any, other: Any) -> bool:
     return bool(one != other)
 
 
-def _advice(header: Mapping[str, Any], field: str) -> str:
+def _advice(header: Header, field: str) -> str:
     advice = "use the model and the data it was made with (see the run's config.yaml), or start a new run"
     if field != "base":
         return advice

@@ -6,32 +6,22 @@ for their defaults and checks, although they are built on it. Methods depend on 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections import UserDict
 from pkgutil import resolve_name
 from typing import Any
 
 
-class Registry(Mapping[str, Any]):
-    """Classes by name.
+class Registry(UserDict[str, Any]):
+    """Maps the names in a run file to parts. An entry `package.module:Class` is imported when it is looked up."""
 
-    Attributes:
-        paths: `package.module:Class` for each name.
-    """
-
-    def __init__(self, **paths: str) -> None:
-        self.paths = paths
+    @property
+    def paths(self) -> dict[str, Any]:
+        """The entries as they were registered. Reading them imports nothing."""
+        return self.data
 
     def __getitem__(self, name: str) -> Any:
-        return resolve_name(self.paths[name])
-
-    def __contains__(self, name: object) -> bool:
-        return name in self.paths
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self.paths)
-
-    def __len__(self) -> int:
-        return len(self.paths)
+        entry = self.data[name]
+        return resolve_name(entry) if isinstance(entry, str) else entry
 
 
 TASKS = Registry(

@@ -11,7 +11,7 @@ Training without any cluster::
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -31,6 +31,7 @@ from zoray.forward.prober import Losses, Prober
 from zoray.forward.self_check import SelfCheck, evaluator, run_self_check
 from zoray.forward.slopes import one_sided_probes, two_sided_probes
 from zoray.forward.slots import Point
+from zoray.ledger._header import Header
 from zoray.ledger.commits import Commit
 from zoray.memory.base import Reader, Resident, WeightStore
 from zoray.memory.partitioned import holds_buffers, is_partitioned, own_part
@@ -116,7 +117,7 @@ class Replica:
         self._repeat_self_check = check
         return self.self_check
 
-    def adopt_self_check(self, header: Mapping[str, Any]) -> None:
+    def adopt_self_check(self, header: Header) -> None:
         """Run passes as a ledger's header records it, also if this replica's own self-check came out otherwise.
 
         Whether directions share a forward rests on a comparison of losses, whose last bits depend on the device.

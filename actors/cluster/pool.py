@@ -10,9 +10,11 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from actors.cluster.claims import ORPHAN_TIMEOUT, ClaimedReplicaActor
-from actors.cluster.processes import NAMESPACE
 from actors.cluster.remote import remote_class
 from zoray.config import RunConfig
+
+NAMESPACE = "zoray"
+"""Ray's namespace of the processes that outlive their coordinator."""
 
 CALL_OPTIONS: dict[str, Any] = {"max_restarts": 0, "max_task_retries": 0, "enable_task_events": False}
 """Of a replica's actors. The run repeats failed passes itself, and Ray's record of each call takes time."""

@@ -13,6 +13,7 @@ import ray
 from ray.util.placement_group import PlacementGroup, get_placement_group, placement_group, remove_placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
+from actors.cluster.pool import NAMESPACE, ReplicaPool
 from actors.worker.gpus import gpus_to_share
 from zoray.config import RunConfig
 from zoray.errors import ResourceError
@@ -20,7 +21,6 @@ from zoray.protocol.messages import Failed, Item, Kind, Reply
 from zoray.protocol.wire import decode_reply
 
 if TYPE_CHECKING:
-    from actors.cluster.pool import ReplicaPool
     from actors.storage.lock import Term
 
 Outcome = Reply | Failed
@@ -28,8 +28,6 @@ Outcome = Reply | Failed
 
 _T = TypeVar("_T")
 
-NAMESPACE = "zoray"
-"""Ray's namespace of the processes that outlive their coordinator."""
 
 _START_TIMEOUT = 360.0
 """Seconds for a process to start."""

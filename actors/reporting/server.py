@@ -21,7 +21,7 @@ import time
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 import ray
 from aiohttp import web
@@ -31,13 +31,28 @@ from zoray.compat.aliases import with_old_keys
 from zoray.errors import ConfigError, ResourceError
 
 if TYPE_CHECKING:
-    from actors.coordinator import Coordinator
+    from actors.reporting.exporter import Exporter
+    from actors.reporting.status import RunStatus
+    from zoray.runs import RunFolder
 
 _PORT_TIMEOUT = 15.0
 """Seconds that a successor waits for the port of the last coordinator."""
 
 _SCRAPE_TIMEOUT = 35.0
 """Seconds from one scrape to the next, at most, of a Prometheus that watches the run."""
+
+
+class _Coordinator(Protocol):
+    """The part of `actors.coordinator.Coordinator` that the server exposes."""
+
+    folder: RunFolder
+    exporter: Exporter
+
+    def status(self) -> RunStatus: ...
+
+    def scale(self, target: int, memory: str | None = None) -> RunStatus: ...
+
+    def stop(self) -> None: ...
 
 
 class Server:
@@ -47,7 +62,7 @@ class Server:
         server_port: the port of `listener`.
     """
 
-    def __init__(self, coordinator: Coordinator, listener: socket.socket) -> None:
+    def __init__(self, coordinator: _Coordinator, listener: socket.socket) -> None:
         self.server_port: int = listener.getsockname()[1]
         self._coordinator = coordinator
         self._token = _write_new_token(coordinator.folder.token_path)
@@ -115,7 +130,7 @@ class Server:
             raise web.HTTPForbidden
 
 
-def serve(coordinator: Coordinator, port: int) -> Server:
+def serve(coordinator: _Coordinator, port: int) -> Server:
     """Start a server on a port, or on any free one (0). Call it in the coordinator's event loop.
 
     Raises:
@@ -134,7 +149,7 @@ def serve(coordinator: Coordinator, port: int) -> Server:
     return Server(coordinator, listener)
 
 
-async def serve_in_place(coordinator: Coordinator, port: int, wait: bool) -> Server:
+async def serve_in_place(coordinator: _Coordinator, port: int, wait: bool) -> Server:
     """Start a server on the port of the last coordinator, or else on any free one.
 
     Args:

@@ -30,6 +30,7 @@ from zoray.errors import DataError, ModelError, RunError, shorten
 from zoray.estimators import make_estimator
 from zoray.evaluation import Evaluation
 from zoray.identity import identify, ledger_header
+from zoray.ledger._header import Header
 from zoray.ledger.commits import make_commit
 from zoray.ledger.log import Ledger
 from zoray.loading import load_model, make_batches
@@ -128,7 +129,7 @@ def _class_names(count: int | None, id2label: dict[int, str] | None) -> list[str
     return [(id2label or {}).get(number, str(number)) for number in range(count or 0)]
 
 
-def _initial_replica(config: RunConfig, task: Task) -> tuple[Replica, dict[str, Any]]:
+def _initial_replica(config: RunConfig, task: Task) -> tuple[Replica, Header]:
     """A replica at step 0, and the header of its ledger."""
     model = load_model(config, num_labels=task.num_labels, id2label=task.id2label)
     replica = Replica(model, config.seed, objective=task.objective)

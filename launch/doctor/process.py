@@ -7,6 +7,7 @@ from typing import Any
 from actors.replica import HandshakeReply, ReplicaActor
 from launch.doctor.report import shareable
 from launch.doctor.sample import with_local_sample
+from zoray.ledger._header import Header
 from zoray.schema import RunConfig
 
 
@@ -52,7 +53,7 @@ class TrialProcess(ReplicaActor):
         checked = self.replica.self_check
         return reply, None if checked is None else checked.by_row
 
-    def time_step(self, header: dict[str, Any]) -> str:
+    def time_step(self, header: Header) -> str:
         """See `launch.doctor.timing`. `header` is that of the handshake."""
         from launch.doctor.timing import time_step
         from zoray.estimators import make_estimator

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from zoray.schema import RunConfig
 from zoray.schema.rules import EngineRules
 
 if TYPE_CHECKING:
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
     from zoray.replica import MakeProber
 
 
-class Engine(EngineRules):
+class Engine(EngineRules[RunConfig]):
     """Runs the model with `transformers`, in the replica's own process."""
 
     def load_base(self, labels: Mapping[str, Any]) -> Checkpoint:

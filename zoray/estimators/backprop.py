@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from zoray.errors import NumericsError
 from zoray.estimators.base import Estimator
+from zoray.ledger._header import Header
 from zoray.ledger.commits import Ranks, float32, make_commit
 from zoray.methods.aggregation import Aggregation, aggregate
 from zoray.methods.base import State, total
@@ -184,7 +185,7 @@ class Backprop(Estimator):
         replica.sketcher(batch).check(batch, ranks, self.checkpointing)
         return {"sketches": [[*pair, unit] for pair, unit in zip(ranks, units, strict=True)]}
 
-    def for_ledger(self, header: Mapping[str, Any]) -> Self:
+    def for_ledger(self, header: Header) -> Self:
         """With the ranks and units that the run began with."""
         ranks = tuple((left, right) for left, right, _ in header["sketches"])
         return replace(self, ranks=ranks, units=tuple(unit for *_, unit in header["sketches"]))

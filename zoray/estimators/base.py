@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Self
 
+from zoray.ledger._header import Header
+from zoray.schema import RunConfig
 from zoray.schema.rules import EstimatorRules
 
 if TYPE_CHECKING:
@@ -19,7 +21,7 @@ if TYPE_CHECKING:
     from zoray.replica import Replica
 
 
-class Estimator(EstimatorRules):
+class Estimator(EstimatorRules[RunConfig]):
     """Everything about a step that depends on how slopes are measured. It is immutable."""
 
     def runs_alone(self, part: int) -> bool:
@@ -60,7 +62,7 @@ class Estimator(EstimatorRules):
 
     # On the coordinator
 
-    def for_ledger(self, header: Mapping[str, Any]) -> Self:
+    def for_ledger(self, header: Header) -> Self:
         """The estimator with what `prepare` has recorded in a ledger's header. `measure` and `decide` need it."""
         return self
 

@@ -17,13 +17,14 @@ import os
 import shutil
 import struct
 from bisect import bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from zoray.errors import LedgerError
+from zoray.ledger._header import Header
 from zoray.ledger.commits import HASH_SIZE, HEADER_SIZE, Commit, check_hash, read_header
 from zoray.stores import new_files
 
@@ -90,7 +91,7 @@ class Ledger(AbstractContextManager["Ledger"]):
                 raise
 
     @classmethod
-    def create(cls, folder: Path | str, header: dict[str, Any], *, files: Files = _OS) -> Ledger:
+    def create(cls, folder: Path | str, header: Mapping[str, Any], *, files: Files = _OS) -> Ledger:
         """Make a folder with an empty ledger, and open the ledger for writing."""
         path = Path(folder) / "commits.bin"
         if path.exists():
@@ -224,7 +225,7 @@ class Ledger(AbstractContextManager["Ledger"]):
             raise OSError(errno.EIO, f"{self.path} ends at byte {start + len(data)}")
         return data
 
-    def _read_header(self) -> tuple[dict[str, Any], bytes, int]:
+    def _read_header(self) -> tuple[Header, bytes, int]:
         """The header, its hash, and the byte offset of the first record."""
         size = self._files.size(self._fd)
         magic, length = _START.unpack(self._read(0, min(_START.size, size)).ljust(_START.size))

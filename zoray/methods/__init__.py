@@ -16,18 +16,19 @@ These are for SPSA. The sketches of a backward pass become an update in `zoray.m
 
 from __future__ import annotations
 
-from zoray.methods.base import Method
+from zoray.methods.base import Method as Method
 from zoray.methods.bold_driver import BoldDriver
 from zoray.methods.curvature import Curvature
 from zoray.methods.evolution import Evolution
 from zoray.methods.fzoo import Fzoo
 from zoray.methods.mezo import Mezo
+from zoray.registry import Registry
 
-METHODS: dict[str, Method] = {
-    "curvature": Curvature(),
-    "mezo": Mezo(),
-    "fzoo": Fzoo(),
-    "bold_driver": BoldDriver(),
-    "evolution": Evolution(),
-}
+METHODS = Registry(
+    curvature=Curvature(),
+    mezo=Mezo(),
+    fzoo=Fzoo(),
+    bold_driver=BoldDriver(),
+    evolution=Evolution(),
+)
 """The values of the configuration's key `method`."""

@@ -8,22 +8,25 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal
+
+from typing_extensions import TypeVar
 
 from zoray.registry import ENGINES, ESTIMATORS
 from zoray.schema.section import Section
 
 if TYPE_CHECKING:
-    from zoray.schema.run import RunConfig
-
     EstimatorName = str
     EngineName = str
 else:
     EstimatorName = Literal[*ESTIMATORS]
     EngineName = Literal[*ENGINES]
 
+_Config = TypeVar("_Config", default=Any)
+"""Stands for `RunConfig`, which is built on this module."""
 
-class EstimatorRules(ABC):
+
+class EstimatorRules(ABC, Generic[_Config]):
     """The keys of an estimator, and the shape of its steps."""
 
     keys: ClassVar[Mapping[str, str | None]] = {}
@@ -34,7 +37,7 @@ class EstimatorRules(ABC):
 
     @classmethod
     @abstractmethod
-    def from_config(cls, config: RunConfig) -> EstimatorRules:
+    def from_config(cls, config: _Config) -> EstimatorRules[_Config]:
         """The estimator of a run."""
 
     @classmethod
@@ -47,8 +50,8 @@ class EstimatorRules(ABC):
         """Defaults that depend on the keys of the run file, which are not checked yet. They win over all others."""
         return {}
 
-    @classmethod  # noqa: B027 (optional)
-    def check(cls, config: RunConfig) -> None:
+    @classmethod
+    def check(cls, config: _Config) -> None:
         """Raise `invalid` for a run that this estimator cannot train."""
 
     @property
@@ -86,7 +89,7 @@ class EstimatorRules(ABC):
         return self.examples
 
 
-class TrainableRules:
+class TrainableRules(Generic[_Config]):
     """The keys of a kind of trainable, and what it means for the rest of a run."""
 
     section: ClassVar[type[Section] | None] = None
@@ -110,7 +113,7 @@ class TrainableRules:
     few_shot_examples: ClassVar[int] = 0
     """The default of `task.examples`."""
 
-    def __init__(self, config: RunConfig) -> None:
+    def __init__(self, config: _Config) -> None:
         self.config = config
 
     @classmethod
@@ -132,7 +135,7 @@ class TrainableRules:
         return []
 
 
-class EngineRules:
+class EngineRules(Generic[_Config]):
     """What it means for a run that a certain engine runs its model."""
 
     is_external: ClassVar[bool] = False
@@ -141,7 +144,7 @@ class EngineRules:
     title: ClassVar[str] = "transformers"
     """Its name in messages."""
 
-    def __init__(self, config: RunConfig) -> None:
+    def __init__(self, config: _Config) -> None:
         self.config = config
 
     def check(self) -> None:

@@ -211,10 +211,11 @@ class RunConfig(Section):
     @property
     def method_rule(self) -> Method:
         """The method that `method` names."""
-        return METHODS[self.method]
+        method: Method = METHODS[self.method]
+        return method
 
     @property
-    def estimator_rule(self) -> EstimatorRules:
+    def estimator_rule(self) -> EstimatorRules[RunConfig]:
         """The estimator that `estimator` and its keys describe."""
         rules: EstimatorRules = ESTIMATORS[self.estimator].from_config(self)
         return rules
@@ -225,13 +226,13 @@ class RunConfig(Section):
         return trainable_name(self.trainable, classifies=self.task.classifies, model_rules=self.model_rules)
 
     @property
-    def trainable_rule(self) -> TrainableRules:
+    def trainable_rule(self) -> TrainableRules[RunConfig]:
         """The trainable that `trainable` describes."""
         rules: TrainableRules = TRAINABLES[self.trainable_name](self)
         return rules
 
     @property
-    def engine_rule(self) -> EngineRules:
+    def engine_rule(self) -> EngineRules[RunConfig]:
         """The engine that runs the model."""
         rules: EngineRules = ENGINES[self.task.engine_name](self)
         return rules

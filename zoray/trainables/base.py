@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from zoray.errors import RunError
+from zoray.schema import RunConfig
 from zoray.schema.rules import TrainableRules
 from zoray.schema.section import invalid
 
@@ -22,7 +23,7 @@ Logits = Callable[["nn.Module", "Batch"], "torch.Tensor"]
 """Runs a model on a batch."""
 
 
-class Trainable(TrainableRules):
+class Trainable(TrainableRules[RunConfig]):
     """What a replica and `zoray export` do with the trained parameters. Only `select` must be written.
 
     A replica calls `select`, `make_file` (the run's first replica alone), `attach` and `batches`, in this order.

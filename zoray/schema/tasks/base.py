@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 from pydantic import field_validator
 
 from zoray.evaluation import LOSS, Metric
 from zoray.schema.prompt import columns, optional_columns, syntax_error
 from zoray.schema.section import Section, invalid, key, refuse_credentials
+from zoray.schema.tasks._run_keys import RunKeys
 from zoray.schema.templates import TEMPLATES
-
-if TYPE_CHECKING:
-    from zoray.schema.run import RunConfig
 
 FUNCTION = r"[A-Za-z_][\w.]*:[A-Za-z_]\w*"
 """`package.module:function`."""
@@ -102,7 +100,7 @@ class TaskSection(Section):
         """Defaults of the run's keys for this task and a kind of trainable. They win over the trainable's own."""
         return {}
 
-    def check(self, config: RunConfig) -> None:
+    def check(self, config: RunKeys) -> None:
         """Raise `invalid` if the run's other keys do not fit this task."""
         if config.objective == "f1" and not self.generates:
             what = f"f1 compares generated text with answers, and task.kind is {self.kind}."

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from zoray.schema.prompt import columns, optional_columns
 from zoray.schema.section import invalid, key
+from zoray.schema.tasks._run_keys import RunKeys
 from zoray.schema.tasks.base import CHAT_DESCRIPTION, CellKind, TaskSection
-
-if TYPE_CHECKING:
-    from zoray.schema.run import RunConfig
 
 
 class CausalLMTask(TaskSection):
@@ -44,7 +42,7 @@ class CausalLMTask(TaskSection):
         """See the base class."""
         return frozenset() if self.chat else frozenset({"chat"})
 
-    def check(self, config: RunConfig) -> None:
+    def check(self, config: RunKeys) -> None:
         """Refuse the objective `accuracy`."""
         super().check(config)
         if config.objective == "accuracy":

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
@@ -11,10 +11,8 @@ from zoray.evaluation import REWARD
 from zoray.reward_process import RewardProcess
 from zoray.schema.rules import EngineName
 from zoray.schema.section import invalid, key
+from zoray.schema.tasks._run_keys import RunKeys
 from zoray.schema.tasks.base import CHAT_DESCRIPTION, FUNCTION, PromptTask, require_room
-
-if TYPE_CHECKING:
-    from zoray.schema.run import RunConfig
 
 _DEFAULTS = {"method": "evolution", "directions": 32, "directions_per_pass": 8}
 """Generation costs little more for many rows than for few, so a pass has many directions."""
@@ -83,7 +81,7 @@ class RewardTask(PromptTask):
         """Evolution strategies, with larger perturbations than a loss needs."""
         return {**_DEFAULTS, **_DEFAULTS_BY_TRAINABLE.get(trainable, {})}
 
-    def check(self, config: RunConfig) -> None:
+    def check(self, config: RunKeys) -> None:
         """Refuse what needs a loss."""
         if config.objective != "loss":
             what = f"The objective of a reward task is its reward, and objective is {config.objective}."

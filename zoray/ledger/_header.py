@@ -1,0 +1,51 @@
+"""The type of the JSON object that a run's ledger begins with. `zoray.identity.ledger_header` fills it in."""
+
+from typing import Any, NotRequired, TypedDict
+
+
+class RecordedIdentity(TypedDict):
+    """The fields of a `zoray.identity.Identity` that a ledger keeps. `proof` is the result of the self-check."""
+
+    version: str
+    base: str
+    layout: str
+    data: str
+    proof: dict[str, Any]
+    objective: str
+
+
+class Labels(TypedDict):
+    """The classes of a classification head, under their names in `transformers`. JSON turns their numbers into text."""
+
+    num_labels: int | None
+    id2label: dict[Any, str] | None
+
+
+class Header(TypedDict):
+    """Says which model, data and configuration a ledger belongs to. Its keys are stored, so they are never renamed.
+
+    Attributes:
+        run_seed: seeds the directions.
+        identity: is compared with that of each replica that joins.
+        labels: lets the model be rebuilt without the training data.
+        mathematics: holds the keys of the configuration that decide what is computed (`zoray.schema.fixed_keys`).
+        scale: is the SHA-256 (hex) of the run's core.safetensors, if it has one.
+        sketches: has the left rank, the right rank and the unit of each parameter that is trained through a sketch.
+    """
+
+    run_seed: int
+    identity: RecordedIdentity
+    labels: Labels
+    mathematics: dict[str, Any]
+    scale: NotRequired[str]
+    sketches: NotRequired[list[tuple[int, int, float]]]
+
+
+def recorded_dtype(header: Header) -> str:
+    """Return the dtype of the run's weights, which is never `auto`."""
+    return str(header["mathematics"]["dtype"])
+
+
+def shares_forwards(header: Header) -> bool:
+    """Return whether the self-check found that all directions of a pass can share one forward."""
+    return bool(header["identity"]["proof"].get("by_row"))
