@@ -57,8 +57,8 @@ def start(data: Path, task: str, trainer: str, seed: int) -> tuple[LocalRun, Ite
     """A run at step 0, and an iterator that takes its steps."""
     batch_size = batch_size_of(task)
     if trainer in LORA_RATES:
-        run = LocalRun(configure(data, task, [f"seed={seed}", LORA]))
-        return run, lora_steps(run.config, run.model, run.task, LORA_RATES[trainer], batch_size)
+        run = LocalRun(configure(data, task, [f"seed={seed}", "dtype=bfloat16", LORA]))
+        return run, lora_steps(run.config, run.model, run.task, LORA_RATES[trainer], batch_size, packed=True)
     # Checkpointing changes no bit of a run, and LoRA has none here either.
     keys = [f"seed={seed}", "estimator=backprop", "gradient_checkpointing=false", f"batch_size={batch_size}"]
     run = LocalRun(configure(data, task, keys + BACKPROP[trainer]))

@@ -13,6 +13,7 @@ from benchmarks.common import MODEL
 from zoray.config import RunConfig, load
 from zoray.data.base import Task
 from zoray.data.sampling import sample_ids
+from zoray.forward._packing import PackedLoss, keeps_rows_apart
 from zoray.forward.model_loss import ModelLoss
 
 LORA = "trainable={lora: {r: 8, lora_alpha: 16, target_modules: all-linear}}"
@@ -63,29 +64,37 @@ def unrelated_loss(data: Path, model: Any, tokenizer: Any) -> float:
 
 
 def lora_steps(
-    config: RunConfig, model: Any, task: Task, rate: float, batch_size: int = 16, pass_size: int = 4
+    config: RunConfig, model: Any, task: Task, rate: float, batch_size: int = 16, packed: bool = False
 ) -> Iterator[None]:
     """Train a `peft` model with AdamW, linear decay and clipped gradients; yields after each step.
 
     It reads the examples and micro-batches that `estimator: backprop` reads, and computes logits only for targets.
+    The optimizer has the adapters in float32, whatever the model's dtype.
+
+    Args:
+        packed: leaves out the padding, which saves time and changes only the rounding.
     """
-    weights = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    adapters = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    weights = [adapter.detach().float() for adapter in adapters]
     optimizer = torch.optim.AdamW(weights, rate, weight_decay=0.0)
     model_loss = ModelLoss(model, shifted=True, head=model.get_output_embeddings())
+    if packed and keeps_rows_apart(model_loss, task.batch([0])):
+        model_loss = PackedLoss(model, shifted=True, head=model_loss.head)
     for step in range(config.max_steps):
         optimizer.param_groups[0]["lr"] = rate * (1 - step / config.max_steps)
         examples = task.longest_first(sample_ids(config.seed, task.train_size, step, batch_size))
         targets = 0
         torch.set_flush_denormal(True)  # denormal gradients would make the baseline slower than it has to be
-        for ids in examples.reshape(-1, pass_size):
+        for ids in examples.reshape(-1, 4):
             batch = task.batch(ids)
             losses = task.objective.by_example(model_loss(batch), batch)
             losses.sums.sum().backward()
             targets += int(losses.counts.sum())
         torch.set_flush_denormal(False)
-        for weight in weights:
-            weight.grad /= targets
+        for weight, adapter in zip(weights, adapters, strict=True):
+            weight.grad = adapter.grad.float() / targets
         torch.nn.utils.clip_grad_norm_(weights, 1.0)
         optimizer.step()
-        optimizer.zero_grad()
+        torch._foreach_copy_([adapter.detach() for adapter in adapters], weights)
+        model.zero_grad()
         yield

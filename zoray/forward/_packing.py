@@ -1,0 +1,101 @@
+"""Runs the rows of a batch as one long row, so that a causal language model spends nothing on padding.
+
+Only attention looks at other tokens, and it is given one row at a time. That does not hold for every model, such as one
+with convolutions or state spaces, so `keeps_rows_apart` tries it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any
+
+import torch
+
+from zoray.devices import device_failed
+from zoray.forward.batch import Batch, batch_device
+from zoray.forward.model_loss import ModelLoss, _unchanged
+from zoray.forward.perturbed_model import replaced_forwards
+from zoray.memory.process_group import peer_failed
+
+_TRIAL_TOKENS = 4
+
+
+class PackedLoss(ModelLoss):
+    """A `ModelLoss` with a `head`, whose model reads packed rows. It takes one forward, as sharded weights need."""
+
+    def run(self, batch: Batch, with_labels: bool = False) -> Any:
+        """Return the model's output at each token of the padded batch. That of padding means nothing."""
+        tokens = batch["input_ids"]
+        mask = batch["attention_mask"].cpu().bool()
+        lengths = mask.sum(1)
+        columns = torch.arange(mask.shape[1])
+        is_padded_on_the_right = torch.equal(mask, columns < lengths[:, None])
+        if with_labels or not is_padded_on_the_right or len(columns) > _window(self.model):
+            return super().run(batch, with_labels)
+        _register_attention()
+        rows, positions = mask.nonzero().to(tokens.device).unbind(1)
+        packed: dict[str, Any] = {
+            "input_ids": tokens[rows, positions][None],
+            "position_ids": positions[None],
+            # transformers takes a mask of four dimensions as it is, and does not make one of all pairs of tokens.
+            "attention_mask": torch.ones(1, 1, 1, 1, dtype=torch.bool, device=tokens.device),
+            "packed_lengths": lengths.tolist(),
+        }
+        outputs = self.logits(super().run(packed))[0]
+        return outputs.new_zeros(*tokens.shape, outputs.shape[1]).index_put((rows, positions), outputs)
+
+
+def keeps_rows_apart(losses: object, batch: Batch) -> bool:
+    """Return whether a packed row gets the output that it gets alone, whatever comes before it."""
+    if not isinstance(losses, ModelLoss) or losses.head is None or not losses.shifted:
+        return False
+    inputs = batch.keys() & losses.accepted - {"labels"}
+    if "position_ids" not in losses.accepted or inputs != {"input_ids", "attention_mask"}:
+        return False
+    packing = PackedLoss(losses.model, losses.shifted, losses.head)
+    vocabulary = losses.head.out_features
+    tokens = (torch.arange(3 * _TRIAL_TOKENS, device=batch_device(batch)).view(3, -1) + vocabulary // 2) % vocabulary
+
+    def last_row(way: ModelLoss, rows: list[int]) -> torch.Tensor:
+        return way.logits(way.run({"input_ids": tokens[rows], "attention_mask": torch.ones_like(tokens[rows])}))[-1]
+
+    with torch.no_grad(), replaced_forwards({losses.head: _unchanged}):
+        alone = last_row(losses, [2])
+        try:
+            one, other = (last_row(packing, [first, 2]) for first in (0, 1))
+        except Exception as error:  # whatever a model may do with inputs that it does not expect
+            if device_failed(error) or peer_failed(error):
+                raise
+            return False
+    rounding = max(1e-4, 8 * torch.finfo(alone.dtype).eps)
+    return torch.equal(one, other) and bool((one - alone).abs().mean() <= rounding * alone.abs().mean())
+
+
+def _window(model: Any) -> float:
+    """Return the length of a row up to which each token attends to all before it."""
+    settings = model.config.get_text_config()
+    return min(getattr(settings, name, None) or math.inf for name in ("sliding_window", "attention_chunk_size"))
+
+
+@cache
+def _register_attention() -> None:
+    """Let transformers' attention take the argument `packed_lengths`. Calls without it stay as they are."""
+    from transformers import AttentionInterface
+
+    interface: Any = AttentionInterface
+    interface.register("sdpa", partial(_attention, interface()["sdpa"]))
+
+
+def _attention(plain: Callable[..., Any], *args: Any, packed_lengths: list[int] | None = None, **kwargs: Any) -> Any:
+    """Attend causally within each packed row. Queries, keys and values are (1, heads, tokens, features)."""
+    if packed_lengths is None:
+        return plain(*args, **kwargs)
+    module, query, key, value, *rest = args
+    (mask,) = rest or [kwargs.pop("attention_mask")]
+    if mask is not None and mask.numel() > 1:
+        raise ValueError("the model makes an attention mask of its own")
+    dtype = torch.float32 if query.device.type == "cpu" else query.dtype  # the CPU's 16-bit kernel is far slower
+    rows = zip(*(tensor.to(dtype).split(packed_lengths, 2) for tensor in (query, key, value)), strict=True)
+    return torch.cat([plain(module, *row, None, **kwargs)[0] for row in rows], 1).to(query.dtype), None
