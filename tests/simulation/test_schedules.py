@@ -65,7 +65,10 @@ def test_many_more_schedules_end_in_the_same_ledger() -> None:
 def test_seed_repeats_a_schedule() -> None:
     first = Simulation(3).run()
     second = Simulation(3).run()
-    assert (first.now, first.happened) == (second.now, second.happened) != (Simulation(4).run().now, {})
+    assert (first.now, first.happened) == (second.now, second.happened)
+    other = Simulation(4).run()
+    assert first.now != other.now
+    assert first.happened != other.happened
 
 
 @pytest.mark.parametrize("fault", ["cut", "torn", "full"])

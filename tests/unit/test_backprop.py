@@ -71,9 +71,14 @@ def test_a_run_learns_verifies_and_exports(tmp_path, capsys):
     ids=str,
 )
 def test_it_learns_with(keys, tmp_path):
+    if keys.get("kind") == "classification":  # the default labels do not depend on the text
+        rows = [{"text": "a good film", "label": "good"}, {"text": "the lazy dog", "label": "bad"}]
+        path = tmp_path / "rows.jsonl"
+        path.write_text("".join(json.dumps(row) + "\n" for row in rows * 4))
+        keys = {**keys, "task": {**keys["task"], "train": str(path), "eval": str(path)}}
     run = backprop_run(tmp_path, **keys)
     assert moved(run) == {name for name, parameter in run.model.named_parameters() if parameter.requires_grad}
-    assert run.config.task.kind == "classification" or learned(run) > 0.05
+    assert learned(run) > 0.05
 
 
 @pytest.mark.slow
