@@ -1,6 +1,6 @@
 """The coordinator of a run: the one process that hands out passes and writes commits. It holds no weights.
 
-`Coordinator.run` is the training loop. The same without a cluster::
+`Coordinator.run` runs the training loop. This is the same loop without a cluster::
 
     replicas = [zoray.Replica(copy.deepcopy(model), run_seed=0) for _ in range(2)]
     commit = None
@@ -27,6 +27,7 @@ import os
 import secrets
 import socket
 import time
+from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -55,6 +56,7 @@ from zoray.ledger.log import Ledger
 from zoray.protocol.handover import Handover
 from zoray.protocol.membership import check_target
 from zoray.protocol.messages import (
+    Action,
     AppendCommit,
     Assign,
     Avoid,
@@ -78,10 +80,10 @@ _GC_THRESHOLD = 100_000
 
 
 class Coordinator:
-    """One run. Ray makes it an actor, whose methods other processes call while `run` goes on.
+    """Coordinates one run. Ray makes it an actor, whose methods other processes call while `run` goes on.
 
     Args:
-        path: the run's folder.
+        path: names the run's folder.
         embedded: Ray runs on this machine for this run alone.
         pool: starts the replicas' processes, and may keep them for other runs; by default they end with this one.
     """
@@ -104,52 +106,62 @@ class Coordinator:
         self._handover_file: HandoverFile | None = None
 
     async def run(self) -> Finish:
-        """The training loop: every step from the ledger's end to `max_steps`. `prepare` comes first."""
-        assert self.ledger is not None and self.state is not None
+        """Train every step from the ledger's end to `max_steps`, and close the run. `prepare` comes first."""
         ticking = asyncio.create_task(self._tick())
         thresholds = gc.get_threshold()
         gc.set_threshold(_GC_THRESHOLD)
         try:
-            while self.finish is None:
-                event = await self.events.get()  # collect losses, and hear of replicas that join or die
-                if isinstance(event, ZorayError):
-                    raise event
-                self.state, actions = transition(self.state, event, time.monotonic())  # decide
-                for action in actions:
-                    match action:
-                        case Assign(replica, items, first):  # hand out passes, and tell the commits before them
-                            step = items[0].step
-                            commits = self.ledger.records(first, step) if first < step else b""
-                            self.fleet.assign(replica, items, commits)
-                        case AppendCommit(commit):  # write
-                            self.term.check()
-                            self.ledger.append(commit)
-                            self.events.put_nowait(CommitDurable(commit.step))
-                        case Report(record):
-                            await self.report(record)
-                        case Rewind(step):
-                            self._rewind(step)
-                        case Release(replica, reason, fault):
-                            self.fleet.end(replica, reason, fault=fault)
-                        case Avoid():
-                            self.fleet.avoid(action)
-                        case Warn(text):
-                            self.journal.warn(text)
-                        case Finish():
-                            self.finish = action
-                self.exporter.update(self.fleet.members, self.state)
-        except (OSError, ZorayError) as error:
-            self.finish = self._failure(error)
+            return await self._loop(time.monotonic)
         finally:
             gc.set_threshold(*thresholds)
             ticking.cancel()
             if self.finish is not None and self.finish.reason not in ("done", "stopped"):
                 await self._export_failure(self.finish.reason)
             await self._close()
+
+    async def _loop(self, clock: Callable[[], float]) -> Finish:
+        """Run the training loop. It waits only for `events`, so `tests/simulation` can run it on its own clock."""
+        assert self.state is not None
+        try:
+            while self.finish is None:
+                event = await self.events.get()  # collect losses, and hear of replicas that join or die
+                if isinstance(event, ZorayError):
+                    raise event
+                self.state, actions = transition(self.state, event, clock())  # decide
+                for action in actions:
+                    await self._carry_out(action)
+                self.exporter.update(self.fleet.members, self.state)
+        except (OSError, ZorayError) as error:
+            self.finish = self._failure(error)
         return self.finish
 
+    async def _carry_out(self, action: Action) -> None:
+        """Do one thing that the state machine has decided."""
+        assert self.ledger is not None
+        match action:
+            case Assign(replica, items, first):  # hand out passes, and tell the commits before them
+                step = items[0].step
+                commits = self.ledger.records(first, step) if first < step else b""
+                self.fleet.assign(replica, items, commits)
+            case AppendCommit(commit):  # write
+                self.term.check()
+                self.ledger.append(commit)
+                self.events.put_nowait(CommitDurable(commit.step))
+            case Report(record):
+                await self.report(record)
+            case Rewind(step):
+                self._rewind(step)
+            case Release(replica, reason, fault):
+                self.fleet.end(replica, reason, fault=fault)
+            case Avoid():
+                self.fleet.avoid(action)
+            case Warn(text):
+                self.journal.warn(text)
+            case Finish():
+                self.finish = action
+
     def sees(self, term: Term) -> bool:
-        """Whether this machine has the run's folder as the supervisor has it."""
+        """Return whether this machine has the run's folder as the supervisor has it."""
         return term.lock_path.exists() and term.job.encode() in term.lock_path.read_bytes()
 
     async def prepare(self, resume: bool = False, break_lock: bool = False, term: Term | None = None) -> Progress:
@@ -158,7 +170,7 @@ class Coordinator:
         Args:
             resume: go on with the run's ledger; otherwise it gets a new one.
             break_lock: take the run from another machine that may still write it (see `RunLock.acquire`).
-            term: from a supervisor, which has the run's lock. Without one, this coordinator takes the lock.
+            term: comes from a supervisor, which has the run's lock. Without one, this coordinator takes the lock.
 
         Raises:
             ZorayError: the run cannot start, or another coordinator has it.
@@ -206,8 +218,8 @@ class Coordinator:
         """Change the number of replicas while the run goes on; returns where the run was before.
 
         Args:
-            target: replicas in all.
-            memory: section `memory` of the replicas that are started from now on, as YAML; None: as it was.
+            target: counts all replicas, also those that run already.
+            memory: is the section `memory`, as YAML, of the replicas that start from now on. None keeps it.
 
         Raises:
             ConfigError: the run cannot have this number of replicas, or there is no such memory.
@@ -222,11 +234,11 @@ class Coordinator:
         return before
 
     def progress(self) -> Progress:
-        """Where the run is, and what it is doing; also while it is being prepared."""
+        """Return where the run is, and what it is doing; also while it is being prepared."""
         return describe_progress(self.journal.progress, self.fleet.members, self.state, self.fleet.activity)
 
     def status(self) -> RunStatus:
-        """Where the run and its replicas are."""
+        """Return where the run and its replicas are."""
         return describe(
             self.folder.name,
             self.finish,
@@ -246,7 +258,7 @@ class Coordinator:
             self.fleet.ask_for_reports()  # they may know why nothing was learned
 
     def _inherit(self, resume: bool) -> Handover | None:
-        """What the last coordinator of this job has left. From now on, the same is left for the next."""
+        """Return what the last coordinator of this job has left. From now on, the same is left for the next."""
         if not self.term.supervised:
             return None
         self._handover_file = HandoverFile(self.term, self.config.replicas)

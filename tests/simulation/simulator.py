@@ -1,7 +1,8 @@
 """One schedule: coordinators, replicas, machines, a network and a disk, in one thread with a clock of its own.
 
-The kernels, the wire format, the handover, the terms and the ledger are the real ones. Everything random comes from a
-seed, so a schedule can be repeated. A schedule must end as the undisturbed run does.
+The coordinator's loop, the state machines, the wire format, the handover, the terms and the ledger are the real ones.
+The fleet and the replicas are simulated. Everything random comes from a seed, so a schedule can be repeated. A schedule
+must end as the undisturbed run does.
 """
 
 from __future__ import annotations
@@ -15,16 +16,18 @@ from dataclasses import asdict, dataclass, replace
 from types import SimpleNamespace
 
 from actors.storage.lock import Term
+from actors.storage.run_ledger import read_end
 from tests.simulation.disk import FOLDER, Disk, PowerCutError
+from tests.simulation.loop import InvariantError, SteppedCoordinator
 from tests.simulation.model import START, Problem, apply, digest, undisturbed
 from zoray.errors import LedgerError
 from zoray.ledger.commits import Commit
 from zoray.ledger.log import Ledger
 from zoray.methods import METHODS
-from zoray.protocol import kernel, membership
+from zoray.protocol import membership
 from zoray.protocol import messages as m
 from zoray.protocol.handover import Handover
-from zoray.protocol.state import Settings, initial_state
+from zoray.protocol.state import Settings, State, initial_state
 from zoray.protocol.wire import decode_reply, decode_request, encode_reply, encode_request, missing_commits
 from zoray.registry import ESTIMATOR_VARIANTS
 
@@ -33,10 +36,6 @@ CALM_AFTER = 600.0
 
 LATEST_END = 200_000.0
 NEVER = 1e9
-
-
-class InvariantError(AssertionError):
-    """The schedule has shown a bug."""
 
 
 class KilledError(Exception):
@@ -165,7 +164,7 @@ class Simulation:
         self.agreed: dict[int, int | None] = {0: digest(START)}
         self._events: list[tuple[float, int, Callable[[], object]]] = []
         self._order = itertools.count()
-        self.coordinator: Coordinator | None = None
+        self.coordinator: Process | None = None
         self.liars = liars or {}
         self.epoch = 0
         self.handover: Handover | None = None
@@ -240,7 +239,7 @@ class Simulation:
         if ledger.next_step < self.acknowledged:
             raise InvariantError(f"{self.acknowledged} steps were committed, {ledger.next_step} are left")
         self.epoch += 1
-        self.coordinator = Coordinator(self, ledger)
+        self.coordinator = Process(self, ledger)
         self.coordinator.adopt()
         self.coordinator.tick()
 
@@ -284,7 +283,7 @@ class Simulation:
             self.finished = True
         self.end_coordinator()
 
-    def _every(self, mean: float, fault: Callable[[Coordinator], object]) -> None:
+    def _every(self, mean: float, fault: Callable[[Process], object]) -> None:
         """Let something go wrong at random times, if there is a coordinator with replicas."""
 
         def strike() -> None:
@@ -297,26 +296,39 @@ class Simulation:
             when += self.rng.expovariate(1 / mean)
 
 
-class Coordinator:
-    """Does what the kernels say, as `actors.coordinator` does."""
+class Process:
+    """A coordinator's process, which may freeze or die. It runs the real loop, and stands in for that loop's fleet."""
 
     def __init__(self, world: Simulation, ledger: Ledger) -> None:
         self.world = world
         self.ledger = ledger
-        skipped, state = self._end_of_ledger()
-        settings = world.problem.settings
-        self.state = initial_state(
-            settings, ledger.next_step, ledger.head, skipped=skipped, method_state=state, now=world.now
+        end = read_end(ledger)
+        state = initial_state(
+            world.problem.settings,
+            ledger.next_step,
+            ledger.head,
+            skipped=end.skipped,
+            method_state=end.method_state,
+            now=world.now,
+            secret=str(world.rng.random()),
         )
-        self.state.secret = str(world.rng.random())
         self.members = membership.Membership(world.faults.replicas, shards=world.faults.shards)
         self.replicas: dict[str, Replica] = {}
         self.term = Term(world.lock, world.lock.read_bytes(), "job", world.epoch)
         self.frozen_until = 0.0
         self.handover = world.handover or Handover(world.faults.replicas)
         if world.handover is not None:
-            self.state = self.handover.continued(self.state)
+            state = self.handover.continued(state)
             self.members = self.handover.members(world.faults.shards, world.now)
+        self.loop = SteppedCoordinator(self, state)
+
+    @property
+    def state(self) -> State:
+        return self.loop.state
+
+    @property
+    def is_current(self) -> bool:
+        return self.world.coordinator is self
 
     @property
     def alive(self) -> bool:
@@ -334,7 +346,7 @@ class Coordinator:
         try:
             call()
         except (LedgerError, OSError) as error:  # a successor may have cut the ledger that this one reads
-            if self.world.coordinator is self:
+            if self.is_current:
                 if isinstance(error, OSError):
                     raise
                 self.world.judge(m.Finish("storage", self.state.step, error.what))
@@ -343,11 +355,14 @@ class Coordinator:
                 self.frozen_until = NEVER
 
     def write(self) -> None:
-        """Comes before everything that changes the run's folder or ends a replica."""
+        """Check the term before the fleet writes the handover or ends a replica. The loop checks for itself."""
         if not self.alive:
             raise LedgerError("the job has ended")
         self.term.check()
-        if self.world.coordinator is not self:
+        self.assert_current()
+
+    def assert_current(self) -> None:
+        if not self.is_current:
             raise InvariantError(f"the coordinator of epoch {self.term.epoch} writes in epoch {self.world.epoch}")
 
     def adopt(self) -> None:
@@ -366,20 +381,16 @@ class Coordinator:
         self.later(self.world.tick, self.tick)
 
     def feed(self, event: m.Event) -> None:
-        """Let the kernel decide about an event, and do what it says."""
-        if self.alive:
-            before = self.state.copy() if self.world.seed % 20 == 0 else None
-            old = self.state
-            self.state, actions = kernel.transition(old, event, self.world.now)
-            if before is not None and before != old:
-                raise InvariantError("transition changed the state it was given")
-            try:
-                for action in actions:
-                    self._do(action)
-            except LedgerError as error:
-                if self.world.coordinator is not self:
-                    raise
-                self.world.judge(m.Finish("storage", self.state.step, error.what))
+        """Give the loop an event, and judge the run if that ends it."""
+        if not self.alive:
+            return
+        old = self.state
+        before = old.copy() if self.world.seed % 20 == 0 else None
+        self.loop.deliver(event)
+        if before is not None and before != old:
+            raise InvariantError("transition changed the state it was given")
+        if self.loop.finish is not None:
+            self._close(self.loop.finish)
 
     def rebalance(self, event: membership.MembershipEvent) -> None:
         if not self.alive:
@@ -401,11 +412,11 @@ class Coordinator:
                 case membership.Leave(name):
                     self.feed(m.RemoveReplica(name))
                 case membership.Cancel(name):
-                    self.later(0.0, lambda name=name: self.gone(name, "not needed", fault=False))  # type: ignore[misc]
+                    self.later(0.0, lambda name=name: self.end(name, "not needed", fault=False))  # type: ignore[misc]
                 case membership.GiveUp(text):
                     self.world.judge(m.Finish("failed", self.state.step, text))
 
-    def gone(self, name: str, reason: str, *, fault: bool) -> None:
+    def end(self, name: str, reason: str, *, fault: bool) -> None:
         if name in self.replicas:
             self.write()
             self.replicas.pop(name).dead = True
@@ -424,55 +435,54 @@ class Coordinator:
         def notice() -> None:
             if name in self.replicas:
                 self.feed(m.ReplicaLost(name, reason))
-                self.gone(name, reason, fault=True)
+                self.end(name, reason, fault=True)
 
         self.later(self.world.rng.uniform(0, longest_notice), notice)
 
-    def _do(self, action: m.Action) -> None:
+    def assign(self, name: str, items: tuple[m.Item, ...], commits: bytes) -> None:
+        if name in self.replicas:
+            self._check_items(name, items)
+            replica = self.replicas[name]
+            requests = [encode_request(item, commits) for item in items]
+            self.world.send(lambda: replica.receive(self, requests))
+
+    def step_committed(self) -> None:
+        self.rebalance(membership.StepCommitted())
+
+    def avoid(self, machines: m.Avoid) -> None:
+        self.rebalance(machines)
+
+    def restart_joining(self) -> None:
+        for name in [name for name, replica in self.replicas.items() if replica.joined is not self]:
+            self.end(name, "it replayed commits that are cut away", fault=False)
+
+    def ask_for_reports(self) -> None:
+        """Do nothing: simulated replicas have no reports."""
+
+    def inject_faults(self) -> None:
+        """Cut the power or kill the process before the loop's next action, if the schedule says so."""
         world = self.world
         world.happened["actions"] += 1
+        if not self.alive:
+            raise LedgerError("the job has ended")
         due = world.happened["actions"] == world.power_cut_at
-        if not isinstance(action, m.Assign | m.Warn):
-            self.write()
-        if world.coordinator is self and (due or (world.stormy and world.rng.random() < world.faults.power_cut)):
+        if self.is_current and (due or (world.stormy and world.rng.random() < world.faults.power_cut)):
             raise PowerCutError
-        if world.coordinator is self and world.stormy and world.rng.random() < world.faults.killed_in_action:
+        if self.is_current and world.stormy and world.rng.random() < world.faults.killed_in_action:
             raise KilledError
-        match action:
-            case m.Assign(name, items, start):
-                records = self.ledger.records(start, items[0].step)
-                requests = [encode_request(item, records) for item in items]
-                if name in self.replicas:
-                    self._check_items(name, items)
-                    replica = self.replicas[name]
-                    world.send(lambda: replica.receive(self, requests))
-            case m.AppendCommit(commit):
-                self._report(self._append(commit))
-            case m.Rewind(step):
-                self._report(self._rewind(step))
-            case m.Report(record):
-                if record.digest is not None:
-                    world.agreed[record.step] = record.digest
-                if record.evaluation != world.expected.evaluations.get(record.step) and not world.wrong:
-                    raise InvariantError(f"the evaluation of step {record.step} differs from the undisturbed run's")
-                self.rebalance(membership.StepCommitted())
-            case m.Release(name, reason, fault):
-                self.gone(name, reason, fault=fault)
-            case m.Avoid():
-                self.rebalance(action)
-            case m.Finish():
-                world.happened.update(asdict(self.state.counters))
-                counters = self.state.counters
-                if (counters.diverged or counters.wrong_slopes or counters.undecided) and not world.wrong:
-                    raise InvariantError("a healthy replica was released")
-                causes = {"failed": self.state.counters.failed >= 3, "stopped": world.faults.stop_every < NEVER}
-                if not causes.get(action.reason, True):
-                    raise InvariantError(f"the run ends without a cause: {action.text}")
-                world.judge(action)
 
-    def _report(self, event: m.Event) -> None:
-        """What the ledger did; the kernel may hear of other events first."""
-        self.later(self.world.rng.choice([0.0, 0.1]), lambda: self.feed(event))
+    def _close(self, finish: m.Finish) -> None:
+        """Check that the loop had a cause to end, and end the job, unless another coordinator has it."""
+        self.write()
+        world = self.world
+        counters = self.state.counters
+        world.happened.update(asdict(counters))
+        if (counters.diverged or counters.wrong_slopes or counters.undecided) and not world.wrong:
+            raise InvariantError("a healthy replica was released")
+        causes = {"failed": counters.failed >= 3, "stopped": world.faults.stop_every < NEVER}
+        if not causes.get(finish.reason, True):
+            raise InvariantError(f"the run ends without a cause: {finish.text}")
+        world.judge(finish)
 
     def _check_items(self, name: str, items: tuple[m.Item, ...]) -> None:
         """Processes of one replica run in parallel only what takes the same number of forwards."""
@@ -485,37 +495,11 @@ class Coordinator:
         if len(set(items)) > self.replicas[name].width or not (len(items) == 1 or together):
             raise InvariantError(f"{name} with {self.replicas[name].width} processes gets {items}")
 
-    def _append(self, commit: Commit) -> m.Event:
-        self.ledger.append(commit)
-        self.world.acknowledged = self.ledger.next_step
-        return m.CommitDurable(commit.step)
-
-    def _rewind(self, step: int) -> m.Event:
-        """Cut the ledger, and forget what was made of the commits that are cut away."""
-        world = self.world
-        world.happened["rewinds"] += 1
-        if not world.wrong:
-            raise InvariantError("steps are computed again though no replica has wrong weights")
-        world.snapshots = [each for each in world.snapshots if each[0] < max(step, 1)]
-        world.agreed = {at: value for at, value in world.agreed.items() if at < max(step, 1)}
-        world.acknowledged = min(world.acknowledged, step)
-        self.ledger.cut(step)
-        for name in [name for name, replica in self.replicas.items() if replica.joined is not self]:
-            self.gone(name, "it replayed commits that are cut away", fault=False)
-        skipped, state = self._end_of_ledger()
-        return m.Rewound(step, self.ledger.head, skipped, state)
-
-    def _end_of_ledger(self) -> tuple[int, tuple[float, ...]]:
-        """Null commits in a row at the end, and the method's state."""
-        commits = list(self.ledger.commits())
-        skipped = sum(1 for _ in itertools.takewhile(lambda commit: not commit.applied, reversed(commits)))
-        return skipped, commits[-1].method_state if commits else ()
-
 
 class Replica:
     """Does what `actors.replica` does: apply the commits it lacks, run the items, answer. Requests wait in line."""
 
-    def __init__(self, coordinator: Coordinator, name: str, nodes: tuple[str, ...], dead: bool = False) -> None:
+    def __init__(self, coordinator: Process, name: str, nodes: tuple[str, ...], dead: bool = False) -> None:
         self.coordinator = coordinator
         self.world = coordinator.world
         self.name = name
@@ -527,11 +511,11 @@ class Replica:
             self.width = 1
         self.dead = dead
         self.busy = False
-        self.joined: Coordinator | None = None
+        self.joined: Process | None = None
         self.frozen_until = 0.0
-        self._requests: list[tuple[Coordinator, list[bytes]]] = []
+        self._requests: list[tuple[Process, list[bytes]]] = []
 
-    def claim(self, coordinator: Coordinator, proven: bool) -> None:
+    def claim(self, coordinator: Process, proven: bool) -> None:
         """Finish what earlier coordinators have asked for, then go on with the weights as they are."""
         if self.name not in coordinator.replicas or coordinator.term.epoch < self.coordinator.term.epoch:
             return
@@ -541,7 +525,7 @@ class Replica:
         self.coordinator = coordinator
         ledger = coordinator.ledger
         if self.dead or (self.joined and (self.step > ledger.next_step or self.head != ledger.hash_before(self.step))):
-            coordinator.gone(self.name, "it cannot be adopted", fault=True)
+            coordinator.end(self.name, "it cannot be adopted", fault=True)
         elif self.joined:
             self.world.happened["adopted"] += 1
             self._be_ready(proven)
@@ -567,7 +551,7 @@ class Replica:
     def freeze(self, seconds: float) -> None:
         self.frozen_until = self.world.now + seconds
 
-    def receive(self, sender: Coordinator, requests: list[bytes]) -> None:
+    def receive(self, sender: Process, requests: list[bytes]) -> None:
         if sender.term.epoch >= self.coordinator.term.epoch:
             self._requests.append((sender, requests))
             self._work()
@@ -601,7 +585,7 @@ class Replica:
             payload = replace(payload, slopes=tuple(max(-slope, -127) for slope in payload.slopes))
         return m.Reply(self.name, item, payload)
 
-    def _answer(self, sender: Coordinator, answers: list[tuple[m.Item, bytes]]) -> None:
+    def _answer(self, sender: Process, answers: list[tuple[m.Item, bytes]]) -> None:
         if self.dead:
             return
         if self.world.now < self.frozen_until:

@@ -8,12 +8,15 @@ from typing import Any
 
 import pytest
 
+from actors.coordinator import Coordinator
 from actors.storage.lock import Term
+from actors.storage.run_ledger import read_end
 from tests.simulation import simulator
 from tests.simulation.simulator import InvariantError, Simulation, with_a_liar
 from zoray.methods.passes import PassResult
 from zoray.protocol import checks, decide, state_machine
 from zoray.protocol.handover import Handover
+from zoray.protocol.messages import AppendCommit, CommitDurable
 from zoray.protocol.tolerance import Tolerance
 
 ENOUGH = 100
@@ -21,6 +24,7 @@ accept = state_machine._accept
 apply_commits = simulator.Replica._apply
 members_of = Handover.members
 continued = Handover.continued
+carry_out = Coordinator._carry_out
 convict = checks._convict
 
 
@@ -34,8 +38,16 @@ def let_results_depend_on_the_replica(state: Any, event: Any, now: float) -> Non
     accept(state, event, now)
 
 
-def forget_the_method_on_resume(coordinator: simulator.Coordinator) -> tuple[int, tuple[float, ...]]:
-    return 0, ()
+def forget_the_method_on_resume(ledger):
+    return read_end(ledger)._replace(method_state=())
+
+
+async def append_without_checking_the_term(coordinator, action):
+    if isinstance(action, AppendCommit):
+        coordinator.ledger.append(action.commit)
+        coordinator.events.put_nowait(CommitDurable(action.commit.step))
+    else:
+        await carry_out(coordinator, action)
 
 
 def apply_twice(replica: simulator.Replica, commits: Any) -> None:
@@ -63,7 +75,8 @@ def blame_the_majority(state, item, wrong, right, actions):
         (state_machine, "_accept", let_results_depend_on_the_replica),
         (state_machine, "_tick", lambda *_: None),
         (state_machine, "remove", lambda state, name: state.members.pop(name, None)),
-        (simulator.Coordinator, "_end_of_ledger", forget_the_method_on_resume),
+        (simulator, "read_end", forget_the_method_on_resume),
+        (Coordinator, "_carry_out", append_without_checking_the_term),
         (simulator.Replica, "_apply", apply_twice),
         (simulator.Simulation, "fsync_works", False),
         (Term, "holds", lambda term: True),

@@ -1,0 +1,122 @@
+"""Runs the loop of `actors.coordinator` without Ray or asyncio, and checks what it does to the simulated world."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Generator
+from contextlib import suppress
+from types import SimpleNamespace, coroutine
+from typing import TYPE_CHECKING, Any
+
+from actors.coordinator import Coordinator
+from tests.simulation.disk import FOLDER
+from zoray.ledger.commits import Commit
+from zoray.protocol import messages as m
+from zoray.protocol.state import State
+
+if TYPE_CHECKING:
+    from tests.simulation.simulator import Process
+
+
+class InvariantError(AssertionError):
+    """The schedule has shown a bug."""
+
+
+class SteppedCoordinator(Coordinator):
+    """The real coordinator, with stand-ins for what `prepare` would set up. Its loop advances only in `deliver`."""
+
+    def __init__(self, process: Process, state: State) -> None:
+        self.process = process
+        self.state = state
+        self.finish = None
+        self.term = process.term
+        self.fleet = process
+        self.events = Events(process)
+        self.ledger = CheckedLedger(process)
+        self.journal = Journal(process)
+        self.folder = SimpleNamespace(path=FOLDER)
+        self.exporter = SimpleNamespace(update=lambda members, state: None)
+        self._coroutine = self._loop(lambda: process.world.now)
+        self._coroutine.send(None)
+
+    def deliver(self, event: m.Event) -> None:
+        """Queue an event, and run the loop until it waits for the next one or ends."""
+        self.events.queue.append(event)
+        if not self._coroutine.cr_running:  # otherwise one of its own actions has caused the event
+            with suppress(StopIteration):
+                self._coroutine.send(None)
+
+    async def _carry_out(self, action: m.Action) -> None:
+        self.process.inject_faults()
+        try:
+            await super()._carry_out(action)
+        except OSError as error:
+            if self.process.is_current:  # otherwise a successor may have cut the ledger that this one reads
+                raise InvariantError(f"the ledger lets an OSError through: {error}") from error
+            raise
+
+
+class Events:
+    """Stands in for the coordinator's `asyncio.Queue`."""
+
+    def __init__(self, process: Process) -> None:
+        self.process = process
+        self.queue: deque[m.Event] = deque()
+
+    @coroutine
+    def get(self) -> Generator[None, None, m.Event]:
+        while not self.queue:
+            yield
+        return self.queue.popleft()
+
+    def put_nowait(self, event: m.Event) -> None:
+        """Deliver an event of the loop's own a moment later, so that others may come first."""
+        self.process.later(self.process.world.rng.choice([0.0, 0.1]), lambda: self.process.feed(event))
+
+
+class CheckedLedger:
+    """Wraps the real ledger, and fails the schedule if a replaced coordinator writes to it."""
+
+    def __init__(self, process: Process) -> None:
+        self.process = process
+        self.world = process.world
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.process.ledger, name)
+
+    def append(self, commit: Commit) -> None:
+        self.process.assert_current()
+        self.process.ledger.append(commit)
+        self.world.acknowledged = self.next_step
+
+    def cut(self, step: int) -> None:
+        self.process.assert_current()
+        self.world.happened["rewinds"] += 1
+        if not self.world.wrong:
+            raise InvariantError("steps are computed again though no replica has wrong weights")
+        self.world.acknowledged = min(self.world.acknowledged, step)
+        self.process.ledger.cut(step)
+
+
+class Journal:
+    """Keeps the digests that replicas have agreed on, and compares evaluations with the undisturbed run's."""
+
+    def __init__(self, process: Process) -> None:
+        self.process = process
+        self.world = process.world
+
+    def report(self, record: m.StepRecord) -> None:
+        self.process.assert_current()
+        if record.digest is not None:
+            self.world.agreed[record.step] = record.digest
+        if record.evaluation != self.world.expected.evaluations.get(record.step) and not self.world.wrong:
+            raise InvariantError(f"the evaluation of step {record.step} differs from the undisturbed run's")
+
+    def rewind(self, step: int) -> None:
+        """Forget what was made of the commits that are cut away."""
+        world = self.world
+        world.snapshots = [snapshot for snapshot in world.snapshots if snapshot[0] < max(step, 1)]
+        world.agreed = {at: digest for at, digest in world.agreed.items() if at < max(step, 1)}
+
+    def warn(self, text: str) -> None:
+        """Drop the warning: no invariant depends on the log."""
