@@ -14,12 +14,12 @@ from typing import Any
 import torch
 
 from zoray.devices import device_failed
-from zoray.forward.batch import Batch, batch_device
+from zoray.forward.batch import Batch
 from zoray.forward.model_loss import ModelLoss, _unchanged
 from zoray.forward.perturbed_model import replaced_forwards
 from zoray.memory.process_group import peer_failed
 
-_TRIAL_TOKENS = 4
+_TRIAL_TOKENS = 8
 
 
 class PackedLoss(ModelLoss):
@@ -55,8 +55,8 @@ def keeps_rows_apart(losses: object, batch: Batch) -> bool:
     if "position_ids" not in losses.accepted or inputs != {"input_ids", "attention_mask"}:
         return False
     packing = PackedLoss(losses.model, losses.shifted, losses.head)
-    vocabulary = losses.head.out_features
-    tokens = (torch.arange(3 * _TRIAL_TOKENS, device=batch_device(batch)).view(3, -1) + vocabulary // 2) % vocabulary
+    text = batch["input_ids"][0, :_TRIAL_TOKENS]  # on made-up tokens, a model can magnify rounding errors
+    tokens = torch.stack([text.flip(0), text // 2, text])
 
     def last_row(way: ModelLoss, rows: list[int]) -> torch.Tensor:
         return way.logits(way.run({"input_ids": tokens[rows], "attention_mask": torch.ones_like(tokens[rows])}))[-1]
