@@ -88,7 +88,7 @@ class LinearProbe(nn.Module):
         vocabulary = head_of(self.model).weight.shape[0]
         rank = self.core.weight.shape[0]
         v = self.scaled(torch.eye(len(self.mean), device=self.mean.device)).t()
-        lora_a = self.core.weight.detach() @ v
+        lora_a = _portable_product(self.core.weight.detach(), v)
         lora_b = self.contrasts.new_zeros(vocabulary, rank).index_copy_(0, self.words, self.contrasts)
         return lora_a, lora_b
 
@@ -100,11 +100,25 @@ def unwrap_probe(probe: LinearProbe, *, adapter: bool) -> nn.Module:
         return _with_head_adapter(probe.model, lora_a, lora_b)
     model: Any = probe.model
     head = head_of(model)
+    change = lora_a.new_zeros(len(lora_b), lora_a.shape[1])
+    change[probe.words] = _portable_product(probe.contrasts, lora_a)
     # A new parameter, so that embeddings that are tied to the head stay as they are.
-    head.weight = nn.Parameter(head.weight + (lora_b @ lora_a).to(head.weight.dtype), requires_grad=False)
+    head.weight = nn.Parameter(head.weight + change.to(head.weight.dtype), requires_grad=False)
     if not is_classifier(model):
         model.config.tie_word_embeddings = False
     return probe.model
+
+
+def _portable_product(left: torch.Tensor, right: torch.Tensor) -> torch.Tensor:
+    """Return `left @ right` with the same bits on every CPU. A BLAS picks the order of its sums by the CPU.
+
+    The order is that of MKL's matrix-vector product on AMD, which exports of stored runs have: four interleaved partial
+    sums, of which the first also takes the first four terms.
+    """
+    sums = left.new_zeros(4, left.shape[0], right.shape[1])
+    for index, row in enumerate(right.contiguous()):
+        sums[0 if index < 4 else index % 4] += torch.outer(left[:, index], row)
+    return (sums[0] + sums[2]) + (sums[1] + sums[3])
 
 
 def _with_head_adapter(model: Any, lora_a: torch.Tensor, lora_b: torch.Tensor) -> nn.Module:
