@@ -1,25 +1,36 @@
-"""Every function, class and constant of release 0.2.0 can be imported from where it was."""
+"""Old names and old calls do what they did. test_release_0_2_0.py checks that none is missing."""
 
-import json
+import pickle
 import subprocess
 import sys
 from dataclasses import asdict
 from importlib import import_module
-from pathlib import Path
 
 import pytest
 
 from zoray.aliases import with_old_keys
 
-NAMES = json.loads((Path(__file__).parent / "0.2.0" / "names.json").read_text())
+
+def test_a_moved_module_is_the_same_object_so_that_patches_and_pickles_reach_it():
+    assert import_module("actors.lock") is import_module("actors.storage.lock")
+    assert pickle.loads(b"cactors.lock\nTerm\n.") is import_module("actors.storage.lock").Term
 
 
-@pytest.mark.slow
-def test_all_names_of_the_release_are_there():
-    missing = [
-        f"{module}:{name}" for module in NAMES for name in NAMES[module] if not hasattr(import_module(module), name)
-    ]
-    assert missing == []
+def test_a_package_of_the_user_with_one_of_our_names_gets_no_aliases(tmp_path):
+    (tmp_path / "launch").mkdir()
+    (tmp_path / "launch" / "__init__.py").touch()
+    (tmp_path / "launch" / "train.py").write_text("mine = True")
+    subprocess.run([sys.executable, "-c", "import zoray; from launch.train import mine"], cwd=tmp_path, check=True)
+
+
+def test_settings_take_the_keys_of_spsa():
+    from zoray.estimators.one_sided import OneSided
+    from zoray.methods import METHODS
+    from zoray.protocol.state import Settings
+
+    old = Settings(10, 6, float, 4, METHODS["fzoo"], snapshot_patience=5.0)
+    assert old == Settings(10, OneSided(6, 4, METHODS["fzoo"]), float, snapshot_timeout=5.0)
+    assert (old.directions, old.directions_per_pass, old.method) == (6, 4, METHODS["fzoo"])
 
 
 @pytest.mark.slow

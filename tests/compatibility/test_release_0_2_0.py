@@ -1,7 +1,11 @@
-"""What release 0.2.0 stored and offered still works. The folder 0.2.0 has runs that it made of tests/model."""
+"""What the releases with version 0.2.0 stored and offered still works.
+
+Each has a folder with its interface and its runs of tests/model: 0.2.0 is commit 6c840fd, and bdb4d72 came later.
+"""
 
 import hashlib
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -10,14 +14,13 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-import torch
-from safetensors.torch import load_file
 
 from launch.results.evaluate import evaluate
 from launch.results.export import export
 from launch.results.stored import base_replica, open_run
 from launch.results.verify import verify
 from tests.compatibility.interface import gone, interface
+from tests.compatibility.names import broken
 from zoray.data.load import load_task
 from zoray.identity import identify, ledger_header
 from zoray.loading import make_batches
@@ -27,16 +30,25 @@ from zoray.models.source import load_tokenizer
 
 pytestmark = pytest.mark.slow
 
-STORED = Path(__file__).with_name("0.2.0")
+HERE = Path(__file__).parent
+RELEASES = ["0.2.0", "bdb4d72"]
 MODEL = Path(__file__).resolve().parents[1] / "model"
-RUNS = json.loads((STORED / "expected.json").read_text())["runs"]
+
+
+def recorded(release, name):
+    return json.loads((HERE / release / f"{name}.json").read_text())
+
+
+RUNS = {name: run for release in RELEASES for name, run in recorded(release, "expected")["runs"].items()}
 
 
 @pytest.fixture
 def runs(tmp_path, monkeypatch):
     """A copy of the stored runs, whose configurations name the model."""
     monkeypatch.setenv("ZORAY_CACHE", str(tmp_path / "cache"))
-    copy = shutil.copytree(STORED, tmp_path / "runs")
+    copy = tmp_path / "runs"
+    for release in RELEASES:  # all read the data of the first
+        shutil.copytree(HERE / release, copy, dirs_exist_ok=True)
     for config in copy.glob("*/config.yaml"):
         config.write_text(config.read_text().replace('"@MODEL@"', json.dumps(str(MODEL))))
     return copy
@@ -61,30 +73,23 @@ def test_a_stored_run_verifies_and_exports_the_same_bits(runs, name, tmp_path, c
     verify(name, str(runs))
     assert RUNS[name]["digest"] in capsys.readouterr().out
     export(name, str(tmp_path / "export"), None, "--adapter" in RUNS[name]["export"], str(runs))
-    exported = tensors(tmp_path / "export")
-    expected = dict(RUNS[name]["tensors"])
-    if name == "core-label-words":
-        check_merged_head(tmp_path / "export")
-        del exported["lm_head.weight"], expected["lm_head.weight"]
-    assert exported == expected
+    assert tensors(tmp_path / "export") == RUNS[name]["tensors"]
 
 
-def check_merged_head(folder):
-    """The rows of the label words are a float32 product, whose last bits depend on the CPU."""
-    weights = load_file(folder / "model.safetensors")
-    expected = weights["transformer.wte.weight"].clone()
-    for row, values in json.loads((STORED / "core-label-words-head.json").read_text()).items():
-        expected[int(row)] = torch.tensor(values)
-    torch.testing.assert_close(weights["lm_head.weight"], expected, rtol=0, atol=1e-6)
+def test_a_merged_probe_has_the_same_bits_with_the_kernels_of_another_cpu(runs, tmp_path):
+    other_cpu = {"MKL_CBWR": "COMPATIBLE", "ATEN_CPU_CAPABILITY": "default"}
+    command = [sys.executable, "-m", "zoray", "export", runs / "core-label-words", "--to", tmp_path / "export"]
+    subprocess.run(command, env=os.environ | other_cpu, check=True)
+    assert tensors(tmp_path / "export") == RUNS["core-label-words"]["tensors"]
 
 
-@pytest.mark.parametrize("name", ["full-float32", "lora", "core-label-words", "cores-in-layers", "reward"])
+@pytest.mark.parametrize("name", [name for name in RUNS if name != "full-bfloat16"])
 def test_a_stored_run_evaluates(runs, name, capsys):
     evaluate(name, None, True, str(runs))
     result = json.loads(capsys.readouterr().out)
-    recorded = json.loads((runs / name / "metrics" / "evaluations.jsonl").read_text().splitlines()[-1])
-    assert (result["step"], result["count"]) == (recorded["step"], recorded["count"])
-    assert result["loss"] == pytest.approx(recorded["loss"], abs=1e-3)
+    last = json.loads((runs / name / "metrics" / "evaluations.jsonl").read_text().splitlines()[-1])
+    assert (result["step"], result["count"]) == (last["step"], last["count"])
+    assert result["loss"] == pytest.approx(last["loss"], abs=1e-3)
 
 
 @pytest.mark.parametrize("name", ["full-float32", "lora", "core-label-words", "cores-in-layers"])
@@ -114,20 +119,45 @@ def test_a_method_that_sets_the_flags_of_the_release_gets_its_estimator():
     assert METHODS["fzoo"].one_sided and METHODS["curvature"].measures_curvature and not METHODS["mezo"].one_sided
 
 
-def test_a_stored_run_resumes(runs, forked_workers, capsys):
+@pytest.mark.parametrize("name", ["full-float32", "v2-backprop"])
+def test_a_stored_run_resumes(runs, name, forked_workers, capsys):
     """The new steps depend on the CPU, so they are verified, and not compared with recorded ones."""
-    stored = RUNS["full-float32"]
+    stored = RUNS[name]
     end = stored["steps"] + 2
-    command = [Path(sys.executable).with_name("zoray"), "resume", runs / "full-float32", f"max_steps={end}"]
+    command = [Path(sys.executable).with_name("zoray"), "resume", runs / name, f"max_steps={end}"]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
-    verify("full-float32", str(runs))
+    verify(name, str(runs))
     digests = dict(re.findall(r"step (\d+): digest (\w+)", capsys.readouterr().out))
     assert digests[str(stored["steps"])] == stored["digest"] != digests[str(end)]
 
 
-def test_nothing_of_the_interface_is_gone():
-    assert list(gone(json.loads((STORED / "api.json").read_text()), interface())) == []
+@pytest.mark.parametrize("release", RELEASES)
+def test_every_name_is_there_and_takes_its_arguments(release):
+    assert list(broken(recorded(release, "names"))) == []
+
+
+@pytest.mark.parametrize(
+    ("module", "entry"),
+    [
+        ("zoray.nothing", "LIMIT"),
+        ("zoray.ledger.log", "LIMIT"),
+        ("zoray.ledger.commits", "Commit.nothing"),
+        ("zoray.ledger.log", "Ledger.create(folder)"),
+        ("zoray.ledger.log", "Ledger.create(folder, header=...)"),
+        ("zoray.ledger.log", "Ledger.create(header, folder)"),
+        ("zoray.ledger.log", "Ledger.create(path, header)"),
+        ("actors.replica", "ReplicaActor.join(self, genesis)"),
+        ("actors.replica", "ReplicaActor.introduce(self, file)"),
+    ],
+)
+def test_a_broken_name_is_noticed(module, entry):
+    assert len(list(broken({module: [entry]}))) == 1
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_nothing_of_the_interface_is_gone(release):
+    assert list(gone(recorded(release, "api"), interface())) == []
 
 
 def test_a_removed_key_is_noticed():

@@ -81,6 +81,12 @@ def _add_aliases(module: ModuleType) -> None:
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 
     vars(module).setdefault("__getattr__", old_name)
+    remote = entry.get("remote", False)
+    for path, renamed in entry.get("arguments", {}).items():
+        _wrap(module, path, functools.partial(_with_old_arguments, renamed=renamed), remote)
+    for path, adapter in entry.get("calls", {}).items():
+        _wrap(module, path, resolve_name(adapter), remote)
+    # Last, so that a method's old name takes its old arguments too.
     for path, new in entry.get("members", {}).items():
         class_name, old = path.split(".")
         owner = getattr(module, class_name)
@@ -88,10 +94,24 @@ def _add_aliases(module: ModuleType) -> None:
             setattr(owner, old, _DERIVED[new])
         else:
             _alias_member(owner, old, new)
-    for path, renamed in entry.get("arguments", {}).items():
-        *owners, name = path.split(".")
-        owner = functools.reduce(getattr, owners, module)
-        setattr(owner, name, _with_old_arguments(getattr(owner, name), renamed))
+
+
+def _wrap(module: ModuleType, path: str, decorator: Callable[[Any], Any], remote: bool) -> None:
+    *owners, name = path.split(".")
+    owner = functools.reduce(getattr, owners, module)
+    wrapper = decorator(getattr(owner, name))
+    setattr(owner, name, _with_open_signature(wrapper) if remote else wrapper)
+
+
+def _with_open_signature(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a method that hides what it wraps, because Ray checks remote calls against the innermost signature."""
+
+    @functools.wraps(function)
+    def method(self: object, *arguments: Any, **keywords: Any) -> Any:
+        return function(self, *arguments, **keywords)
+
+    del method.__wrapped__
+    return method
 
 
 def _alias_member(owner: Any, old: str, new: str) -> None:
@@ -130,6 +150,7 @@ def _with_old_arguments(function: Callable[..., Any], renamed: dict[str, str]) -
         positional = [*map(converted, parameters, arguments), *arguments[len(parameters) :]]
         return function(*positional, **{name: converted(name, value) for name, value in keywords.items()})
 
+    vars(call).update(_renamed=renamed, _forms=[function])  # for the check of released signatures
     return call
 
 
@@ -144,6 +165,8 @@ def _estimator_from_flags(cls: Any) -> None:
 
 
 _DERIVED: dict[str, Any] = {
+    "is None": None,
+    "is False": False,
     "estimator from flags": classmethod(_estimator_from_flags),
     "metric is REWARD": property(lambda self: self.metric == REWARD),
     "engine is vLLM": property(lambda self: self.task.engine_name == "vllm"),
@@ -161,7 +184,7 @@ def with_old_keys(items: list[tuple[str, Any]]) -> dict[str, Any]:
 
 def engine_of(objective: object) -> Any:
     """`Objective.engine`, which a program may set in place of the argument `engine` of a `Replica`."""
-    return vars(objective).get("engine")
+    return getattr(objective, "engine", None)
 
 
 NO_LEARNING_RATE = "depends on the model, and none is given"

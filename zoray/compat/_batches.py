@@ -1,0 +1,31 @@
+"""The class `zoray.data.load.Batches` of release 0.2.0."""
+
+from __future__ import annotations
+
+from torch import nn
+
+from zoray.data.base import Task
+from zoray.forward.batch import Batch
+from zoray.loading import make_batches
+from zoray.schema import RunConfig
+from zoray.trainables import batches
+
+
+class Batches(batches.Batches):
+    """Wraps what `zoray.loading.make_batches` returns, whose class depends on the run's trainable."""
+
+    def __init__(self, config: RunConfig, task: Task, model: nn.Module, device: str = "cpu") -> None:
+        super().__init__(config, task, device)
+        self._batches = make_batches(config, task, model, device)
+
+    def first(self) -> Batch:
+        """Return the batch of a replica's self-check."""
+        return self._batches.first()
+
+    def of_pass(self, step: int, number: int) -> list[Batch]:
+        """Return a batch for each direction of a pass."""
+        return self._batches.of_pass(step, number)
+
+    def of_evaluation(self, number: int) -> Batch:
+        """Return batch `number` of an evaluation."""
+        return self._batches.of_evaluation(number)

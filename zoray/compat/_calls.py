@@ -1,0 +1,71 @@
+"""Lets a function take the parameters of an earlier release beside today's. aliases.toml says which functions."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from zoray.evaluation import LOSS, REWARD
+from zoray.methods.base import Method
+from zoray.methods.mezo import Mezo
+from zoray.registry import ESTIMATOR_VARIANTS
+
+Function = Callable[..., Any]
+
+
+def either(
+    earlier: Function, current: Function, when: Callable[[Mapping[str, Any]], bool] = lambda _: True
+) -> Function:
+    """Return a function that calls `earlier` if the arguments fit it and `when` accepts them, and else `current`."""
+    signature = inspect.signature(earlier)
+
+    @functools.wraps(current)
+    def call(*arguments: Any, **keywords: Any) -> Any:
+        try:
+            is_earlier = when(signature.bind(*arguments, **keywords).arguments)
+        except TypeError:
+            is_earlier = False
+        return (earlier if is_earlier else current)(*arguments, **keywords)
+
+    vars(call)["_forms"] = [earlier, current]  # for the check of released signatures
+    return call
+
+
+def settings_with_directions(current: Function) -> Function:
+    """Let `Settings` take the keys of SPSA in place of an estimator."""
+
+    def earlier(
+        self: object,
+        max_steps: int,
+        directions: int,
+        learning_rate: Callable[[int], float],
+        directions_per_pass: int = 1,
+        method: Method | None = None,
+        weight_decay: float = 0.0,
+        eval_steps: int | None = None,
+        eval_batches: int = 0,
+        save_steps: int | None = None,
+        snapshot_patience: float = 0.0,
+        keeps_batches: bool = False,
+        rewards: bool = False,
+        compiles: bool = False,
+    ) -> None:
+        method = method or Mezo()
+        current(
+            self,
+            max_steps=max_steps,
+            estimator=ESTIMATOR_VARIANTS[method.estimator](directions, directions_per_pass, method),
+            learning_rate=learning_rate,
+            weight_decay=weight_decay,
+            eval_steps=eval_steps,
+            eval_batches=eval_batches,
+            save_steps=save_steps,
+            snapshot_timeout=snapshot_patience,
+            keeps_batches=keeps_batches,
+            metric=REWARD if rewards else LOSS,
+            compiles=compiles,
+        )
+
+    return either(earlier, current, when=lambda given: isinstance(given["directions"], int))
