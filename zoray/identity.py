@@ -15,10 +15,12 @@ from typing import TYPE_CHECKING, Any, cast
 
 import zoray
 from zoray import __version__
+from zoray.compat._rules import versioned
 from zoray.errors import LedgerError, RunError
 from zoray.functions import SOURCE
 from zoray.ledger._header import Header, RecordedIdentity
 from zoray.schema import RunConfig, fixed_keys
+from zoray.schema.fixed import UNRECORDED
 
 if TYPE_CHECKING:
     # These need torch, and the coordinator does without it.
@@ -182,9 +184,11 @@ def _advice(header: Header, field: str) -> str:
     if field != "base":
         return advice
     advice += "; model=FOLDER or revision=COMMIT names other files"
-    keys = header.get("mathematics", {})
-    classes = header.get("labels", {}).get("num_labels")
-    has_new_weights = classes or "trainable.lora.r" in keys or "quantization.bits" in keys
-    if "model_rules" not in keys and has_new_weights:
-        advice += ". Its first weights depend on the machine (model_rules: 1): try one of the kind that trained it"
-    return advice
+    recorded = UNRECORDED | header.get("mathematics", {})
+    return advice + _machine_advice(header, recorded["model_rules"])
+
+
+@versioned("model_rules", rules_1="_models:machine_advice")
+def _machine_advice(header: Header, model_rules: object) -> str:
+    """Return no advice: the first weights are the same on every machine."""
+    return ""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
@@ -10,16 +10,15 @@ from typing import Any
 import torch
 
 from launch.watching.log import open_ledger
+from zoray.compat._rules import versioned
 from zoray.config import LabelWordsTask, RunConfig, changed, fixed_keys
 from zoray.data.base import Task
 from zoray.data.load import load_task
 from zoray.errors import DataError, LedgerError, ModelError, RunError
-from zoray.identity import has_base
 from zoray.ledger.log import Ledger
 from zoray.loading import load_model, make_replica
 from zoray.memory.disk import loading_to_disk
 from zoray.models.checkpoint import device_of
-from zoray.models.initial import UniformKernel
 from zoray.models.source import find
 from zoray.replica import Replica
 from zoray.runs import RunFolder
@@ -79,17 +78,13 @@ def base_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replic
     require_model(config)
     logging.set_verbosity_error()  # type: ignore[no-untyped-call]
     logging.disable_progress_bar()  # type: ignore[no-untyped-call]
-    replica = _load_replica(folder, config, ledger)
-    if config.model_rules > 1 or config.trainable_name != "lora":
-        return replica
-    # These adapters were drawn by torch, perhaps on a CPU that rounds otherwise.
-    for fused in (True, False):
-        if has_base(ledger.header, replica):
-            break
-        del replica
-        with UniformKernel(fused):
-            replica = _load_replica(folder, config, ledger)
-    return replica
+    return _as_recorded(lambda: _load_replica(folder, config, ledger), config, ledger)
+
+
+@versioned("config.model_rules", rules_1="_adapters:as_recorded")
+def _as_recorded(load: Callable[[], Replica], config: RunConfig, ledger: Ledger) -> Replica:
+    """Load the weights that the ledger began with. They are the same on every machine."""
+    return load()
 
 
 def _load_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replica:

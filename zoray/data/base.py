@@ -5,14 +5,16 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Generic
 
 import numpy as np
 import numpy.typing as npt
 import torch
 from torch.nn.utils.rnn import pad_sequence
+from typing_extensions import TypeVar
 
 from zoray.data.encoders import make_encoder
+from zoray.data.encoders.base import Encoder
 from zoray.data.examples import Examples, fingerprint, open_examples
 from zoray.data.parallel import encode_all
 from zoray.data.sampling import fixed_sample, permutation, sample_ids
@@ -25,6 +27,7 @@ from zoray.forward.objective import Objective
 from zoray.forward.score import ACCURACY, F1, Score
 from zoray.functions import import_function
 from zoray.models.source import padding_id
+from zoray.schema.tasks import TaskSection
 from zoray.stores import shown
 
 if TYPE_CHECKING:
@@ -35,8 +38,10 @@ if TYPE_CHECKING:
 WeightedBatch = tuple[Batch, torch.Tensor]
 """A batch, and the weight of each example's loss in the gradient."""
 
+_Section = TypeVar("_Section", bound=TaskSection, default=Any)
 
-class Task(ABC):
+
+class Task(ABC, Generic[_Section]):
     """Training data and held-out data. `batch` and `eval_batch` are pure functions of their arguments.
 
     A kind of task says how a row becomes an example (`encode`) and how examples become a batch (`collate`).
@@ -55,8 +60,8 @@ class Task(ABC):
     id2label: dict[int, str] | None = None
 
     def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
-        self.encoder = make_encoder(config, tokenizer)
-        self.settings: Any = self.encoder.task
+        self.encoder: Encoder[_Section] = make_encoder(config, tokenizer)
+        self.settings = self.encoder.task
         self.prefix_length = self.encoder.prefix_length
         self.tokenizer = tokenizer
         self.pad_id = padding_id(tokenizer)

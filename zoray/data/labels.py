@@ -8,6 +8,7 @@ from decimal import Decimal
 from functools import lru_cache
 from typing import Any
 
+from zoray.compat._rules import versioned
 from zoray.errors import DataError, shorten
 from zoray.schema.prompt import label_text
 from zoray.schema.tasks import LabelWordsTask
@@ -56,11 +57,9 @@ def is_missing(key: str) -> bool:
     return key in MISSING or bool(_SPREADSHEET_ERROR.fullmatch(key))
 
 
+@versioned("rules", rules_1="_data:find_label")
 def find_label(cell: Any, labels: tuple[str, ...], rules: int = 2) -> str | None:
     """The one of `labels` that a cell means: that with the same spelling, or else the only one with the same key."""
-    if rules == 1:
-        label = label_text(cell)
-        return label if label in labels else None
     return None if cell is None else _find(str(cell), labels)
 
 

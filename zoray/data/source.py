@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from zoray import stores
-from zoray.compat.rules_1 import reader as rules_1
+from zoray.compat._rules import versioned
 from zoray.data.labels import number_of_label
 from zoray.data.readers import columnar, hub
 from zoray.data.readers.columns import Cells, Warn, find_column, short
@@ -65,14 +65,13 @@ def _ignore(warning: str) -> None:
     """For callers that only look ahead: whoever reads all rows passes the warnings on."""
 
 
+@versioned("rules", rules_1="_data:find_files")
 def find_files(path: str, *, rules: int = 2, held_out: bool = False, warn: Warn = _ignore) -> list[File]:
     """The files of a data set. Where it has splits: those of `train`, or with `held_out` of `validation` or `test`.
 
     Raises:
         DataError: the path does not exist, is of no known format, or is a folder without such files.
     """
-    if rules == 1:
-        return rules_1.find_files(path)
     if hub.is_hub_name(path) and suffix(path) not in _READERS:
         return list(hub.download(path, held_out))
     try:
@@ -84,6 +83,7 @@ def find_files(path: str, *, rules: int = 2, held_out: bool = False, warn: Warn 
         raise DataError(f"{error.what}.", where=stores.shown(path), advice=advice) from error
 
 
+@versioned("rules", rules_1="_data:read_rows")
 def read_rows(
     files: list[File], columns: Mapping[str, CellKind], others: bool = False, *, rules: int = 2, warn: Warn = _ignore
 ) -> Iterator[Row]:
@@ -94,9 +94,6 @@ def read_rows(
     Raises:
         DataError: there is no row, a file cannot be parsed, a column is missing, or a cell is null or of another type.
     """
-    if rules == 1:
-        yield from rules_1.read_rows(files, columns, others)
-        return
     empty = True
     warned = False
     for file in files:

@@ -11,6 +11,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from zoray.compat._rules import versioned
 from zoray.forward.perturbed_model import replaced_forwards
 from zoray.models.weight_files import digest_of, weight_files
 from zoray.schema import RunConfig
@@ -41,13 +42,10 @@ def quantization_arguments(config: RunConfig, device: str) -> dict[str, Any]:
     return {"quantization_config": settings, "device_map": {"": device if torch.cuda.is_available() else "cpu"}}
 
 
+@versioned("config.model_rules", rules_1="_models:unquantized_modules")
 def _unquantized_modules(config: RunConfig) -> list[str] | None:
     """None leaves the choice to transformers, which skips the output layer."""
-    if config.task.architecture != "classifier":
-        return None
-    if config.model_rules > 1:
-        return _HEADS
-    return _PLAIN_HEADS if config.trainable_rule.is_linear_probe else None
+    return _HEADS if config.task.architecture == "classifier" else None
 
 
 def identify_by_checkpoint(model: nn.Module, config: RunConfig) -> None:

@@ -12,12 +12,13 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
+from zoray.compat._rules import versioned
 from zoray.devices import out_of_memory
 from zoray.errors import ConfigError, ZorayError
 from zoray.memory.disk import is_on_disk
 from zoray.models.bnb import identify_by_checkpoint, quantization_arguments
 from zoray.models.checks import require_kind, require_weights
-from zoray.models.heads import choose_head, default_names, output_layer
+from zoray.models.heads import HeadChoice, choose_head, default_names, output_layer
 from zoray.models.initial import initialize_head
 from zoray.models.load_messages import describe_loading, loading_error
 from zoray.models.quiet import quiet
@@ -61,8 +62,7 @@ def load_checkpoint(
     """The plain model, with a head for the task. See `zoray.loading.load_model`."""
     source = find(config)
     auto = _auto_class(config)
-    portable = config.model_rules > 1
-    head = choose_head(config, num_labels, id2label) if portable and model_kind(config) == "classifier" else None
+    head = _head(config, num_labels, id2label)
     replaces_head = head is not None and not head.keep
     if replaces_head and num_labels is not None and id2label is None:
         id2label = dict(enumerate(default_names(num_labels)))
@@ -85,14 +85,25 @@ def load_checkpoint(
     layer = output_layer(model, model.config.num_labels) if replaces_head else None
     if layer is not None:
         new |= {name for name, parameter in model.named_parameters() if parameter in set(layer.parameters())}
-    if portable:
-        initialize_head(model, new, config.seed)
-    if portable and config.quantization:
-        identify_by_checkpoint(model, config)
+    _make_portable(model, new, config)
     _keep_4_bit_weights_as_loaded(model)
     _configure(model, config)
     notes = [head.note] if head is not None and head.note else []
     return Checkpoint(model, sorted(new), notes + describe_loading(new, report["unexpected_keys"]))
+
+
+@versioned("config.model_rules", rules_1="_models:leave_to_library")
+def _head(config: RunConfig, num_labels: int | None, id2label: Mapping[int, str] | None) -> HeadChoice | None:
+    """Decide whether a classifier keeps the checkpoint's head. Return None for other models."""
+    return choose_head(config, num_labels, id2label) if model_kind(config) == "classifier" else None
+
+
+@versioned("config.model_rules", rules_1="_models:leave_to_library")
+def _make_portable(model: nn.Module, new: set[str], config: RunConfig) -> None:
+    """Give the model the same digest on every machine, although it has new or quantized weights."""
+    initialize_head(model, new, config.seed)
+    if config.quantization:
+        identify_by_checkpoint(model, config)
 
 
 def load_export(config: RunConfig, folder: Path) -> nn.Module:

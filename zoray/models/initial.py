@@ -14,7 +14,6 @@ from typing import Any
 import numpy as np
 import torch
 from torch import nn
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from zoray.directions.layout import shape_of
 from zoray.memory.partitioned import is_partitioned, own_part
@@ -61,28 +60,3 @@ def _fill_uniform(parameter: nn.Parameter, name: str, seed: int, bound: float) -
         part.copy_(values[start : start + len(part)])
     else:
         parameter.data.copy_(values.view(shape))
-
-
-class UniformKernel(TorchDispatchMode):
-    """In this block, `uniform_` rounds as on another CPU.
-
-    Runs with `model_rules: 1` initialize their adapters with `uniform_`, so a replay must round as their CPU did.
-
-    Args:
-        fused: low + u (high - low) is one multiply-add, as with AVX2 and AVX-512. Otherwise it is rounded twice.
-    """
-
-    def __init__(self, fused: bool) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
-        self._precision = torch.float64 if fused else torch.float32  # float64 holds the result exactly
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Called in place of every operation on tensors."""
-        kwargs = kwargs or {}
-        if func is not torch.ops.aten.uniform_.default or len(args) < 3 or args[0].dtype != torch.float32:
-            return func(*args, **kwargs)
-        tensor = args[0]
-        low = np.float32(args[1])
-        high = np.float32(args[2])
-        units = func(tensor, 0.0, 1.0, **kwargs).to(self._precision)
-        return tensor.copy_(units * float(high - low) + float(low))

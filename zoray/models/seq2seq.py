@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from zoray.compat._rules import versioned
 from zoray.errors import ConfigError, ModelError
 from zoray.models.quiet import quiet
 from zoray.models.source import find, read_config
@@ -16,12 +17,13 @@ if TYPE_CHECKING:
     import torch
 
 
+@versioned("config.model_rules", rules_1="_models:is_seq2seq")
 def is_seq2seq(config: RunConfig) -> bool:
     """Whether the run trains an encoder and a decoder on pairs of texts.
 
     False if the model cannot be read: loading it says why.
     """
-    if config.task.architecture != "causal" or config.model_rules == 1:
+    if config.task.architecture != "causal":
         return False
     try:
         settings = read_config(config)

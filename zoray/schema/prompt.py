@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 from jinja2 import StrictUndefined, TemplateError, Undefined, meta, nodes
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
+from zoray.compat._rules import versioned
 from zoray.errors import DataError, reason
 
 
@@ -81,20 +82,20 @@ _ENVIRONMENT.tests["none"] = lambda value: value is None or isinstance(value, Un
 _WITHOUT_REPR = _ENVIRONMENT.overlay(finalize=_printable)
 
 
+@versioned("rules", rules_1="_data:render")
 def render(prompt: str, cells: Mapping[str, Any], place: str, rules: int = 2) -> str:
     """The text of a prompt for a row.
 
     Args:
         cells: of the row, by column.
         place: of the row, for messages.
-        rules: `data_rules`. With 1, lists and objects are written as Python writes them.
+        rules: is the run's `data_rules`.
 
     Raises:
         DataError: the cells do not fit the prompt.
     """
-    if rules > 1:
-        cells = {name: _guarded(cells[name]) for name in columns(prompt) if name in cells}
-    text: str = _fill(_template(prompt, rules), prompt, cells, place)
+    cells = {name: _guarded(cells[name]) for name in columns(prompt) if name in cells}
+    text: str = _fill(_template(prompt), prompt, cells, place)
     return text
 
 
@@ -168,8 +169,8 @@ def _fill(compiled: Callable[..., Any], text: str, cells: Mapping[str, Any], pla
 
 
 @cache
-def _template(text: str, rules: int = 2) -> Callable[..., str]:
-    return (_WITHOUT_REPR if rules > 1 else _ENVIRONMENT).from_string(text).render
+def _template(text: str) -> Callable[..., str]:
+    return _WITHOUT_REPR.from_string(text).render
 
 
 @cache

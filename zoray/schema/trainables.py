@@ -7,6 +7,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import PlainSerializer, PlainValidator, TypeAdapter
 
+from zoray.compat._rules import versioned
 from zoray.registry import TRAINABLES
 from zoray.schema.section import Section, invalid, key
 
@@ -68,20 +69,21 @@ class TrainableCore(Section):
     core: SubspaceConfig = key(..., "The same as `subspace`.", fixed=True)
 
 
+@versioned("model_rules", rules_1="_models:trainable_name")
 def trainable_name(value: Any, *, classifies: bool, model_rules: Any = 2) -> str:
     """The entry of `TRAINABLES` that a value of `trainable` means.
 
     Args:
         value: as it stands in a file, or in a `RunConfig`.
-        classifies: the task chooses between labels, so that a linear probe can learn it.
-        model_rules: with 1, `head` is a pattern like any other, as it is without labels.
+        classifies: the task chooses between labels, so that a linear probe can learn it. Else `head` is a pattern.
+        model_rules: is the run's key of that name.
     """
     if isinstance(value, dict | Section):
         keys = ["subspace" if name == CORE else name for name in dict(value)]
         return next((name for name in keys if name in TRAINABLES and TRAINABLES[name].section), "lora")
     if value == CORE:
         return "head" if classifies else "subspace"
-    if value == "head" and not (classifies and model_rules != 1):
+    if value == "head" and not classifies:
         return "full"
     return value if isinstance(value, str) and value in TRAINABLES else "full"
 

@@ -6,7 +6,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from zoray.compat._rules import versioned
 from zoray.errors import ConfigError, reason, shorten
+from zoray.schema import RunConfig
 from zoray.schema.trainables import LoraConfig, TrainableLora
 from zoray.trainables.base import Trainable
 
@@ -35,11 +37,9 @@ class Lora(Trainable):
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
         """The model wrapped by `peft`."""
         from zoray.models.checkpoint import model_kind
-        from zoray.models.initial import initialize_adapters
 
         model = add_adapters(model, self.settings, model_kind(self.config), new)
-        if self.config.model_rules > 1:
-            initialize_adapters(model, self.config.seed)
+        _initialize(model, self.config)
         return model
 
     def merged(self, model: Any) -> Any:
@@ -53,6 +53,13 @@ class Lora(Trainable):
         from zoray.trainables.adapter_files import save_peft_model
 
         return save_peft_model(model, folder, revision, self.config.task.architecture == "classifier")
+
+
+@versioned("config.model_rules", rules_1="_models:leave_to_library")
+def _initialize(model: nn.Module, config: RunConfig) -> None:
+    from zoray.models.initial import initialize_adapters
+
+    initialize_adapters(model, config.seed)
 
 
 def add_adapters(model: Any, lora: LoraConfig, architecture: str, new: Sequence[str]) -> nn.Module:

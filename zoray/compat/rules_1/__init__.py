@@ -1,1 +1,4 @@
-"""How runs with `data_rules: 1` read and tokenize their data. Their ledgers depend on it, so it is frozen."""
+"""What runs with `data_rules: 1` or `model_rules: 1` do otherwise than today's. `zoray.compat._rules` chooses it.
+
+Their ledgers hold digests of the tokens and of the first weights, so what this code computes must never change.
+"""

@@ -6,7 +6,7 @@ import re
 from collections import Counter
 from typing import NamedTuple
 
-from zoray.data.class_labels.label_counts import MAX_CLASSES, LabelCount
+from zoray.data.class_labels.label_counts import LabelCount
 from zoray.data.labels import find_label, integer, is_missing, is_score, label_key, no_label, spelling
 from zoray.errors import DataError, shorten
 
@@ -27,17 +27,6 @@ class Numbering(NamedTuple):
 def numerals(count: int) -> list[str]:
     """The names of classes that are only numbered."""
     return [str(number) for number in range(count)]
-
-
-def by_rules_1(labels: list[LabelCount]) -> Numbering:
-    """For `data_rules: 1`: integers are the numbers of the classes; all else are names, in alphabetical order."""
-    for label in labels:
-        if label.text.removeprefix("-").isdecimal() and not 0 <= int(label.text) < MAX_CLASSES:
-            raise _not_a_class_number(label)
-    names = sorted(label.text for label in labels)
-    if all(name.isdecimal() and str(int(name)) == name for name in names):
-        names = numerals(max(1, *map(int, names)) + 1)
-    return Numbering(names, _positions(names))
 
 
 def by_rules_2(

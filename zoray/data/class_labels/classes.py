@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from zoray import stores
+from zoray.compat._rules import follow_rules, versioned
 from zoray.data.class_labels import class_numbering
 from zoray.data.class_labels.label_counts import LabelCount, count_labels
 from zoray.data.labels import integer, is_missing, label_key, no_label, spelling
@@ -35,6 +36,9 @@ class Classes:
     warnings: list[str] = field(default_factory=list)
     rules: int = 2
 
+    def __post_init__(self) -> None:
+        follow_rules(self, self.rules)
+
     @property
     def count(self) -> int:
         """The number of classes."""
@@ -54,20 +58,23 @@ class Classes:
         text = label_text(cell)
         if text in self.numbers:
             return self.numbers[text]
-        if self.rules > 1:
-            key = label_key(text)
-            alike = {number for label, number in self.numbers.items() if label_key(label) == key}
-            if len(alike) == 1:
-                return self.numbers.setdefault(text, alike.pop())
-            if is_missing(key):
-                raise no_label(cell, place)
-        raise DataError(
+        key = label_key(text)
+        alike = {number for label, number in self.numbers.items() if label_key(label) == key}
+        if len(alike) == 1:
+            return self.numbers.setdefault(text, alike.pop())
+        if is_missing(key):
+            raise no_label(cell, place)
+        raise self._unknown(text, place)
+
+    def _unknown(self, text: str, place: str) -> DataError:
+        return DataError(
             f"The training data have no label {text!r}; they have {shorten(self.names)}.",
             where=place,
             advice="Correct the label, or remove the row.",
         )
 
 
+@versioned("config.data_rules", rules_1="_data:read_classes")
 def read_classes(config: RunConfig) -> Classes:
     """The classes of the training data; those of the model, if it is a trained classifier that has their labels.
 
@@ -80,24 +87,26 @@ def read_classes(config: RunConfig) -> Classes:
     labels = count_labels(files, task, config.data_rules)
     where = f"{stores.shown(task.train)}, column {task.label_column}"
     warnings: list[str] = []
-    if config.data_rules == 1:
-        names, numbers = class_numbering.by_rules_1(labels)
-    else:
-        declared = class_names(files, task.label_column)
-        if task.eval:
-            # Only to refuse held-out data that declare other classes.
-            class_names([*files, *find_files(task.eval, held_out=True)], task.label_column)
-        names, numbers = class_numbering.by_rules_2(labels, declared, checkpoint_classes(config), warnings)
+    declared = class_names(files, task.label_column)
+    if task.eval:
+        # Only to refuse held-out data that declare other classes.
+        class_names([*files, *find_files(task.eval, held_out=True)], task.label_column)
+    numbering = class_numbering.by_rules_2(labels, declared, checkpoint_classes(config), warnings)
+    classes = _with_rows(numbering, labels, where, config.data_rules)
+    warnings += _spelling_warnings(classes, labels) + _size_warnings(classes, labels)
+    classes.warnings = [f"{where}: {text}" for text in warnings]
+    return classes
 
-    classes = Classes(names, numbers, [0] * len(names), rules=config.data_rules)
+
+def _with_rows(numbering: class_numbering.Numbering, labels: list[LabelCount], where: str, rules: int) -> Classes:
+    """Return the classes with the number of rows of each, and refuse data that have only one."""
+    names, numbers = numbering
+    classes = Classes(names, numbers, [0] * len(names), rules=rules)
     for label in labels:
         classes.rows[numbers[label.text]] += label.rows
     if sum(map(bool, classes.rows)) == 1:
         advice = "A classifier needs rows of at least two classes. Check task.label_column."
         raise DataError(f"Every row has the label {labels[0].text}.", where=where, advice=advice)
-    if config.data_rules > 1:
-        warnings += _spelling_warnings(classes, labels) + _size_warnings(classes, labels)
-    classes.warnings = [f"{where}: {text}" for text in warnings]
     return classes
 
 

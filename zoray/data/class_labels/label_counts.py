@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from zoray import stores
+from zoray.compat._rules import versioned
 from zoray.data.source import read_rows
 from zoray.errors import DataError
 from zoray.schema import ClassificationTask
@@ -44,12 +45,17 @@ def count_labels(files: list[stores.File], task: ClassificationTask, rules: int)
         text = label_text(cells[task.label_column])
         if text not in counts:
             counts[text] = LabelCount(text, 0, f"{place}, column {task.label_column}")
-            if rules > 1 and len(counts) > MAX_CLASSES:
+            if _too_many(len(counts), rules):
                 what = f"There are more than {MAX_CLASSES:,} different labels."
                 raise DataError(what, where=counts[text].place, advice="Check task.label_column.")
         counts[text].rows += 1
     _write_cache(cached, json.dumps([asdict(label) for label in counts.values()]))
     return list(counts.values())
+
+
+@versioned("rules", rules_1="_data:too_many_labels")
+def _too_many(labels: int, rules: int) -> bool:
+    return labels > MAX_CLASSES
 
 
 def _write_cache(path: Path, text: str) -> None:

@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Generic, cast
 
+from typing_extensions import TypeVar
+
+from zoray.compat._rules import follow_rules
 from zoray.data.chat.messages import Chat, is_chat, parsed_chat, plain_texts
 from zoray.data.chat.template import ChatTemplate
 from zoray.data.seq2seq import encode_pairs
@@ -16,6 +19,7 @@ from zoray.errors import DataError
 from zoray.models.seq2seq import is_seq2seq
 from zoray.schema import RunConfig
 from zoray.schema.prompt import columns, evaluate, render, sole_expression
+from zoray.schema.tasks import PromptTask, TaskSection
 from zoray.stores import File
 
 if TYPE_CHECKING:
@@ -24,8 +28,10 @@ if TYPE_CHECKING:
 Pair = tuple[str, str, str]
 """A prompt, its answer, and the place of their row."""
 
+_Section = TypeVar("_Section", bound=TaskSection, default=Any)
 
-class Encoder:
+
+class Encoder(Generic[_Section]):
     """Turns rows into examples: `finish(encode(read(files)))`, where `encode` may get the rows chunk by chunk.
 
     Attributes:
@@ -38,16 +44,17 @@ class Encoder:
     prefix_length = 0
 
     def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
-        self.task: Any = config.task
+        self.task = cast(_Section, config.task)
         self.tokenizer = tokenizer
         self.rules = config.data_rules
         self.model = config.model
         self.seq2seq = is_seq2seq(config)
+        follow_rules(self, self.rules)
 
     @property
     def reads_all_columns(self) -> bool:
         """Whether rows have all their columns, and not only those that the task names."""
-        return bool(self.task.reads_all_columns or (self.rules > 1 and self.task.optional_columns))
+        return bool(self.task.reads_all_columns or self.task.optional_columns)
 
     def read(self, files: list[File], warn: Callable[[str], None], held_out: bool = False) -> Iterator[Row]:
         """The rows of some files.
@@ -57,11 +64,6 @@ class Encoder:
         """
         needed = self.task.columns
         optional = sorted(self.task.optional_columns)
-        if self.rules == 1:
-            # All columns are required, and sorted: the order of the cells is part of a reward's examples.
-            all_columns = dict.fromkeys(optional, "value") | needed
-            needed = dict(sorted(all_columns.items()))
-            optional = []
         unseen = set(optional) - {"input"}  # Alpaca's files leave it out where they have no use for it
         for cells, place in read_rows(files, needed, self.reads_all_columns, rules=self.rules, warn=warn):
             for wanted in optional:
@@ -95,8 +97,6 @@ class Encoder:
     def text(self, prompt: str, cells: Cells, place: str) -> str:
         """A prompt's text for a row."""
         text = render(prompt, cells, place, self.rules)
-        if self.rules == 1:
-            return text
         for name in columns(prompt):
             cell = cells.get(name)
             if isinstance(cell, str) and is_chat(cell) and cell in text:
@@ -106,12 +106,17 @@ class Encoder:
 
     def prompt(self, cells: Cells, place: str) -> Any:
         """A row's prompt: its messages, if the prompt is nothing but their column, or else its text."""
-        expression = sole_expression(self.task.prompt) if self.rules > 1 else None
+        expression = sole_expression(self._prompt_template)
         if expression is not None:
             value = cells.get(expression) if expression in cells else evaluate(expression, cells, place)
             if is_chat(value) and (expression in cells or not isinstance(value, str)):
                 return parsed_chat(value, place)
-        return self.text(self.task.prompt, cells, place)
+        return self.text(self._prompt_template, cells, place)
+
+    @property
+    def _prompt_template(self) -> str:
+        """`task.prompt`, for the encoders of tasks that have one."""
+        return cast(PromptTask, self.task).prompt
 
     def other_cells(self, cells: Cells) -> Cells:
         """The cells that the task does not name. A chat finds its system prompt and its tools there."""
@@ -142,11 +147,9 @@ class Encoder:
         if not pairs:
             return []
         length = self.task.max_length
-        clipped_pairs = pairs
-        if self.rules > 1:
-            clipped_pairs = [
-                (clipped_prompt(prompt, length), clipped(answer, length), place) for prompt, answer, place in pairs
-            ]
+        clipped_pairs = [
+            (clipped_prompt(prompt, length), clipped(answer, length), place) for prompt, answer, place in pairs
+        ]
         if self.seq2seq:
             examples = encode_pairs(self.tokenizer, clipped_pairs, length)
         else:
@@ -157,7 +160,7 @@ class Encoder:
                 reserved,
                 self.prefix_length,
                 whole_words=whole_words,
-                one_bos=self.rules > 1,
+                one_bos=True,
             )
         return [
             example if kept == pair else {**example, "cut": [1]}

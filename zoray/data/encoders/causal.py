@@ -3,24 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from os.path import commonprefix
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from zoray.data.chat.messages import Chat, completed, conversation, is_chat
-from zoray.data.chat.template import in_template
 from zoray.data.encoders.base import Encoder, Pair
 from zoray.data.encoders.documents import Documents
 from zoray.data.source import Cells, Row
-from zoray.data.tokens import Example, chunks, encode_answers
-from zoray.errors import DataError, reason
-from zoray.schema import RunConfig
+from zoray.data.tokens import Example, chunks
+from zoray.errors import DataError
+from zoray.schema import (
+    CausalLMTask,
+    RunConfig,
+)
 from zoray.stores import File
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 
-class CausalEncoder(Encoder):
+class CausalEncoder(Encoder[CausalLMTask]):
     """Without a prompt, documents are joined by the EOS token and packed into sequences of `max_length` tokens.
 
     With one, an example is a row: prompt, completion, EOS. The loss is on the last two. A chat is an example
@@ -35,12 +36,12 @@ class CausalEncoder(Encoder):
     @property
     def reads_all_columns(self) -> bool:
         """A chat takes its system prompt and its tools from other columns."""
-        return self.rules > 1 or super().reads_all_columns
+        return True
 
     def read(self, files: list[File], warn: Callable[[str], None], held_out: bool = False) -> Iterator[Row]:
         """The rows; long documents in pieces."""
         rows = super().read(files, warn, held_out)
-        return self._documents.split(rows) if self.task.prompt is None and self.rules > 1 else rows
+        return self._documents.split(rows) if self.task.prompt is None else rows
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
         """Completions or chats; or documents, which have no `start` until `finish` packs them."""
@@ -50,8 +51,6 @@ class CausalEncoder(Encoder):
                 if self.seq2seq:
                     raise self.needs_pairs(first_place)
                 yield from ({"tokens": tokens} for tokens in self._documents.tokenize(chunk))
-            elif self.task.prompt is None and self.rules == 1:
-                yield from self._encode_last_messages(chunk)
             else:
                 for examples in self.encode_mixed([self._pair_or_chat(*row) for row in chunk]):
                     yield from examples
@@ -70,7 +69,7 @@ class CausalEncoder(Encoder):
         prompt = self.prompt(cells, place)
         if type(cell) in (int, float):
             cell = str(cell)
-        has_messages = not isinstance(prompt, str) or (self.rules > 1 and is_chat(cell))
+        has_messages = not isinstance(prompt, str) or is_chat(cell)
         if not has_messages and not isinstance(cell, str):
             kind = "null" if cell is None else f"a {type(cell).__name__}"
             what = f"The completion is {kind}; it must be a text."
@@ -81,32 +80,6 @@ class CausalEncoder(Encoder):
             if pair is None:
                 return chat
             prompt, cell, _ = pair
-        has_eos = self.rules > 1 and cell.rstrip().endswith(self._eos)
+        has_eos = cell.rstrip().endswith(self._eos)
         completion = cell if has_eos or self.seq2seq else cell + self._eos
         return prompt, completion, place
-
-    def _encode_last_messages(self, rows: list[Row]) -> list[Example]:
-        """Chats under `data_rules: 1`: the loss is on the last message."""
-        column = self.task.text_column
-        texts = []
-        for cells, place in rows:
-            try:
-                *before, last = map(_from_sharegpt, cells[column])
-                if last["role"] != "assistant":
-                    raise ValueError(f"its last message is of {last['role']!r}, and not of 'assistant'")
-                whole = in_template(self.tokenizer, [*before, last], answered=True)
-                prompt = commonprefix([in_template(self.tokenizer, before), whole])  # noqa: RUF071 (no paths)
-            except Exception as error:
-                what = f"The model's chat template does not take this chat: {reason(error)}."
-                advice = 'Write [{"role": "user", "content": ...}, {"role": "assistant", "content": ...}].'
-                raise DataError(what, where=f"{place}, column {column}", advice=advice) from error
-            texts.append((prompt, whole[len(prompt) :], place))
-        return encode_answers(self.tokenizer, texts, self.task.max_length, templated=True)
-
-
-def _from_sharegpt(message: dict[str, Any]) -> dict[str, Any]:
-    """A message with `role` and `content`; ShareGPT's have other names."""
-    if "from" not in message:
-        return message
-    role = {"human": "user", "gpt": "assistant"}.get(message["from"], message["from"])
-    return {"role": role, "content": message["value"]}

@@ -15,7 +15,11 @@ from zoray.data.labels import find_label, number_of_label
 from zoray.data.source import Cells, Row, find_files
 from zoray.data.tokens import Example, chunks, clipped, join, token_ids
 from zoray.errors import DataError
-from zoray.schema import LabelWordsTask, RunConfig
+from zoray.schema import (
+    LabelWordsTask,
+    MultipleChoiceTask,
+    RunConfig,
+)
 from zoray.schema.prompt import evaluate
 
 if TYPE_CHECKING:
@@ -28,7 +32,7 @@ _TWO_WORDS = re.compile(r"[^\sĠ▁Ċčĉ][ Ġ▁]+[^\sĠ▁Ċčĉ]")
 """Finds tokens such as `of▁the`. In vocabularies, Ġ and ▁ are spaces, and Ċ, č and ĉ are other white space."""
 
 
-class ChoicesEncoder(Encoder):
+class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
     """An example has all choices of a row, one after the other, with the `length`, `start` and `correct` of each.
 
     If label words begin with different tokens, these are its `words`, and only the right word has tokens.
@@ -37,7 +41,7 @@ class ChoicesEncoder(Encoder):
     def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
         super().__init__(config, tokenizer)
         self._has_words = isinstance(config.task, LabelWordsTask)
-        if self._has_words:
+        if isinstance(self.task, LabelWordsTask):
             prompt = prompt_with_examples(config, tokenizer)
             few_shot_prefix = prompt.removesuffix(self.task.prompt)
             # The last token may be another one where text follows.
@@ -47,13 +51,13 @@ class ChoicesEncoder(Encoder):
     @property
     def reads_all_columns(self) -> bool:
         """A chat takes its system prompt and its tools from other columns."""
-        return (self.rules > 1 and not self._has_words) or super().reads_all_columns
+        return not self._has_words or super().reads_all_columns
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
         """An example for each row."""
         # A long prompt is cut to the same length for all label words, even if some have more tokens than others.
         # After a line break, a word has no space before it and may be other tokens.
-        words = self.task.label_words.values() if self._has_words else ()
+        words = self.task.label_words.values() if isinstance(self.task, LabelWordsTask) else ()
         spellings = [f"{before}{word}" for word in words for before in " \n"]
         reserved = max(map(len, token_ids(self.tokenizer, spellings)), default=0)
         for chunk in chunks(rows):
@@ -71,12 +75,12 @@ class ChoicesEncoder(Encoder):
     def _items(self, cells: Cells, place: str) -> tuple[Sequence[Pair | Chat], set[int]]:
         """The prompt with each choice, and the indices of the right ones."""
         task = self.task
-        if self._has_words:
+        if isinstance(task, LabelWordsTask):
             right = {number_of_label(task, cells, place, self.rules)}
             prompt = self.text(task.prompt, cells, place)
             return [(prompt, word, place) for word in task.label_words.values()], right
         choices, right = _choices(task, cells, place)
-        choices = [self._continuation(choice, cells, place) for choice in choices]
+        choices = [self._continuation(task.choice_text, choice, cells, place) for choice in choices]
         question = None if task.prompt is None else self.prompt(cells, place)
         has_messages = not all(isinstance(part, str) for part in (question or "", *choices))
         if question is None and not has_messages:
@@ -86,11 +90,11 @@ class ChoicesEncoder(Encoder):
         chats = alternatives(question or None, choices, self.other_cells(cells), place)
         return [self.without_template(chat, required=has_messages) or chat for chat in chats], right
 
-    def _continuation(self, choice: Any, cells: Cells, place: str) -> Any:
+    def _continuation(self, choice_text: str, choice: Any, cells: Cells, place: str) -> Any:
         """What continues the prompt for a choice: a text, or messages."""
-        if self.rules > 1 and is_chat(choice) and self.task.choice_text == "{choice}":
+        if is_chat(choice) and choice_text == "{choice}":
             return parsed_chat(choice, place)
-        return self.text(self.task.choice_text, {**cells, "choice": choice}, place)
+        return self.text(choice_text, {**cells, "choice": choice}, place)
 
     def _concatenate(self, choices: list[Example], right: set[int]) -> Example:
         """The example of a row, from those of its choices."""
@@ -136,7 +140,8 @@ def prompt_with_examples(config: RunConfig, tokenizer: PreTrainedTokenizerBase) 
 
     Every label gets equally many, rounded up. They take at most half of `max_length`.
     """
-    task: Any = config.task
+    task = config.task
+    assert isinstance(task, LabelWordsTask)
     count = task.examples if task.examples is not None else config.trainable_rule.few_shot_examples
     per_label = math.ceil(count / len(task.label_words))
     pools = _few_shot_pools(config, tokenizer, per_label) if count else []
@@ -160,7 +165,8 @@ def prompt_with_examples(config: RunConfig, tokenizer: PreTrainedTokenizerBase) 
 
 def _few_shot_pools(config: RunConfig, tokenizer: PreTrainedTokenizerBase, per_label: int) -> list[list[str]]:
     """For each label, training rows as prompt and label word, the shortest first."""
-    task: Any = config.task
+    task = config.task
+    assert isinstance(task, LabelWordsTask)
     reader = Encoder(config, tokenizer)
     rows = reader.read(find_files(task.train, rules=reader.rules), warn=lambda warning: None)
     pools: dict[str, list[str]] = {label: [] for label in task.label_words}
@@ -183,7 +189,7 @@ def _first_difference(rows: Sequence[Sequence[int]], start: int) -> int:
     return 0
 
 
-def _choices(task: Any, cells: Cells, place: str) -> tuple[list[Any], set[int]]:
+def _choices(task: MultipleChoiceTask, cells: Cells, place: str) -> tuple[list[Any], set[int]]:
     """The choices of a row, each a text or messages, and the numbers of the right ones."""
     expressions: str | list[str] = task.choices
     if isinstance(expressions, str):

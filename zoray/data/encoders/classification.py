@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from zoray.compat._rules import versioned
 from zoray.data.class_labels.classes import Classes
 from zoray.data.source import Row
 from zoray.data.tokens import Example, chunks, clipped
@@ -21,8 +22,7 @@ def encode_texts(
     """The `tokens` of each row, their `types` for a pair of texts, its `label`, and whether it was `cut`."""
 
     def texts_of(chunk: list[Row], column: str) -> list[str]:
-        texts = [cells[column] for cells, _ in chunk]
-        return texts if classes.rules == 1 else [clipped(text, task.max_length) for text in texts]
+        return [_clip(cells[column], task.max_length, classes.rules) for cells, _ in chunk]
 
     for chunk in chunks(rows):
         texts = texts_of(chunk, task.text_column)
@@ -41,3 +41,8 @@ def encode_texts(
                 "label": [classes.number(cells[task.label_column], place)],
                 "cut": [int(bool(encoded.encodings and encoded.encodings[index].overflowing))],
             }
+
+
+@versioned("rules", rules_1="_data:whole_text")
+def _clip(text: str, max_length: int, rules: int) -> str:
+    return clipped(text, max_length)

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from zoray.compat._rules import follow_rules
 from zoray.data.chat.messages import is_chat
 from zoray.data.source import CONTINUED, Row
 from zoray.data.tokens import Example, common_tokens, token_ids, without_second_bos
@@ -33,11 +34,11 @@ class Documents:
     def __init__(self, tokenizer: PreTrainedTokenizerBase, column: str, rules: int) -> None:
         self._tokenizer = tokenizer
         self._column = column
-        self._rules = rules
+        follow_rules(self, rules)
 
     def is_document(self, cell: Any) -> bool:
         """Whether a cell is plain text, and not a chat."""
-        return isinstance(cell, str) and (self._rules == 1 or not is_chat(cell))
+        return isinstance(cell, str) and not is_chat(cell)
 
     def split(self, rows: Iterator[Row]) -> Iterator[Row]:
         """Cut documents into pieces whose tokens are those of the whole. A reader's own pieces are joined first.
@@ -76,11 +77,11 @@ class Documents:
         for (cells, _), tokens in zip(rows, token_ids(self._tokenizer, texts, special=True), strict=True):
             if cells.get(_CONTEXT):
                 tokens = self._without_context(tokens, cells[_CONTEXT], cells[self._column])
-            elif self._rules > 1:
+            else:
                 tokens = without_second_bos(self._tokenizer, tokens)
             if cells.get(CONTINUED):
                 yield self._without_suffix(tokens)
-            elif self._rules > 1 and self._suffix and tokens[-2:] == [eos, eos]:
+            elif self._suffix and tokens[-2:] == [eos, eos]:
                 yield tokens[:-1]  # the text spells out the token that the tokenizer adds
             elif eos is None or tokens[-1:] == [eos]:
                 yield tokens

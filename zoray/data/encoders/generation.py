@@ -9,11 +9,13 @@ from zoray.data.encoders.base import Encoder
 from zoray.data.source import Cells, Row
 from zoray.data.tokens import Example, chunks
 from zoray.errors import DataError
-from zoray.schema import GenerationTask
+from zoray.schema import (
+    GenerationTask,
+)
 from zoray.schema.prompt import evaluate
 
 
-class GenerationEncoder(Encoder):
+class GenerationEncoder(Encoder[GenerationTask]):
     """An example is prompt, first reference answer and `stop`. `references` has all of them, as JSON in UTF-8."""
 
     @property

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from typing import Any
 
 from zoray.data.chat.messages import prompt_chat
-from zoray.data.chat.template import in_template
 from zoray.data.encoders.base import Encoder
 from zoray.data.source import Cells, Row
 from zoray.data.tokens import (
@@ -20,9 +19,12 @@ from zoray.data.tokens import (
     without_second_bos,
 )
 from zoray.errors import DataError
+from zoray.schema import (
+    RewardTask,
+)
 
 
-class RewardEncoder(Encoder):
+class RewardEncoder(Encoder[RewardTask]):
     """An example is a prompt. `references` is JSON in UTF-8: the prompt, as a text or messages, and the row's cells."""
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
@@ -31,9 +33,9 @@ class RewardEncoder(Encoder):
         templated = self.task.chat and self.has_template
         for chunk in chunks(rows):
             prompts = [self._prompt(*row) for row in chunk]
-            texts = [clipped(text, self.task.max_length) if self.rules > 1 else text for _, text in prompts]
+            texts = [clipped(text, self.task.max_length) for _, text in prompts]
             tokens = token_ids(self.tokenizer, texts, special=not templated)
-            if self.rules > 1 and not templated:
+            if not templated:
                 if closes_texts(self.tokenizer):
                     tokens = [ids[:-1] for ids in tokens]
                 tokens = [without_second_bos(self.tokenizer, ids) for ids in tokens]
@@ -48,10 +50,6 @@ class RewardEncoder(Encoder):
     def _prompt(self, cells: Cells, place: str) -> tuple[Any, str]:
         """A row's prompt as the reward function gets it, and as the model reads it."""
         prompt = self.prompt(cells, place)
-        templated = self.task.chat and self.has_template
-        if self.rules == 1:
-            text = in_template(self.tokenizer, [{"role": "user", "content": prompt}]) if templated else prompt
-            return prompt, text
         others = self.other_cells(cells)
         if not isinstance(prompt, str):
             if not self.task.chat:

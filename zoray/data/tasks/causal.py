@@ -10,9 +10,10 @@ import torch
 from zoray.data.base import Task
 from zoray.data.examples import Examples
 from zoray.forward.batch import IGNORED, Batch
+from zoray.schema.tasks import TaskSection
 
 
-class CausalLM(Task):
+class CausalLM(Task[TaskSection]):
     """`kind: causal_lm`. Labels are the tokens themselves; the loss shifts them, as in `transformers`."""
 
     def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:

@@ -17,13 +17,17 @@ from zoray.data.examples import Examples
 from zoray.data.tokens import common_tokens, join
 from zoray.forward.batch import Batch
 from zoray.forward.objective import Candidates, Objective
-from zoray.schema import MultipleChoiceTask, RunConfig
+from zoray.schema import (
+    LabelWordsTask,
+    MultipleChoiceTask,
+    RunConfig,
+)
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 
-class Choices(Task):
+class Choices(Task[LabelWordsTask | MultipleChoiceTask]):
     """`kind: multiple_choice`, and `kind: classification` with a prompt.
 
     A batch has a row for each choice, whose labels are the choice's tokens. `candidate` (rows,) is the number of the
@@ -37,7 +41,8 @@ class Choices(Task):
     def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
         super().__init__(config, tokenizer)
         trainable = config.trainable_rule
-        if trainable.few_shot_examples and not self.prefix_length and self.settings.examples != 0:
+        wants_examples = isinstance(self.settings, LabelWordsTask) and self.settings.examples != 0
+        if trainable.few_shot_examples and wants_examples and not self.prefix_length:
             self.warnings.append("Prompts have no few-shot examples: none fits into half of task.max_length.")
         multiple_choice = isinstance(config.task, MultipleChoiceTask)
         self._learns_right_choice = multiple_choice and config.objective == "loss"

@@ -14,13 +14,16 @@ from zoray.data.examples import Examples
 from zoray.data.source import Row
 from zoray.data.tokens import Example
 from zoray.forward.batch import Batch
-from zoray.schema import RunConfig
+from zoray.schema import (
+    ClassificationTask,
+    RunConfig,
+)
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 
-class Classification(Task):
+class Classification(Task[ClassificationTask]):
     """`kind: classification` without a prompt. Labels have shape (rows,); `zoray.data.class_labels` numbers them."""
 
     def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:

@@ -13,13 +13,16 @@ from zoray.data.examples import Examples
 from zoray.data.generator import Generator
 from zoray.forward.batch import Batch
 from zoray.forward.objective import Text
-from zoray.schema import RunConfig
+from zoray.schema import (
+    GenerationTask,
+    RunConfig,
+)
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 
-class Generation(Task):
+class Generation(Task[GenerationTask]):
     """An example is prompt, first reference answer and `stop`; the loss is on the last two.
 
     Batches that text is generated for also have `prompt_ids` and `prompt_mask` (rows, width), padded on the left, and

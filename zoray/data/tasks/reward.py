@@ -21,7 +21,10 @@ from zoray.errors import ConfigError, DataError
 from zoray.forward.batch import Batch
 from zoray.forward.objective import references
 from zoray.functions import import_function
-from zoray.schema import RunConfig
+from zoray.schema import (
+    RewardTask,
+    RunConfig,
+)
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -33,7 +36,7 @@ _SEED_STRIDE = 1_000_003
 """Seeds per example and step, so that those of two steps do not overlap."""
 
 
-class Reward(Task):
+class Reward(Task[RewardTask]):
     """An example is a prompt, in the model's chat template if it has one.
 
     In training, each prompt has `samples` rows. A batch has:

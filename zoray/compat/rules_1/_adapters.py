@@ -1,0 +1,52 @@
+"""Rebuilds the first LoRA adapters of a run with `model_rules: 1`, which torch drew on a CPU of unknown kind."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from zoray.identity import has_base
+from zoray.ledger.log import Ledger
+from zoray.replica import Replica
+from zoray.schema import RunConfig
+
+
+def as_recorded(load: Callable[[], Replica], config: RunConfig, ledger: Ledger) -> Replica:
+    """Load the model with each way of rounding, until it has the weights that the ledger began with."""
+    replica = load()
+    for fused in (True, False):
+        if config.trainable_name != "lora" or has_base(ledger.header, replica):
+            break
+        del replica
+        with UniformKernel(fused):
+            replica = load()
+    return replica
+
+
+class UniformKernel(TorchDispatchMode):
+    """In this block, `uniform_` rounds as on another CPU.
+
+    Runs with `model_rules: 1` initialize their adapters with `uniform_`, so a replay must round as their CPU did.
+
+    Args:
+        fused: low + u (high - low) is one multiply-add, as with AVX2 and AVX-512. Otherwise it is rounded twice.
+    """
+
+    def __init__(self, fused: bool) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._precision = torch.float64 if fused else torch.float32  # float64 holds the result exactly
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Called in place of every operation on tensors."""
+        kwargs = kwargs or {}
+        if func is not torch.ops.aten.uniform_.default or len(args) < 3 or args[0].dtype != torch.float32:
+            return func(*args, **kwargs)
+        tensor = args[0]
+        low = np.float32(args[1])
+        high = np.float32(args[2])
+        units = func(tensor, 0.0, 1.0, **kwargs).to(self._precision)
+        return tensor.copy_(units * float(high - low) + float(low))

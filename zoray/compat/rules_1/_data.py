@@ -1,0 +1,72 @@
+"""Rows, prompts and labels under `data_rules: 1`. Functions take the parameters of those that they stand in for."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from functools import cache
+from typing import Any
+
+from zoray.compat.rules_1 import reader
+from zoray.data.class_labels.class_numbering import Numbering, _not_a_class_number, _positions, numerals
+from zoray.data.class_labels.classes import Classes, _with_rows
+from zoray.data.class_labels.label_counts import MAX_CLASSES, LabelCount, count_labels
+from zoray.data.source import Row
+from zoray.schema import ClassificationTask, RunConfig
+from zoray.schema.prompt import _ENVIRONMENT, _fill, label_text
+from zoray.schema.tasks import CellKind
+from zoray.stores import File, shown
+
+
+def find_files(path: str, **_: object) -> list[File]:
+    """Return the files of a data set, without regard to splits."""
+    return reader.find_files(path)
+
+
+def read_rows(files: list[File], columns: Mapping[str, CellKind], others: bool = False, **_: object) -> Iterator[Row]:
+    """Yield the rows of all files, without warnings."""
+    yield from reader.read_rows(files, columns, others)
+
+
+def render(prompt: str, cells: Mapping[str, Any], place: str, rules: int) -> str:
+    """Fill in a prompt. Lists and objects are written as Python writes them."""
+    return str(_fill(_template(prompt), prompt, cells, place))
+
+
+@cache
+def _template(text: str) -> Callable[..., str]:
+    return _ENVIRONMENT.from_string(text).render
+
+
+def whole_text(text: str, max_length: int, rules: int) -> str:
+    """Return the text unclipped: only the tokenizer truncates it."""
+    return text
+
+
+def find_label(cell: Any, labels: tuple[str, ...], rules: int) -> str | None:
+    """Return the label with exactly the cell's spelling, or None."""
+    label = label_text(cell)
+    return label if label in labels else None
+
+
+def too_many_labels(labels: int, rules: int) -> bool:
+    """Accept any number of labels."""
+    return False
+
+
+def read_classes(config: RunConfig) -> Classes:
+    """Return the classes of the training data, whatever the files or the checkpoint declare."""
+    task = config.task
+    assert isinstance(task, ClassificationTask)
+    labels = count_labels(find_files(task.train), task, rules=1)
+    return _with_rows(by_rules_1(labels), labels, f"{shown(task.train)}, column {task.label_column}", rules=1)
+
+
+def by_rules_1(labels: list[LabelCount]) -> Numbering:
+    """Take integers for the numbers of the classes, and number all other labels in alphabetical order."""
+    for label in labels:
+        if label.text.removeprefix("-").isdecimal() and not 0 <= int(label.text) < MAX_CLASSES:
+            raise _not_a_class_number(label)
+    names = sorted(label.text for label in labels)
+    if all(name.isdecimal() and str(int(name)) == name for name in names):
+        names = numerals(max(1, *map(int, names)) + 1)
+    return Numbering(names, _positions(names))

@@ -1,0 +1,37 @@
+"""Models under `model_rules: 1`. The coordinator and the command line use this too, so importing it needs no torch."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from zoray.ledger._header import Header
+from zoray.schema import RunConfig, trainables
+
+
+def leave_to_library(*_: object) -> None:
+    """Keep heads, adapters and quantized weights as `transformers` and `peft` made them."""
+
+
+def is_seq2seq(config: RunConfig) -> bool:
+    """Return False: of an encoder-decoder model, only the decoder is loaded."""
+    return False
+
+
+def trainable_name(value: Any, *, classifies: bool, model_rules: Any) -> str:
+    """Return the kind of trainable, where `head` is a pattern like any other."""
+    return "full" if value == "head" else trainables.trainable_name(value, classifies=classifies)
+
+
+def unquantized_modules(config: RunConfig) -> list[str] | None:
+    """Name the head under a classifier's linear probe, and otherwise leave the choice to `transformers`."""
+    from zoray.models.bnb import _PLAIN_HEADS
+
+    return _PLAIN_HEADS if config.task.architecture == "classifier" and config.trainable_rule.is_linear_probe else None
+
+
+def machine_advice(header: Header, model_rules: object) -> str:
+    """Return what to add to the error for other first weights, if the machine may be the cause."""
+    keys = header.get("mathematics", {})
+    if header.get("labels", {}).get("num_labels") or "trainable.lora.r" in keys or "quantization.bits" in keys:
+        return ". Its first weights depend on the machine (model_rules: 1): try one of the kind that trained it"
+    return ""
