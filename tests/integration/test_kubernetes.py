@@ -1,5 +1,6 @@
 """A real Kubernetes API server accepts the RayJobs of k8s/ and of `zoray render`, and the pods that they describe.
 
+The server knows the RayJob's own fields only if `ZORAY_CRDS` gives it KubeRay's schema. All else is always checked.
 tests/kubernetes runs such pods, and the plain form.
 """
 
@@ -12,31 +13,48 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 from typer.testing import CliRunner
 
 from launch.cli import app
 from tests.integration.kubernetes import Kubectl, api_server
+from tests.integration.operator_schemas import validate
 
 ROOT = Path(__file__).resolve().parents[2]
 K8S = ROOT / "k8s"
 CRDS = os.environ.get("ZORAY_CRDS", "")
-HAS_CRDS = os.path.isdir(CRDS)
-NO_CRDS = (
-    "set ZORAY_CRDS to a folder with the definitions of RayJob, PodMonitor and PrometheusRule. No package has them: "
-    "they are in the repositories of KubeRay and of the Prometheus operator (k8s/README.md, 'Tests')"
-)
+CUSTOM_KINDS = {"RayJob": "ray.io", "PodMonitor": "monitoring.coreos.com", "PrometheusRule": "monitoring.coreos.com"}
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
-needs_crds = pytest.mark.skipif(not HAS_CRDS, reason=NO_CRDS)
+
+
+def schemaless_crd(kind: str, group: str) -> dict[str, Any]:
+    """Return a definition with which the server stores objects of a kind, and checks only their metadata."""
+    plural = f"{kind.lower()}s"
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    return {
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": f"{plural}.{group}"},
+        "spec": {
+            "group": group,
+            "scope": "Namespaced",
+            "names": {"kind": kind, "plural": plural},
+            "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
+        },
+    }
 
 
 @pytest.fixture(scope="module")
 def kubectl(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubectl]:
     """A server with the namespace `zoray`, which warns of every pod that is below the strictest security level."""
     with api_server(tmp_path_factory.mktemp("kubernetes")) as kubectl:
-        if HAS_CRDS:
-            kubectl("create", "-f", CRDS)
-            kubectl.retry("get", "rayjobs,podmonitors,prometheusrules")
+        defined = kubectl("create", "-f", CRDS) if CRDS else ""
+        for kind, group in CUSTOM_KINDS.items():
+            crd = schemaless_crd(kind, group)
+            if crd["metadata"]["name"] not in defined:
+                kubectl("create", "-f", "-", stdin=json.dumps(crd))
+        kubectl.retry("get", "rayjobs,podmonitors,prometheusrules")
         kubectl("apply", "-f", K8S / "base" / "cluster" / "namespace.yaml")
         yield kubectl
 
@@ -64,7 +82,6 @@ def accepted_kinds(kubectl: Kubectl, manifest: str) -> list[str]:
     return sorted(accepted["kind"] for accepted in objects)
 
 
-@needs_crds
 @pytest.mark.parametrize(
     "options",
     [
@@ -77,7 +94,6 @@ def test_a_rendered_job_is_accepted(kubectl: Kubectl, options: str) -> None:
     assert accepted_kinds(kubectl, render(*options.split())) == ["ConfigMap", "NetworkPolicy", *["Pod"] * 3, "RayJob"]
 
 
-@needs_crds
 @pytest.mark.parametrize(
     ("folder", "kinds"),
     [
@@ -98,11 +114,10 @@ def test_the_plain_form_is_accepted(kubectl: Kubectl, options: str) -> None:
     assert accepted_kinds(kubectl, render("--plain", *options.split())) == kinds.split()
 
 
-@needs_crds
 @pytest.mark.parametrize(
     ("right", "wrong", "complaint"),
     [
-        ("maxReplicas", "mostReplicas", "unknown field"),
+        ("volumeMounts", "volumeMount", "unknown field"),
         ("runAsNonRoot: true", "runAsNonRoot: false", "PodSecurity"),
         ("zoray-metrics", "zoray-metrics-port", "no more than 15 characters"),
     ],
@@ -110,3 +125,24 @@ def test_the_plain_form_is_accepted(kubectl: Kubectl, options: str) -> None:
 def test_a_mistake_would_be_found(kubectl: Kubectl, right: str, wrong: str, complaint: str) -> None:
     with pytest.raises(AssertionError, match=complaint):
         accepted_kinds(kubectl, render().replace(right, wrong))
+
+
+@pytest.mark.skipif(not CRDS, reason="KubeRay's schema of RayJob is missing: set ZORAY_CRDS (k8s/README.md, 'Tests')")
+def test_the_fields_of_a_rayjob_are_checked_by_kuberays_schema(kubectl: Kubectl) -> None:
+    dry_run(kubectl, render())
+    with pytest.raises(AssertionError, match="unknown field"):
+        dry_run(kubectl, render().replace("maxReplicas", "mostReplicas"))
+
+
+def test_the_monitor_and_the_rules_fit_the_operators_schemas() -> None:
+    monitor = (K8S / "monitoring" / "podmonitor.yaml").read_text()
+    rules = (K8S / "monitoring" / "prometheusrule.yaml").read_text()
+    mistakes = {
+        "target_label": monitor.replace("targetLabel", "target_label"),
+        "15 seconds": monitor.replace("15s", "15 seconds"),
+        "query": rules.replace("expr:", "query:"),
+    }
+    complaints = validate([yaml.safe_load(text) for text in (monitor, rules, *mistakes.values())])
+    assert complaints[:2] == ["", ""]
+    for mistake, complaint in zip(mistakes, complaints[2:], strict=True):
+        assert mistake in complaint
