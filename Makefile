@@ -12,7 +12,9 @@ export RAY_USAGE_STATS_ENABLED ?= 0
 # Packages are installed without bytecode. Python writes it for the modules that are used, which are a small part.
 unexport PYTHONDONTWRITEBYTECODE
 
-PYTEST = $(BIN)/python -m pytest -o cache_dir=.pytest_cache/$@
+# .ci/run sets REPORTS to a folder, and finds the skipped tests there.
+PYTEST_OPTIONS = -o cache_dir=.pytest_cache/$@ $(if $(REPORTS),--junitxml=$(REPORTS)/$@.xml)
+PYTEST = $(BIN)/python -m pytest $(PYTEST_OPTIONS)
 QUICK = $(PYTEST) -m "not slow and not gpu"
 SLOW = $(PYTEST) -m "slow and not gpu"
 # Three jobs keep two cores busy: tests on Ray wait a part of their time.
@@ -76,7 +78,7 @@ lowest: .venv/.stamp ## train a step with the lowest versions that pyproject.tom
 	.ci/lowest
 
 newest-python: .venv/.stamp ## train, resume and verify on Python 3.13; needs micromamba
-	.ci/newest-python
+	.ci/newest-python $(PYTEST_OPTIONS)
 
 vllm: .venv-vllm/.stamp ## vLLM for CPUs in an environment of its own, .venv-vllm/
 
@@ -102,10 +104,21 @@ gpu: .venv/.stamp ## the tests that need a GPU
 	$(PYTEST) -m gpu --fresh-workers --timeout 3600 tests/unit tests/integration
 
 lint: .venv/.stamp ## ruff (rules and format), the layers of imports, the manual's links, and mypy --strict
+	+$(MAKE) --no-print-directory --keep-going lint-ruff lint-format lint-imports lint-links lint-mypy
+
+lint-ruff: .venv/.stamp
 	$(BIN)/ruff check .
+
+lint-format: .venv/.stamp
 	$(BIN)/ruff format --check .
+
+lint-imports: .venv/.stamp
 	$(BIN)/lint-imports
+
+lint-links: .venv/.stamp
 	$(BIN)/python -m mkdocs build --strict
+
+lint-mypy: .venv/.stamp
 	$(BIN)/mypy
 
 format: .venv/.stamp ## let ruff fix what it can

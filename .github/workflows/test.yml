@@ -11,7 +11,7 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
-      # For Python 3.13 with a CPU build of torch.
+      # For Python 3.13 with a CPU build of torch, and for the Kubernetes API server.
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
