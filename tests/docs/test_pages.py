@@ -15,6 +15,32 @@ from zoray.ledger.commits import SketchUpdate, make_commit
 
 README = ROOT / "README.md"
 
+# For each row of the README's table "Measured": the rows of RESULTS.md that its two cells quote.
+HEADLINES = {
+    "`backprop`: accuracy on TREC": ("trec: backprop, 64 KB", "trec: LoRA with AdamW"),
+    "`backprop`: CPU time of a step, relative to LoRA's": ("trec: CPU time of a step / LoRA's", None),
+    "`backprop`: network traffic of a step, two replicas": (
+        "bytes on the interface per step, 2 replicas, 4 passes",
+        "the same for DDP's all-reduce, LoRA, r = 8",
+    ),
+    "`spsa`: CPU time of a step, relative to its forward passes": (
+        "CPU time of a step of 1 direction / its two forward passes",
+        "MeZO's step / the same",
+    ),
+    "`spsa`: peak memory with all weights trained": ("all weights / inference", "all weights / inference"),
+    "pause when the coordinator is killed": ("coordinator killed: time to the next commit, beyond a step", None),
+}
+
+
+def table_rows(text: str) -> list[list[str]]:
+    return [[cell.strip() for cell in line.split("|")[1:-1]] for line in text.splitlines() if line.startswith("| ")]
+
+
+def figures(cell: str) -> set[str]:
+    """Return the numbers of a cell with their units, but not its commit, or the range or seeds in parentheses."""
+    cell = re.sub(r"\(.*?\)|; commit .*", "", cell)
+    return set(re.findall(r"\d+(?:,\d{3})*(?:\.\d+)?(?:%| MB| MiB| s\b)?", cell))
+
 
 @pytest.mark.parametrize("page", generate.PAGES, ids=lambda page: page.name)
 def test_a_generated_page_is_current(page: Path) -> None:
@@ -27,13 +53,16 @@ def test_the_readme_links_to_every_page() -> None:
 
 
 def test_the_headline_figures_are_those_that_were_measured() -> None:
-    number = re.compile(r"\d[\d,]*(?:\.\d+)?(?:%| MB| MiB| s\b)?")
-    measured = set(number.findall((ROOT / "benchmarks" / "RESULTS.md").read_text("utf-8")))
-    _, *rows = (line.split("|") for line in sections(README)["Measured"].splitlines() if line.startswith("| "))
+    measured = {row[0]: row[1] for row in table_rows((ROOT / "benchmarks" / "RESULTS.md").read_text("utf-8"))}
+    _, *rows = table_rows(sections(README)["Measured"])
     assert 0 < len(rows) <= 6
-    for _, figure, ours, baseline, _ in rows:
-        quoted = set(number.findall(ours + baseline))
-        assert quoted and quoted <= measured, figure
+    assert {row[0] for row in rows} == set(HEADLINES), "name the source of each headline in HEADLINES"
+    for headline, *cells in rows:
+        for cell, source in zip(cells, HEADLINES[headline], strict=True):
+            if source is None:
+                assert not figures(cell), headline
+            else:
+                assert figures(cell) and figures(cell) <= figures(measured[source]), headline
 
 
 def test_the_source_files_that_pages_name_exist() -> None:
