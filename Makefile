@@ -44,8 +44,9 @@ help: ## this list
 	@$(BIN)/python .ci/bytecode.py
 	@touch $@
 
-quickstart: .venv/.stamp ## teach a language model to answer in one word, by a reward: four minutes on two cores
+quickstart: .venv/.stamp ## train configs/quickstart/one-word.yaml, a reward for one-word answers: four minutes on two cores
 	@$(BIN)/python configs/quickstart/prepare.py
+	@echo "training configs/quickstart/one-word.yaml"
 	@$(BIN)/python configs/quickstart/run.py
 
 test: .venv/.stamp ## the tests of every change: under five minutes on two cores
