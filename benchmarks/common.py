@@ -24,7 +24,6 @@ MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 _OUTPUTS = ("benchmarks/RESULTS.md", "benchmarks/learning.jsonl", "docs/*.svg", "docs/*.png")
 """What benchmarks write. A change of these does not make a commit dirty."""
 
-_LAST_HEADING = "## Earlier code"
 _TABLE_HEAD = ["| figure | measured | target | |", "|---|---|---|---|"]
 _VERDICTS = {True: "met", False: "**missed**", None: ""}
 
@@ -182,8 +181,7 @@ def write_section(
     if old:
         RESULTS.write_text(page.replace(old[0], section))
     else:
-        current, heading, earlier = page.partition(_LAST_HEADING)
-        RESULTS.write_text(f"{current}{section}\n{heading}{earlier}")
+        RESULTS.write_text(f"{page}\n{section}")
 
 
 def _kept_rows(section: str, measured_at: str) -> dict[str, str]:

@@ -17,7 +17,7 @@ def write(patch: pytest.MonkeyPatch, commit: str, figure: str, value: str) -> No
 
 def test_kept_rows_name_the_commit_that_measured_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     page = tmp_path / "RESULTS.md"
-    page.write_text("# Results\n\n## Earlier code\n")
+    page.write_text("# Results\n")
     monkeypatch.setattr(common, "RESULTS", page)
     write(monkeypatch, "aaa", "first", "1 s")
     write(monkeypatch, "bbb", "second", "2 s")
@@ -28,4 +28,4 @@ def test_kept_rows_name_the_commit_that_measured_them(tmp_path: Path, monkeypatc
     assert rows == [["| first", "1 s; commit aaa"], ["| second", "3 s"], ["| third", "4 s"]]
     assert text.count("## Speed") == 1
     assert ", commit ccc\n" in text
-    assert text.endswith("## Earlier code\n")
+    assert text.startswith("# Results\n\n<!-- speed -->\n")
