@@ -31,6 +31,7 @@ class Header(TypedDict):
         mathematics: holds the keys of the configuration that decide what is computed (`zoray.schema.fixed_keys`).
         scale: is the SHA-256 (hex) of the run's core.safetensors, if it has one.
         sketches: has the left rank, the right rank and the unit of each parameter that is trained through a sketch.
+        packed: says whether backward passes run the rows of a batch as one.
     """
 
     run_seed: int
@@ -39,6 +40,7 @@ class Header(TypedDict):
     mathematics: dict[str, Any]
     scale: NotRequired[str]
     sketches: NotRequired[list[tuple[int, int, float]]]
+    packed: NotRequired[bool]
 
 
 def recorded_dtype(header: Header) -> str:

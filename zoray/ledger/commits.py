@@ -12,6 +12,12 @@ A commit of a backward pass also has sketches: W <- decay * W - eta * A C B^T, w
 each parameter. The top bit of its length is set, and this comes before the coefficients of its directions, if any:
 
     u32 parameters | u16 rows and u16 columns of each C | f32 eta of each | i8 entries of each C, row by row
+
+A commit for an optimizer on the replicas, such as AdamW, holds the step's gradient and not its update. eta is the
+learning rate, and the state counts the optimizer's steps. The second bit of its length is set, and in place of
+coefficients it has:
+
+    u8 bits of a slope | u8 scale of each block of 128 slopes | the slopes, packed from the low bits of each byte up
 """
 
 from __future__ import annotations
@@ -40,10 +46,14 @@ MAX_SKETCH = 1 << 15
 BYTES_PER_SKETCH = 8
 """What a commit with sketches stores for a parameter besides its C: two ranks and an eta."""
 
+SLOPE_BLOCK = 128
+"""So many rounded slopes share a scale."""
+
 Ranks = tuple[int, int]
 """Rows and columns of a sketch; (0, 0) if the parameter has none, and follows the commit's directions."""
 
 _HAS_SKETCHES = 1 << 31
+_HAS_SLOPES = 1 << 30
 _HEADER = struct.Struct("<IIQ")
 _FIELDS = struct.Struct("<fffB")
 _MIN_RECORD_SIZE = HEADER_SIZE + _FIELDS.size + HASH_SIZE
@@ -95,6 +105,37 @@ class SketchUpdate:
 
 
 @dataclass(frozen=True, slots=True)
+class RoundedSlopes:
+    """A step's gradient, as slopes along seeded directions (see `zoray.optimizers.slopes`).
+
+    Attributes:
+        bits: is the size of a slope.
+        scales: has a byte for each block.
+        packed: has the slopes of all blocks.
+    """
+
+    bits: int
+    scales: bytes = field(repr=False)
+    packed: bytes = field(repr=False)
+
+    def encode(self) -> bytes:
+        """Return this part of the record."""
+        return bytes([self.bits]) + self.scales + self.packed
+
+    @staticmethod
+    def decode(data: bytes) -> RoundedSlopes:
+        """Return the slopes that `encode` has written. They are not checked yet."""
+        bits = int.from_bytes(data[:1])
+        blocks = (len(data) - 1) // (1 + SLOPE_BLOCK * bits // 8)
+        return RoundedSlopes(bits, data[1 : 1 + blocks], data[1 + blocks :])
+
+    def check(self, step: int) -> None:
+        """Raise a `LedgerError` unless these are whole blocks."""
+        if self.bits not in (1, 2, 4, 8) or 8 * len(self.packed) != len(self.scales) * SLOPE_BLOCK * self.bits:
+            raise LedgerError(f"the slopes of step {step} are not whole blocks of 1, 2, 4 or 8 bits a slope")
+
+
+@dataclass(frozen=True, slots=True)
 class Commit:
     """One step of a run. Make it with `make_commit` or `decode`, which compute the hash.
 
@@ -106,8 +147,9 @@ class Commit:
         coefficients: one int8 value per direction of the step.
         previous: hash of the commit before, or of the ledger's header (32 bytes).
         hash: sha256 over `previous` and the record (32 bytes).
-        method_state: float32 values from which the method continues (see `zoray.methods`). Replicas ignore them.
+        method_state: float32 values from which the method continues (see `zoray.methods`).
         sketches: the update from backward passes; None with SPSA.
+        slopes: holds the gradient if the optimizer runs on the replicas, and is None otherwise.
     """
 
     step: int
@@ -119,6 +161,7 @@ class Commit:
     hash: bytes
     method_state: tuple[float, ...] = field(default=(), compare=False)
     sketches: SketchUpdate | None = None
+    slopes: RoundedSlopes | None = None
 
     @property
     def applied(self) -> bool:
@@ -127,8 +170,8 @@ class Commit:
 
     def encode(self) -> bytes:
         """The record. `previous` is left out: the position in the ledger implies it."""
-        body = _body(self.step, self.eta, self.decay, self.loss, self.coefficients, self.method_state, self.sketches)
-        return body + self.hash
+        part = self.sketches or self.slopes
+        return _body(self.step, self.eta, self.decay, self.loss, self.coefficients, self.method_state, part) + self.hash
 
     @staticmethod
     def decode(data: bytes, previous: bytes) -> Commit:
@@ -147,13 +190,18 @@ class Commit:
         state = struct.unpack(f"<{state_length}f", data[state_start:state_end])
         rest = data[state_end:-HASH_SIZE]
         sketches = None
-        if _HEADER.unpack_from(data)[0] & _HAS_SKETCHES:
+        slopes = None
+        flags = _HEADER.unpack_from(data)[0]
+        if flags & _HAS_SLOPES:
+            slopes = RoundedSlopes.decode(rest)
+            rest = b""
+        elif flags & _HAS_SKETCHES:
             try:
                 sketches, rest = SketchUpdate.decode(rest)
             except struct.error:
                 raise LedgerError(f"the record of step {step} is too short for its sketches") from None
         coefficients = struct.unpack(f"<{len(rest)}b", rest)
-        commit = make_commit(step, eta, decay, loss, coefficients, previous, state, sketches)
+        commit = make_commit(step, eta, decay, loss, coefficients, previous, state, sketches, slopes)
         if commit.hash != digest:
             raise LedgerError(f"the record of step {step} has several encodings of the same values")
         return commit
@@ -168,6 +216,7 @@ def make_commit(
     previous: bytes,
     method_state: Iterable[float] = (),
     sketches: SketchUpdate | None = None,
+    slopes: RoundedSlopes | None = None,
 ) -> Commit:
     """Make the commit of `step` that follows the commit with the hash `previous`.
 
@@ -188,13 +237,16 @@ def make_commit(
         raise LedgerError(f"step {step} has a coefficient outside -127..127")
     if not 0 <= step < 2**64 or len(previous) != HASH_SIZE or len(state) > 255:
         raise LedgerError(f"step {step}, a previous hash of {len(previous)} bytes: this cannot be a commit")
-    if sketches is not None:
-        sketches.check(step)
+    if slopes and (sketches or values):
+        raise LedgerError(f"step {step} has both a gradient and an update")
+    part = sketches or slopes
+    if part is not None:
+        part.check(step)
     # The values stay the same, but become Python floats, and all NaNs get the same bits.
     eta, decay, loss = map(float32, (eta, decay, loss))
     state = tuple(map(float32, state))
-    digest = hashlib.sha256(previous + _body(step, eta, decay, loss, values, state, sketches)).digest()
-    return Commit(step, eta, decay, loss, values, previous, digest, state, sketches)
+    digest = hashlib.sha256(previous + _body(step, eta, decay, loss, values, state, part)).digest()
+    return Commit(step, eta, decay, loss, values, previous, digest, state, sketches, slopes)
 
 
 def _require_float32(name: str, value: float, step: int, *, allow_nan: bool = False) -> None:
@@ -226,7 +278,7 @@ def read_header(data: bytes) -> tuple[int, int]:
     length, crc, step = _HEADER.unpack_from(data)
     if crc != _header_crc(length, step):
         raise LedgerError("the header of a record has a wrong checksum")
-    length &= ~_HAS_SKETCHES
+    length &= ~(_HAS_SKETCHES | _HAS_SLOPES)
     if length < _MIN_RECORD_SIZE:
         raise LedgerError(f"the record of step {step} says it is {length} bytes long, less than any record")
     return length, step
@@ -254,11 +306,13 @@ def _body(
     loss: float,
     coefficients: tuple[int, ...],
     state: tuple[float, ...],
-    sketches: SketchUpdate | None,
+    part: SketchUpdate | RoundedSlopes | None,
 ) -> bytes:
-    packed = struct.pack(f"<{len(state)}f", *state) + (sketches.encode() if sketches else b"")
+    packed = struct.pack(f"<{len(state)}f", *state) + (part.encode() if part else b"")
     packed += struct.pack(f"<{len(coefficients)}b", *coefficients)
-    length = (_MIN_RECORD_SIZE + len(packed)) | (_HAS_SKETCHES if sketches else 0)
+    length = _MIN_RECORD_SIZE + len(packed)
+    if part is not None:
+        length |= _HAS_SKETCHES if isinstance(part, SketchUpdate) else _HAS_SLOPES
     header = _HEADER.pack(length, _header_crc(length, step), step)
     return header + _FIELDS.pack(eta, decay, float32(loss), len(state)) + packed
 

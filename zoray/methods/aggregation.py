@@ -7,7 +7,7 @@ and with any number of threads.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -43,22 +43,33 @@ class Aggregate(NamedTuple):
 
 def aggregate(passes: Sequence[PassSketches], ranks: Sequence[Ranks], how: Aggregation = "mean") -> Aggregate:
     """The sum of the passes' sketches; or a robust mean per target, times the targets. Two passes have only a sum."""
-    if how == "mean" or len(passes) < 3:
+    if not _is_robust(how, len(passes)):
         return Aggregate(add_sketches(passes, ranks))
     targets = np.array([sketches.targets for sketches in passes])
     scales = _scales(passes, ranks) / targets[:, None]
     slopes = _slopes(passes)
-    # Passes that are left out at each end. The median is the trimmed mean that keeps one or two.
-    left_out = (len(passes) - 1) // 2 if how == "median" else max(1, int(_TRIMMED_SHARE * len(passes)))
     center = np.zeros(slopes.shape[1])
     squared_distances = np.zeros(len(passes))
     for index, span in enumerate(spans_of(ranks)):
         values = slopes[:, span] * scales[:, index, None]
-        kept = np.sort(values, axis=0)[left_out:-left_out]
-        center[span] = sum(kept) / len(kept)  # row after row: the order of numpy's own sum is not promised
+        center[span] = _robust_mean(values, how)
         squared_distances += np.square(values - center[span]).sum(1)
-    outliers = squared_distances > _OUTLIER_FACTOR**2 * np.median(squared_distances)
-    return Aggregate(center * targets.sum(), int(outliers.sum()))
+    return Aggregate(center * targets.sum(), _count_outliers(squared_distances))
+
+
+def _is_robust(how: Aggregation, passes: int) -> bool:
+    return how != "mean" and passes >= 3
+
+
+def _robust_mean(values: npt.NDArray[Any], how: Aggregation) -> npt.NDArray[Any]:
+    """Return the trimmed mean over the first axis. The median is the trimmed mean that keeps one or two."""
+    at_each_end = (len(values) - 1) // 2 if how == "median" else max(1, int(_TRIMMED_SHARE * len(values)))
+    kept = np.sort(values, axis=0)[at_each_end:-at_each_end]
+    return np.asarray(sum(kept) / len(kept))  # row after row: the order of numpy's own sum is not promised
+
+
+def _count_outliers(squared_distances: Floats) -> int:
+    return int((squared_distances > _OUTLIER_FACTOR**2 * np.median(squared_distances)).sum())
 
 
 def add_sketches(passes: Sequence[PassSketches], ranks: Sequence[Ranks]) -> Floats:

@@ -1,0 +1,167 @@
+"""Rounds a gradient to a few bits a weight, as slopes along seeded orthogonal directions.
+
+The gradient is cut into blocks of 128 numbers, and each block is multiplied by a seeded orthogonal matrix. The results,
+its slopes, are close to normally distributed whatever the gradient was. So one fixed set of levels suits all blocks,
+and one constant removes the bias of the rounding (DRIVE and EDEN, Vargaftik et al. 2021 and 2022).
+
+All results have the same bits on any machine. Matrices are multiplied only where they hold integers and every partial
+sum is exact, and every other operation is one IEEE 754 rounding. The coordinator has no torch, so this code takes the
+arrays of NumPy as well.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import struct
+from dataclasses import dataclass
+from functools import cached_property, lru_cache, reduce
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from zoray.ledger.commits import SLOPE_BLOCK
+
+Array = Any
+"""An array of NumPy, or a tensor of torch."""
+
+Floats = npt.NDArray[np.float32]
+
+_QUARTER_OCTAVES = (1.0, 1.1892071, 1.4142135, 1.6817929)
+_SCALES = np.array([math.ldexp(_QUARTER_OCTAVES[code % 4], code // 4 - 20) for code in range(256)], np.float32)
+"""The RMS that each value of a block's scale byte stands for: 2^-20 to 2^44."""
+
+_SCALE_BORDERS = SLOPE_BLOCK * _SCALES[:-1] * _SCALES[1:]
+"""The sums of squares at which a block gets the next scale."""
+
+_DECODED_SCALES = np.concatenate([np.zeros(1, np.float32), _SCALES[1:]])
+"""The lowest scale stands for 0, so that a weight without a gradient gets no rounding noise."""
+
+LARGEST = 2.0**43
+"""No value that a pass rounds may be larger."""
+
+_FIXED_POINT = 1024
+"""A block is rounded to integers of this RMS. Its product with a rotation then stays below 2^24."""
+
+
+class _Grid(NamedTuple):
+    """The levels for a standard normal number y (Max 1960).
+
+    Attributes:
+        spacing: is the distance between two thresholds.
+        levels: are integers, so that their product with a rotation is exact.
+        unit: is 1 / E[level(y) y]. With this factor, the rounded vector is right on average.
+    """
+
+    spacing: float
+    levels: tuple[int, ...]
+    unit: float
+
+
+_GRIDS = {
+    1: _Grid(1.0, (-1, 1), 1.2533),
+    2: _Grid(0.9816, (-10, -3, 3, 10), 0.17113),
+    4: _Grid(0.3352, tuple(range(-15, 16, 2)), 0.16956),
+    8: _Grid(0.0308, tuple(range(-255, 256, 2)), 0.015401),
+}
+
+
+class Rotation(NamedTuple):
+    """A matrix of integers whose columns are orthogonal, and the length that all of them have."""
+
+    matrix: Floats
+    length: float
+
+    def then(self, other: Rotation) -> Rotation:
+        """Return the rotation that does this one first, and then the other."""
+        return Rotation(self.matrix @ other.matrix, self.length * other.length)
+
+
+@lru_cache(maxsize=4)
+def rotations(seed: int, step: int) -> tuple[Rotation, Rotation]:
+    """Return the rotation of a step's passes, and the one that the coordinator applies to their sum.
+
+    Each is made of rounds: seeded signs, then a Walsh-Hadamard transform. A pass takes two rounds, because after one
+    the slopes of a sparse gradient are far from normal.
+    """
+    stream = hashlib.shake_128(b"zoray slopes" + struct.pack("<QQ", seed, step)).digest(3 * SLOPE_BLOCK // 8)
+    signs = 1 - 2 * np.unpackbits(np.frombuffer(stream, np.uint8)).astype(np.float32).reshape(3, SLOPE_BLOCK, 1)
+    first, second, third = (Rotation(column * _hadamard(), math.sqrt(SLOPE_BLOCK)) for column in signs)
+    return first.then(second), third
+
+
+@lru_cache
+def _hadamard() -> Floats:
+    pair: Array = np.array([[1, 1], [1, -1]], np.float32)
+    return np.asarray(reduce(np.kron, [pair] * (SLOPE_BLOCK.bit_length() - 1)), np.float32)
+
+
+def row_sums(values: Array) -> Array:
+    """Return the sum of each row, (rows, 2^k) -> (rows, 1). Unlike `sum`, it adds in one order on every device."""
+    while half := values.shape[1] // 2:
+        values = values[:, :half] + values[:, half:]
+    return values
+
+
+class Arrays:
+    """The operations in which NumPy and torch differ. This class has those of NumPy."""
+
+    library: Any = np
+
+    def put(self, array: npt.NDArray[Any]) -> Array:
+        """Return an array of NumPy as one of this library, on its device."""
+        return array
+
+    def look_up(self, table: npt.NDArray[Any], indices: Array) -> Array:
+        """Return the rows of a table at flat uint8 indices."""
+        return table.take(indices, axis=0)
+
+    def to_bytes(self, values: Array) -> bytes:
+        """Return the bytes of an array."""
+        return bytes(values.tobytes())
+
+
+_NUMPY = Arrays()
+
+
+@dataclass(frozen=True)
+class Codec:
+    """Turns blocks into a scale byte for each and so many bits a slope, and back."""
+
+    bits: int
+
+    @property
+    def block_bytes(self) -> int:
+        """Return the bytes of a block's slopes, without its scale."""
+        return SLOPE_BLOCK * self.bits // 8
+
+    def encode(self, blocks: Array, rotation: Rotation, arrays: Arrays = _NUMPY) -> tuple[bytes, bytes]:
+        """Return the scales and the packed slopes of finite float32 values (blocks, 128)."""
+        library = arrays.library
+        grid = _GRIDS[self.bits]
+        codes = library.searchsorted(arrays.put(_SCALE_BORDERS), row_sums(blocks * blocks).reshape(-1))
+        codes = library.asarray(codes, dtype=library.uint8)
+        integers = blocks * arrays.look_up(_FIXED_POINT / _SCALES, codes)[:, None]
+        slopes = library.round(integers, out=integers) @ arrays.put(rotation.matrix)
+        slopes *= 1 / (_FIXED_POINT * rotation.length * grid.spacing)
+        slopes += len(grid.levels) // 2
+        packed = library.asarray(library.clip(slopes, 0, len(grid.levels) - 1, out=slopes), dtype=library.uint8)
+        for width in (1, 2, 4):
+            if width >= self.bits:  # two bytes become one, whose low bits are the first one's
+                pairs = packed.view(library.int16)
+                packed = library.asarray(pairs | (pairs >> (8 - width)), dtype=library.uint8)
+        return arrays.to_bytes(codes), arrays.to_bytes(packed)
+
+    def decode(self, scales: bytes, slopes: bytes, arrays: Arrays = _NUMPY) -> tuple[Array, Array]:
+        """Return integers (blocks, 128) and a factor for each block (blocks, 1). Their products are the slopes."""
+        levels = arrays.look_up(self._levels_of_byte, arrays.put(np.frombuffer(slopes, np.uint8)))
+        units = _DECODED_SCALES * np.float32(_GRIDS[self.bits].unit)
+        factors = arrays.look_up(units, arrays.put(np.frombuffer(scales, np.uint8)))
+        return levels.reshape(-1, SLOPE_BLOCK), factors[:, None]
+
+    @cached_property
+    def _levels_of_byte(self) -> Floats:
+        """Return the levels that each value of a byte holds, shape (256, 8 / bits)."""
+        indices = (np.arange(256)[:, None] >> np.arange(0, 8, self.bits)) % 2**self.bits
+        return np.asarray(np.array(_GRIDS[self.bits].levels)[indices], np.float32)
