@@ -180,8 +180,9 @@ class ReplicaActor:
                 self.config, self._model, trainable_file, self.task.objective, self._make_memory
             )
             self._batches = make_batches(self.config, self.task, self.replica.model, self._device)
+        estimator = make_estimator(self.config)
         with self._explained("its first forwards"):
-            prepared = make_estimator(self.config).prepare(self.replica, self._batches.first())
+            prepared = estimator.prepare(self.replica, self._batches.first())
         reasons = self.replica.self_check.reasons if self.replica.self_check else ()
         identity = identify(self.replica, self.task.digest, self.config)
         with self._explained("its first forwards"):
@@ -194,7 +195,7 @@ class ReplicaActor:
             trainable=self.replica.layout.numel,
             eval_batches=self.task.eval_batches,
             tokens_per_example=self.task.tokens_per_example,
-            warnings=(*self.task.warnings, *reasons, *self._warnings.take()),
+            warnings=(*estimator.warnings(self.config), *self.task.warnings, *reasons, *self._warnings.take()),
             host=os.uname().nodename,
             pids=(os.getpid(),),
         )
@@ -285,7 +286,7 @@ class ReplicaActor:
             deferred = min(seconds, self.replica.memory.take_deferred_seconds())
             return replace(result, apply_seconds=apply_seconds + deferred, probe_seconds=seconds - deferred)
         if item.kind is Kind.EVAL:
-            return self.replica.evaluate(self._batches.of_evaluation(item.part)).summary()
+            return self._estimator.evaluate(self.replica, self._batches.of_evaluation(item.part)).summary()
         if item.kind is Kind.SNAPSHOT:
             from zoray.snapshot import save
 

@@ -35,4 +35,5 @@ def settings(config: RunConfig, eval_batches: int, header: Header) -> Settings:
 def tolerance(config: RunConfig, header: Header) -> Tolerance:
     """How far two honest results of one of the run's passes may differ."""
     bits = 32 if config.dtype == "float32" and config.quantization is None else 16
-    return Tolerance(bits, config.epsilon, tuple(left * right for left, right, _ in header.get("sketches", ())))
+    sizes = tuple(left * right for left, right, _ in header.get("sketches", ()))
+    return Tolerance(bits, config.epsilon, sizes, make_estimator(config).slope_bits)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import cached_property
 
 from torch import nn
 
@@ -11,6 +12,7 @@ from zoray.config import RunConfig
 from zoray.data.base import Task
 from zoray.data.load import load_task
 from zoray.estimators import make_estimator
+from zoray.estimators.base import Estimator
 from zoray.evaluation import Evaluation
 from zoray.loading import load_model, make_batches, make_replica, make_trainable_file
 from zoray.models.source import load_tokenizer
@@ -27,11 +29,16 @@ class LocalRun:
         self.model = self.replica.model
         self.batches = make_batches(config, self.task, self.model)
 
+    @cached_property
+    def estimator(self) -> Estimator:
+        """Return the configuration's estimator, prepared on the replica."""
+        estimator = make_estimator(self.config)
+        return estimator.for_ledger(estimator.prepare(self.replica, self.batches.first()))
+
     def steps(self) -> Iterator[Commit]:
         """Train with the configuration's estimator; yields each commit after it is applied."""
         config = self.config
-        estimator = make_estimator(config)
-        estimator = estimator.for_ledger(estimator.prepare(self.replica, self.batches.first()))
+        estimator = self.estimator
         last = None
         for step in range(config.max_steps):
             results = [

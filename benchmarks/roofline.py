@@ -24,7 +24,6 @@ from zoray.backward.selection import freeze_all_but_matrices
 from zoray.backward.sketcher import Sketcher
 from zoray.directions.layout import make_layout, trainable_parameters
 from zoray.directions.random_signs import Directions
-from zoray.estimators.sketch_plan import share_slopes
 from zoray.forward.compiled import CompiledForward
 from zoray.forward.model_loss import ModelLoss
 from zoray.forward.objective import Objective
@@ -34,6 +33,7 @@ from zoray.forward.rows import FEW, MORE, find_rows, recorded_calls
 from zoray.ledger.commits import BYTES_PER_SKETCH, SketchUpdate, make_commit
 from zoray.memory.base import WeightStore
 from zoray.memory.blocks import transformer_blocks
+from zoray.optimizers.sketch_plan import share_slopes
 from zoray.update.rounding import stochastic_round
 
 ROWS = 8

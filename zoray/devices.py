@@ -9,7 +9,11 @@ import ctypes
 import logging
 import re
 import socket
+from contextlib import suppress
+from pathlib import Path
 from typing import Literal
+
+import psutil
 
 from zoray.errors import ResourceError, reason
 
@@ -140,6 +144,18 @@ def out_of_memory(error: BaseException) -> bool:
 def device_failed(error: BaseException) -> bool:
     """Whether an error is a lack of memory or a fault of the GPU, and so says nothing about the model."""
     return out_of_memory(error) or (isinstance(error, RuntimeError) and _GPU_FAULT.search(str(error)) is not None)
+
+
+def _free_host_bytes() -> int:
+    """Return how much more memory this process can take, within the limit of its container."""
+    free: int = psutil.virtual_memory().available
+    # The files of cgroup v2, and of v1.
+    for folder, limit, used in (("", "memory.max", "anon"), ("memory", "memory.limit_in_bytes", "total_rss")):
+        cgroup = Path("/sys/fs/cgroup", folder)
+        with suppress(OSError, ValueError):  # no container, or "max"
+            statistics = dict(line.split() for line in (cgroup / "memory.stat").read_text().splitlines())
+            free = min(free, int((cgroup / limit).read_text()) - int(statistics.get(used, 0)))
+    return free
 
 
 def _unusable(what: str, advice: str) -> ResourceError:

@@ -10,7 +10,7 @@ import hashlib
 import inspect
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module, invalidate_caches
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, module_from_spec
@@ -77,18 +77,8 @@ def import_function(name: str, where: str, folder: str | None = None) -> tuple[C
     Raises:
         ConfigError: it cannot be imported here, or is no function.
     """
-    try:
-        module = import_module_of(name, folder)
-        function = getattr(module, name.partition(":")[2])
-    except Exception as error:
-        what = f"{name} cannot be imported: {type(error).__name__}: {error}"
-        advice = "correct the name, or the code of the module"
-        if isinstance(error, ModuleNotFoundError):
-            advice = (
-                "every machine needs the module: put it beside the run file, name its folder in task.functions_dir, "
-                "or submit with --working-dir"
-            )
-        raise ConfigError(what, where=where, advice=advice) from error
+    function = _import_name(name, where, folder)
+    module = import_module_of(name, folder)
     if not callable(function):
         raise ConfigError(f"{name} is {type(function).__name__}, not a function.", where=where)
     try:
@@ -98,6 +88,26 @@ def import_function(name: str, where: str, folder: str | None = None) -> tuple[C
         what = f"{name} has no source, which replicas compare: {error}."
         raise ConfigError(what, where=where, advice="define it in a .py file") from error
     return function, f"{name}{SOURCE}{hashlib.sha256(source.encode()).hexdigest()[:16]}"
+
+
+def _sources(names: Mapping[str, str], folder: str | None) -> list[str]:
+    """Return the name and the source's digest of each of the user's classes among the values of some keys."""
+    return [import_function(name, key, folder)[1] for key, name in names.items() if ":" in name]
+
+
+def _import_name(name: str, where: str, folder: str | None) -> Any:
+    """Return what `package.module:name` names, or raise a `ConfigError` for the key `where`."""
+    try:
+        return getattr(import_module_of(name, folder), name.partition(":")[2])
+    except Exception as error:
+        what = f"{name} cannot be imported: {type(error).__name__}: {error}"
+        advice = "correct the name, or the code of the module"
+        if isinstance(error, ModuleNotFoundError):
+            advice = (
+                "every machine needs the module: put it beside the run file, name its folder in task.functions_dir, "
+                "or submit with --working-dir"
+            )
+        raise ConfigError(what, where=where, advice=advice) from error
 
 
 def import_module_of(name: str, folder: str | None = None) -> ModuleType:

@@ -17,7 +17,7 @@ import zoray
 from zoray import __version__
 from zoray.compat._rules import versioned
 from zoray.errors import LedgerError, RunError
-from zoray.functions import SOURCE
+from zoray.functions import SOURCE, _sources
 from zoray.ledger._header import Header, RecordedIdentity
 from zoray.schema import RunConfig, fixed_keys
 from zoray.schema.fixed import UNRECORDED
@@ -79,6 +79,7 @@ class Identity:
 
 def identify(replica: Replica, data: str, config: RunConfig) -> Identity:
     """The identity of a replica at step 0, after `Estimator.prepare`; `data` is the digest of the training data."""
+    own_classes = _sources({"loss": config.loss, "optimizer": config.optimizer}, config.task.functions_dir)
     return Identity(
         version=__version__,
         code=code_digest(),
@@ -87,7 +88,7 @@ def identify(replica: Replica, data: str, config: RunConfig) -> Identity:
         layout=replica.layout.identity,
         data=data,
         proof={**asdict(replica.self_check), "reasons": []} if replica.self_check else {},
-        objective=replica.objective.identity,
+        objective=SOURCE.join([replica.objective.identity, *own_classes]),
     )
 
 

@@ -149,7 +149,14 @@ def make_replica(
 ) -> Replica:
     """A replica at step 0, from the loaded model and the run's core.safetensors."""
     model = attach_trainable(config, model, file)
-    return Replica(model, config.seed, objective=objective, memory=memory, engine=make_engine(config).make_prober)
+    return Replica(
+        model,
+        config.seed,
+        objective=objective,
+        memory=memory,
+        engine=make_engine(config).make_prober,
+        optimizer=make_estimator(config).make_state,
+    )
 
 
 def make_batches(config: RunConfig, task: Task, model: nn.Module, device: str = "cpu") -> Batches:

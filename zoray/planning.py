@@ -16,6 +16,7 @@ from math import ceil, prod
 from pathlib import Path
 
 from zoray.schema import RunConfig
+from zoray.schema.trainables import BIAS_AND_NORM, TrainableLora
 
 Shapes = Mapping[str, tuple[int, ...]]
 """Shape of each parameter, by its name; tied parameters once."""
@@ -118,12 +119,40 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         if on_gpu:
             computing["embeddings and head"] = weights - width * sum(blocks)
     computing["activations"] = max(activations, logits)
+    if optimizer := config.estimator_rule.optimizer_bytes(_trained_weights(config, shapes)):
+        computing["optimizer"] = optimizer
     return need
 
 
-def ledger_bytes(config: RunConfig) -> int:
-    """About how large the run's ledger will be."""
-    return config.max_steps * config.estimator_rule.commit_bytes
+def ledger_bytes(config: RunConfig, shapes: Shapes | None = None) -> int:
+    """Return about how large the run's ledger will be. The model's shapes are read if they matter and are not given."""
+    estimator = config.estimator_rule
+    commit = estimator.commit_bytes or estimator.commit_bytes_for(_trained_weights(config, shapes or shapes_of(config)))
+    return config.max_steps * commit
+
+
+def _trained_weights(config: RunConfig, shapes: Shapes) -> int:
+    """Return about how many weights LoRA adapters have, or a pattern selects."""
+    trainable = config.trainable
+    if not isinstance(trainable, TrainableLora):
+        pattern = "bias|norm|ln_" if trainable == BIAS_AND_NORM else trainable if isinstance(trainable, str) else ""
+        return sum(prod(shape) for name, shape in shapes.items() if re.search(pattern, name))
+    matrices = {_module_of(name): shape for name, shape in shapes.items() if len(shape) == 2}
+    targets = trainable.lora.target_modules
+    if isinstance(targets, list):
+        adapted = [name for name in matrices if name.endswith(tuple(targets))]
+    elif targets is None or targets == "all-linear":
+        adapted = [name for name in matrices if re.search(r"\.\d+\.", name)]
+    else:
+        adapted = [name for name in matrices if _matches(targets, name)]
+    return trainable.lora.r * sum(sum(matrices[name]) for name in adapted)
+
+
+def _matches(pattern: str, name: str) -> bool:
+    try:
+        return re.fullmatch(pattern, name) is not None
+    except re.error:  # adding the adapters reports it
+        return False
 
 
 def shapes_of(config: RunConfig) -> Shapes:

@@ -56,6 +56,17 @@ ESTIMATOR_VARIANTS = Registry(
 )
 """Those that other keys choose: `Method.estimator` for SPSA, and `lower_blocks` for backprop."""
 
+OPTIMIZERS = Registry(
+    adamw="zoray.optimizers.adamw:AdamW",
+    muon="zoray.optimizers.muon:Muon",
+)
+"""The key `optimizer` names one of these, or a class of the user's."""
+
+LOSSES = Registry(
+    likelihood="zoray.losses.likelihood:Likelihood",
+)
+"""The key `loss` names one of these, or a class of the user's."""
+
 ENGINES = Registry(
     transformers="zoray.engines.base:Engine",
     vllm="zoray.engines.vllm:Vllm",

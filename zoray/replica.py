@@ -11,7 +11,7 @@ Training without any cluster::
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -37,6 +37,7 @@ from zoray.memory.base import Reader, Resident, WeightStore
 from zoray.memory.partitioned import holds_buffers, is_partitioned, own_part
 from zoray.methods.step import MeanLoss, ProbeResult
 from zoray.models.bnb import portable_state
+from zoray.update._optimizer_state import OptimizerState, moments_digest
 from zoray.update.digest import tensor_digest
 
 MakeProber = Callable[[nn.Module, Directions, Objective], Any]
@@ -57,9 +58,11 @@ class Replica:
             `Zero3`, all processes of the replica must call the same methods in the same order; only
             the address and the batch of a probe may differ.
         engine: runs the model in place of this process (`zoray.engines`).
+        optimizer: makes the moments of an optimizer that runs on the replicas: `AdamW().make_state`.
 
     Attributes:
         step: step of the weights: the number of commits applied.
+        optimizer_state: holds those moments; None without such an optimizer.
         self_check: how the model is run; None before the first probe.
         incomplete_update: an update or the loading of a snapshot failed halfway, so the weights are
             those of no step.
@@ -77,11 +80,13 @@ class Replica:
         objective: Objective | None = None,
         memory: Callable[[nn.Module, Directions], WeightStore] = Resident,
         engine: MakeProber | None = None,
+        optimizer: Callable[[WeightStore], OptimizerState | None] | None = None,
     ) -> None:
         self.model = model.eval()
         self.layout = make_layout(trainable_parameters(model))
         self.directions = Directions(self.layout, run_seed)
         self.memory = memory(model, self.directions)
+        self.optimizer_state = optimizer(self.memory) if optimizer else None
         self.step = 0
         self.incomplete_update = False
         self.objective = objective or Objective()
@@ -219,29 +224,50 @@ class Replica:
                 advice="give it every commit, in order",
             )
         self._require_complete()
+        if self.optimizer_state is None and any(commit.slopes for commit in missing):
+            what = "These commits hold gradients, and the replica has no optimizer that could apply them."
+            raise NumericsError(what, advice="make it with zoray.loading.make_replica, from the run's configuration")
         self._center = None
         try:
-            self.memory.apply(missing)
+            if self.optimizer_state is None:
+                self.memory.apply(missing)
+            else:
+                self.optimizer_state.apply(missing, list(self.memory.shards()))
         except BaseException:
             self.incomplete_update = bool(missing)
             raise
         self.step += len(missing)
 
+    @property
+    def moments(self) -> Mapping[str, torch.Tensor]:
+        """Return the optimizer's moments by name. Most runs have none."""
+        return self.optimizer_state.moments if self.optimizer_state else {}
+
     def digest(self) -> int:
-        """Digest of the trained weights: equal if and only if all bits are (up to 2^-64)."""
+        """Return a digest of the trained weights and the moments: equal if and only if all bits are (up to 2^-64)."""
         self._require_complete()
-        return self.memory.total(self.memory.digest())
+        return self._total_digest(self.memory.digest(), self.moments)
+
+    def _total_digest(self, of_shards: int, moments: Mapping[str, torch.Tensor]) -> int:
+        """Add up the digests of all processes. Their copies of the moments count once, and must all be equal."""
+        if not moments:
+            return self.memory.total(of_shards)
+        own = moments_digest(moments)
+        of_first_rank = self.memory.total(own if self.memory.rank == 0 else 0)
+        return (self.memory.total(of_shards + own - of_first_rank) + of_first_rank) % 2**64
 
     def base_digest(self) -> int:
         """Digest of everything the model computes with now, trained or not."""
         self.memory.free_copies()
         return self.memory.total(base_digest(self.model))
 
-    def load(self, read: Reader, step: int) -> None:
-        """Replace the weights by those of a snapshot at `step`."""
+    def load(self, read: Reader, step: int, moments: Mapping[str, torch.Tensor] | None = None) -> None:
+        """Replace the weights and the optimizer's moments by those of a snapshot at `step`."""
         self.incomplete_update = True
         self._center = None
         self.memory.load(read)
+        if self.optimizer_state is not None:
+            self.optimizer_state.load(moments or {})
         self.step = step
         self.incomplete_update = False
 

@@ -1,4 +1,4 @@
-"""Snapshots: the trained weights at a step. They shorten a replay; the ledger alone gives the same weights.
+"""Snapshots: the trained weights and the optimizer's moments at a step. They only shorten a replay of the ledger.
 
 A snapshot is a folder `step-N`. Its file `snapshot.json` is written last: without that file it does not exist. It is
 used only if its weights have the digest that the replicas agreed on at its step.
@@ -18,7 +18,7 @@ from typing import Any
 
 import torch
 from safetensors import safe_open
-from safetensors.torch import save_file
+from safetensors.torch import load_file, save_file
 
 from zoray import stores
 from zoray.directions.layout import ParamSpec
@@ -30,6 +30,7 @@ from zoray.update.digest import tensor_digest
 
 _log = logging.getLogger(__name__)
 _MANIFEST = "snapshot.json"
+_MOMENTS = "moments.safetensors"
 
 _SPARE_BYTES = 64 << 20
 """Room that a snapshot leaves for commits."""
@@ -66,9 +67,12 @@ def save(folder: str, replica: Replica, keep: int | None = None) -> int:
         for shard in memory.shards():
             tensors[shard.spec.name] = shard.values.cpu()
             starts[shard.spec.name] = shard.start
-        _require_room(folder, memory.size * sum(tensor.nbytes for tensor in tensors.values()))
+        weight_bytes = memory.size * sum(tensor.nbytes for tensor in tensors.values())
+        _require_room(folder, weight_bytes + sum(tensor.nbytes for tensor in replica.moments.values()))
         with stores.new_files(place) as staging:
             save_file(tensors, staging / _part_name(memory.rank, memory.size), {"starts": json.dumps(starts)})
+            if is_first_rank and replica.moments:
+                save_file({name: tensor.cpu() for name, tensor in replica.moments.items()}, staging / _MOMENTS)
 
     def finish() -> None:
         with stores.new_files(place) as staging:
@@ -154,6 +158,7 @@ class _Weights:
 
     def __init__(self, folder: Path, unneeded: Container[str]) -> None:
         self._parts: dict[str, list[tuple[int, torch.Tensor]]] = defaultdict(list)
+        self.moments = load_file(folder / _MOMENTS) if (folder / _MOMENTS).exists() else {}
         size = json.loads((folder / _MANIFEST).read_text())["parts"]
         for rank in range(size):
             part = _part_name(rank, size)
@@ -186,11 +191,11 @@ def _load(place: str, replica: Replica, step: int, digest: str) -> None:
             )
 
         weights = memory.together(open_weights)
-        actual = f"{memory.total(memory.together(part_digest)):016x}"
+        actual = f"{replica._total_digest(memory.together(part_digest), weights.moments):016x}"
         if actual != digest:
             raise ValueError(f"its digest is {actual}, and the replicas agreed on {digest}")
         try:
-            replica.load(weights, step)
+            replica.load(weights, step, weights.moments)
         except Exception as error:
             what = f"The snapshot of step {step} could not be read to its end: {error}"
             raise ResourceError(what, where=place, advice="check its storage and this machine's free memory") from error

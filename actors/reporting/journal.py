@@ -212,6 +212,7 @@ class Journal:
         assert record.update is not None
         slopes = np.asarray(record.update.slopes)
         finite = slopes[np.isfinite(slopes)]
+        directions = record.update.directions or len(slopes)
         return {
             "step": record.step,
             "loss": record.update.commit.loss,
@@ -219,8 +220,8 @@ class Journal:
             "gradient_rms": math.sqrt(np.square(finite).mean()) if len(finite) else math.nan,
             "gradient_noise": record.update.noise_share,
             "step_factor": record.update.step_factor,
-            "nonfinite": max(len(slopes) - len(finite), round(record.update.share_left_out * len(slopes))),
-            "directions": len(slopes),
+            "nonfinite": max(len(slopes) - len(finite), round(record.update.share_left_out * directions)),
+            "directions": directions,
             "replicas": record.replicas,
             "seconds": round(split.total, 6),
             "probe_seconds": round(split.probe, 6),

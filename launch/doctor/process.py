@@ -61,4 +61,4 @@ class TrialProcess(ReplicaActor):
         assert self.replica is not None and self._batches is not None
         estimator = make_estimator(self.config).for_ledger(header)
         with self._explained("a step"):
-            return time_step(self.replica, estimator, self._batches, self.config.rate_at(0))
+            return time_step(self.replica, estimator, self._batches, self.config.peak_rate)

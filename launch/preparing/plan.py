@@ -80,7 +80,7 @@ def plan(
             "process": asdict(need),
             "processes_per_replica": config.memory.shards,
             "machine": asdict(machine),
-            "ledger_bytes": ledger_bytes(config),
+            "ledger_bytes": ledger_bytes(config, shapes),
             "machines_per_replica": machines,
             "replicas_per_machine": replicas,
             "changes": changes,
@@ -163,5 +163,6 @@ def _print(config: RunConfig, shapes: Shapes, need: Needs, machine: Machine, rep
     machines = machine.needed(config, need)
     if machines and not replicas:
         console.print(f"A replica spreads over {machines} such machines, which need a fast network.")
-    per_step = size(config.estimator_rule.commit_bytes)
-    console.print(f"The ledger grows by {per_step} a step, to {size(ledger_bytes(config))} at the end.", markup=False)
+    ledger = ledger_bytes(config, shapes)
+    per_step = size(ledger // config.max_steps)
+    console.print(f"The ledger grows by {per_step} a step, to {size(ledger)} at the end.", markup=False)

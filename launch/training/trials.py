@@ -23,6 +23,8 @@ from zoray.errors import RunError
 from zoray.ledger.log import Ledger
 from zoray.runs import RunFolder
 
+_NOT_IN_TRIALS = {"warmup_steps", "warmup_ratio", "num_train_epochs", "load_best_model_at_end"}
+
 _GUESS_STEPS = 20
 """Steps of the run that finds a first guess."""
 
@@ -88,7 +90,9 @@ class Search:
         """Train a trial up to a step, unless that was done before."""
         fixed = {"output_dir": str(self._study), "run_name": name, "report_to": "none", "eval_steps": None}
         schedule = {"max_steps": steps, "lr_scheduler_type": "constant"}
-        config = RunConfig.model_validate({**self._config.model_dump(), **fixed, **schedule, **keys})
+        config = RunConfig.model_validate(
+            {**self._config.model_dump(exclude=_NOT_IN_TRIALS), **fixed, **schedule, **keys}
+        )
         folder = RunFolder(self._study / name)
         resume = (folder.ledger / "commits.bin").exists()
         if resume:

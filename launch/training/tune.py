@@ -103,7 +103,7 @@ def _load(path: str, overrides: Sequence[str]) -> tuple[RunConfig, float | None]
         raise ConfigError(
             "Trials are compared by their held-out loss.", where="task.eval", advice="Name held-out data."
         )
-    return config, config.rate_at(0) or None
+    return config, config.peak_rate or None
 
 
 def _numbers(text: str | None, option: str) -> list[float]:

@@ -9,17 +9,21 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 from rich.table import Table
 
 from launch.summary import in_progress, to_json
 from launch.terminal.console import plain_console
 from zoray.errors import RunError
+from zoray.ledger.commits import Commit
 from zoray.ledger.log import Ledger
+from zoray.methods._slope_codec import Codec
 from zoray.runs import RunFolder
 
 _SHOWN = ("step", "loss", "learning_rate", "gradient_rms", "norm", "seconds")
 _METRICS = ("learning_rate", "gradient_rms", "seconds")
 _ROWS_AT_ONCE = 256
+_TERMS_AT_ONCE = 1 << 24
 
 
 def log(run: str, as_json: bool, parquet: Path | None, last: int | None, output_dir: str) -> None:
@@ -66,14 +70,13 @@ def open_ledger(folder: RunFolder, quick: bool = True) -> Ledger:
 def _rows(ledger: Ledger, start: int, folder: RunFolder) -> Iterator[dict[str, Any]]:
     metrics = {int(row["step"]): row for row in folder.rows("steps")}
     for commit in ledger.commits(start):
-        # Those of the sketches come first, as in the record.
-        sketched = np.frombuffer(commit.sketches.coefficients if commit.sketches else b"", np.int8)
-        coefficients = np.concatenate([sketched, np.array(commit.coefficients, np.int8)])
+        coefficients = _coefficients(commit)
         yield {
             "step": commit.step,
             "loss": commit.loss,
             "eta": commit.eta,
             **({"sketch_ranks": commit.sketches.ranks, "sketch_etas": commit.sketches.etas} if commit.sketches else {}),
+            **({"slope_scales": list(commit.slopes.scales)} if commit.slopes else {}),
             "decay": commit.decay,
             "terms": len(coefficients),
             "norm": math.sqrt(np.square(coefficients, dtype=np.int64).sum()),
@@ -84,13 +87,24 @@ def _rows(ledger: Ledger, start: int, folder: RunFolder) -> Iterator[dict[str, A
         }
 
 
+def _coefficients(commit: Commit) -> npt.NDArray[np.integer[Any]]:
+    """Return the integers of a commit, in the order of its record: levels of slopes, or sketches and coefficients."""
+    if commit.slopes:
+        levels, _ = Codec(commit.slopes.bits).decode(commit.slopes.scales, commit.slopes.packed)
+        return np.asarray(levels, np.int16).reshape(-1)
+    sketched = np.frombuffer(commit.sketches.coefficients if commit.sketches else b"", np.int8)
+    return np.concatenate([sketched, np.array(commit.coefficients, np.int8)])
+
+
 def _write_parquet(rows: Iterator[dict[str, Any]], path: Path) -> int:
     """Write the rows, a few at a time, and return their number."""
     import pyarrow as pa
     import pyarrow.parquet
 
     def next_table() -> Any:
-        batch = islice(rows, _ROWS_AT_ONCE)
+        batch = list(islice(rows, 1))
+        if batch:
+            batch += islice(rows, min(_ROWS_AT_ONCE, _TERMS_AT_ONCE // max(1, batch[0]["terms"])))
         return pa.Table.from_pylist([{**row, "coefficients": row["coefficients"].astype(np.int64)} for row in batch])
 
     table = next_table()

@@ -30,6 +30,7 @@ from zoray.trainables.batches import Batches
 
 _SPSA = {"directions": 4, "per_direction_batch_size": 2, "learning_rate": 1e-2, "method": "mezo"}
 _BACKPROP = {"batch_size": 4, "per_pass_batch_size": 2, "bytes_per_step": 4000}
+_ADAMW = {"batch_size": 4, "per_pass_batch_size": 2}
 
 
 @dataclass(frozen=True)
@@ -89,7 +90,7 @@ def write_config(
         "model": base or str(make_model(model, folder / "base", **head)),
         "task": {"kind": kind, **write_data(folder, kind), "max_length": 8, **keys.pop("task", {})},
         "max_steps": 6,
-        **(_BACKPROP if keys.get("estimator") == "backprop" else _SPSA),
+        **(_ADAMW if "optimizer" in keys else _BACKPROP if keys.get("estimator") == "backprop" else _SPSA),
         "lr_scheduler_type": "constant",
         "output_dir": str(folder / "runs"),
         "run_name": "tiny",

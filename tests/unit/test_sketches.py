@@ -13,8 +13,8 @@ from zoray.backward.products import Products
 from zoray.backward.selection import freeze_all_but_matrices
 from zoray.directions.layout import make_layout
 from zoray.errors import ConfigError, ModelError
-from zoray.estimators.sketch_plan import plan_sketches, share_slopes
 from zoray.memory.streamed import Streamed
+from zoray.optimizers.sketch_plan import plan_sketches, share_slopes
 
 SMALL = {"vocab_size": 128, "hidden_size": 32, "num_hidden_layers": 2}
 ATTENTION = {**SMALL, "intermediate_size": 48, "num_attention_heads": 4, "num_key_value_heads": 2, "head_dim": 8}

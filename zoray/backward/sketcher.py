@@ -1,7 +1,7 @@
 """One forward and one backward pass, from a batch to the sketches of its gradient. Weights are only read.
 
-The forward keeps the input of each block and nothing else. The backward pass runs the block again, and only then are
-its weights needed. So streamed and sharded weights come one block at a time, in both directions.
+With checkpointing, the forward keeps the input of each block and nothing else. The backward pass runs the block again,
+and only then are its weights needed. So streamed and sharded weights come one block at a time, in both directions.
 """
 
 from __future__ import annotations
@@ -9,26 +9,30 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from copy import copy
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
+from zoray.backward._fused import FusedLayers
+from zoray.backward._headroom import Headroom
+from zoray.backward._rounding import rounded_sketches
 from zoray.backward.taps import TappedLinear, Taps, is_linear, tapped_parameters, unpack_on_device
 from zoray.devices import device_failed
 from zoray.directions.sketch_layout import SketchLayout
 from zoray.errors import ModelError, reason, shorten
+from zoray.forward._packing import PackedLoss, keeps_rows_apart
 from zoray.forward.batch import Batch, batch_device
 from zoray.forward.loss import RowLosses
 from zoray.forward.model_loss import ModelLoss
 from zoray.forward.objective import Objective
 from zoray.forward.perturbed_model import replaced_forwards
-from zoray.ledger.commits import COEFFICIENT_LIMIT, Ranks
+from zoray.ledger.commits import Ranks
 from zoray.memory.base import WeightStore
 from zoray.memory.blocks import listed_modules
 from zoray.memory.process_group import peer_failed
@@ -49,7 +53,14 @@ class Sketcher:
 
     Args:
         losses: runs the model on a batch.
+
+    Attributes:
+        fused: gives LoRA layers a faster forward.
+        packed: runs the rows of a batch as one; `can_pack` must have said that the model allows it.
     """
+
+    fused = False
+    packed = False
 
     def __init__(
         self, model: nn.Module, memory: WeightStore, losses: Callable[[Batch], RowLosses], objective: Objective
@@ -59,8 +70,19 @@ class Sketcher:
         self._losses = losses
         self._objective = objective
         self._blocks, self._rest = _parts(model)
+        self._modules = list(model.modules())
         self._signs_of: tuple[int, tuple[Ranks, ...]] | None = None
         self._signs = torch.empty(0)
+
+    @cached_property
+    def headroom(self) -> Headroom:
+        """Return what tells whether a pass needs checkpointing."""
+        return Headroom(self._model)
+
+    def can_pack(self, batch: Batch) -> bool:
+        """Try whether the model gives packed rows the outputs of padded ones."""
+        with self._running(None, checkpointing=False):
+            return keeps_rows_apart(self._losses, batch)
 
     def run(
         self, step: int, batch: Batch, ranks: Sequence[Ranks], checkpointing: bool = True
@@ -72,38 +94,38 @@ class Sketcher:
             checkpointing: without it the result has the same bits, but needs resident weights and more memory.
         """
         losses, taps = self.backward(step, batch, ranks, checkpointing)
-        sketches = torch.split(taps.sketches.cpu(), [tap.sketch.numel() for tap in taps.values()])
-        scales = torch.stack([sketch.abs().max() for sketch in sketches]) / COEFFICIENT_LIMIT
         loss = losses.mean()
-        if not (math.isfinite(loss) and scales.isfinite().all()):
-            return math.nan, PassSketches(0, b"", b"")
-        # A denormal scale would be inexact, and a slope could exceed 127.
-        scales = scales.clamp(min=torch.finfo(torch.float32).tiny)
-        slopes = torch.cat([sketch / scale for sketch, scale in zip(sketches, scales, strict=True)])
-        all_scales = torch.zeros(len(ranks))
-        all_scales[[all(pair) for pair in ranks]] = scales
-        packed = slopes.round().to(torch.int8).numpy().tobytes()
-        return loss, PassSketches(int(losses.counts.sum()), all_scales.numpy().astype("<f4").tobytes(), packed)
+        sketches = rounded_sketches(taps, ranks, int(losses.counts.sum())) if math.isfinite(loss) else None
+        return (math.nan, PassSketches(0, b"", b"")) if sketches is None else (loss, sketches)
 
     def backward(
         self, step: int, batch: Batch, ranks: Sequence[Ranks], checkpointing: bool = True
     ) -> tuple[RowLosses, Taps]:
         """The losses of a batch, and the tap of each parameter that has a sketch. See `run`."""
-        taps = self._new_taps(step, ranks, batch_device(batch))
-        losses_of = copy(self._losses)
-        if isinstance(losses_of, ModelLoss):
-            losses_of.checkpointing = checkpointing
-        with (
-            torch.enable_grad(),
-            self._memory.forwards(),
-            self._memory.held(self._rest.parameters),
-            tapped_parameters(self._rest.modules, taps),
-            replaced_forwards(self._forwards(taps, checkpointing)),
-        ):
-            losses = self._objective.by_example(losses_of(batch), batch)
-            losses.sums.sum().backward(inputs=[taps.anchor])  # type: ignore[no-untyped-call]
-        taps.products.flush()
+        with self.recording(step, batch_device(batch), ranks, checkpointing) as (forward, taps):
+            losses = forward(batch)
+            taps.backward(losses.sums.sum())
         return RowLosses(losses.sums.detach(), losses.counts), taps
+
+    @contextmanager
+    def recording(
+        self, step: int, device: torch.device, ranks: Sequence[Ranks], checkpointing: bool
+    ) -> Iterator[tuple[Callable[[Batch], RowLosses], Taps]]:
+        """Yield a function from a batch to its examples' losses, and the taps. Call `Taps.backward` in the block."""
+        taps = self._new_taps(step, ranks, device)
+        losses_of = self._loss_function(checkpointing)
+        with torch.enable_grad(), self._running(taps, checkpointing):
+            yield (lambda batch: self._objective.by_example(losses_of(batch), batch)), taps
+
+    def evaluate(self, batch: Batch) -> RowLosses:
+        """Return the losses of held-out examples, computed with the shortcuts of a pass."""
+
+        def losses() -> RowLosses:
+            with self._running(None, checkpointing=False):
+                return self._loss_function(checkpointing=False)(batch)
+
+        with torch.no_grad(), self._memory.forwards():
+            return self._objective.evaluate(self._model, batch, losses)
 
     def check(self, batch: Batch, ranks: Sequence[Ranks], checkpointing: bool = True) -> None:
         """Try a backward pass, and warn of trained parameters that it does not reach.
@@ -123,6 +145,37 @@ class Sketcher:
             text = "the first example gives no gradient for %d of the trained parameters: %s"
             logging.getLogger(__name__).warning(text, len(missed), shorten(missed))
 
+    def _loss_function(self, checkpointing: bool) -> Callable[[Batch], RowLosses]:
+        plain = self._losses
+        if not isinstance(plain, ModelLoss):
+            return plain
+        losses = PackedLoss(plain.model, plain.shifted, plain.head) if self.packed else copy(plain)
+        losses.checkpointing = checkpointing
+        return losses
+
+    @contextmanager
+    def _running(self, taps: Taps | None, checkpointing: bool) -> Iterator[None]:
+        """Let the model run block by block, with its gradients going to the taps if there are any."""
+        with (
+            self._memory.forwards(),
+            self._entered(self._rest, taps),
+            replaced_forwards(self._forwards(taps, checkpointing)),
+        ):
+            yield
+
+    @contextmanager
+    def _entered(self, part: _Part, taps: Taps | None) -> Iterator[None]:
+        tapping = nullcontext() if taps is None else tapped_parameters(self._unfused(part.modules), taps)
+        with self._memory.held(part.parameters), tapping:
+            yield
+
+    @cached_property
+    def _fused_layers(self) -> FusedLayers:
+        return FusedLayers(self._model)
+
+    def _unfused(self, modules: list[nn.Module]) -> list[nn.Module]:
+        return [module for module in modules if module not in self._fused_layers.inside] if self.fused else modules
+
     def _new_taps(self, step: int, ranks: Sequence[Ranks], device: torch.device) -> Taps:
         """Empty sketches. The bases are unpacked once for all passes of a step."""
         directions = self._memory.directions
@@ -134,20 +187,20 @@ class Sketcher:
             self._signs_of = step, tuple(ranks)
         return Taps(layout, self._memory.parameters, self._signs)
 
-    def _forwards(self, taps: Taps, checkpointing: bool) -> dict[nn.Module, Callable[..., Any]]:
+    def _forwards(self, taps: Taps | None, checkpointing: bool) -> dict[nn.Module, Callable[..., Any]]:
         """What linear layers and blocks run in place of their own forward."""
-        forwards: dict[nn.Module, Callable[..., Any]] = {}
-        for module in self._model.modules():
+        forwards = self._fused_layers.forwards(taps) if self.fused else {}
+        for module in self._unfused(self._modules):
             weight = module._parameters.get("weight")
-            if is_linear(module) and weight is not None and weight in taps:
+            if taps is not None and is_linear(module) and weight is not None and weight in taps:
                 forwards[module] = TappedLinear(module, taps[weight], taps)
 
         def run(part: _Part, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-            with self._memory.held(part.parameters), tapped_parameters(part.modules, taps):
+            with self._entered(part, taps):
                 return forward(*args, **kwargs)
 
         def run_block(part: _Part, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-            if not checkpointing:
+            if taps is None or not checkpointing:
                 return run(part, forward, args, kwargs)
             return checkpoint(
                 partial(run, part, forward),

@@ -46,8 +46,8 @@ class Tap:
 
     def __init__(self, spec: SketchSpec, signs: torch.Tensor, sketches: torch.Tensor) -> None:
         self.spec = spec.parameter
-        self.left = _basis(signs[spec.left], spec.ranks[0], self.spec.rows)
-        self.right = _basis(signs[spec.right], spec.ranks[1], self.spec.cols)
+        self.left = _basis(signs, spec.left, spec.ranks[0], self.spec.rows)
+        self.right = _basis(signs, spec.right, spec.ranks[1], self.spec.cols)
         self.sketch = sketches[spec.entries].view(spec.ranks)
         self.reached = False
 
@@ -78,6 +78,11 @@ class Taps(dict[nn.Parameter, Tap]):
         self.anchor = torch.zeros((), device=signs.device, requires_grad=True)
         self.will_recompute = False
         super().__init__({parameters[name]: Tap(spec, signs, self.sketches) for name, spec in layout.specs.items()})
+
+    def backward(self, loss: torch.Tensor) -> None:
+        """Add the gradient of a scalar to the sketches."""
+        loss.backward(inputs=[self.anchor])  # type: ignore[no-untyped-call]
+        self.products.flush()
 
     @contextmanager
     def before_recomputation(self) -> Iterator[None]:
@@ -227,8 +232,8 @@ def tapped_parameters(modules: Sequence[nn.Module], taps: Taps) -> Iterator[None
             module.__dict__.pop(name, None)
 
 
-def _basis(signs: torch.Tensor, rank: int, length: int) -> Basis:
-    return signs.view(rank, -1)[:, :length] if signs.numel() else None
+def _basis(signs: torch.Tensor, span: slice, rank: int, length: int) -> Basis:
+    return signs[span].view(rank, -1)[:, :length] if span.stop > span.start else None
 
 
 def _projection_dtype(values: torch.Tensor) -> torch.dtype:

@@ -21,7 +21,7 @@ from zoray.config.yaml12 import Keys
 from zoray.data.chat.messages import is_chat
 from zoray.errors import ConfigError, DataError, ModelError, shorten
 from zoray.functions import has_module
-from zoray.registry import TASKS
+from zoray.registry import ESTIMATORS, TASKS
 from zoray.schema.run import RunConfig
 from zoray.schema.tasks import CausalLMTask, LabelWordsTask, with_template
 from zoray.stores import File, exists
@@ -76,12 +76,17 @@ def recognize(data: dict[str, Any], folders: Sequence[Path], where: Where) -> No
         _fill_in_task(data, where)
     if data.get("max_steps") is None:
         _fill_in_steps(data, where)
+    elif data.get("num_train_epochs") is not None:
+        _log.warning("the run has %s steps: max_steps wins over num_train_epochs", data["max_steps"])
+    if data.get("learning_rate") is None:
+        _fill_in_rate(data, where)
 
 
 def _find_functions(data: dict[str, Any], folders: Sequence[Path]) -> None:
-    """Record the folder of the reward or the objective, so that the run finds it from any working directory."""
+    """Record the folder of the user's code, so that the run finds it from any working directory."""
     task = data["task"]
-    names = [name for name in (task.get("reward"), data.get("objective")) if isinstance(name, str) and ":" in name]
+    values = (task.get("reward"), task.get("kind"), *map(data.get, ("objective", "loss", "optimizer")))
+    names = [name for name in values if isinstance(name, str) and ":" in name]
     folder = next((folder for folder in folders for name in names if has_module(folder, name)), None)
     if folder is not None and task.get("functions_dir") is None:
         task["functions_dir"] = str(folder)
@@ -167,11 +172,13 @@ def _shorter_length(data: dict[str, Any]) -> int | None:
 
 def _fill_in_steps(data: dict[str, Any], where: Where) -> None:
     with suppress(ValidationError):
-        RunConfig.model_validate(data)
-        return  # the trainable has a default of its own
+        if RunConfig.model_validate(data).num_train_epochs is None:
+            return  # the trainable has a default of its own
     try:
         config = RunConfig.model_validate({**data, "max_steps": 1})
     except ValidationError:
+        if data.get("num_train_epochs") is not None:
+            data["max_steps"] = 1  # it is not missing
         return  # `load` reports all that is wrong
     try:
         files = _files(with_template(data["task"])["train"])
@@ -182,6 +189,7 @@ def _fill_in_steps(data: dict[str, Any], where: Where) -> None:
             advice += " Or set trainable to head: it learns to choose between labels soonest, in 100 steps."
         raise ConfigError(what, where=where(("max_steps",)), advice=advice) from error
     per_step = config.estimator_rule.distinct_examples
+    epochs = config.num_train_epochs
     examples = 0.0
     is_estimate = False
     for cells in _rows(files):
@@ -191,14 +199,41 @@ def _fill_in_steps(data: dict[str, Any], where: Where) -> None:
         else:
             examples += len(text) / _CHARACTERS_PER_TOKEN / config.task.max_length
             is_estimate = True
-        if examples > MAX_DEFAULT_STEPS * per_step:
+        if epochs is None and examples > MAX_DEFAULT_STEPS * per_step:
             break
     steps = max(1, math.ceil(examples / per_step))
+    if epochs is not None:
+        data["max_steps"] = math.ceil(epochs * steps)
+        about = "about " if is_estimate else ""
+        _log.warning("%d steps are %s%g epochs, at %d examples per step", data["max_steps"], about, epochs, per_step)
+        return
     data["max_steps"] = min(steps, MAX_DEFAULT_STEPS)
     epoch = "about one epoch" if is_estimate else "one epoch"
     if steps > MAX_DEFAULT_STEPS:
         epoch = "the default's limit, and less than one epoch"
     _log.warning("max_steps is not given: %d is %s, at %d examples per step", data["max_steps"], epoch, per_step)
+
+
+def _fill_in_rate(data: dict[str, Any], where: Where) -> None:
+    """Fill in a learning rate that follows from the model. If only the cluster has the model, that happens there."""
+
+    def hidden_size() -> int:
+        from zoray.models.source import read_config
+
+        described = read_config(config)
+        described |= described.get("text_config") or {}
+        sizes = [described.get(name) for name in ("hidden_size", "n_embd", "d_model", "dim", "n_embed", "model_dim")]
+        size = next((size for size in sizes if isinstance(size, int) and size > 0), None)
+        if size is None:
+            what = f"The default learning rate needs a hidden size, and the config.json of {config.model} names none."
+            raise ConfigError(what, where=where(("learning_rate",)), advice="Give learning_rate, such as 2.0e-4.")
+        return size
+
+    with suppress(ValidationError, ModelError):  # the run reports it
+        config = RunConfig.model_validate(data)
+        if config.learning_rate is None and (rate := ESTIMATORS[config.estimator].rate_for_model(config, hidden_size)):
+            data["learning_rate"] = rate
+            _log.warning("learning_rate is not given: %g is the default for this model", rate)
 
 
 def _packed_text(config: RunConfig, cells: dict[str, Any]) -> str | None:

@@ -5,40 +5,29 @@ from __future__ import annotations
 import difflib
 import re
 import unicodedata
+from contextlib import suppress
 from typing import Any
 
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
+from zoray.config._other_trainers import advice_for
 from zoray.config.removed_keys import REMOVED_KEYS
 from zoray.config.yaml12 import Document, Keys
 from zoray.errors import ConfigError
 from zoray.registry import TRAINABLES
+from zoray.schema.defaults import unused_keys
 from zoray.schema.memory import MemoryConfig
 from zoray.schema.run import RunConfig
-from zoray.schema.tasks import TASKS, task_tag
+from zoray.schema.tasks import TASKS, section_of, task_tag
 from zoray.schema.templates import TEMPLATES
 from zoray.schema.trainables import CORE, SubspaceConfig
 
-_UNION_TAGS = ("name", "list", "str", "list[str]")
+_UNION_TAGS = ("name", "list", "str", "list[str]", "bool", "literal['auto']")
 """Elements that pydantic adds to an error's location for members of a union. They are not keys of the file."""
 
 _KINDS = ", ".join(repr(kind) for kind in TASKS if kind != "prompted")
 """Values of `task.kind`. Label words are a classification with a prompt."""
-
-_OTHER_NAMES = {
-    "lr": "learning_rate",
-    "per_device_train_batch_size": "per_direction_batch_size",
-    "model_name_or_path": "model",
-    "torch_dtype": "dtype",
-    "zo_eps": "epsilon",
-    "eps": "epsilon",
-    "steps": "max_steps",
-    "num_workers": "replicas",
-}
-"""Names that other trainers use, with ours."""
-
-_OTHER_NAMES_WITH_BACKPROP = {"per_device_train_batch_size": "per_pass_batch_size"}
 
 _BOOLEANS = {
     **dict.fromkeys(("true", "yes", "y", "on", "1"), "true"),
@@ -53,6 +42,11 @@ def to_config_error(error: ValidationError, document: Document) -> ConfigError:
     """One ConfigError for all the errors that pydantic found."""
     # One problem per key: a value that fits no member of a union has an error for each member.
     problems = {error_keys(item["loc"], document.data): _problem(item, document) for item in error.errors()}
+    # An error in the keys that others depend on ends pydantic's check, so unknown keys would take another attempt.
+    for name in document.data:
+        if str(name) not in RunConfig.model_fields and (str(name),) not in problems:
+            unknown = ErrorDetails(type="extra_forbidden", loc=(str(name),), msg="", input=document.data[name])
+            problems[str(name),] = _problem(unknown, document)
     if len(problems) == 1:
         ((what, where, advice),) = problems.values()
         return ConfigError(what, where=where, advice=advice)
@@ -144,6 +138,9 @@ def _number_advice(text: str, kind: str) -> str | None:
 def _keys_by_section(data: dict[str, Any]) -> dict[str, list[str]]:
     """The valid keys of each section, for the kind of task in `data`. The top level has no name."""
     task = TASKS.get(str(task_tag(data.get("task"))), TASKS["causal_lm"])
+    if ":" in str(task_tag(data.get("task"))):
+        with suppress(ValueError):  # the error of that name is reported too
+            task = section_of(data["task"])
     with_settings = {name: kind.section for name, kind in TRAINABLES.items() if kind.section}
     models: dict[str, type[BaseModel]] = {"": RunConfig, "task": task, "memory": MemoryConfig}
     models |= {f"trainable.{name}": outer.model_fields[name].annotation for name, outer in with_settings.items()}
@@ -164,12 +161,12 @@ def _nearest_key(keys: Keys, data: dict[str, Any]) -> str:
         return f"Give only one of {', '.join(here)}."
     if section == ["trainable"] and wrong in TRAINABLES:
         return f"It has no settings: write `trainable: {wrong}`."
-    if wrong in _OTHER_NAMES:
-        if data.get("estimator") == "backprop" and wrong in _OTHER_NAMES_WITH_BACKPROP:
-            return f"Did you mean {_OTHER_NAMES_WITH_BACKPROP[wrong]}?"
-        return f"Did you mean {_OTHER_NAMES[wrong]}?"
+    if advice := advice_for(wrong, data):
+        return advice
     if elsewhere := [f"{name}.{wrong}".lstrip(".") for name, known in sections.items() if wrong in known]:
         return f"Did you mean {elsewhere[0]}?"
+    with suppress(KeyError, ValueError):  # the estimator or the optimizer is wrong too
+        here = here if section else [name for name in here if name not in unused_keys(data)]
     if close := difflib.get_close_matches(wrong, here, n=1, cutoff=0.6):
         return f"Did you mean {'.'.join([*section, close[0]])}?"
     return f"The keys here are {', '.join(here)}."

@@ -25,7 +25,7 @@ from zoray.errors import DataError
 from zoray.forward.batch import IGNORED, Batch
 from zoray.forward.objective import Objective
 from zoray.forward.score import ACCURACY, F1, Score
-from zoray.functions import import_function
+from zoray.functions import _sources, import_function
 from zoray.models.source import padding_id
 from zoray.schema.tasks import TaskSection
 from zoray.stores import shown
@@ -194,6 +194,8 @@ class Task(ABC, Generic[_Section]):
         settings |= {"beginning": self.prefix_length, "classes": self.id2label, "count": self.num_labels}
         settings |= {"rows": count, "seed": seed if count else None}
         settings |= {"data_rules": encoder.rules, "seq2seq": encoder.seq2seq}
+        for source in _sources({"task.kind": self.settings.kind}, self.settings.functions_dir):
+            settings["kind"] = source  # an edit of the user's task makes its cached tokens stale
         examples = open_examples(fingerprint(files, self.tokenizer, settings), make, warnings)
         for warning in examples.warnings:
             self._warn(warning)

@@ -19,10 +19,9 @@ from contextlib import suppress
 from itertools import chain, islice
 from pathlib import Path
 
-import psutil
-
 from zoray.data.source import CONTINUED, Row
 from zoray.data.tokens import Example
+from zoray.devices import _free_host_bytes
 from zoray.errors import ResourceError
 
 progress = logging.getLogger("zoray.progress")
@@ -99,15 +98,11 @@ def row_chunks(rows: Iterator[Row]) -> Iterator[list[Row]]:
 def usable_cpus() -> int:
     """The CPUs of this process, as far as the memory and the limits of its container allow a worker on each."""
     cpus = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    free: int = psutil.virtual_memory().available
     cgroup = Path("/sys/fs/cgroup")
     with suppress(OSError, ValueError):  # no container, or "max"
         quota, period = map(int, (cgroup / "cpu.max").read_text().split())
         cpus = min(cpus, math.ceil(quota / period))
-    with suppress(OSError, ValueError):
-        statistics = dict(line.split() for line in (cgroup / "memory.stat").read_text().splitlines())
-        free = min(free, int((cgroup / "memory.max").read_text()) - int(statistics.get("anon", 0)))
-    return max(1, min(cpus, free // _WORKER_BYTES, _MAX_WORKERS))
+    return max(1, min(cpus, _free_host_bytes() // _WORKER_BYTES, _MAX_WORKERS))
 
 
 def _in_processes(

@@ -61,7 +61,7 @@ class SketchLayout:
     def packed_bases(self, step: int) -> Bytes:
         """The bits of all bases of a step."""
         packed = np.empty(self.basis_bytes, np.uint8)
-        for spec in self.specs.values():
+        for spec in self.specs.values() if self.basis_bytes else ():
             left, right = self._directions.packed_bases(step, spec.parameter, spec.ranks)
             packed[spec.left] = left.reshape(-1)
             packed[spec.right] = right.reshape(-1)

@@ -1,60 +1,63 @@
 """Slopes from a backward pass: z'grad L exactly, for tens of thousands of seeded directions z at once.
 
-For each trained matrix W and each step, the seed gives sign vectors A (rows, p) and B (cols, q). They span p q
-directions a_i b_j^T, whose slopes are one small matrix, the sketch C = A^T (dL/dW) B. A pass sends its sketches in
-bytes. The coordinator adds them, orthogonalizes each, and commits W <- W - eta A C B^T. New A and B come with every
-step, so the sum of the updates has full rank. Nothing is kept from step to step.
+This class divides a step into passes, and runs them. Its two parts say the rest: a loss (`zoray.losses`) what is
+backpropagated, and an optimizer (`zoray.optimizers`) what is sent and committed.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+import os
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import compress
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
-from zoray.errors import NumericsError
+from zoray.devices import out_of_memory
 from zoray.estimators.base import Estimator
 from zoray.ledger._header import Header
-from zoray.ledger.commits import Ranks, float32, make_commit
-from zoray.methods.aggregation import Aggregation, aggregate
+from zoray.ledger.commits import Ranks, float32
+from zoray.losses.base import Loss
+from zoray.losses.likelihood import Likelihood
+from zoray.methods.aggregation import Aggregation
 from zoray.methods.base import State, total
-from zoray.methods.muon import orthogonal_update
-from zoray.methods.passes import PassResult
+from zoray.methods.passes import NOT_FINITE, PassResult
 from zoray.methods.step import StepUpdate
-from zoray.registry import ESTIMATOR_VARIANTS
+from zoray.optimizers.base import Optimizer, Plan, Step
+from zoray.optimizers.muon import Muon
+from zoray.registry import ESTIMATOR_VARIANTS, LOSSES, OPTIMIZERS
 from zoray.schema import RunConfig
-from zoray.schema.defaults import noise_factor
+from zoray.schema._parts import find_part
 from zoray.schema.section import invalid
 
 if TYPE_CHECKING:
     from torch import nn
 
+    from zoray.backward.sketcher import Sketcher
     from zoray.data.base import Task
     from zoray.forward.batch import Batch
+    from zoray.forward.loss import RowLosses
+    from zoray.memory.base import WeightStore
     from zoray.replica import Replica
-
-_RATE = 0.022
-"""The default learning rate. With SmolLM2-135M, 0.014 learns less of E2E in 30 steps, and as much of TREC in 60."""
-
-_STEPS_AT_FULL_RATE = 60
-"""Most of a step is a random walk, which grows as rate * sqrt(steps). So longer runs get a lower rate."""
+    from zoray.update._optimizer_state import OptimizerState
 
 
 @dataclass(frozen=True)
 class Backprop(Estimator):
-    """One backward pass for each few examples.
+    """Runs one backward pass for each few examples.
 
     Attributes:
-        batch_size: examples of a step.
-        pass_size: examples of a pass; the last pass has what is left.
-        bytes_per_step: most bytes of a commit, and of the result of a pass.
-        blocks: backpropagate through so many blocks from the top; None: through all.
-        matrices_only: leave embeddings, norms and biases as they are.
-        checkpointing: keep only the input of each block, and run the block again in the backward pass.
-        seed: of the order of the examples.
-        ranks, units: of each trained parameter, from the ledger's header (see `zoray.estimators.sketch_plan`).
-        aggregation: see `zoray.methods.aggregation`.
+        batch_size: counts the examples of a step.
+        pass_size: counts the examples of a pass; the last pass has what is left.
+        bytes_per_step: limits a commit of sketches, and the result of a pass.
+        blocks: stops the backward pass after so many blocks from the top; None goes through all.
+        matrices_only: leaves embeddings, norms and biases as they are.
+        checkpointing: keeps only the input of each block, and runs the block again in the backward pass.
+        seed: seeds the shuffle.
+        ranks, units: are the optimizer's `Plan`, from the ledger's header.
+        aggregation: says how passes are combined (see `zoray.methods.aggregation`).
+        memory_share: spares a pass the checkpointing if its activations take at most this share of the free memory.
+        packed: runs the rows of a pass as one; from the ledger's header.
     """
 
     batch_size: int
@@ -67,6 +70,10 @@ class Backprop(Estimator):
     ranks: tuple[Ranks, ...] = ()
     units: tuple[float, ...] = ()
     aggregation: Aggregation = "mean"
+    optimizer: Optimizer = field(default_factory=Muon)
+    loss: Loss = field(default_factory=Likelihood)
+    memory_share: float = 0.0
+    packed: bool = False
 
     more_passes = "raise batch_size or lower per_pass_batch_size"
     keys: ClassVar[Mapping[str, str | None]] = {
@@ -77,6 +84,15 @@ class Backprop(Estimator):
         "backprop_blocks": None,
         "lower_blocks": None,
         "gradient_checkpointing": None,
+        "optimizer": "method",
+        "loss": "objective",
+        "warmup_steps": None,
+        "warmup_ratio": None,
+        "slope_bits": None,
+        "max_grad_norm": None,
+        "adam_beta1": None,
+        "adam_beta2": None,
+        "adam_epsilon": None,
     }
 
     @classmethod
@@ -88,37 +104,50 @@ class Backprop(Estimator):
             "bytes_per_step": config.bytes_per_step,
             "blocks": config.backprop_blocks,
             "matrices_only": config.trainable == "full",
-            "checkpointing": config.gradient_checkpointing,
+            "checkpointing": bool(config.gradient_checkpointing),
             "aggregation": config.aggregation,
             "seed": config.seed,
+            "optimizer": _optimizer_class(vars(config)).from_config(config),
+            "loss": _loss_class(config).from_config(config),
+            "memory_share": _memory_share(config),
         }
         if config.lower_blocks == "frozen":
             return cls(**settings)
-        hybrid: Backprop = ESTIMATOR_VARIANTS["hybrid"](
-            **settings, epsilon=config.epsilon, first_rate=config.rate_at(0)
-        )
+        hybrid: Backprop = ESTIMATOR_VARIANTS["hybrid"](**settings, epsilon=config.epsilon, first_rate=config.peak_rate)
         return hybrid
 
     @classmethod
     def used_keys(cls, given: Mapping[str, Any]) -> set[str]:
-        """The hybrid reads `epsilon` too."""
-        return {*cls.keys, "epsilon"} if given.get("lower_blocks") == "spsa" else set(cls.keys)
+        """Leave out the keys of other optimizers. The hybrid reads `epsilon` too."""
+        of_optimizers = {key for optimizer in OPTIMIZERS.values() for key in optimizer.keys}
+        used = cls.keys.keys() - of_optimizers | set(_optimizer_class(given).keys)
+        return used | {"epsilon"} if given.get("lower_blocks") == "spsa" else used
+
+    @classmethod
+    def trainable(cls, given: Mapping[str, Any]) -> Any:
+        """Ask the optimizer."""
+        return _optimizer_class(given).trainable(given.get("trainable"))
 
     @classmethod
     def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
-        """The learning rate, to two digits."""
-        rate = _RATE * noise_factor(given.get("max_steps"), _STEPS_AT_FULL_RATE)
-        return {"learning_rate": float(f"{rate:.2g}")}
+        """Return the optimizer's learning rate, which is None if it depends on the model."""
+        return {"learning_rate": _optimizer_class(given).default_rate(given)}
+
+    @classmethod
+    def rate_for_model(cls, config: RunConfig, hidden_size: Callable[[], int]) -> float | None:
+        """Ask the optimizer."""
+        return _optimizer_class(vars(config)).default_rate(vars(config), hidden_size())
+
+    @classmethod
+    def warnings(cls, config: RunConfig) -> list[str]:
+        """Ask the optimizer."""
+        return _optimizer_class(vars(config)).warnings(config)
 
     @classmethod
     def check(cls, config: RunConfig) -> None:
-        """Refuse what has no gradient, and keys that contradict each other."""
-        if not config.task.has_targets:
-            what = f"A {config.task.metric.name} has no gradient, so only spsa can train on it."
-            raise invalid("estimator", what, "Set estimator to spsa.")
-        if config.objective != "loss":
-            what = f"The objective {config.objective} has no gradient, so only spsa can train on it."
-            raise invalid("estimator", what, "Set estimator to spsa, or leave objective out.")
+        """Refuse what the loss or the optimizer cannot train, and keys that contradict each other."""
+        _loss_class(config).check(config)
+        _optimizer_class(vars(config)).check(config)
         if config.aggregation != "mean" and len(config.passes) < 3:
             what = f"aggregation {config.aggregation} needs 3 passes or more, and a step has {len(config.passes)}."
             raise invalid("aggregation", what, "Raise batch_size, or lower per_pass_batch_size.")
@@ -152,12 +181,29 @@ class Backprop(Estimator):
 
     @property
     def commit_bytes(self) -> int:
-        """The budget. Sketches are rectangles, so a commit is a few percent smaller."""
-        return self.bytes_per_step
+        """Return the size of a commit. If it depends on the trained weights, it is known after `for_ledger`."""
+        return self.commit_bytes_for(sum(rows * cols for rows, cols in self.ranks))
+
+    def commit_bytes_for(self, weights: int) -> int:
+        """Ask the optimizer."""
+        return self.optimizer.commit_bytes(self.bytes_per_step, weights)
+
+    def optimizer_bytes(self, weights: int) -> int:
+        """Ask the optimizer."""
+        return self.optimizer.memory_bytes(weights)
+
+    @property
+    def slope_bits(self) -> int | None:
+        """Ask the optimizer."""
+        return self.optimizer.slope_bits
 
     def describe(self) -> str:
-        """Examples and bytes."""
-        return f"backprop on {self.batch_size} examples per step, up to {self.bytes_per_step:,} bytes a commit"
+        """Name the examples of a step, and what it sends."""
+        return f"backprop on {self.batch_size} examples per step, {self.optimizer.describe(self.bytes_per_step)}"
+
+    def make_state(self, memory: WeightStore) -> OptimizerState | None:
+        """Ask the optimizer."""
+        return self.optimizer.make_state(memory)
 
     def narrow(self, model: nn.Module, new: Sequence[str]) -> None:
         """Freeze what lies below the top blocks, and with `trainable: full` all but the matrices."""
@@ -171,30 +217,45 @@ class Backprop(Estimator):
     def batches(self, task: Task, step: int, part: int) -> list[Batch]:
         """One batch of examples of like length. The longest come first, so that replicas end a step together."""
         examples = task.longest_first(task.of_step(self.seed, step, self.batch_size))
-        return [task.batch(examples[part * self.pass_size :][: self.pass_size], step)]
+        return [task.batch(examples[self.passes[part]], step)]
 
     def first_batch(self, task: Task) -> Batch:
         """One short example: finding the model's loss takes all logits of a batch, which no pass needs room for."""
         return task.batch(task.longest_first(task.of_step(self.seed, 0, self.batch_size))[-1:])
 
     def prepare(self, replica: Replica, batch: Batch) -> dict[str, Any]:
-        """Share the bytes among the parameters, and try a backward pass."""
-        from zoray.estimators.sketch_plan import plan_sketches
-
-        ranks, units = plan_sketches(replica, self.bytes_per_step, self._without_sketch(replica))
-        replica.sketcher(batch).check(batch, ranks, self.checkpointing)
-        return {"sketches": [[*pair, unit] for pair, unit in zip(ranks, units, strict=True)]}
+        """Let the optimizer plan what passes measure, find out whether rows can be packed, and try a backward pass."""
+        ranks, units = self.optimizer.plan(replica, self.bytes_per_step, self._without_sketch(replica))
+        header: dict[str, Any] = {"sketches": [[*pair, unit] for pair, unit in zip(ranks, units, strict=True)]}
+        sketcher = self._sketcher(replica, batch)
+        if self.optimizer.fast_passes:
+            header["packed"] = sketcher.packed = sketcher.can_pack(batch)
+        sketcher.check(batch, ranks, self.checkpointing and not self._has_room(sketcher, batch))
+        return header
 
     def for_ledger(self, header: Header) -> Self:
-        """With the ranks and units that the run began with."""
+        """Return the estimator with the plan and the packing that the run began with."""
         ranks = tuple((left, right) for left, right, _ in header["sketches"])
-        return replace(self, ranks=ranks, units=tuple(unit for *_, unit in header["sketches"]))
+        units = tuple(unit for *_, unit in header["sketches"])
+        return replace(self, ranks=ranks, units=units, packed=header.get("packed", False))
 
     def measure(self, replica: Replica, step: int, part: int, batches: Sequence[Batch]) -> PassResult:
-        """The sketches of the gradient of the batch's summed loss."""
+        """Backpropagate the batch's loss. The result has the same bits with checkpointing and without."""
         (batch,) = batches
-        loss, sketches = replica.sketcher(batch).run(step, batch, self.ranks, self.checkpointing)
-        return PassResult((), 0.0, float32(loss), sketches=sketches)
+        batch = self.loss.batch(replica, step, batch)
+        sketcher = self._sketcher(replica, batch)
+        if self._has_room(sketcher, batch):
+            try:
+                return self._backward(replica, step, batch, checkpointing=False)
+            except (MemoryError, RuntimeError) as error:
+                if not out_of_memory(error):
+                    raise
+                sketcher.headroom.did_not_fit(batch)
+        return self._backward(replica, step, batch, self.checkpointing)
+
+    def evaluate(self, replica: Replica, batch: Batch) -> RowLosses:
+        """Take the shortcuts that passes take."""
+        return (self._sketcher(replica, batch) if self.optimizer.fast_passes else replica).evaluate(batch)
 
     def decide(
         self,
@@ -206,20 +267,60 @@ class Backprop(Estimator):
         weight_decay: float = 0.0,
         state: State = (),
     ) -> StepUpdate:
-        """Add the passes, and orthogonalize each sketch. A pass whose loss or gradient is not finite is left out."""
-        usable = [(result.loss, result.sketches) for result in results if result.sketches and result.sketches.targets]
-        targets = sum(sketches.targets for _, sketches in usable)
-        loss = total([mean * sketches.targets for mean, sketches in usable]) / targets if usable else math.nan
-        summed, outliers = aggregate([sketches for _, sketches in usable], self.ranks, self.aggregation)
-        update = orthogonal_update(summed, self.ranks, [learning_rate * unit for unit in self.units])
-        if not all(map(math.isfinite, update.etas)):
-            what = f"step {step} would scale its update by more than a float32 holds"
-            raise NumericsError(what, where="learning_rate", advice="lower it")
-        decay = float32(1.0 - learning_rate * weight_decay) if usable else 1.0
-        commit = make_commit(step, 0.0, decay, float32(loss), (), previous, sketches=update)
-        slopes = summed * (1 / targets if usable else math.nan)
-        return StepUpdate(commit, slopes, share_left_out=1 - len(usable) / len(results), outliers=outliers)
+        """Let the optimizer make the commit. A pass whose loss or gradient is not finite is left out."""
+        targets = [result.sketches.targets if result.sketches else 0 for result in results]
+        usable = list(compress(results, targets))
+        loss = math.nan
+        decay = 1.0
+        if usable:
+            sums = [result.loss * count for result, count in zip(results, targets, strict=True) if count]
+            loss = float32(total(sums) / sum(targets))
+            decay = float32(1.0 - learning_rate * weight_decay)
+        known = Step(step, usable, self.aggregation, loss, learning_rate, decay, previous, state)
+        update = self.optimizer.decide(known, Plan(self.ranks, self.units))
+        return replace(update, share_left_out=1 - len(usable) / len(results))
+
+    def _sketcher(self, replica: Replica, batch: Batch) -> Sketcher:
+        sketcher = replica.sketcher(batch)
+        sketcher.fused = self.optimizer.fast_passes
+        sketcher.packed = self.packed
+        return sketcher
+
+    def _has_room(self, sketcher: Sketcher, batch: Batch) -> bool:
+        return self.memory_share > 0 and sketcher.headroom.fits(batch, self.memory_share)
+
+    def _backward(self, replica: Replica, step: int, batch: Batch, checkpointing: bool) -> PassResult:
+        from zoray.forward.batch import batch_device
+
+        with replica.sketcher(batch).recording(step, batch_device(batch), self.ranks, checkpointing) as (forward, taps):
+            loss = self.loss.compute(forward, batch)
+            taps.backward(loss.total)
+        reported = float32(loss.reported)
+        if not (loss.targets and math.isfinite(reported)):
+            return NOT_FINITE
+        return self.optimizer.encode(replica, step, Plan(self.ranks, self.units), taps, reported, loss.targets)
 
     def _without_sketch(self, replica: Replica) -> set[str]:
         """Names of the trained parameters that the backward pass does not reach."""
         return set()
+
+
+def _optimizer_class(given: Mapping[str, Any]) -> type[Optimizer]:
+    name = given.get("optimizer") or "muon"
+    optimizer: type[Optimizer] = find_part(OPTIMIZERS, name, "optimizer", Optimizer, given.get("task"))
+    return optimizer
+
+
+def _loss_class(config: RunConfig) -> type[Loss]:
+    loss: type[Loss] = find_part(LOSSES, config.loss, "loss", Loss, config.task)
+    return loss
+
+
+def _memory_share(config: RunConfig) -> float:
+    """Return `Backprop.memory_share`. Other replicas may see the same free memory at the same moment."""
+    if config.gradient_checkpointing != "auto" or config.memory.kind != "resident":
+        return 0.0
+    if config.gpus_per_replica:
+        return min(1.0, config.gpus_per_replica)  # a GPU that runs out raises an error, and the pass is repeated
+    passes = math.ceil(config.batch_size / config.per_pass_batch_size)
+    return 1 / (1 + min(passes, max(config.replicas, os.cpu_count() or 1)))

@@ -15,10 +15,13 @@ if TYPE_CHECKING:
 
     from zoray.data.base import Task
     from zoray.forward.batch import Batch
+    from zoray.forward.loss import RowLosses
+    from zoray.memory.base import WeightStore
     from zoray.methods.base import State
     from zoray.methods.passes import PassResult
     from zoray.methods.step import StepUpdate
     from zoray.replica import Replica
+    from zoray.update._optimizer_state import OptimizerState
 
 
 class Estimator(EstimatorRules[RunConfig]):
@@ -31,7 +34,16 @@ class Estimator(EstimatorRules[RunConfig]):
         """
         return False
 
+    @property
+    def slope_bits(self) -> int | None:
+        """Return the bits of a slope if passes send them in blocks, and None otherwise."""
+        return None
+
     # On a replica
+
+    def make_state(self, memory: WeightStore) -> OptimizerState | None:
+        """Return what a replica keeps besides its weights, at step 0; None if commits hold the update itself."""
+        return None
 
     def narrow(self, model: nn.Module, new: Sequence[str]) -> None:
         """Freeze what `trainable` has selected and this estimator does not train.
@@ -59,6 +71,10 @@ class Estimator(EstimatorRules[RunConfig]):
     @abstractmethod
     def measure(self, replica: Replica, step: int, part: int, batches: Sequence[Batch]) -> PassResult:
         """Run a pass at the replica's weights, which are only read."""
+
+    def evaluate(self, replica: Replica, batch: Batch) -> RowLosses:
+        """Return the losses of a batch of held-out examples."""
+        return replica.evaluate(batch)
 
     # On the coordinator
 

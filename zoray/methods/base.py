@@ -78,9 +78,17 @@ def mean_square(values: Sequence[float]) -> float:
     return mean([value * value for value in values]) if values else 0.0
 
 
-Schedule = Literal["linear", "constant"]
+Schedule = Literal["linear", "cosine", "constant", "constant_with_warmup"]
 
 
-def learning_rate(step: int, *, start: float, max_steps: int, schedule: Schedule) -> float:
-    """The learning rate of `step`: `linear` falls from `start` to 0 at `max_steps`."""
-    return start if schedule == "constant" else start * max(0.0, (max_steps - step) / max_steps)
+def learning_rate(step: int, *, start: float, max_steps: int, schedule: Schedule, warmup: int = 0) -> float:
+    """Return the learning rate of a step, as the schedulers of transformers do.
+
+    It rises from 0 to `start` in `warmup` steps. Then `linear` and `cosine` fall to 0 at `max_steps`.
+    """
+    if step < warmup:
+        return start * step / warmup
+    left = max(0.0, (max_steps - step) / max(1, max_steps - warmup))
+    if schedule == "cosine":
+        return start * (1 - math.cos(math.pi * left)) / 2
+    return start * left if schedule == "linear" else start

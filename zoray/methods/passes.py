@@ -23,6 +23,8 @@ class PassSketches:
         targets: how many losses were summed. 0 if the loss or the gradient is not finite; the rest is then empty.
         scales: a float32 for each trained parameter.
         slopes: int8, in units of their parameter's scale, one sketch after the other.
+
+    With an optimizer on the replicas, `scales` and `slopes` are those of `RoundedSlopes`, for the mean loss.
     """
 
     targets: int
@@ -36,6 +38,7 @@ class PassResult:
 
     Attributes:
         slopes: of each direction, one byte, in units of `scale`; `NO_SLOPE` if its loss is not finite.
+        scale: is the RMS of the gradient in a pass that sends rounded slopes.
         noise: root of the mean square of the directions' noise (see `ProbeResult`).
         loss: mean of the directions' finite losses.
         curvature: along the first direction.
@@ -72,3 +75,7 @@ class PassResult:
         return [
             ProbeResult(step, first + k, slope, self.loss, self.noise, self.curvature) for k, slope in enumerate(slopes)
         ]
+
+
+NOT_FINITE = PassResult((), 0.0, math.nan, sketches=PassSketches(0, b"", b""))
+"""This is the result of a backward pass whose loss or gradient is not finite."""

@@ -88,6 +88,7 @@ class StepUpdate:
         noise_share, step_factor: see `Slopes` and `Method`.
         share_left_out: of the backward passes, those whose loss or gradient was not finite.
         outliers: backward passes that lie far from the others, if they are aggregated robustly.
+        directions: is their number if there are too many to list. `slopes` then has only their RMS.
     """
 
     commit: Commit
@@ -96,6 +97,7 @@ class StepUpdate:
     step_factor: float = 1.0
     share_left_out: float = 0.0
     outliers: int = 0
+    directions: int | None = None
 
 
 def decide_commit(

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
+from zoray.methods._slope_codec import Codec
 from zoray.methods.passes import NO_SLOPE, PassResult, PassSketches
 
 _LOSS_ERROR = {32: 1e-5, 16: 1e-2}
@@ -15,6 +16,9 @@ _LOSS_ERROR = {32: 1e-5, 16: 1e-2}
 
 _SLOPE_ERROR = {32: 0.05, 16: 0.3}
 """The same of a pass's slopes, as a share of their norm."""
+
+_LEVEL_CHANGES = 2.8
+"""Rounding to b bits turns a relative difference d into a squared one of about d times this / 2^b."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,11 +29,13 @@ class Tolerance:
         bits: of the numbers that the model computes with: 32, or 16 for all that have fewer.
         epsilon: of SPSA, whose slopes are differences of losses divided by it.
         sketch_sizes: slopes of each trained parameter in a backward pass.
+        slope_bits: is the size of a slope if backward passes send them in blocks, and not as sketches.
     """
 
     bits: int = 32
     epsilon: float = 1e-3
     sketch_sizes: tuple[int, ...] = ()
+    slope_bits: int | None = None
 
     def agree(self, one: PassResult, other: PassResult) -> bool:
         """Whether both can be honest."""
@@ -45,7 +51,11 @@ class Tolerance:
             return one.sketches is other.sketches
         if one.sketches.targets != other.sketches.targets:
             return False
-        return _close(self._values(one.sketches), self._values(other.sketches), self._share(one), 0.0)
+        share = self._share(one)
+        if self.slope_bits:
+            # A small difference moves a proportional share of the slopes to the next level, which is far away.
+            share = math.sqrt(share * (share + _LEVEL_CHANGES / 2**self.slope_bits))
+        return _close(self._values(one.sketches), self._values(other.sketches), share, 0.0)
 
     def is_telling(self, result: PassResult) -> bool:
         """Whether slopes that are negated or zero would not agree with this result. They would with tiny ones."""
@@ -70,6 +80,9 @@ class Tolerance:
     def _values(self, sketches: PassSketches) -> npt.NDArray[np.float64]:
         if not sketches.targets:
             return np.zeros(0)
+        if self.slope_bits:
+            levels, factors = Codec(self.slope_bits).decode(sketches.scales, sketches.slopes)
+            return np.asarray(levels * factors, np.float64).reshape(-1)
         scales = np.frombuffer(sketches.scales, "<f4").astype(np.float64).repeat(self.sketch_sizes)
         return scales * np.frombuffer(sketches.slopes, np.int8)
 

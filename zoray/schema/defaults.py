@@ -6,13 +6,18 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from zoray.registry import ESTIMATORS, TRAINABLES
+from pydantic_core import PydanticCustomError
+
+from zoray.registry import ESTIMATORS, OPTIMIZERS, TRAINABLES
+from zoray.schema.rules import EstimatorRules
 from zoray.schema.section import invalid
 from zoray.schema.tasks import section_of
 from zoray.schema.trainables import trainable_name
 
 _ON_GPU = {"directions_per_pass": 8, "per_pass_batch_size": 8}
 _ON_CPU = {"directions_per_pass": 2, "per_pass_batch_size": 4}
+
+_IMPLY_BACKPROP = ("optimizer", "loss")
 
 _EPSILON_IN_16_BITS = 3e-3
 """The rounding of bfloat16 and float16 hides smaller changes. At this one, bfloat16 learns as much as float32."""
@@ -21,7 +26,10 @@ _EPSILON_IN_16_BITS = 3e-3
 def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
     """The keys of a run file, with the defaults of its device, trainable, task and estimator. Later ones win."""
     task = section_of(given.get("task"))
-    value = given.get("trainable")
+    estimator = ESTIMATORS.get(_estimator_name(given), EstimatorRules)
+    value = estimator.trainable(given)
+    if value is not None:
+        given = given | {"trainable": value}
     name = trainable_name(value, classifies=task.classifies, model_rules=given.get("model_rules"))
     trainable = TRAINABLES[name]
     if trainable.section and isinstance(value, str):
@@ -39,8 +47,7 @@ def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
     defaults |= task.defaults(name)
     if given.get("method") not in (None, defaults.get("method")):
         defaults.pop("learning_rate", None)  # it belongs to the default method
-    if (estimator := _estimator_name(given)) in ESTIMATORS:
-        defaults |= ESTIMATORS[estimator].defaults(given)
+    defaults |= estimator.defaults(given) | {"estimator": _estimator_name(given)}
     return defaults | {key: value for key, value in given.items() if value is not None or key not in defaults}
 
 
@@ -63,13 +70,33 @@ def without_unused(given: dict[str, Any]) -> dict[str, Any]:
     unused = unused_keys(given)
     for key, value in given.items():
         if key in unused and value is not None:
-            owner = next(name for name in ESTIMATORS if key in ESTIMATORS[name].keys)
-            nearest = ESTIMATORS[owner].keys[key]
-            advice = f"Did you mean {nearest}? Or" if nearest else "Leave it out, or"
-            what = f"{key} is a key of estimator {owner}, and this run's estimator is {estimator}."
-            raise invalid(key, what, f"{advice} set estimator to {owner}. {key}=null removes it from a file's keys.")
-    return {key: value for key, value in given.items() if key not in unused}
+            raise _does_not_apply(key, given)
+    left_out = unused | {key for key in _IMPLY_BACKPROP if given.get(key) is None}
+    return {key: value for key, value in given.items() if key not in left_out}
+
+
+def _does_not_apply(key: str, given: Mapping[str, Any]) -> PydanticCustomError:
+    """Return the error for a key of another estimator or optimizer."""
+    estimator = _estimator_name(given)
+    removal = f"{key}=null removes it from a file's keys."
+    optimizer = next((name for name in OPTIMIZERS if key in OPTIMIZERS[name].keys), None)
+    if optimizer and key in ESTIMATORS[estimator].keys:
+        what = (
+            f"{key} is a key of optimizer {optimizer}, and this run's optimizer is {given.get('optimizer') or 'muon'}."
+        )
+        return invalid(key, what, f"Leave it out, or set optimizer to {optimizer}. {removal}")
+    owner = next(name for name in ESTIMATORS if key in ESTIMATORS[name].keys)
+    nearest = ESTIMATORS[owner].keys[key]
+    change = f"set estimator to {owner}"
+    if optimizer:
+        change += f" and optimizer to {optimizer}"
+    elif given.get("optimizer") and "optimizer" not in ESTIMATORS[owner].keys:
+        change += " and leave optimizer out"
+    what = f"{key} is a key of estimator {owner}, and this run's estimator is {estimator}."
+    advice = f"Did you mean {nearest}? Or" if nearest else "Leave it out, or"
+    return invalid(key, what, f"{advice} {change}. {removal}")
 
 
 def _estimator_name(given: Mapping[str, Any]) -> str:
-    return str(given.get("estimator", "spsa"))
+    implied = "backprop" if any(given.get(key) is not None for key in _IMPLY_BACKPROP) else "spsa"
+    return str(given.get("estimator") or implied)

@@ -32,8 +32,9 @@ def fixed_keys(config: RunConfig) -> dict[str, Any]:
     if config.trainable_name == "head":
         flat["trainable"] = CORE
     # The default of a later version may be another one.
-    flat["learning_rate"] = config.rate_at(0)
-    if config.lr_scheduler_type == "constant":
+    flat["learning_rate"] = config.peak_rate
+    warmup_is_a_share = config.warmup and config.warmup_steps < 1
+    if config.lr_scheduler_type.startswith("constant") and not warmup_is_a_share:
         del flat["max_steps"]
     return flat
 

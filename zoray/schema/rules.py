@@ -7,7 +7,7 @@ their modules too, so these import torch only inside of the methods that replica
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal
 
 from typing_extensions import TypeVar
@@ -51,6 +51,21 @@ class EstimatorRules(ABC, Generic[_Config]):
         return {}
 
     @classmethod
+    def trainable(cls, given: Mapping[str, Any]) -> Any:
+        """Return the run file's value of `trainable` with this estimator's defaults; None if neither has one."""
+        return given.get("trainable")
+
+    @classmethod
+    def rate_for_model(cls, config: _Config, hidden_size: Callable[[], int]) -> float | None:
+        """Return the learning rate of a run that has none yet, if it follows from the model's width."""
+        return None
+
+    @classmethod
+    def warnings(cls, config: _Config) -> list[str]:
+        """Return a sentence for each key that is valid, and probably not meant."""
+        return []
+
+    @classmethod
     def check(cls, config: _Config) -> None:
         """Raise `invalid` for a run that this estimator cannot train."""
 
@@ -78,6 +93,14 @@ class EstimatorRules(ABC, Generic[_Config]):
     @abstractmethod
     def commit_bytes(self) -> int:
         """About how many bytes a step adds to the ledger."""
+
+    def commit_bytes_for(self, weights: int) -> int:
+        """Return `commit_bytes` for a model with so many trained weights."""
+        return self.commit_bytes
+
+    def optimizer_bytes(self, weights: int) -> int:
+        """Return about how much memory the optimizer takes in each process, with so many trained weights."""
+        return 0
 
     @abstractmethod
     def describe(self) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from typing import Annotated, Any, Literal, Self
 
@@ -14,6 +15,7 @@ from pydantic import (
     model_validator,
 )
 
+from zoray.errors import ConfigError
 from zoray.ledger.commits import MAX_DIRECTIONS
 from zoray.methods import METHODS
 from zoray.methods.base import Method, Schedule, learning_rate
@@ -28,6 +30,9 @@ from zoray.stores import is_uri
 
 TrackerName = Literal["tensorboard", "wandb", "mlflow", "comet_ml", "aim", "clearml", "dvclive", "swanlab", "trackio"]
 """An experiment tracker, by its name in Hugging Face's `report_to`: those that `accelerate.tracking` knows."""
+
+_ONLY_IF_SET = ("estimator", "optimizer", "loss", "warmup_steps", "warmup_ratio", "num_train_epochs")
+"""At their defaults these keys are not recorded, so a ledger that lacks them stays valid."""
 
 _COMPILED_FROM = 2000
 """Steps of a run from which on its passes are compiled on GPUs."""
@@ -76,8 +81,9 @@ class RunConfig(Section):
         "full",
         "What is trained: `full`; `bias_and_norm`; a regular expression for names of parameters; `lora` or "
         "`subspace` adapters, also with settings: `{lora: {r: 8}}`; or `head`, which in a classification is a linear "
-        "probe. `core` means `head` in a classification, and `subspace` otherwise. With `backprop`, `full` leaves "
-        "embeddings, norms and biases as they are, and `'.*'` trains them too.",
+        "probe. `core` means `head` in a classification, and `subspace` otherwise. With `muon`, `full` leaves "
+        "embeddings, norms and biases as they are, and `'.*'` trains them too. With `adamw` the default is "
+        "`{lora: {r: 2, lora_alpha: 16, target_modules: all-linear}}`, key by key.",
         fixed=True,
     )
     task: TaskConfig = key(..., "The task and its data.", fixed=True)
@@ -99,6 +105,19 @@ class RunConfig(Section):
         "from a backward pass; learns far more from each example, and needs a differentiable loss.",
         fixed=True,
     )
+    optimizer: str = key(
+        "muon",
+        "`adamw`: AdamW on LoRA adapters, with the gradient sent in a few bits a weight (docs/adamw.md). `muon`: "
+        "orthogonalized sketches, also for all weights (docs/backprop.md). Or a class of yours, "
+        "`package.module:Class`. The key implies `estimator: backprop`.",
+        fixed=True,
+    )
+    loss: str = key(
+        "likelihood",
+        "What is backpropagated: the targets' `likelihood`, or a class of yours, `package.module:Class` "
+        "(docs/extending.md). The key implies `estimator: backprop`.",
+        fixed=True,
+    )
     method: str = key(
         "curvature",
         "For `spsa`: how losses become an update. `curvature`: SGD scaled by the measured curvature; needs no tuning. "
@@ -109,13 +128,33 @@ class RunConfig(Section):
     learning_rate: float | None = key(
         None,
         "`mezo` and `fzoo` need one; `zoray tune` finds it. The other methods have a default, 0.1 with `curvature`. "
-        "`subspace` has 0.01 up to 20 steps and less in longer runs; with rewards, 0.02. With `backprop` it "
-        "is the size of a step relative to the weights, and has a default (docs/backprop.md).",
+        "`subspace` has 0.01 up to 20 steps and less in longer runs; with rewards, 0.02. With `muon` it "
+        "is the size of a step relative to the weights, and has a default (docs/backprop.md). With `adamw` it is "
+        "torch's, and the default follows from the model's hidden size (docs/adamw.md).",
         fixed=True,
         ge=0,
     )
-    lr_scheduler_type: Schedule = key("linear", "`linear` falls to 0 at `max_steps`.", fixed=True)
-    weight_decay: float = key(0.0, "A step multiplies the weights by 1 - learning rate * this.", fixed=True, ge=0)
+    lr_scheduler_type: Schedule = key("linear", "`linear` and `cosine` fall to 0 at `max_steps`.", fixed=True)
+    warmup_steps: float = key(
+        0,
+        "For `backprop`: steps in which the learning rate rises from 0; below 1, a share of `max_steps`.",
+        fixed=True,
+        ge=0,
+    )
+    warmup_ratio: float = key(
+        0.0, "For `backprop`: the same as a share of `max_steps`. `warmup_steps` wins over it.", fixed=True, ge=0, le=1
+    )
+    adam_beta1: float = key(0.9, "For `adamw`: decay of the first moment.", fixed=True, ge=0, lt=1)
+    adam_beta2: float = key(0.999, "For `adamw`: decay of the second moment.", fixed=True, ge=0, lt=1)
+    adam_epsilon: float = key(1e-8, "For `adamw`: added to the root of the second moment.", fixed=True, ge=0)
+    max_grad_norm: float = key(1.0, "For `adamw`: limit of the norm of a step's gradient; 0: none.", fixed=True, ge=0)
+    slope_bits: Literal[1, 2, 4, 8] = key(2, "For `adamw`: bits that are sent for each trained weight.", fixed=True)
+    weight_decay: float = key(
+        0.0,
+        "A step multiplies the weights by 1 - learning rate * this; with `adamw`, not biases and norms.",
+        fixed=True,
+        ge=0,
+    )
     epsilon: float = key(
         1e-3, "A probe measures the loss at weights ± epsilon × direction. Default in 16 bits: 0.003.", fixed=True, gt=0
     )
@@ -126,6 +165,9 @@ class RunConfig(Section):
         fixed=True,
         ge=1,
         lt=2**32,
+    )
+    num_train_epochs: float | None = key(
+        None, "Epochs of the run, from which `max_steps` is computed unless it is given.", fixed=True, gt=0
     )
     directions: int = key(
         16, "For `spsa`: directions per step, whatever the number of replicas.", fixed=True, ge=1, le=MAX_DIRECTIONS
@@ -150,7 +192,7 @@ class RunConfig(Section):
     )
     bytes_per_step: int = key(
         64_000,
-        "For `backprop`: most bytes of a commit. Each pass sends as many. More bytes learn more from each example.",
+        "For `muon`: most bytes of a commit. Each pass sends as many. More bytes learn more from each example.",
         fixed=True,
         ge=1,
         le=2**28,
@@ -165,12 +207,14 @@ class RunConfig(Section):
         None, "For `backprop`: backpropagate through the top so many blocks only. Default: all.", fixed=True, ge=1
     )
     lower_blocks: Literal["frozen", "spsa"] = key(
-        "frozen", "With `backprop_blocks`: whether the blocks below stay as they are, or learn by SPSA.", fixed=True
+        "frozen",
+        "For `muon` with `backprop_blocks`: whether the blocks below are frozen, or learn by SPSA.",
+        fixed=True,
     )
-    gradient_checkpointing: bool = key(
-        True,
-        "For `backprop`: compute each block's activations again in the backward pass. `false` is faster, gives the "
-        "same ledger, and needs resident weights and more memory.",
+    gradient_checkpointing: Literal["auto"] | bool = key(
+        "auto",
+        "For `backprop`: compute each block's activations again in the backward pass. `false` is faster, and needs "
+        "resident weights and more memory. `auto` decides for each pass by the free memory. All give the same ledger.",
     )
     replicas: int = key(
         2, "Copies of the model that work on the run, as far as machines have room. `zoray scale` changes it.", ge=1
@@ -195,6 +239,11 @@ class RunConfig(Section):
     eval_steps: int | None = key(None, "Evaluate every so many steps. Default: only at the start and the end.", ge=1)
     max_eval_samples: int | None = key(
         200, "Held-out examples per evaluation, a fixed random sample; `null`: all. `zoray eval` uses all.", ge=1
+    )
+    load_best_model_at_end: bool = key(
+        False,
+        "`zoray export` and `eval`, and `serve` of a finished run, take the evaluated step with the best held-out "
+        "loss or reward, and not the last one. Needs `eval_steps`.",
     )
     save_steps: int | None = key(None, "Save a snapshot every so many steps. Default: when it saves replay time.", ge=1)
     snapshot_dir: str | None = key(
@@ -240,8 +289,8 @@ class RunConfig(Section):
     @property
     def unused_keys(self) -> frozenset[str]:
         """The keys that are neither written to config.yaml nor recorded in the ledger."""
-        # A ledger without `estimator` has SPSA, so that those of release 0.2.0 stay valid.
-        return unused_keys(vars(self)) | ({"estimator"} if self.estimator == "spsa" else set())
+        at_default = {name for name in _ONLY_IF_SET if getattr(self, name) == RunConfig.model_fields[name].default}
+        return unused_keys(vars(self)) | at_default
 
     @property
     def passes(self) -> list[range]:
@@ -270,7 +319,8 @@ class RunConfig(Section):
     @property
     def functions(self) -> tuple[str, ...]:
         """The user's functions that the run calls, as `package.module:function`."""
-        return (self.objective, *self.task.functions) if ":" in self.objective else self.task.functions
+        names = (self.objective, self.optimizer, self.loss, self.task.kind)
+        return (*(name for name in names if ":" in name), *self.task.functions)
 
     @property
     def has_adapter(self) -> bool:
@@ -296,11 +346,32 @@ class RunConfig(Section):
         # A linear probe's pass takes no time on the replica that has read its examples, and long on any other.
         return 0.03 if self.minimizes_loss and not self.trainable_rule.is_linear_probe else 0.0
 
+    @property
+    def peak_rate(self) -> float:
+        """Return the learning rate after the warmup.
+
+        Raises:
+            ConfigError: it depends on the model, and the configuration was not made by `zoray.config.load`.
+        """
+        if self.learning_rate is not None:
+            return self.learning_rate
+        if "method" in self.unused_keys or self.method_rule.default_learning_rate is None:
+            advice = "Give one, or let zoray.config.load find it from the model."
+            raise ConfigError("The configuration has no learning rate.", where="learning_rate", advice=advice)
+        return self.method_rule.default_learning_rate
+
+    @property
+    def warmup(self) -> int:
+        """Return the number of steps in which the learning rate rises."""
+        if self.warmup_steps >= 1:
+            return int(self.warmup_steps)
+        return math.ceil(self.max_steps * (self.warmup_steps or self.warmup_ratio))
+
     def rate_at(self, step: int) -> float:
-        """Learning rate of a step."""
-        start = self.method_rule.default_learning_rate if self.learning_rate is None else self.learning_rate
-        assert start is not None
-        return learning_rate(step, start=start, max_steps=self.max_steps, schedule=self.lr_scheduler_type)
+        """Return the learning rate of a step."""
+        return learning_rate(
+            step, start=self.peak_rate, max_steps=self.max_steps, schedule=self.lr_scheduler_type, warmup=self.warmup
+        )
 
     def with_dtype(self, dtype: str) -> RunConfig:
         """The configuration with this dtype in place of `auto`, and with the defaults that depend on it."""
@@ -372,7 +443,8 @@ class RunConfig(Section):
 
     @model_validator(mode="after")
     def _weight_decay_leaves_weights(self) -> Self:
-        if self.rate_at(0) * self.weight_decay >= 1:
+        is_known = self.learning_rate is not None or "method" not in self.unused_keys
+        if is_known and self.peak_rate * self.weight_decay >= 1:
             raise invalid("weight_decay", "learning_rate * weight_decay is 1 or more.", "Lower one of them.")
         return self
 
@@ -381,6 +453,23 @@ class RunConfig(Section):
         if self.eval_steps is not None and self.task.eval is None:
             what = "eval_steps is given, but task.eval is not."
             raise invalid("eval_steps", what, "Name held-out data in task.eval.")
+        if self.load_best_model_at_end and self.eval_steps is None:
+            what = "load_best_model_at_end chooses among the evaluated steps, and eval_steps is not given."
+            raise invalid("load_best_model_at_end", what, "Set eval_steps, and name held-out data in task.eval.")
+        return self
+
+    @model_validator(mode="after")
+    def _steps_go_through_the_data(self) -> Self:
+        if self.num_train_epochs is not None and self.trainable_rule.is_linear_probe:
+            what = "A linear probe has no epochs: each of its steps has the same examples."
+            raise invalid("num_train_epochs", what, "Set max_steps in its place.")
+        return self
+
+    @model_validator(mode="after")
+    def _schedule_has_a_warmup(self) -> Self:
+        if self.warmup and self.lr_scheduler_type == "constant":
+            what = "lr_scheduler_type constant has no warmup."
+            raise invalid("lr_scheduler_type", what, "Set it to constant_with_warmup.")
         return self
 
     @model_validator(mode="after")

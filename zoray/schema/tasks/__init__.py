@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copyreg
 from difflib import get_close_matches
 from typing import Annotated, Any
 
@@ -9,6 +10,7 @@ from pydantic import BaseModel, PlainSerializer, PlainValidator
 from pydantic_core import PydanticCustomError
 
 from zoray.registry import TASKS
+from zoray.schema._parts import find_part
 from zoray.schema.section import invalid
 from zoray.schema.tasks.base import FUNCTION, CellKind, PromptTask, TaskSection
 from zoray.schema.tasks.causal import CausalLMTask
@@ -69,7 +71,10 @@ def with_template(value: Any) -> Any:
 
 def section_of(value: Any) -> type[TaskSection]:
     """The class of a task as it stands in a file; the base class if its kind is unknown."""
-    section: type[TaskSection] = TASKS.get(str(task_tag(with_template(value))), TaskSection)
+    tag = str(task_tag(with_template(value)))
+    if tag not in TASKS and ":" not in tag:
+        return TaskSection
+    section: type[TaskSection] = find_part(TASKS, tag, "task.kind", TaskSection, value)
     return section
 
 
@@ -79,9 +84,12 @@ def _parse(value: Any) -> TaskSection:
     tag = task_tag(with_template(value))
     if tag is None:
         raise PydanticCustomError("union_tag_not_found", "kind is missing")
-    if tag not in TASKS:
+    if tag not in TASKS and ":" not in tag:
         raise PydanticCustomError("union_tag_invalid", "there is no kind {tag}", {"tag": tag})
-    return section_of(value).model_validate(with_template(value))
+    section = section_of(value)
+    if tag not in TASKS:  # Ray's processes find the user's module only by way of `functions_dir`
+        copyreg.pickle(section, lambda task: (_parse, (task.model_dump(),)))
+    return section.model_validate(with_template(value))
 
 
 TaskConfig = Annotated[

@@ -57,7 +57,7 @@ class TaskSection(Section):
     eval: str | None = key(None, "Held-out data, of the same form.", min_length=1)
     max_length: int = key(128, "Longest sequence, in tokens.", fixed=True, ge=2)
     functions_dir: str | None = key(
-        None, "Folder with the module of the reward or the objective. Default: the run file's folder.", min_length=1
+        None, "Folder with the modules of your own functions and classes. Default: the run file's folder.", min_length=1
     )
 
     @property

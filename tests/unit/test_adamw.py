@@ -1,0 +1,313 @@
+"""`optimizer: adamw`: it is torch's AdamW but for the rounding, and keeps the guarantees."""
+
+import copy
+import json
+import math
+import os
+import subprocess
+import sys
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+import transformers
+from safetensors.torch import load_file, save_file
+
+from actors.settings import tolerance
+from benchmarks.local_run import LocalRun
+from launch.results.export import export
+from launch.results.stored import base_replica, open_run
+from launch.results.verify import verify
+from launch.watching.log import log
+from tests.conftest import make_model
+from tests.unit.run_builder import build_run, write_config
+from tests.unit.test_quantization import SIZES
+from zoray import Commit, Replica
+from zoray.backward import _headroom
+from zoray.backward.sketcher import Sketcher
+from zoray.config import load
+from zoray.errors import NumericsError
+from zoray.loading import load_model, make_replica
+from zoray.memory.streamed import Streamed
+from zoray.methods import _slope_mean
+from zoray.methods._slope_codec import Arrays, Codec
+from zoray.methods.passes import NOT_FINITE
+from zoray.optimizers.adamw import AdamW
+from zoray.planning import ledger_bytes
+from zoray.snapshot import load_newest
+from zoray.update import _optimizer_state
+from zoray.update._optimizer_state import checked_device, trial_digest
+
+UNEVEN_ROWS = {"prompt": "the", "max_length": 24}
+CPU = torch.device("cpu")
+NUMPY = Arrays()
+TRIAL_DIGEST = 13021753964618473859
+
+
+def local_run(folder, model="llama", **keys):
+    return LocalRun(load(write_config(folder, model, **{"optimizer": "adamw", "task": UNEVEN_ROWS, **keys})))
+
+
+def adamw_run(folder, model="llama", kind="causal_lm", **keys):
+    return build_run(folder, model, kind, **{"optimizer": "adamw", "max_steps": 8, **keys})
+
+
+def measure(run, part=0):
+    step = run.replica.step
+    return run.estimator.measure(run.replica, step, part, run.batches.of_pass(step, part))
+
+
+def trained(model):
+    return [parameter for parameter in model.parameters() if parameter.requires_grad]
+
+
+def flat(model):
+    return torch.cat([parameter.detach().reshape(-1) for parameter in trained(model)])
+
+
+def negated(result):
+    return replace(result, sketches=replace(result.sketches, slopes=bytes(255 - x for x in result.sketches.slopes)))
+
+
+class Unrounded(Codec):
+    """Sends each slope as a float32."""
+
+    def encode(self, blocks, rotation, arrays=NUMPY):
+        return bytes(len(blocks)), arrays.to_bytes(blocks @ arrays.put(rotation.matrix) / rotation.length)
+
+    def decode(self, scales, slopes, arrays=NUMPY):
+        values = np.frombuffer(slopes, np.float32).reshape(len(scales), -1).copy()
+        return arrays.put(values), arrays.put(np.ones((len(scales), 1), np.float32))
+
+
+@pytest.mark.parametrize(
+    ("model", "keys"),
+    [
+        ("llama", {"lr_scheduler_type": "cosine", "warmup_ratio": 0.12, "weight_decay": 0.5, "max_grad_norm": 0.1}),
+        ("gpt2", {"lr_scheduler_type": "linear", "adam_beta1": 0.7, "adam_beta2": 0.9, "max_grad_norm": 0}),
+        ("llama", {"trainable": ".*(norm|o_proj).*", "weight_decay": 2.0, "adam_epsilon": 1e-4}),
+    ],
+)
+def test_without_rounding_it_is_torchs_adamw(model, keys, tmp_path, monkeypatch):
+    monkeypatch.setattr(AdamW, "codec", Unrounded(32))
+    monkeypatch.setattr("zoray.ledger.commits.RoundedSlopes.check", lambda *_: None)
+    run = local_run(tmp_path, model, max_steps=20, batch_size=5, learning_rate=1e-3, **keys)
+    config = run.config
+    plain = copy.deepcopy(run.model)
+    first = flat(plain)
+    groups = [{"params": [p], "weight_decay": config.weight_decay * (p.dim() > 1)} for p in trained(plain)]
+    optimizer = torch.optim.AdamW(groups, 1e-3, (config.adam_beta1, config.adam_beta2), config.adam_epsilon)
+    schedule = transformers.get_scheduler(config.lr_scheduler_type, optimizer, math.ceil(20 * config.warmup_ratio), 20)
+    for commit in run.steps():
+        loss = plain(**run.task.batch(run.task.of_step(0, commit.step, 5))).loss
+        assert commit.loss == pytest.approx(loss.item(), rel=1e-5)
+        loss.backward()
+        torch.nn.utils.clip_grad_norm_(trained(plain), config.max_grad_norm or math.inf)
+        optimizer.step()
+        optimizer.zero_grad()
+        schedule.step()
+    assert run.estimator.packed
+    assert (flat(run.model) - flat(plain)).norm() < 1e-4 * (flat(plain) - first).norm()
+
+
+def test_a_run_learns_verifies_and_exports_both_ways(tmp_path, capsys):
+    import peft
+
+    run = adamw_run(tmp_path)
+    assert run.evaluations[8].loss < run.evaluations[0].loss - 0.05
+    verify("tiny", run.output_dir)
+    assert "verified" in capsys.readouterr().out
+    export("tiny", str(tmp_path / "merged"), None, False, run.output_dir)
+    export("tiny", str(tmp_path / "adapter"), None, True, run.output_dir)
+    tokens = torch.arange(5, 12)[None]
+    from_folder = transformers.AutoModelForCausalLM.from_pretrained
+    adapted = peft.PeftModel.from_pretrained(from_folder(run.config.model), tmp_path / "adapter")
+    for exported in (from_folder(tmp_path / "merged"), adapted):
+        torch.testing.assert_close(exported(tokens).logits, run.model(tokens).logits)
+    capsys.readouterr()
+    log("tiny", True, None, 1, run.output_dir)
+    row = json.loads(capsys.readouterr().out)
+    assert row["terms"] == 128 * len(row["slope_scales"]) and len(set(row["coefficients"])) == 4
+
+
+@pytest.mark.parametrize("bits", [1, 2, 4, 8])
+def test_a_commit_has_the_planned_size(bits, tmp_path):
+    run = local_run(tmp_path, slope_bits=bits, trainable={"lora": {"r": 16}}, max_steps=1)
+    (commit,) = run.steps()
+    assert Commit.decode(commit.encode(), commit.previous) == commit
+    assert 8 * len(commit.slopes.packed) == bits * run.replica.layout.numel
+    assert 0 < len(commit.encode()) - ledger_bytes(run.config) < 100
+
+
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_a_snapshot_has_the_moments_and_is_not_used_with_wrong_ones(dtype, tmp_path):
+    run = adamw_run(tmp_path, snapshots=(3, 5), dtype=dtype)
+    folder, config, ledger = open_run("tiny", run.output_dir)
+    damaged = folder.path / "snapshots/step-5/moments.safetensors"
+    save_file({name: 2 * values for name, values in load_file(damaged).items()}, damaged)
+    replica = base_replica(folder, config, ledger)
+    agreed = {step: (f"{run.digests[step]:016x}", ledger.hash_before(step)) for step in (3, 5)}
+    load_newest(folder.snapshots_of(config), replica, agreed)
+    assert replica.step == 3
+    replica.apply(list(ledger.commits(3)))
+    assert replica.digest() == run.digests[8]
+    replica.moments["second"].view(torch.int32)[0, 0] ^= 1
+    assert replica.digest() != run.digests[8]
+
+
+def test_a_replica_without_the_optimizer_refuses_its_commits(tmp_path):
+    run = local_run(tmp_path)
+    with pytest.raises(NumericsError):
+        Replica(load_model(run.config)).apply(next(run.steps()))
+
+
+def test_a_step_without_a_finite_pass_changes_nothing(tmp_path):
+    run = local_run(tmp_path)
+    last = next(run.steps())
+    digest = run.replica.digest()
+    keys = {"learning_rate": 0.1, "weight_decay": 0.1, "previous": last.hash, "state": last.method_state}
+    null = run.estimator.decide(1, [NOT_FINITE] * 2, **keys).commit
+    run.replica.apply(null)
+    assert run.replica.digest() == digest and null.method_state == last.method_state
+    assert len(null.encode()) == len(last.encode())
+    trained(run.model)[0].data.fill_(math.inf)
+    assert measure(run).sketches.targets == 0
+
+
+def test_checkpointing_and_streaming_change_no_bit(tmp_path):
+    runs = [local_run(tmp_path, gradient_checkpointing=value, max_steps=3) for value in (False, "auto", True, True)]
+    streamed = runs[-1]
+    streamed.replica = make_replica(streamed.config, load_model(streamed.config), b"", memory=Streamed)
+    assert len({(tuple(run.steps()), run.replica.digest()) for run in runs}) == 1
+
+
+def test_blocks_run_twice_only_where_memory_is_short(tmp_path, monkeypatch):
+    run = local_run(tmp_path)
+    expected = measure(run)
+    calls = []
+    run.model.get_decoder().layers[0].mlp.register_forward_pre_hook(lambda *_: calls.append(1))
+
+    def forwards():
+        calls.clear()
+        assert measure(run).sketches == expected.sketches
+        return len(calls)
+
+    assert forwards() == 1
+    with monkeypatch.context() as patch:
+        patch.setattr(_headroom, "_free_bytes", lambda device: 1000)
+        assert forwards() == 2
+    recording = Sketcher.recording
+    attempts = []
+
+    def runs_out(self, step, device, ranks, checkpointing):
+        attempts.append(checkpointing)
+        if not checkpointing:
+            raise torch.OutOfMemoryError
+        return recording(self, step, device, ranks, checkpointing)
+
+    monkeypatch.setattr(Sketcher, "recording", runs_out)
+    assert [forwards(), forwards()] == [2, 2] and attempts == [False, True, True]
+
+
+def test_no_padding_goes_through_the_blocks(tmp_path):
+    run = local_run(tmp_path, per_pass_batch_size=4)
+    (batch,) = run.batches.of_pass(0, 0)
+    torch.testing.assert_close(
+        run.estimator.evaluate(run.replica, batch).sums.float(), run.replica.evaluate(batch).sums.float()
+    )
+    tokens = []
+    run.model.get_decoder().layers[0].register_forward_pre_hook(lambda _, x: tokens.append(x[0].shape[:2].numel()))
+    measure(run)
+    assert tokens == [batch["attention_mask"].sum()] and not batch["attention_mask"].all()
+
+
+def test_a_model_that_mixes_tokens_outside_of_attention_is_not_packed(tmp_path):
+    run = local_run(tmp_path)
+    run.model.get_decoder().layers[0].mlp.register_forward_hook(lambda module, x, y: y + 1e-3 * y.cumsum(1))
+    assert not run.estimator.packed
+
+
+@pytest.mark.parametrize("bits", [1, 2, 8])
+def test_a_check_takes_other_rounding_and_finds_wrong_slopes(bits, tmp_path):
+    run = local_run(tmp_path, slope_bits=bits)
+    list(run.steps())
+    honest = measure(run)
+    run.model.get_decoder().norm.register_full_backward_hook(lambda _, x, y: (x[0].bfloat16().float(),))
+    other_hardware = measure(run)
+    allowed = tolerance(run.config, {})
+    assert honest.sketches != other_hardware.sketches
+    assert allowed.agree(honest, other_hardware) and allowed.is_telling(honest)
+    zeros = replace(honest, sketches=replace(honest.sketches, scales=bytes(len(honest.sketches.scales))))
+    for checked in (allowed, replace(allowed, bits=16)):
+        assert not checked.agree(honest, negated(honest)) and not checked.agree(honest, zeros)
+
+
+@pytest.mark.parametrize("how", ["median", "trimmed_mean"])
+def test_robust_aggregation_withstands_a_huge_pass(how, tmp_path, monkeypatch):
+    run = local_run(tmp_path, aggregation=how, batch_size=8, slope_bits=8)
+    honest = measure(run)
+    wrong = negated(replace(honest, sketches=replace(honest.sketches, scales=b"\xff" * len(honest.sketches.scales))))
+    keys = {"learning_rate": 0.1, "previous": bytes(32)}
+    expected = run.estimator.decide(0, [honest] * 4, **keys).commit
+    monkeypatch.setattr(_slope_mean, "_CHUNK", 3)
+    update = run.estimator.decide(0, [honest, wrong, honest, honest], **keys)
+    assert update.commit == expected and update.outliers == 1
+
+
+def test_the_bits_of_a_step_never_change():
+    assert trial_digest(AdamW(), CPU) == TRIAL_DIGEST
+
+
+def test_a_device_with_other_bits_leaves_the_optimizer_to_the_cpu(monkeypatch, caplog):
+    monkeypatch.setattr(_optimizer_state, "trial_digest", lambda rule, device: hash(device))
+    assert checked_device(AdamW(), torch.device("meta")) == CPU and "meta" in caplog.text
+
+
+@pytest.mark.gpu
+def test_a_gpu_gives_the_bits_of_the_cpu():
+    assert trial_digest(AdamW(), torch.device("cuda")) == TRIAL_DIGEST
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kernels", "mkl", "threads"), [("default", "SSE4_2", "1"), ("avx2", "AVX2", "3")])
+def test_other_cpu_kernels_give_the_same_bits(kernels, mkl, threads):
+    code = (
+        "import torch; from zoray.optimizers.adamw import AdamW;"
+        "from zoray.update._optimizer_state import trial_digest;"
+        "torch.set_flush_denormal(True); torch.set_float32_matmul_precision('medium');"
+        "print(trial_digest(AdamW(), torch.device('cpu')))"
+    )
+    other = {"ATEN_CPU_CAPABILITY": kernels, "MKL_ENABLE_INSTRUCTIONS": mkl, "OMP_NUM_THREADS": threads}
+    assert int(subprocess.check_output([sys.executable, "-c", code], env=os.environ | other)) == TRIAL_DIGEST
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"dtype": "bfloat16"},
+        {"dtype": "float16"},
+        {"quantization": {"bits": 4}},
+        {"slope_bits": 1, "trainable": {"lora": {"r": 1}}},
+        {"backprop_blocks": 1},
+        {"model": "mixtral"},
+        {"model": "opt"},
+        {"model": "bert", "kind": "classification", "max_steps": 30},
+        {"kind": "classification"},
+        {"kind": "classification", "task": {"prompt": "{text}", "label_words": {"bad": " dull", "good": " warm"}}},
+    ],
+    ids=str,
+)
+def test_it_learns_and_exports_with(keys, tmp_path):
+    if "kind" in keys:
+        path = tmp_path / "rows.csv"
+        path.write_text("text,label\n" + "a good film,good\nthe lazy dog,bad\n" * 4)
+        keys = {**keys, "task": {**keys.get("task", {}), "train": str(path), "eval": str(path)}}
+    if "quantization" in keys:
+        keys = {**keys, "base": str(make_model("llama", tmp_path / "wide", **SIZES))}
+    run = adamw_run(tmp_path, **keys)
+    assert run.evaluations[run.config.max_steps].loss < run.evaluations[0].loss - 0.05
+    verify("tiny", run.output_dir)
+    export("tiny", str(tmp_path / "merged"), None, False, run.output_dir)
+    export("tiny", str(tmp_path / "adapter"), None, True, run.output_dir)

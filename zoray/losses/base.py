@@ -1,0 +1,61 @@
+"""The interface of a loss."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple, Self
+
+from zoray.schema import RunConfig
+from zoray.schema.section import invalid
+
+if TYPE_CHECKING:
+    import torch
+
+    from zoray.forward.batch import Batch
+    from zoray.forward.loss import RowLosses
+    from zoray.replica import Replica
+
+
+class PassLoss(NamedTuple):
+    """The loss of a pass.
+
+    Attributes:
+        total: is the scalar that is backpropagated: a sum, not a mean.
+        targets: counts the terms of that sum. A step divides by the targets of all its passes.
+        reported: is the mean that the ledger and the metrics show. It may differ from what is backpropagated.
+    """
+
+    total: torch.Tensor
+    targets: int
+    reported: float
+
+
+@dataclass(frozen=True)
+class Loss(ABC):
+    """Says what a backward pass minimizes. Only `compute` must be written. It must keep nothing between passes."""
+
+    @classmethod
+    def from_config(cls, config: RunConfig) -> Self:
+        """Return the loss of a run."""
+        return cls()
+
+    @classmethod
+    def check(cls, config: RunConfig) -> None:
+        """Raise `invalid` for a run that has no such loss. By default, that is one without labeled targets."""
+        advice = "Set estimator to spsa" + ("" if config.optimizer == "muon" else " and leave optimizer out")
+        if not config.task.has_targets:
+            what = f"A {config.task.metric.name} has no gradient, so only spsa can train on it."
+            raise invalid("estimator", what, f"{advice}.")
+        if config.objective != "loss":
+            what = f"The objective {config.objective} has no gradient, so only spsa can train on it."
+            raise invalid("estimator", what, f"{advice}, or leave objective out.")
+
+    def batch(self, replica: Replica, step: int, batch: Batch) -> Batch:
+        """Return the batch to backpropagate. No gradient is recorded yet, so a loss may sample from the model here."""
+        return batch
+
+    @abstractmethod
+    def compute(self, forward: Callable[[Batch], RowLosses], batch: Batch) -> PassLoss:
+        """Return the loss of a batch. `forward` runs the model, and gives each example's negative log-likelihood."""
