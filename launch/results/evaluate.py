@@ -10,6 +10,7 @@ from rich.console import Console
 from rich.progress import track
 
 from launch.results.stored import open_run, open_task, place_of, restore
+from launch.terminal._best_step import step_to_load
 from launch.terminal.console import plain_console
 from zoray.errors import ConfigError
 from zoray.evaluation import Evaluation
@@ -24,6 +25,7 @@ def evaluate(run: str, step: int | None, as_json: bool, output_dir: str, overrid
         ConfigError: the run has no held-out data.
     """
     folder, config, ledger = open_run(run, output_dir, overrides=overrides)
+    step = step_to_load(folder, config, ledger.next_step, step)
     replica = restore(folder, config, ledger, step)
     unlimited = config.model_copy(update={"max_eval_samples": None})
     task = open_task(unlimited, ledger, load_tokenizer(config))

@@ -19,6 +19,7 @@ from launch.results.stored import (
     require_model,
     require_step,
 )
+from launch.terminal._best_step import step_to_load
 from launch.terminal.console import plain_console
 from zoray import stores
 from zoray.config import LabelWordsTask, RunConfig
@@ -44,6 +45,7 @@ def export(run: str, to: str, step: int | None, adapter: bool, output_dir: str, 
     os.environ.setdefault("DS_ACCELERATOR", "cpu")
     to = to if stores.is_uri(to) else str(Path(to).expanduser())
     folder, config, ledger = open_run(run, output_dir, overrides=overrides)
+    step = step_to_load(folder, config, ledger.next_step, step)
     require_step(ledger, step)
     _require_exportable(config, folder.name, adapter)
     try:

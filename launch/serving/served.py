@@ -17,6 +17,7 @@ from launch.serving.generation import Delta, complete
 from launch.serving.prompts import Prompt, Prompts
 from launch.serving.replies import EVENTS, JSON, Reply
 from launch.serving.request import Request, RequestError, parse
+from launch.terminal._best_step import step_to_load
 from launch.watching.log import open_ledger
 from zoray.config import RunConfig
 from zoray.engines.vllm_server import VllmServer
@@ -49,12 +50,14 @@ class Served:
         if config.task.architecture != "causal" or config.trainable_rule.is_linear_probe:
             advice = "`zoray export` writes it as a model for other servers"
             raise RunError("This run's model is a classifier, and generates no text.", where=run, advice=advice)
-        self._replica = restore(self._folder, config, ledger)
+        is_finished = ledger.next_step >= config.max_steps
+        self._fixed_step = step_to_load(self._folder, config, ledger.next_step) if is_finished else None
+        self._replica = restore(self._folder, config, ledger, self._fixed_step)
         self.name = self._folder.name
         self.genesis = ledger.genesis
         self.model: Any = self._replica.model
         self._one_at_a_time = threading.Lock()
-        self._head = ledger.head
+        self._head = ledger.hash_before(self._replica.step)
         self._start(config)
 
     def _start(self, config: RunConfig) -> None:
@@ -77,7 +80,7 @@ class Served:
             if ledger.next_step < step or ledger.hash_before(step) != self._head:
                 advice = "start `zoray serve` again"
                 raise RunError("The run has removed commits that this server had.", where=self.name, advice=advice)
-            for commits in ledger.chunks(step):
+            for commits in ledger.chunks(step, self._fixed_step):
                 with self._one_at_a_time:
                     self._replica.apply(commits)
                 self._head = commits[-1].hash

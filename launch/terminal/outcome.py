@@ -6,6 +6,7 @@ import math
 from dataclasses import fields
 from statistics import fmean, stdev
 
+from launch.terminal._best_step import better_than_last
 from zoray.evaluation import LOSS, Evaluation, Metric
 from zoray.runs import RunFolder
 
@@ -32,6 +33,10 @@ def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
             if new_score or old_score:
                 text = f"held-out {name} {new_score:{form}} {when}, {old_score:{form}} before, on {last.count} examples"
                 lines.insert(0, text)
+    if (best := better_than_last(folder, step)) is not None:
+        lines.append(f"the best evaluated step is {best}, with held-out {metric.text(evaluations[best].loss)}")
+    elif len(evaluations) > 2 and last.loss <= first.loss:
+        lines.append(f"the best evaluated step is the last one, {max(evaluations)}")
     if max(evaluations) < step:
         lines.append(f"not evaluated after {step} steps: `zoray eval {folder.reference}` does it")
     return lines

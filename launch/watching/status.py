@@ -11,6 +11,7 @@ from rich.table import Table
 
 from launch.control import Run
 from launch.summary import Summary, in_progress, summarize, to_json
+from launch.terminal._best_step import better_than_last
 from launch.terminal.console import plain_console
 from launch.terminal.display import Display
 from launch.terminal.outcome import outcome
@@ -83,7 +84,9 @@ def next_commands(summary: Summary) -> list[str]:
     if summary.state != "done":
         commands.append(f"zoray resume {name}")
     if summary.step:
-        commands.append(f"zoray export {name} --to DIR" + (" --adapter" if summary.adapter_only else ""))
+        best = better_than_last(RunFolder(Path(summary.path)), summary.step)
+        step = "" if best is None else f" --step {best}"
+        commands.append(f"zoray export {name}{step} --to DIR" + (" --adapter" if summary.adapter_only else ""))
     return commands
 
 
