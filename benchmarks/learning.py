@@ -1,9 +1,12 @@
-"""What `estimator: backprop` learns, beside LoRA with AdamW: python -m benchmarks.learning DATA [options].
+"""What Zoray learns, beside `peft` LoRA with torch's AdamW: python -m benchmarks.learning DATA [options].
 
 DATA has a folder for each task, with train.jsonl and validation.jsonl; docs/learning.md names their columns. Each run
 adds a line to benchmarks/learning.jsonl when it ends, and is not repeated without --again. So the command can be
 stopped and started again, also several times at once for different tasks. The section `learning` of RESULTS.md is made
 of the latest line of each task, trainer and seed.
+
+A trainer is `peft at RATE` or one of Zoray's, which may be followed by ` at RATE` too. The baseline of a task is `peft`
+at its best rate. All models are in bfloat16, as on GPUs.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from __future__ import annotations
 import argparse
 import json
 import time
+from collections import deque
 from collections.abc import Iterator
 from itertools import product
 from pathlib import Path
@@ -25,28 +29,22 @@ from benchmarks.local_run import LocalRun
 
 RUNS = Path(__file__).with_name("learning.jsonl")
 
-BASELINE = "LoRA with AdamW"
-DEFAULT = "backprop, 64 KB"
-LARGE = "backprop, 256 KB"
+BASELINE = "peft"
+DEFAULT = "adamw"
+RANK_8 = "adamw, r = 8"
 
-BACKPROP = {
-    DEFAULT: [],
-    LARGE: ["bytes_per_step=256000"],
-    "backprop, 64 KB, rate 0.006": ["learning_rate=0.006"],
-    "backprop, 64 KB, embeddings and norms too": ["trainable=.*"],
-    "backprop, 64 KB, into a LoRA adapter": [LORA],
-    **{f"backprop, 64 KB, top {count} blocks": [f"backprop_blocks={count}"] for count in (5, 10, 20)},
-    "backprop, 64 KB, top 10 blocks, SPSA below": ["backprop_blocks=10", "lower_blocks=spsa"],
+TRAINERS = {
+    BASELINE: [LORA],
+    DEFAULT: ["optimizer=adamw"],
+    RANK_8: ["optimizer=adamw", LORA],
+    "adamw, r = 1": ["optimizer=adamw", "trainable.lora.r=1"],
+    "muon": ["estimator=backprop"],
 }
-"""Keys of the runs with `estimator: backprop`."""
+"""Each trainer's run has these keys."""
 
-LORA_RATES = {BASELINE: 3e-3} | {f"peft at {rate:g}": rate for rate in (5e-4, 1e-3, 2e-3, 4e-3, 8e-3, 1.6e-2)}
-TRAINERS = [*LORA_RATES, *BACKPROP]
-
-SEEDS = {"trec": (0, 1, 2), "e2e": (0, 1, 2)}
-"""Seeds of the runs that have a target. Other tasks have seed 0."""
-
-MAX_LOSS_GAP = {DEFAULT: 0.04, LARGE: 0.02}
+MAX_LOSS_GAP = {DEFAULT: 0.02, RANK_8: 0.01}
+MAX_GAP_ON_GPT2 = 0.03
+MAX_UNRELATED_GAP = 0.02
 MAX_ACCURACY_GAP = 0.01
 
 Result = dict[str, Any]
@@ -54,14 +52,14 @@ Result = dict[str, Any]
 
 
 def start(data: Path, task: str, trainer: str, seed: int) -> tuple[LocalRun, Iterator[Any]]:
-    """A run at step 0, and an iterator that takes its steps."""
+    """Return a run at step 0, and an iterator that takes its steps."""
     batch_size = batch_size_of(task)
-    if trainer in LORA_RATES:
-        run = LocalRun(configure(data, task, [f"seed={seed}", "dtype=bfloat16", LORA]))
-        return run, lora_steps(run.config, run.model, run.task, LORA_RATES[trainer], batch_size, packed=True)
-    # Checkpointing changes no bit of a run, and LoRA has none here either.
-    keys = [f"seed={seed}", "estimator=backprop", "gradient_checkpointing=false", f"batch_size={batch_size}"]
-    run = LocalRun(configure(data, task, keys + BACKPROP[trainer]))
+    name, _, rate = trainer.partition(" at ")
+    keys = [f"seed={seed}", "dtype=bfloat16", *TRAINERS[name], f"learning_rate={rate or 'null'}"]
+    if name == BASELINE:
+        run = LocalRun(configure(data, task, keys))
+        return run, lora_steps(run.config, run.model, run.task, float(rate), batch_size, packed=True)
+    run = LocalRun(configure(data, task, [*keys, f"batch_size={batch_size}"]))
     return run, run.steps()
 
 
@@ -71,8 +69,7 @@ def train(data: Path, task: str, trainer: str, seed: int) -> Result:
     measured_at = commit()
     run, steps = start(data, task, trainer, seed)
     started = time.process_time()
-    for _ in steps:
-        pass
+    (last,) = deque(steps, maxlen=1)
     minutes = (time.process_time() - started) / 60
     evaluation = run.evaluate()
     return {
@@ -81,7 +78,9 @@ def train(data: Path, task: str, trainer: str, seed: int) -> Result:
         "seed": seed,
         "loss": round(evaluation.loss, 4),
         "accuracy": round(evaluation.accuracy, 4),
-        "unrelated": round(unrelated_loss(data, run.model, run.task.tokenizer), 4),
+        "unrelated": None if run.task.num_labels else round(unrelated_loss(data, run.model, run.task.tokenizer), 4),
+        "rate": run.config.peak_rate,
+        "bytes": len(last.encode()) if last else None,
         "examples": evaluation.count,
         "minutes": round(minutes, 1),
         "cpu": cpu_name(),
@@ -89,49 +88,76 @@ def train(data: Path, task: str, trainer: str, seed: int) -> Result:
     }
 
 
-def results_of(task: str, trainer: str) -> dict[int, Result]:
-    """The latest result of each seed, in the order of the seeds."""
-    results = [json.loads(line) for line in RUNS.read_text().splitlines()]
-    latest = {result["seed"]: result for result in results if result["task"] == task and result["trainer"] == trainer}
+def results_of(task: str) -> dict[str, dict[int, Result]]:
+    """Return the latest result of each trainer and seed."""
+    latest: dict[str, dict[int, Result]] = {}
+    for result in map(json.loads, RUNS.read_text().splitlines()):
+        if result["task"] == task:
+            latest.setdefault(result["trainer"], {})[result["seed"]] = result
     return dict(sorted(latest.items()))
 
 
-def describe(results: list[Result], metric: str) -> str:
-    """The mean of a metric, its value for each seed, and the mean CPU time."""
+def metric_of(task: str) -> str:
+    """Return what a task is judged by."""
+    return "accuracy" if task.startswith("trec") else "loss"
+
+
+def baselines_of(task: str) -> list[str]:
+    """Return the trainers that are `peft` at some rate, the best on seed 0 first."""
+    results = results_of(task)
+    sign = -1 if metric_of(task) == "accuracy" else 1
+    names = [name for name in results if name.startswith(BASELINE)]
+    return sorted(names, key=lambda name: sign * results[name][0][metric_of(task)])
+
+
+def gap_of(task: str, trainer: str, metric: str) -> float:
+    """Return the mean difference from the baseline, over the seeds that both have."""
+    results = results_of(task)
+    ours = results[trainer]
+    baseline = results[baselines_of(task)[0]]
+    return round(mean(ours[seed][metric] - baseline[seed][metric] for seed in ours.keys() & baseline.keys()), 6)
+
+
+def describe(results: dict[int, Result], metric: str) -> str:
+    """Return the mean of a metric, and its value for each seed if there are several."""
     form = ".1%" if metric == "accuracy" else ".3f"
-    values = [result[metric] for result in results]
-    text = f"{metric} **{mean(values):{form}}**"
-    if len(values) > 1:
-        text += f" ({', '.join(format(value, form) for value in values)})"
-    if metric == "accuracy":
-        text += f", loss {mean(result['loss'] for result in results):.3f}"
-    return f"{text}; {mean(result['minutes'] for result in results):.1f} min"
+    values = [results[seed][metric] for seed in sorted(results)]
+    by_seed = f" ({', '.join(format(value, form) for value in values)})" if len(values) > 1 else ""
+    return f"{mean(values):{form}}{by_seed}"
 
 
-def table_row(task: str, trainer: str) -> Row:
-    """A trainer's results on a task, with the gap to the baseline's runs of the same seeds."""
-    results = results_of(task, trainer)
-    metric = "accuracy" if any(result["accuracy"] for result in results.values()) else "loss"
-    baseline = results_of(task, BASELINE)
-    gaps = [results[seed][metric] - baseline[seed][metric] for seed in results if seed in baseline]
-    text = describe(list(results.values()), metric)
-    target, met = "", None
-    if trainer in MAX_LOSS_GAP and gaps:
-        gap = round(mean(gaps), 6)
-        text += f"; {100 * gap:+.1f} points" if metric == "accuracy" else f"; {gap:+.3f}"
-        target, met = verdict(task, trainer, metric, gap)
-    commits = dict.fromkeys(result["commit"] for result in results.values())
-    return Row(f"{task}: {trainer}", f"{text}; commit {', '.join(commits)}", target, met)
+def table_rows(task: str) -> Iterator[Row]:
+    """Yield the baseline at each rate, then each of Zoray's trainers with its gap to the best of these."""
+    results = results_of(task)
+    metric = metric_of(task)
+    baselines = baselines_of(task)
+    tried = [describe(results[name], metric) + name.removeprefix(BASELINE) for name in baselines]
+    yield Row(f"{task}: peft, r = 8", "; ".join([f"{metric} **{tried[0]}**", *tried[1:]]), "", None)
+    for trainer in (name for name in results if name not in baselines):
+        gap = gap_of(task, trainer, metric)
+        first = results[trainer][0]
+        text = f"{metric} **{describe(results[trainer], metric)}** at {first['rate']:g}; "
+        text += f"{100 * gap:+.1f} points" if metric == "accuracy" else f"{gap:+.3f}"
+        name = trainer.partition(" at ")[0]
+        yield Row(f"{task}: {name}", f"{text}; {first['bytes'] / 1000:.0f} KB a commit", *verdict(task, trainer, gap))
+        if name == RANK_8:
+            gap = gap_of(task, trainer, "unrelated")
+            text = f"{describe(results[trainer], 'unrelated')}; {gap:+.3f}"
+            yield Row(f"{task}: its loss on unrelated text", text, f"≤ +{MAX_UNRELATED_GAP}", gap <= MAX_UNRELATED_GAP)
 
 
-def verdict(task: str, trainer: str, metric: str, gap: float) -> tuple[str, bool]:
-    """The target for the gap to LoRA, and whether it is met."""
-    if metric == "accuracy":
-        return "≥ LoRA's less 1 point", gap >= -MAX_ACCURACY_GAP
-    if task == "e2e-300":
-        short_gap = results_of("e2e", trainer)[0]["loss"] - results_of("e2e", BASELINE)[0]["loss"]
-        return f"≤ {short_gap:+.3f}, the gap after 30 steps", gap <= short_gap
-    return f"≤ LoRA's + {MAX_LOSS_GAP[trainer]}", gap <= MAX_LOSS_GAP[trainer]
+def verdict(task: str, trainer: str, gap: float) -> tuple[str, bool | None]:
+    """Return the target for the gap to the baseline, and whether it is met."""
+    name = RANK_8 if trainer.startswith(RANK_8) else trainer
+    if name not in MAX_LOSS_GAP:
+        return "", None
+    if metric_of(task) == "accuracy":
+        return "≥ -1 point", gap >= -MAX_ACCURACY_GAP
+    if task == "e2e-1000":
+        earlier = gap_of("e2e-300", trainer, "loss")
+        return "≤ the gap after 300 steps", gap <= earlier
+    limit = MAX_GAP_ON_GPT2 if task == "e2e-gpt2" else MAX_LOSS_GAP[name]
+    return f"≤ +{limit}", gap <= limit
 
 
 def main() -> None:
@@ -139,19 +165,19 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
     parser.add_argument("--tasks", nargs="*", choices=TASKS, default=list(TASKS))
-    parser.add_argument("--trainers", nargs="*", choices=TRAINERS, default=[BASELINE, DEFAULT])
-    parser.add_argument("--seeds", nargs="*", type=int, help="default: 0 to 2 on trec and e2e, else 0")
+    parser.add_argument("--trainers", nargs="*", default=[f"{BASELINE} at 0.002", DEFAULT])
+    parser.add_argument("--seeds", nargs="*", type=int, default=[0])
     parser.add_argument("--again", action="store_true", help="also repeat runs that have a result")
     args = parser.parse_args()
     RUNS.touch()
     for task, trainer in product(args.tasks, args.trainers):
-        for seed in args.seeds or SEEDS.get(task, (0,)):
-            if args.again or seed not in results_of(task, trainer):
+        for seed in args.seeds:
+            if args.again or seed not in results_of(task).get(trainer, {}):
                 line = json.dumps(train(args.data, task, trainer, seed))
                 print(line, flush=True)
                 with RUNS.open("a") as file:
                     file.write(line + "\n")
-    rows = [table_row(task, trainer) for task, trainer in product(TASKS, TRAINERS) if results_of(task, trainer)]
+    rows = [row for task in TASKS if baselines_of(task) for row in table_rows(task)]
     write_section("learning", "Learning", "python -m benchmarks.learning DATA", rows, options=False)
 
 

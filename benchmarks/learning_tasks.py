@@ -22,7 +22,7 @@ _E2E = ["task.kind=causal_lm", "task.prompt={facts}\nText:", "max_eval_samples=2
 
 TASKS = {
     "trec": ["task.template=trec", 'task.prompt="Question: {text}\\nType:"', "max_steps=60"],
-    "sst2": ["task.template=sst2", "max_steps=60"],
+    "trec-roberta": ["task.kind=classification", "max_steps=60", "model=FacebookAI/roberta-base"],
     "e2e": [*_E2E, "max_steps=30"],
     "e2e-300": [*_E2E, "max_steps=300"],
     "e2e-1000": [*_E2E, "max_steps=1000"],
