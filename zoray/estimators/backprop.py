@@ -6,11 +6,11 @@ backpropagated, and an optimizer (`zoray.optimizers`) what is sent and committed
 
 from __future__ import annotations
 
+import itertools
 import math
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import compress
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from zoray.devices import out_of_memory
@@ -58,6 +58,7 @@ class Backprop(Estimator):
         aggregation: says how passes are combined (see `zoray.methods.aggregation`).
         memory_share: spares a pass the checkpointing if its activations take at most this share of the free memory.
         packed: runs the rows of a pass as one; from the ledger's header.
+        balanced: gives all passes about equally many tokens, which suits packed rows.
     """
 
     batch_size: int
@@ -74,6 +75,7 @@ class Backprop(Estimator):
     loss: Loss = field(default_factory=Likelihood)
     memory_share: float = 0.0
     packed: bool = False
+    balanced: bool = False
 
     more_passes = "raise batch_size or lower per_pass_batch_size"
     keys: ClassVar[Mapping[str, str | None]] = {
@@ -98,6 +100,7 @@ class Backprop(Estimator):
     @classmethod
     def from_config(cls, config: RunConfig) -> Backprop:
         """This class, or the hybrid with `lower_blocks: spsa`."""
+        optimizer = _optimizer_class(vars(config)).from_config(config)
         settings: dict[str, Any] = {
             "batch_size": config.batch_size,
             "pass_size": config.per_pass_batch_size,
@@ -107,7 +110,8 @@ class Backprop(Estimator):
             "checkpointing": bool(config.gradient_checkpointing),
             "aggregation": config.aggregation,
             "seed": config.seed,
-            "optimizer": _optimizer_class(vars(config)).from_config(config),
+            "optimizer": optimizer,
+            "balanced": optimizer.fast_passes and config.task.architecture == "causal",
             "loss": _loss_class(config).from_config(config),
             "memory_share": _memory_share(config),
         }
@@ -215,9 +219,11 @@ class Backprop(Estimator):
             parameter.requires_grad_(False)
 
     def batches(self, task: Task, step: int, part: int) -> list[Batch]:
-        """One batch of examples of like length. The longest come first, so that replicas end a step together."""
+        """Return one batch. Unless passes are balanced, its examples are of like length, the longest in pass 0."""
         examples = task.longest_first(task.of_step(self.seed, step, self.batch_size))
-        return [task.batch(examples[self.passes[part]], step)]
+        is_balanced = self.balanced and not task.encoder.seq2seq
+        places = _dealt(self.passes) if is_balanced else self.passes
+        return [task.batch(examples[places[part]], step)]
 
     def first_batch(self, task: Task) -> Batch:
         """One short example: finding the model's loss takes all logits of a batch, which no pass needs room for."""
@@ -269,7 +275,7 @@ class Backprop(Estimator):
     ) -> StepUpdate:
         """Let the optimizer make the commit. A pass whose loss or gradient is not finite is left out."""
         targets = [result.sketches.targets if result.sketches else 0 for result in results]
-        usable = list(compress(results, targets))
+        usable = list(itertools.compress(results, targets))
         loss = math.nan
         decay = 1.0
         if usable:
@@ -303,6 +309,17 @@ class Backprop(Estimator):
     def _without_sketch(self, replica: Replica) -> set[str]:
         """Names of the trained parameters that the backward pass does not reach."""
         return set()
+
+
+def _dealt(passes: Sequence[range]) -> list[list[int]]:
+    """Deal the places of a sorted batch to passes of these sizes, back and forth, so that their sums are alike."""
+    places = itertools.count()
+    hands: list[list[int]] = [[] for _ in passes]
+    for turn in range(len(passes[0])):
+        with_room = [hand for hand, full in zip(hands, passes, strict=True) if len(hand) < len(full)]
+        for hand in reversed(with_room) if turn % 2 else with_room:
+            hand.append(next(places))
+    return hands
 
 
 def _optimizer_class(given: Mapping[str, Any]) -> type[Optimizer]:
