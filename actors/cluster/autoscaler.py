@@ -7,7 +7,7 @@ from typing import Any
 
 import ray
 
-from actors.cluster.machines import draining_nodes, free_resources
+from actors.cluster._ray_private import draining_nodes, free_resources
 from zoray.errors import reason
 
 

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 import ray
 
+from actors.cluster._ray_private import (
+    draining_nodes,
+    free_resources,
+)
 from zoray.errors import ResourceError
 from zoray.protocol.membership import NodeView
 
@@ -52,21 +56,6 @@ def worker_nodes() -> list[str]:
     draining = draining_nodes()
     workers = (node["NodeID"] for node in nodes if node["Alive"] and _HEAD not in node["Resources"])
     return sorted(node for node in workers if node not in draining)
-
-
-def free_resources() -> dict[str, dict[str, float]]:
-    """What is free on each machine, by its id."""
-    # Ray has no public function for this, or for `draining_nodes`. Both take milliseconds for a cluster of any size.
-    from ray._private.state import available_resources_per_node
-
-    return dict(available_resources_per_node())  # type: ignore[no-untyped-call]
-
-
-def draining_nodes() -> Collection[str]:
-    """Ids of the machines that are about to be taken away."""
-    from ray._private.state import state
-
-    return state.get_draining_nodes() if hasattr(state, "get_draining_nodes") else {}
 
 
 def _room(free: float, need: float) -> int:

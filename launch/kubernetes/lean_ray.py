@@ -6,24 +6,21 @@ A plain run uses neither. They would hold up its start and listen on the network
 from __future__ import annotations
 
 import gc
-from typing import Any
-
-
-def _start_nothing(node: Any, **_: object) -> None:
-    node._webui_url = ""  # what Ray sets when there is no dashboard
 
 
 def main() -> None:
     """Run `ray` with this script's arguments."""
     gc.disable()  # it would walk the modules again and again while they are imported
-    from unittest.mock import patch
+    import zoray.own_process  # noqa: F401 (the volume on a pod's PYTHONPATH may have an `actors/` too)
 
-    from ray._private.node import Node
+    # isort: split
     from ray.scripts import scripts
+
+    from actors.cluster._ray_private import without_api_server, without_client_server
 
     gc.freeze()
     gc.enable()
-    with patch.multiple(Node, start_api_server=_start_nothing, start_ray_client_server=_start_nothing):
+    with without_api_server(), without_client_server():
         scripts.main()  # type: ignore[no-untyped-call]
 
 

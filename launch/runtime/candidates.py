@@ -13,7 +13,8 @@ import ray
 from ray.exceptions import RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from actors.cluster.machines import draining_nodes, head_node, host_names, worker_nodes
+from actors.cluster._ray_private import draining_nodes
+from actors.cluster.machines import head_node, host_names, worker_nodes
 from actors.cluster.remote import remote_class
 from actors.coordinator import Coordinator
 from actors.storage.lock import Term

@@ -6,10 +6,12 @@ import logging
 import os
 import signal
 import warnings
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from typing import Any
-from unittest.mock import patch
 
+from actors.cluster._ray_private import (
+    without_raylet_messages,
+)
 from launch.runtime.local_ray import start_local_ray
 from zoray.errors import ResourceError, reason
 
@@ -43,7 +45,7 @@ def connect() -> bool:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         try:
-            with _without_raylet_messages():
+            with nullcontext() if os.environ.get("ZORAY_DEBUG") else without_raylet_messages():
                 if address:
                     ray.init(address=address, **quiet)
                 else:
@@ -58,17 +60,6 @@ def connect() -> bool:
     except Exception as error:  # Ray's timeout is a plain Exception
         raise _no_ray(address, error) from error
     return not address
-
-
-def _without_raylet_messages() -> AbstractContextManager[object]:
-    """Keep a Ray that connects during the block from printing its "(raylet)" messages, unless `--debug` is given.
-
-    They report every dead process and machine, some with pages of a raylet's state. The run reports these in one line,
-    and Ray's logs keep the rest. `log_to_driver` does not cover them, and no other option does.
-    """
-    if os.environ.get("ZORAY_DEBUG"):
-        return nullcontext()
-    return patch("ray._private.worker.listen_error_messages", lambda *_: None)
 
 
 def _no_ray(address: str | None, error: Exception) -> ResourceError:

@@ -5,7 +5,12 @@ from __future__ import annotations
 import os
 import secrets
 from typing import Any
-from unittest.mock import patch
+
+from actors.cluster._ray_private import (
+    end_if_aborted,
+    listen_on_loopback,
+    without_api_server,
+)
 
 _OBJECT_STORE_BYTES = 100 << 20
 
@@ -25,31 +30,19 @@ _LOOPBACK = {
 
 def start_local_ray(**options: Any) -> None:
     """Start Ray, with further `options` of `ray.init`."""
-    from ray._private import ray_constants
-    from ray._private.node import Node
-
+    listen_on_loopback()
     # Without a token Ray writes one to ~/.ray, and a later `ray start` would demand it of every machine.
     if not os.environ.get("RAY_AUTH_TOKEN") and not os.environ.get("RAY_AUTH_TOKEN_PATH"):
         os.environ["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
     os.environ.update(_LOOPBACK)
-    ray_constants.ENABLE_RAY_CLUSTER = False  # this process has read the variable when it imported Ray
-    nodes: list[Any] = []
-
-    def no_api_server(node: Any, **_: object) -> None:
-        node._webui_url = ""  # what Ray sets when there is no dashboard
-        nodes.append(node)
-
-    # Without a dashboard, Ray's API server has one job: usage statistics. Even when those are off it asks the clouds'
-    # metadata addresses where it runs, and no option keeps it from starting.
-    with patch.object(Node, "start_api_server", no_api_server):
+    with without_api_server() as nodes:
         for attempt in range(1, _ATTEMPTS + 1):
             try:
                 _init(options)
                 return
             except Exception:  # Ray's timeout is a plain Exception
-                if attempt == _ATTEMPTS or not nodes or not nodes[-1].dead_processes():
+                if attempt == _ATTEMPTS or not end_if_aborted(nodes):
                     raise
-                nodes.pop().kill_all_processes(check_alive=False)
 
 
 def _init(options: dict[str, Any]) -> None:

@@ -37,6 +37,11 @@ def test_a_library_has_one_module(library: str, module: str) -> None:
     assert users == [module]
 
 
+def test_one_module_uses_the_private_parts_of_ray() -> None:
+    users = [path.name for name in PACKAGES for path in modules(name) if "ray._private" in path.read_text("utf-8")]
+    assert users == ["_ray_private.py"]
+
+
 @pytest.mark.slow
 def test_the_core_runs_without_a_cluster() -> None:
     names = [

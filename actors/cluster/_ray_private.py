@@ -1,0 +1,71 @@
+"""All uses of `ray._private`, each for something that Ray has no option or public function for.
+
+Any release of Ray may break them, so pyproject.toml caps its version. Check this module before you raise the cap.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+from unittest.mock import patch
+
+
+def free_resources() -> dict[str, dict[str, float]]:
+    """Return what is free on each machine, by its id. It takes milliseconds for a cluster of any size."""
+    from ray._private.state import available_resources_per_node
+
+    return dict(available_resources_per_node())  # type: ignore[no-untyped-call]
+
+
+def draining_nodes() -> Collection[str]:
+    """Return the ids of the machines that are about to be taken away."""
+    from ray._private.state import state
+
+    return state.get_draining_nodes() if hasattr(state, "get_draining_nodes") else {}
+
+
+def listen_on_loopback() -> None:
+    """Apply `RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0` to this process, which read the variable when it imported Ray."""
+    from ray._private import ray_constants
+
+    ray_constants.ENABLE_RAY_CLUSTER = False
+
+
+@contextmanager
+def without_api_server() -> Iterator[list[Any]]:
+    """Start head nodes without an API server during the block, and yield the list that collects them.
+
+    Without a dashboard, that server has one job: usage statistics. Even when those are off, it asks the clouds'
+    metadata addresses where it runs.
+    """
+    nodes: list[Any] = []
+
+    def start_nothing(node: Any, **_: object) -> None:
+        node._webui_url = ""  # what Ray sets when there is no dashboard
+        nodes.append(node)
+
+    with patch("ray._private.node.Node.start_api_server", start_nothing):
+        yield nodes
+
+
+def end_if_aborted(nodes: list[Any]) -> bool:
+    """Kill the newest node of `without_api_server` if one of its processes has died, and return whether one has."""
+    if not nodes or not nodes[-1].dead_processes():
+        return False
+    nodes.pop().kill_all_processes(check_alive=False)
+    return True
+
+
+def without_client_server() -> AbstractContextManager[object]:
+    """Start head nodes without the server of Ray Client during the block."""
+    return patch("ray._private.node.Node.start_ray_client_server", lambda *_, **__: None)
+
+
+def without_raylet_messages() -> AbstractContextManager[object]:
+    """Keep a Ray that connects during the block from printing its "(raylet)" messages.
+
+    They report every dead process and machine, some with pages of a raylet's state. The run reports these in one line,
+    and Ray's logs keep the rest. `log_to_driver` does not cover them.
+    """
+    return patch("ray._private.worker.listen_error_messages", lambda *_: None)
