@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from launch.doctor.report import Report
 from launch.doctor.sample import sample_config
 from zoray import stores
-from zoray.config import load
+from zoray.config import RunFile
 from zoray.errors import ResourceError, ZorayError
 from zoray.schema import RunConfig
 
@@ -35,7 +35,7 @@ def doctor(path: str | None, overrides: Sequence[str], address: str | None = Non
     if path is not None and "=" in path and not os.path.exists(path):  # there is no file, only overrides
         overrides = [path, *overrides]
         path = None
-    config = sample_config(overrides) if path is None else load(path, overrides)
+    config = sample_config(overrides) if path is None else RunFile(path, overrides).complete()
     if address is not None:
         _run_on_head(address, None if path is None else config, overrides)
         return

@@ -16,7 +16,7 @@ from typing import Any
 from launch.jobs.job_client import ENDED, FOLDER_KEY, JobServer
 from launch.jobs.remote import print_output
 from launch.local_files import paths_relative_to
-from zoray.config import RunConfig, load
+from zoray.config import RunConfig, RunFile
 from zoray.errors import RunError
 from zoray.runs import new_name
 from zoray.stores import exists
@@ -40,7 +40,7 @@ def submit(
         SystemExit: the exit status of the run if it has ended; 130 after Ctrl-C.
     """
     server = JobServer(address)
-    config = load(config_path, overrides)
+    config = RunFile(config_path, overrides).complete()
     name = new_name(config, Path(config_path).stem)
     runs = server.runs()
     if name in runs and runs[name]["status"] != "FAILED":

@@ -24,8 +24,9 @@ from launch.kubernetes.templates import (
     worker_group,
 )
 from launch.local_files import local_files, with_cluster_paths
-from zoray.config import RunConfig, dump, load
+from zoray.config import RunConfig, RunFile, dump
 from zoray.errors import ConfigError
+from zoray.estimators import make_estimator
 from zoray.runs import new_name
 
 
@@ -54,7 +55,7 @@ def render(
         ConfigError: an option or the configuration is wrong, or run_name cannot name Kubernetes objects.
     """
     check_options({"--image": image, "--namespace": namespace, "--storage-claim": claim, "--memory": memory or None})
-    local = load(config_path, overrides)
+    local = RunFile(config_path, overrides).complete()
     _check_combination(local, plain, queue, pods_per_replica)
     name = job_name(local, Path(config_path).stem)
     config = with_cluster_paths(local, config_path).model_copy(update={"run_name": name, "metrics_port": METRICS_PORT})
@@ -152,7 +153,9 @@ def _print_notes(config: RunConfig, config_path: str, overrides: list[str]) -> N
         notes.append("the replicas use CPUs; add gpus_per_replica=1 for GPUs")
     passes = len(config.passes)
     if config.replicas > passes:
-        notes.append(f"only {passes} of {config.replicas} replicas work at a time: {config.estimator_rule.more_passes}")
+        notes.append(
+            f"only {passes} of {config.replicas} replicas work at a time: {make_estimator(config).more_passes}"
+        )
     files = local_files(config, config_path)
     outside = [path for path in files if not (VOLUME / path).is_relative_to(VOLUME)]
     for path in outside:

@@ -14,7 +14,7 @@ from launch.kubernetes import archive
 from launch.kubernetes.templates import VOLUME
 from launch.kubernetes.volume_pod import VolumePod
 from launch.local_files import local_files
-from zoray.config import load
+from zoray.config import RunFile
 from zoray.errors import DataError, ResourceError, RunError
 
 _KILLED = 137
@@ -103,7 +103,7 @@ def _files_to_upload(config_path: str, overrides: list[str], also: Sequence[Path
     """Local files by their paths on the volume."""
     folders = (Path(config_path).resolve().parent, Path.cwd())
     paths = [Path(os.path.abspath(path)) for path in also]
-    for path in local_files(load(config_path, overrides), config_path).values():
+    for path in local_files(RunFile(config_path, overrides).complete(), config_path).values():
         matches = [path] if path.exists() else sorted(glob(str(path), recursive=True))
         paths += [Path(os.path.abspath(match)) for match in matches]
     files: dict[str, Path] = {}

@@ -16,8 +16,9 @@ from rich.console import Console
 from rich.table import Table
 
 from launch.terminal.console import size
-from zoray.config import RunConfig, load
+from zoray.config import RunConfig, RunFile
 from zoray.errors import ConfigError, ResourceError
+from zoray.estimators import make_estimator
 from zoray.planning import Needs, Shapes, ledger_bytes, needs, shapes_of
 
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([KMGT]?)(i?)B?", re.IGNORECASE)
@@ -67,7 +68,7 @@ def plan(
         ConfigError, ModelError: the configuration is wrong, or the model has no description.
         ResourceError: not one replica fits.
     """
-    config = load(path, overrides)
+    config = RunFile(path, overrides).complete()
     shapes = shapes_of(config)
     machine = _machine(config, device_memory, host_memory, devices)
     need = needs(config, shapes)
@@ -129,7 +130,7 @@ def _changes_that_fit(config: RunConfig, shapes: Shapes, machine: Machine) -> It
     ]
     memories += [{"kind": "streamed", "nvme_path": "/mnt/nvme"}]
     choices: dict[str, Sequence[Any]] = {"memory": memories, "dtype": ["bfloat16"]}
-    choices |= {key: range(size - 1, 0, -1) for key, size in config.estimator_rule.pass_sizes.items()}
+    choices |= {key: range(size - 1, 0, -1) for key, size in make_estimator(config).pass_sizes.items()}
     for key, values in choices.items():
         for value in values:
             try:
@@ -146,7 +147,7 @@ def _print(config: RunConfig, shapes: Shapes, need: Needs, machine: Machine, rep
     console = Console(highlight=False, soft_wrap=True)
     weights = sum(map(prod, shapes.values()))
     dtype = "bfloat16 (if the GPU has it)" if config.dtype == "auto" else config.dtype
-    batch = f"{config.estimator_rule.rows} examples of up to {config.task.max_length} tokens"
+    batch = f"{make_estimator(config).rows} examples of up to {config.task.max_length} tokens"
     console.print(f"{config.model}: {weights:,} weights in {dtype}, {batch}", markup=False)
     places = {"memory": need.host, "GPU memory": need.device, "disk": need.disk}
     places = {name: sizes for name, sizes in places.items() if sizes}

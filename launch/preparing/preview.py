@@ -19,7 +19,7 @@ from rich.console import Console
 from rich.text import Text
 
 from launch.terminal.console import plain_console
-from zoray.config import ClassificationTask, RunConfig, load
+from zoray.config import ClassificationTask, RunConfig, RunFile
 from zoray.data.class_labels.classes import Classes, read_classes
 from zoray.data.encoders import make_encoder
 from zoray.data.encoders.classification import encode_texts
@@ -80,7 +80,7 @@ def preview(config_path: str, overrides: list[str], as_json: bool = False, count
     Raises:
         ZorayError: the run would not start with these rows.
     """
-    config = load(config_path, overrides)
+    config = RunFile(config_path, overrides).complete()
     with _without_torch(config):
         data = _Preview(config, load_tokenizer(config))
         try:

@@ -9,7 +9,7 @@ from pathlib import Path
 from actors.storage.lock import RunLock, held_by
 from launch.terminal.console import plain_console
 from launch.training.train import Stopped, continue_run, train
-from zoray.config import changed, load, with_rules_of
+from zoray.config import RunFile, changed, with_rules_of
 from zoray.errors import ConfigError, RunError
 from zoray.runs import RunFolder, require_writable
 
@@ -40,7 +40,7 @@ def train_or_resume(config_path: str, overrides: list[str]) -> None:
         Stopped: it was stopped by a signal. If `zoray stop` stopped it, the command ends with status 0, so that a
             scheduler does not start it again.
     """
-    config = load(config_path, overrides)
+    config = RunFile(config_path, overrides).complete()
     if config.run_name is None:
         what = "--or-resume cannot tell which run to continue: run_name is not given."
         raise ConfigError(what, where=f"{config_path}, run_name", advice="name the run: run_name=...")

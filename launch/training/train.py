@@ -19,8 +19,9 @@ from launch.terminal.console import clock, plain_console
 from launch.terminal.display import Display
 from launch.terminal.view import exchanged
 from launch.watching.status import show_summary
-from zoray.config import RunConfig, changed, load
+from zoray.config import RunConfig, RunFile, changed
 from zoray.errors import LedgerError, NumericsError, RunError, StoppedAtStart, ZorayError
+from zoray.estimators import make_estimator
 from zoray.ledger.log import Ledger
 from zoray.models.source import needs_download, pin_revision
 from zoray.runs import RunFolder, require_writable
@@ -51,7 +52,7 @@ def train(config_path: str, overrides: list[str]) -> None:
         ZorayError: the run cannot start, or failed.
         Stopped: it was stopped.
     """
-    config = load(config_path, overrides)
+    config = RunFile(config_path, overrides).complete()
     # First, because the cache for models is often on the same volume.
     require_writable(Path(config.output_dir).expanduser())
     check_machine(config)
@@ -173,7 +174,7 @@ def _run(folder: RunFolder, config: RunConfig, lock: RunLock, resume: bool = Fal
 
 def _describe_run(config: RunConfig, progress: Progress) -> str:
     trained = "all" if progress.trainable == progress.weights else f"{progress.trainable:,}"
-    step = config.estimator_rule.describe()
+    step = make_estimator(config).describe()
     first = f", continuing with step {progress.step}" if progress.step else ""
     replicas = "1 replica" if progress.replicas == 1 else f"{progress.replicas} replicas"
     return f"{progress.weights:,} weights, {trained} of them trained; {step}; {replicas}{first}"

@@ -15,7 +15,7 @@ from launch.runtime.cluster import connect
 from launch.runtime.preflight import check_inputs, check_machine
 from launch.training.halving import Result, Trial, compare, halve
 from launch.training.trials import Search
-from zoray.config import RunConfig, load
+from zoray.config import RunConfig, RunFile
 from zoray.config.yaml12 import read_document
 from zoray.errors import ConfigError, ZorayError
 from zoray.models.source import pin_revision
@@ -94,11 +94,11 @@ def _load(path: str, overrides: Sequence[str]) -> tuple[RunConfig, float | None]
     # Some methods have no default, and the search needs none. The user's overrides come later, and win.
     in_file = read_document(Path(path)).data.get("learning_rate") is not None
     try:
-        config = load(path, overrides)
+        config = RunFile(path, overrides).complete()
     except ConfigError:
         if in_file:
             raise
-        config = load(path, ["learning_rate=0", *overrides])
+        config = RunFile(path, ["learning_rate=0", *overrides]).complete()
     if config.task.eval is None:
         raise ConfigError(
             "Trials are compared by their held-out loss.", where="task.eval", advice="Name held-out data."

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zoray.config.load import dump, load, with_memory
+from zoray.config.load import RunFile, dump, load, with_memory
 from zoray.schema import (
     CausalLMTask,
     ClassificationTask,
@@ -34,6 +34,7 @@ __all__ = [
     "MultipleChoiceTask",
     "RewardTask",
     "RunConfig",
+    "RunFile",
     "SubspaceConfig",
     "TaskConfig",
     "TrackerName",

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
 from pydantic import ValidationError
 
-from zoray.config.recognize import recognize
+from zoray.config.recognize import _fill_in_stand_ins, recognize
 from zoray.config.validation_errors import error_keys, to_config_error
 from zoray.config.yaml12 import Document, Keys, dump_yaml, parse, read_document
 from zoray.errors import ConfigError
@@ -29,8 +30,35 @@ _PATHS: tuple[Keys, ...] = (
 )
 
 
+class RunFile:
+    """A run file that is checked as far as that needs neither the data nor the model. `complete` looks into them.
+
+    So a misspelled key is reported before a data set is downloaded. The arguments are those of `load`.
+
+    Raises:
+        ConfigError: the file is wrong, whatever the data are.
+    """
+
+    def __init__(self, path: str | os.PathLike[str], overrides: Sequence[str] = ()) -> None:
+        self._document = read_document(Path(path))
+        self._folders = _apply(self._document, Path(path).resolve().parent, overrides)
+        draft = deepcopy(self._document)
+        if not _fill_in_stand_ins(draft.data, self._folders) or _has_wrong_key(draft):
+            _validate(draft)
+
+    def complete(self) -> RunConfig:
+        """Find the keys that the file leaves to its data, and return the configuration.
+
+        Raises:
+            ConfigError: the data do not tell a key, or the file's keys do not fit what they tell.
+            DataError: the data cannot be read.
+        """
+        recognize(self._document.data, self._folders, self._document.where)
+        return _validate(self._document)
+
+
 def load(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, stored: bool = False) -> RunConfig:
-    """Read a configuration file.
+    """Read a configuration file, complete it from its data, and check it. `RunFile` does so in two steps.
 
     Args:
         path: a YAML file.
@@ -55,15 +83,21 @@ def from_document(document: Document, folder: Path, overrides: Sequence[str], *,
 
     Unless the document is `complete`, keys that it leaves out are found from the columns of the data.
     """
+    folders = _apply(document, folder, overrides)
+    if not complete:
+        recognize(document.data, folders, document.where)
+    return _validate(document)
+
+
+def _apply(document: Document, folder: Path, overrides: Sequence[str]) -> list[Path]:
+    """Write the overrides and absolute paths into the document, and return the folders that paths are relative to."""
     for text in overrides:
         _override(document, text)
     folders = [folder, Path.cwd()]
     for keys in _PATHS:
         overridden = any(keys[: len(given)] == given for given in document.overrides)
         _resolve(document.data, keys, folders[::-1] if overridden else folders)
-    if not complete:
-        recognize(document.data, folders, document.where)
-    return _validate(document)
+    return folders
 
 
 def with_memory(config: RunConfig, text: str) -> RunConfig:
@@ -89,6 +123,17 @@ def _validate(document: Document) -> RunConfig:
         if _keep_spellings(error, document):
             return _validate(document)
         raise to_config_error(error, document) from None
+
+
+def _has_wrong_key(draft: Document) -> bool:
+    """Return whether a key is wrong by itself. Whether keys fit each other cannot be judged with stand-ins."""
+    try:
+        RunConfig.model_validate(draft.data)
+    except ValidationError as error:
+        if _keep_spellings(error, draft):
+            return _has_wrong_key(draft)
+        return any(details["loc"] for details in error.errors())
+    return False
 
 
 def _keep_spellings(error: ValidationError, document: Document) -> bool:

@@ -111,6 +111,20 @@ def _fill_in_task(data: dict[str, Any], where: Where) -> None:
         _log.warning("columns that are not read: %s", shorten(unread))
 
 
+def _fill_in_stand_ins(data: dict[str, Any], folders: Sequence[Path]) -> bool:
+    """Do as `recognize` does, with a valid value in place of each look into the data. Return whether one was needed."""
+    task = data.get("task")
+    if not isinstance(task, dict):
+        return False
+    _find_functions(data, folders)
+    stand_ins: dict[str, Any] = {"max_steps": 1} if data.get("max_steps") is None else {}
+    naming = _NAMING_KEYS.get(str(task.get("kind")))
+    if "template" not in task and (task.get("kind") is None or (naming and naming.isdisjoint(task))):
+        stand_ins["task"] = {"kind": "causal_lm", "train": "unread", "functions_dir": task.get("functions_dir")}
+    data.update(stand_ins)
+    return bool(stand_ins)
+
+
 def _unread_columns(cells: dict[str, Any], task: TaskKeys) -> list[str]:
     """The columns that no key names, and that are no part of a chat."""
     values = " ".join(str(value) for name, value in task.items() if name.endswith(("prompt", "_column", "choices")))
