@@ -23,7 +23,7 @@ def run_here(
 
     Args:
         show: is called four times a second.
-        resume: go on with the ledger in the folder.
+        resume: says whether to go on with the ledger in the folder.
 
     Raises:
         ZorayError: the run cannot start. How it ended otherwise is in the status: `state` and `text`.

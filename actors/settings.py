@@ -14,7 +14,7 @@ _STORE_TIMEOUT = 3600.0
 
 
 def settings(config: RunConfig, eval_batches: int, header: Header) -> Settings:
-    """What the state machine needs to know of a run, whose evaluations have `eval_batches` batches."""
+    """Return what the state machine needs to know of a run, whose evaluations have `eval_batches` batches."""
     return Settings(
         max_steps=config.max_steps,
         estimator=make_estimator(config).for_ledger(header),
@@ -33,7 +33,7 @@ def settings(config: RunConfig, eval_batches: int, header: Header) -> Settings:
 
 
 def tolerance(config: RunConfig, header: Header) -> Tolerance:
-    """How far two honest results of one of the run's passes may differ."""
+    """Return how far two honest results of one of the run's passes may differ."""
     bits = 32 if config.dtype == "float32" and config.quantization is None else 16
     sizes = tuple(left * right for left, right, _ in header.get("sketches", ()))
     return Tolerance(bits, config.epsilon, sizes, make_estimator(config).slope_bits)

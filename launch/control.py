@@ -36,8 +36,8 @@ class Run:
     """A run whose folder this machine can read. Its coordinator may be on another machine.
 
     Args:
-        run: its name, or the path of its folder.
-        output_dir: folder of the runs.
+        run: is its name, or the path of its folder.
+        output_dir: is the folder of the runs.
 
     Raises:
         RunError: there is no such run.
@@ -47,7 +47,7 @@ class Run:
         self.folder = RunFolder.find(run, output_dir)
 
     def status(self) -> RunStatus:
-        """Where the run is, and its replicas.
+        """Return where the run is, and its replicas.
 
         Raises:
             RunError: it is not in progress.
@@ -56,11 +56,11 @@ class Run:
         return self._ask("/status")
 
     def scale(self, replicas: int, memory: str | None = None) -> RunStatus:
-        """Change the number of replicas while the run goes on; returns the status before.
+        """Change the number of replicas while the run goes on. Return the status before.
 
         Args:
-            replicas: the new number.
-            memory: the section `memory` for replicas that start from now on, as YAML.
+            replicas: is the new number.
+            memory: is the section `memory` for replicas that start from now on, as YAML.
 
         Raises:
             ConfigError: an argument is invalid.
@@ -114,7 +114,7 @@ class Run:
             return TypeAdapter(RunStatus).validate_json(response.read())
 
     def _unavailable(self, reason: str) -> ZorayError:
-        """The error for a coordinator that cannot be asked: its run has ended, or there is another `reason`."""
+        """Return the error for a coordinator that cannot be asked: its run has ended, or there is another `reason`."""
         if in_progress(self.folder):
             what = f"The coordinator of {self.folder.name} does not answer: {reason}."
             return ResourceError(what, where=str(self.folder.log), advice="try again in a moment")

@@ -9,7 +9,7 @@ from zoray.stores import exists
 
 
 def paths_relative_to(folder: Path, config: RunConfig) -> RunConfig:
-    """The configuration with the paths of model, data and functions inside `folder` relative to it."""
+    """Return the configuration with the paths of model, data and functions inside `folder` relative to it."""
 
     def moved(path: str | None) -> str | None:
         return str(Path(path).relative_to(folder)) if path and Path(path).is_relative_to(folder) else path
@@ -24,14 +24,14 @@ def paths_relative_to(folder: Path, config: RunConfig) -> RunConfig:
 
 
 def with_cluster_paths(config: RunConfig, config_path: str) -> RunConfig:
-    """The configuration with its paths relative to the folder of its file, or else to the working directory."""
+    """Return the configuration with its paths relative to the folder of its file, or else to the working directory."""
     for folder in (Path(config_path).resolve().parent, Path.cwd()):
         config = paths_relative_to(folder, config)
     return config
 
 
 def local_files(config: RunConfig, config_path: str) -> dict[str, Path]:
-    """The model, data and modules of functions that exist on this machine, by their paths on a cluster.
+    """Return the model, data and modules of functions that exist on this machine, by their paths on a cluster.
 
     A path may be a folder or a pattern. It stays absolute if `with_cluster_paths` leaves it so.
     """
@@ -49,6 +49,6 @@ def local_files(config: RunConfig, config_path: str) -> dict[str, Path]:
 
 
 def _own_modules(config: RunConfig) -> list[str]:
-    """The files of the user's objective and reward, as in `my/rewards.py` for `my.rewards:length`."""
+    """Return the files of the user's objective and reward, as in `my/rewards.py` for `my.rewards:length`."""
     modules = [function.partition(":")[0] for function in config.functions if ":" in function]
     return [module.replace(".", "/") + ".py" for module in modules if not module.startswith("zoray.")]

@@ -22,16 +22,16 @@ class Summary:
     """A run on disk.
 
     Attributes:
-        name, path: of its folder.
-        reference: what to call it by in a command.
-        state: "starting" or "running"; how it ended: "done", "stopped", "failed", "numerics", "storage"; "lost" if its
-            job was killed; "damaged" if its folder cannot be used as it is.
-        step, max_steps: committed steps, and the steps of the whole run; None if unknown.
-        loss: of the last step.
-        held_out_loss, held_out_accuracy: of the last evaluation.
-        text: how it ended, or what is damaged.
-        metric: what the loss stands for.
-        adapter_only: only an adapter can be exported, because an external engine has the base model.
+        name, path: are those of its folder.
+        reference: is what to call it by in a command.
+        state: is "starting" or "running"; how it ended: "done", "stopped", "failed", "numerics", "storage"; "lost" if
+            its job was killed; "damaged" if its folder cannot be used as it is.
+        step, max_steps: count the committed steps, and the steps of the whole run, or None if unknown.
+        loss: is the loss of the last step.
+        held_out_loss, held_out_accuracy: come from the last evaluation.
+        text: says how it ended, or what is damaged.
+        metric: is what the loss stands for.
+        adapter_only: says whether only an adapter can be exported, because an external engine has the base model.
     """
 
     name: str
@@ -49,12 +49,12 @@ class Summary:
 
 
 def in_progress(folder: RunFolder) -> bool:
-    """Whether a coordinator works on the run, or one is about to."""
+    """Return whether a coordinator works on the run, or one is about to."""
     return folder.read_state().get("state") in (*_IN_PROGRESS, None) and held_by(folder.path) is not None
 
 
 def summarize(folder: RunFolder) -> Summary:
-    """The state of a run. Unless the run is in progress, its ledger is checked too."""
+    """Return the state of a run. Unless the run is in progress, its ledger is checked too."""
     stored = folder.read_state()
     alive = in_progress(folder)
     state = stored.get("state", "starting")
@@ -100,7 +100,7 @@ def summarize(folder: RunFolder) -> Summary:
 
 
 def to_json(value: Any) -> str:
-    """One line of JSON; numbers that are not finite are null."""
+    """Return one line of JSON; numbers that are not finite are null."""
     return pydantic_core.to_json(_as_dicts(value), inf_nan_mode="null").decode()
 
 

@@ -34,7 +34,7 @@ _GPU_FAULT = re.compile(r"(CUDA|HIP) (driver )?error|CUBLAS_STATUS_|CUDNN_STATUS
 
 
 def driver_cuda_version() -> tuple[int, int] | None:
-    """The newest CUDA that this machine's NVIDIA driver runs, as (major, minor); None without a driver."""
+    """Return the newest CUDA that this machine's NVIDIA driver runs, as (major, minor), or None without a driver."""
     try:
         driver = ctypes.CDLL("libcuda.so.1")
     except OSError:
@@ -100,14 +100,16 @@ def require_gpu() -> None:
 
 
 def has_bfloat16() -> bool:
-    """Whether this process's GPU computes in bfloat16 on tensor cores: NVIDIA's do from Ampere on."""
+    """Return whether this process's GPU computes in bfloat16 on tensor cores: NVIDIA's do from Ampere on."""
     import torch
 
     return bool(torch.cuda.is_bf16_supported(including_emulation=False))
 
 
 def best_dtype(needs_16_bits: bool = False) -> Dtype:
-    """bfloat16 if this process's GPU has it. Otherwise float32 if that will do: many models overflow in float16.
+    """Return bfloat16 if this process's GPU has it.
+
+    Otherwise prefer float32 if that will do: many models overflow in float16.
 
     Raises:
         ResourceError: see `require_gpu`.
@@ -133,7 +135,7 @@ def prepare_gpu(dtype: str) -> None:
 
 
 def out_of_memory(error: BaseException) -> bool:
-    """Whether an error says that the host or the GPU has too little memory."""
+    """Return whether an error says that the host or the GPU has too little memory."""
     import torch
 
     if isinstance(error, MemoryError | torch.OutOfMemoryError):
@@ -142,7 +144,7 @@ def out_of_memory(error: BaseException) -> bool:
 
 
 def device_failed(error: BaseException) -> bool:
-    """Whether an error is a lack of memory or a fault of the GPU, and so says nothing about the model."""
+    """Return whether an error is a lack of memory or a fault of the GPU, and so says nothing about the model."""
     return out_of_memory(error) or (isinstance(error, RuntimeError) and _GPU_FAULT.search(str(error)) is not None)
 
 

@@ -13,9 +13,9 @@ class ZorayError(Exception):
     """A fault the user can act on.
 
     Args:
-        what: one sentence that says what is wrong, with the wrong value.
-        where: the file, configuration key, line or byte offset.
-        advice: what to do about it.
+        what: is one sentence that says what is wrong, with the wrong value.
+        where: is the file, configuration key, line or byte offset.
+        advice: is what to do about it.
     """
 
     exit_code: ClassVar[int] = 1
@@ -93,13 +93,13 @@ class StoppedAtStart(ZorayError):
 
 
 def reason(error: BaseException) -> str:
-    """The first line of an error's text without its period, or the error's type if it has no text."""
+    """Return the first line of an error's text without its period, or the error's type if it has no text."""
     lines = str(error).strip().splitlines() or [type(error).__name__]
     text = lines[0].rstrip(". ")
     return text if len(text) <= 300 else text[:297] + "..."
 
 
 def shorten(names: list[str]) -> str:
-    """Names separated by commas; of more than six, the first three and the last two."""
+    """Join names with commas. Of more than six, only the first three and the last two are shown."""
     shown = names if len(names) <= 6 else [*names[:3], "...", *names[-2:]]
     return ", ".join(shown)

@@ -12,19 +12,19 @@ class Metric:
     """What a task reports of the number that training minimizes. Inside Zoray, that number is always called the loss.
 
     Attributes:
-        name: for people, and in the names of Prometheus gauges.
-        sign: 1 if the metric is the loss itself; -1 if it is its negative, so that higher is better.
+        name: appears in messages, and in the names of Prometheus gauges.
+        sign: is 1 if the metric is the loss itself; -1 if it is its negative, so that higher is better.
     """
 
     name: str
     sign: int
 
     def value(self, loss: float) -> float:
-        """The metric at a loss."""
+        """Return the metric at a loss."""
         return self.sign * loss
 
     def text(self, loss: float) -> str:
-        """Its name and its value: `reward 0.7500`."""
+        """Format the metric's name and value, as in `reward 0.7500`."""
         return f"{self.name} {self.value(loss):.4f}"
 
 
@@ -37,12 +37,13 @@ class Evaluation:
     """Sums over examples, so that the results of several parts can be added.
 
     Attributes:
-        loss_sum: sum of the losses.
-        square_sum: sum of the squared losses.
-        count: number of examples.
-        correct: number of examples whose prediction is right.
-        score_sum: sum of the scores (F1 of generated text, or the user's own function); 0 if the task has no score.
-        part_losses: mean loss of each part, in order, so that two evaluations can be compared part by part.
+        loss_sum: is the sum of the losses.
+        square_sum: is the sum of the squared losses.
+        count: is the number of examples.
+        correct: is the number of examples whose prediction is right.
+        score_sum: is the sum of the scores (F1 of generated text, or the user's own function), or 0 if the task has no
+            score.
+        part_losses: has the mean loss of each part, in order, so that two evaluations can be compared part by part.
     """
 
     loss_sum: float
@@ -66,7 +67,7 @@ class Evaluation:
         )
 
     def text(self, metric: Metric) -> str:
-        """The metric with its standard error, the accuracy and the score."""
+        """Format the metric with its standard error, the accuracy and the score."""
         text = f"{metric.text(self.loss)} ± {self.standard_error:.4f}"
         if self.correct:
             text += f", accuracy {self.accuracy:.1%}"
@@ -76,12 +77,12 @@ class Evaluation:
 
     @property
     def loss(self) -> float:
-        """Mean loss; NaN without examples."""
+        """Return the mean loss, or NaN without examples."""
         return self.loss_sum / self.count if self.count else math.nan
 
     @property
     def standard_error(self) -> float:
-        """Standard error of the mean loss; NaN for fewer than two examples."""
+        """Return the standard error of the mean loss, or NaN for fewer than two examples."""
         if self.count < 2:
             return math.nan
         squared_deviations = max(0.0, self.square_sum - self.count * self.loss**2)
@@ -89,12 +90,12 @@ class Evaluation:
 
     @property
     def accuracy(self) -> float:
-        """Fraction of examples that are right; NaN without examples."""
+        """Return the fraction of examples that are right, or NaN without examples."""
         return self.correct / self.count if self.count else math.nan
 
     @property
     def score(self) -> float:
-        """Mean score; NaN without examples."""
+        """Return the mean score, or NaN without examples."""
         return self.score_sum / self.count if self.count else math.nan
 
 
@@ -103,12 +104,12 @@ class CompletionReport:
     """Statistics of a reward task's completions since the last report.
 
     Attributes:
-        answers: number of completions.
-        tokens: number of their tokens.
-        failed: number of completions without a reward.
-        spread: standard deviation of the last pass's rewards.
-        reasons: why completions have no reward.
-        best, worst: mean reward of the last pass's best and worst direction, with its first completion.
+        answers: is the number of completions.
+        tokens: is the number of their tokens.
+        failed: is the number of completions without a reward.
+        spread: is the standard deviation of the last pass's rewards.
+        reasons: says why completions have no reward.
+        best, worst: hold the mean reward of the last pass's best and worst direction, with its first completion.
     """
 
     answers: int = 0

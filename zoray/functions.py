@@ -35,7 +35,7 @@ class _UserModuleFinder:
         self._names: set[str] = set()
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        """A top-level module of the folder."""
+        """Find a top-level module of the folder."""
         spec = PathFinder.find_spec(name, [self.folder]) if path is None else None
         if spec is None:
             return None
@@ -60,19 +60,19 @@ _finder = _UserModuleFinder()
 
 
 def has_module(folder: str | Path, name: str) -> bool:
-    """Whether a folder has the module of a function. Zoray's own functions are never looked for there."""
+    """Return whether a folder has the module of a function. Zoray's own functions are never looked for there."""
     parts = name.partition(":")[0].split(".")
     path = os.path.join(folder, *parts)
     return parts[0] != "zoray" and any(map(os.path.isfile, (f"{path}.py", os.path.join(path, "__init__.py"))))
 
 
 def import_function(name: str, where: str, folder: str | None = None) -> tuple[Callable[..., Any], str]:
-    """The function that `package.module:function` names, and its name with a digest of its source.
+    """Return the function that `package.module:function` names, and its name with a digest of its source.
 
     Args:
-        name: of the function.
-        where: the key that names it.
-        folder: `task.functions_dir`.
+        name: names the function.
+        where: is the key that names it.
+        folder: is `task.functions_dir`.
 
     Raises:
         ConfigError: it cannot be imported here, or is no function.
@@ -111,7 +111,7 @@ def _import_name(name: str, where: str, folder: str | None) -> Any:
 
 
 def import_module_of(name: str, folder: str | None = None) -> ModuleType:
-    """The module of a function; raises whatever its import raises."""
+    """Import the module of a function, and raise whatever that raises."""
     module = name.partition(":")[0]
     if folder is None or not has_module(folder, name):
         if has_module(os.getcwd(), name):
@@ -128,7 +128,7 @@ def import_module_of(name: str, folder: str | None = None) -> ModuleType:
 
 
 def _is_in(folder: str, name: str) -> bool:
-    """Whether Python takes a top-level name for the module or package of a folder."""
+    """Return whether Python takes a top-level name for the module or package of a folder."""
     spec = getattr(sys.modules[name], "__spec__", None) if name in sys.modules else find_spec(name)
     if spec is None:
         return False

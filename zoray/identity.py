@@ -45,14 +45,14 @@ class Identity:
     """What decides the numbers a replica computes.
 
     Attributes:
-        version: of Zoray.
-        code: digest (hex) of the sources of `zoray`.
-        config: digest (hex) of the keys of the configuration that change the numbers.
-        base: digest (hex) of the base model with new heads and adapters.
-        layout: digest (hex) of the trainable parameters' names, shapes and dtypes.
-        data: digest (hex) of the tokenized training data.
-        proof: how the model is run, as the JSON of a `zoray.forward.self_check.SelfCheck`.
-        objective: what the probes minimize; of a user's function, with a digest of its source.
+        version: is the version of Zoray.
+        code: is the digest (hex) of the sources of `zoray`.
+        config: is the digest (hex) of the keys of the configuration that change the numbers.
+        base: is the digest (hex) of the base model with new heads and adapters.
+        layout: is the digest (hex) of the trainable parameters' names, shapes and dtypes.
+        data: is the digest (hex) of the tokenized training data.
+        proof: says how the model is run, as the JSON of a `zoray.forward.self_check.SelfCheck`.
+        objective: is what the probes minimize; of a user's function, with a digest of its source.
     """
 
     version: str
@@ -78,7 +78,10 @@ class Identity:
 
 
 def identify(replica: Replica, data: str, config: RunConfig) -> Identity:
-    """The identity of a replica at step 0, after `Estimator.prepare`; `data` is the digest of the training data."""
+    """Return the identity of a replica at step 0, after `Estimator.prepare`.
+
+    `data` is the digest of the training data.
+    """
     own_classes = _sources({"loss": config.loss, "optimizer": config.optimizer}, config.task.functions_dir)
     return Identity(
         version=__version__,
@@ -99,7 +102,7 @@ def check_newcomer(identity: Identity, config: RunConfig, who: str) -> None:
 
 @cache
 def code_digest() -> str:
-    """Short digest (hex) of the sources of the package `zoray`."""
+    """Return the short digest (hex) of the sources of the package `zoray`."""
     digest = hashlib.sha256()
     root = Path(zoray.__file__).parent
     for path in sorted(root.rglob("*.py")):
@@ -114,7 +117,10 @@ def _config_digest(config: RunConfig) -> str:
 def ledger_header(
     config: RunConfig, identity: Identity, task: Task, core: bytes = b"", prepared: Mapping[str, Any] | None = None
 ) -> Header:
-    """The header of a new ledger; `core` is the run's core.safetensors, `prepared` is from `Estimator.prepare`."""
+    """Return the header of a new ledger.
+
+    `core` is the run's core.safetensors, `prepared` is from `Estimator.prepare`.
+    """
     header: Header = {
         "run_seed": config.seed,
         "identity": _recorded(identity),
@@ -142,7 +148,7 @@ def check_header(header: Header, identity: Identity, config: RunConfig, where: s
 
 
 def _recorded(identity: Identity) -> RecordedIdentity:
-    """What a ledger keeps. Another version of Zoray, or of a user's function, may continue the run."""
+    """Return what a ledger keeps. Another version of Zoray, or of a user's function, may continue the run."""
     return RecordedIdentity(
         version=identity.version,
         base=identity.base,
@@ -154,7 +160,7 @@ def _recorded(identity: Identity) -> RecordedIdentity:
 
 
 def has_base(header: Header, replica: Replica) -> bool:
-    """Whether a replica at step 0 has the weights that a ledger began with."""
+    """Return whether a replica at step 0 has the weights that a ledger began with."""
     return bool(header["identity"]["base"] == f"{replica.base_digest():016x}")
 
 

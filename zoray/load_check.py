@@ -31,7 +31,7 @@ class _RecordedWeight(NamedTuple):
     digest: int
 
     def has_changed(self) -> bool:
-        """False also if the parameter has been sharded since: its digests cannot be compared."""
+        """Return whether the parameter has changed. One that was sharded since cannot be compared, and has not."""
         return is_partitioned(self.parameter) == self.was_partitioned and _sample_digest(self.parameter) != self.digest
 
 
@@ -39,7 +39,7 @@ class Reference:
     """A model's weights and logits right after `from_pretrained`, to compare the finished replica with.
 
     Args:
-        device: where the replica computes.
+        device: says where the replica computes.
     """
 
     def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase, device: str) -> None:

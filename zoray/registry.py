@@ -16,7 +16,7 @@ class Registry(UserDict[str, Any]):
 
     @property
     def paths(self) -> dict[str, Any]:
-        """The entries as they were registered. Reading them imports nothing."""
+        """Return the entries as they were registered. Reading them imports nothing."""
         return self.data
 
     def __getitem__(self, name: str) -> Any:
@@ -32,7 +32,7 @@ TASKS = Registry(
     generation="zoray.schema.tasks.generation:GenerationTask",
     reward="zoray.schema.tasks.reward:RewardTask",
 )
-"""By `task.kind`. `prompted` is no kind of its own: it stands for a classification with a prompt."""
+"""`task.kind` names one of these. `prompted` is no kind of its own: it stands for a classification with a prompt."""
 
 TRAINABLES = Registry(
     full="zoray.trainables.weights:Weights",
@@ -40,13 +40,13 @@ TRAINABLES = Registry(
     head="zoray.trainables.head:Head",
     subspace="zoray.trainables.subspace:Subspace",
 )
-"""By `trainable`. Any other text selects weights, as `full` does."""
+"""`trainable` names one of these. Any other text selects weights, as `full` does."""
 
 ESTIMATORS = Registry(
     spsa="zoray.estimators.spsa:Spsa",
     backprop="zoray.estimators.backprop:Backprop",
 )
-"""By `estimator`."""
+"""`estimator` names one of these."""
 
 ESTIMATOR_VARIANTS = Registry(
     two_sided="zoray.estimators.two_sided:TwoSided",
@@ -54,7 +54,7 @@ ESTIMATOR_VARIANTS = Registry(
     one_sided="zoray.estimators.one_sided:OneSided",
     hybrid="zoray.estimators.hybrid:Hybrid",
 )
-"""Those that other keys choose: `Method.estimator` for SPSA, and `lower_blocks` for backprop."""
+"""Other keys choose these: `Method.estimator` for SPSA, and `lower_blocks` for backprop."""
 
 OPTIMIZERS = Registry(
     adamw="zoray.optimizers.adamw:AdamW",
@@ -71,4 +71,4 @@ ENGINES = Registry(
     transformers="zoray.engines.base:Engine",
     vllm="zoray.engines.vllm:Vllm",
 )
-"""By `task.engine`."""
+"""`task.engine` names one of these."""

@@ -40,12 +40,12 @@ class RewardProcess:
     """Scores completions with a reward function.
 
     Args:
-        name: `package.module:function`.
-        seconds: timeout of one call.
-        folder: `task.functions_dir`.
+        name: is `package.module:function`.
+        seconds: is the timeout of one call.
+        folder: is `task.functions_dir`.
 
     Attributes:
-        identity: the function, with a digest of its source.
+        identity: is the function, with a digest of its source.
 
     Raises:
         ConfigError: the function cannot be imported, or its module takes too long to load.
@@ -61,7 +61,7 @@ class RewardProcess:
         self.identity = self._identity()
 
     def __call__(self, arguments: Arguments) -> list[float | str]:
-        """A reward for each completion, or the reason why it has none.
+        """Return a reward for each completion, or the reason why it has none.
 
         Raises:
             ConfigError: the function does not return one number for each completion.
@@ -131,7 +131,7 @@ class RewardProcess:
 
 
 def rate(function: Callable[..., Any], arguments: Arguments, seconds: float) -> list[float | str]:
-    """A reward for each completion, or the reason why it has none.
+    """Return a reward for each completion, or the reason why it has none.
 
     If a function fails for several completions together, it is called again for each of them alone.
 

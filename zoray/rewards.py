@@ -62,22 +62,22 @@ _program_slots = asyncio.Semaphore(os.cpu_count() or 1)
 
 
 def exact(answers: Sequence[str], answer: Sequence[Any]) -> list[float]:
-    """1 if a completion has the same words as the column `answer`, or as one of several there; else 0."""
+    """Score 1 if a completion has the same words as the column `answer`, or as one of several there; else 0."""
     return [float(words(text) in map(words, _texts(right))) for text, right in zip(answers, answer, strict=True)]
 
 
 def overlap(answers: Sequence[str], answer: Sequence[Any]) -> list[float]:
-    """How well a completion's words agree with the column `answer`, 0 to 1 (F1). Extra words lower it."""
+    """Score how well a completion's words agree with the column `answer`, 0 to 1 (F1). Extra words lower it."""
     return [f1(text, _texts(right)) for text, right in zip(answers, answer, strict=True)]
 
 
 def pattern(answers: Sequence[str], pattern: Sequence[str]) -> list[float]:
-    """1 if the regular expression in the column `pattern` matches the whole completion; else 0."""
+    """Score 1 if the regular expression in the column `pattern` matches the whole completion; else 0."""
     return [float(bool(re.fullmatch(regex, text, re.DOTALL))) for text, regex in zip(answers, pattern, strict=True)]
 
 
 def valid_json(answers: Sequence[str], schema: Sequence[dict[str, Any] | str]) -> list[float]:
-    """1 if a completion is JSON that fits the JSON schema in the column `schema`, and nothing else.
+    """Score 1 if a completion is JSON that fits the JSON schema in the column `schema`, and nothing else.
 
     JSON that does not fit counts a third. With other text around it, the reward is at most half as high, and higher the
     less text there is. So a model is led to the format step by step.
@@ -87,7 +87,7 @@ def valid_json(answers: Sequence[str], schema: Sequence[dict[str, Any] | str]) -
 
 
 async def tests(answers: Sequence[str], tests: Sequence[str | list[str]]) -> list[float]:
-    """The fraction of the assertions in the column `tests` that hold after the completion's Python code.
+    """Return the fraction of the assertions in the column `tests` that hold after the completion's Python code.
 
     The code runs in a process of its own, with limits on time and memory, and as many run at once as there are
     CPUs. If many programs never end, others wait: raise `task.reward_timeout`. The code may read files and use
@@ -97,14 +97,14 @@ async def tests(answers: Sequence[str], tests: Sequence[str | list[str]]) -> lis
 
 
 def words(text: str) -> list[str]:
-    """The words that are compared: in lower case, and without ASCII punctuation and articles if others are left."""
+    """Split a text into lowercase words, without ASCII punctuation and articles if other words are left."""
     text = text.lower()
     plain = _PUNCTUATION.sub("", text)
     return _ARTICLES.sub(" ", plain).split() or plain.split() or text.split()
 
 
 def f1(text: str, answers: Sequence[str]) -> float:
-    """Harmonic mean of precision and recall of the text's words, against the answer it agrees with best; 0 to 1.
+    """Return the F1 score (0 to 1) of the text's words, against the answer that it agrees with best.
 
     Words count as often as they occur. Without any word, a text agrees with nothing.
     """
@@ -112,7 +112,7 @@ def f1(text: str, answers: Sequence[str]) -> float:
 
 
 def _texts(cell: Any) -> list[str]:
-    """What a cell has, which may be one text or number, or several."""
+    """Return what a cell has, which may be one text or number, or several."""
     values = cell if isinstance(cell, list) else [cell]
     # A column of integers with a gap is stored as floats.
     integers = [str(int(value)) for value in values if isinstance(value, float) and value.is_integer()]
@@ -120,7 +120,7 @@ def _texts(cell: Any) -> list[str]:
 
 
 def _assertions(cell: Any) -> list[str]:
-    """Assertions, or the code that makes them; some files have a list as one text."""
+    """Return the assertions, or the code that makes them; some files have a list as one text."""
     if isinstance(cell, str):
         with suppress(ValueError, SyntaxError):
             parsed = ast.literal_eval(cell)

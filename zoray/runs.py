@@ -50,8 +50,9 @@ class RunFolder:
     """The files of one run. `create` makes a new run, `find` opens one that exists.
 
     Attributes:
-        path: of the folder; its name is the `name` of the run.
-        config_path, ledger, snapshots, log, state_path, token_path: see above.
+        path: locates the folder, whose name is the `name` of the run.
+        config_path, ledger, snapshots, log, state_path, token_path: locate the files that this module's docstring
+            lists.
     """
 
     def __init__(self, path: Path) -> None:
@@ -66,12 +67,12 @@ class RunFolder:
 
     @property
     def reference(self) -> str:
-        """What to call the run in a command: its name if the command would find it, otherwise its path."""
+        """Return what to call the run in a command: its name if the command would find it, otherwise its path."""
         return self.name if self.path == Path("runs").absolute() / self.name else str(self.path)
 
     @staticmethod
     def create(config: RunConfig, stem: str) -> RunFolder:
-        """A new folder under `output_dir`, named `run_name`, or `stem` and four hexadecimal digits.
+        """Create a new folder under `output_dir`, named `run_name`, or `stem` and four hexadecimal digits.
 
         Raises:
             RunError: a folder of that name exists.
@@ -94,7 +95,7 @@ class RunFolder:
 
     @staticmethod
     def find(run: str, output_dir: str = "runs") -> RunFolder:
-        """The folder of a run, given by its path or by its name under `output_dir`.
+        """Find the folder of a run, given by its path or by its name under `output_dir`.
 
         Raises:
             RunError: there is no such run, its configuration is missing, or it is from before release 0.2.0.
@@ -113,13 +114,13 @@ class RunFolder:
 
     @staticmethod
     def all(output_dir: str = "runs") -> list[RunFolder]:
-        """The runs under `output_dir`, by name."""
+        """Return the runs under `output_dir`, by name."""
         return [
             RunFolder(path.parent) for path in sorted(Path(output_dir).expanduser().absolute().glob("*/config.yaml"))
         ]
 
     def snapshots_of(self, config: RunConfig) -> str:
-        """Path or URI of the run's snapshots."""
+        """Return the path or URI of the run's snapshots."""
         if config.snapshot_dir is None:
             return str(self.snapshots)
         # A relative path starts at the folder of the runs, so that every process finds the same one.
@@ -129,7 +130,7 @@ class RunFolder:
         return f"{parent.rstrip('/')}/{self.name}"
 
     def agreed_digests(self, ledger: Ledger) -> dict[int, tuple[str, bytes]]:
-        """By recent step: the digest (hex) the replicas agreed on, and the hash of the last commit before the step."""
+        """Return by recent step the digest (hex) that replicas agreed on, and the hash of the commit before it."""
         rows = {int(row["step"]): str(row["digest"]) for row in self._read("digests", _TAIL)}
         return {step: (rows[step], ledger.hash_before(step)) for step in rows if step <= ledger.next_step}
 
@@ -164,7 +165,7 @@ class RunFolder:
                 (new / _TRAINABLE_FILE).write_bytes(file)
 
     def read_trainable_file(self, ledger: Ledger) -> bytes:
-        """The bytes of core.safetensors; empty if the run has none.
+        """Return the bytes of core.safetensors, or empty if the run has none.
 
         Raises:
             RunError: the file is missing, or is not the one that the ledger was made with.
@@ -185,7 +186,7 @@ class RunFolder:
         _replace(self.config_path, dump(config))
 
     def config(self, overrides: list[str] | None = None) -> RunConfig:
-        """The run's configuration, with overrides of the form `key=value`."""
+        """Return the run's configuration, with overrides of the form `key=value`."""
         from zoray.config import load
 
         self.require_current()
@@ -196,7 +197,7 @@ class RunFolder:
         _replace(self.state_path, json.dumps(state, indent=2) + "\n")
 
     def read_state(self) -> dict[str, Any]:
-        """What `write_state` wrote last; empty if that is nothing, or damaged."""
+        """Return what `write_state` wrote last, or empty if that is nothing, or damaged."""
         with suppress(OSError, ValueError):
             state = json.loads(self.state_path.read_bytes())
             return state if isinstance(state, dict) else {}
@@ -208,12 +209,12 @@ class RunFolder:
             file.write(json.dumps(row) + "\n")
 
     def rows(self, table: Table) -> Iterator[dict[str, Any]]:
-        """The rows of a table by step; of several rows of a step, the last."""
+        """Yield the rows of a table by step; of several rows of a step, the last."""
         rows = {int(row["step"]): row for row in self._read(table)}
         yield from (rows[step] for step in sorted(rows))
 
     def last(self, table: Table) -> dict[str, Any] | None:
-        """The row of the latest step; None if there is none."""
+        """Return the row of the latest step, or None if there is none."""
         rows = list(self._read(table, _TAIL)) or list(self._read(table))
         return max(reversed(rows), key=lambda row: int(row["step"]), default=None)
 
@@ -231,7 +232,7 @@ class RunFolder:
         return self.path / "metrics" / f"{table}.jsonl"
 
     def _read(self, table: Table, tail: int | None = None) -> Iterator[dict[str, Any]]:
-        """The rows in their order; with `tail`, those in the last so many bytes."""
+        """Yield the rows in their order; with `tail`, those in the last so many bytes."""
         with suppress(FileNotFoundError), self._table(table).open("rb") as file:
             if tail and os.fstat(file.fileno()).st_size > tail:
                 file.seek(-tail, os.SEEK_END)
@@ -242,7 +243,7 @@ class RunFolder:
 
 
 def new_name(config: RunConfig, stem: str) -> str:
-    """The name of a new run: `run_name`, or `stem` (the configuration file's) and four hexadecimal digits."""
+    """Return the name of a new run: `run_name`, or `stem` (the configuration file's) and four hexadecimal digits."""
     if config.run_name:
         return config.run_name
     prefix = re.sub(r"[^A-Za-z0-9._-]+", "-", stem).strip("-.")
@@ -258,7 +259,7 @@ def require_writable(path: Path) -> None:
 
 
 def storage_error(error: OSError, folder: Path) -> StorageError:
-    """The error for a failed write in the folder of a run, with advice for its cause."""
+    """Return the error for a failed write in the folder of a run, with advice for its cause."""
     if error.errno in (errno.EACCES, errno.EPERM):
         path = _nearest_existing(Path(error.filename or folder))
         owner = path.stat()

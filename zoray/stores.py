@@ -45,32 +45,32 @@ class File(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The last part of the path."""
+        """Return the last part of the path."""
         return self.path.rpartition("/")[2]
 
 
 def is_uri(path: str) -> bool:
-    """Whether a path is on an object store. Otherwise it is local, or a name on the Hugging Face hub."""
+    """Return whether a path is on an object store. Otherwise it is local, or a name on the Hugging Face hub."""
     return "://" in path
 
 
 def has_keys(path: str) -> bool:
-    """Whether a URI contains credentials, or a query that may: `s3://KEY:SECRET@bucket`, `https://host/x?token=1`."""
+    """Return whether a URI has credentials, or a query that may: `s3://KEY:SECRET@bucket`, `https://host?token=1`."""
     return shown(path) != path
 
 
 def shown(path: str) -> str:
-    """The path as it may be printed: a URI without credentials."""
+    """Return the path as it may be printed: a URI without credentials."""
     return _CREDENTIALS.sub("", path.partition("?")[0]) if is_uri(path) else path
 
 
 def cache_root() -> Path:
-    """`$ZORAY_CACHE`, or `~/.cache/zoray`. It may be deleted whenever no run uses it."""
+    """Return `$ZORAY_CACHE`, or `~/.cache/zoray`. It may be deleted whenever no run uses it."""
     return Path(os.environ.get("ZORAY_CACHE") or Path.home() / ".cache" / "zoray")
 
 
 def list_files(path: str) -> list[File]:
-    """The files in a folder in the order of their names, without those of subfolders; of a file, that file.
+    """Return the files in a folder in the order of their names, without those of subfolders; of a file, that file.
 
     A path may have a `*`, for files whose names are alike.
     """
@@ -86,7 +86,7 @@ def list_files(path: str) -> list[File]:
 
 
 def list_names(path: str) -> list[str]:
-    """Names of the files and folders in a folder; none if it does not exist."""
+    """Return the names of the files and folders in a folder; none if it does not exist."""
     with _connected(path) as (filesystem, inner), suppress(FileNotFoundError):
         # A store may have an empty object for the folder itself, as in `list_files`.
         names = [name for name in filesystem.ls(inner, detail=False) if name != f"{inner.rstrip('/')}/"]
@@ -110,7 +110,10 @@ def download(files: Sequence[File], folder: Path) -> None:
 
 @contextmanager
 def local_folder(path: str, unneeded: Container[str] = ()) -> Iterator[Path]:
-    """A folder as a local one: itself, or a copy without unneeded files that is deleted at the end of the block."""
+    """Yield a folder as a local one.
+
+    That is itself, or a copy without unneeded files that is deleted at the end of the block.
+    """
     if not is_uri(path):
         yield Path(path)
         return
@@ -121,7 +124,7 @@ def local_folder(path: str, unneeded: Container[str] = ()) -> Iterator[Path]:
 
 @contextmanager
 def new_files(path: str, last: str | None = None) -> Iterator[Path]:
-    """A temporary local folder, whose files are moved into the folder `path` at the end of the block.
+    """Yield a temporary local folder, whose files are moved into the folder `path` at the end of the block.
 
     Each file appears whole or not at all, also after a crash, and the file called `last` after all others.
     """
@@ -161,7 +164,7 @@ def check_writable(path: str) -> None:
 
 @contextmanager
 def _temporary_folder(parent: Path) -> Iterator[Path]:
-    """A folder that is deleted at the end of the block, or after a crash, by the next call on this machine."""
+    """Yield a folder that is deleted at the end of the block, or after a crash, by the next call on this machine."""
     prefix = f".new-{os.uname().nodename}_"
     try:
         parent.mkdir(parents=True, exist_ok=True)
@@ -178,7 +181,7 @@ def _temporary_folder(parent: Path) -> Iterator[Path]:
 
 @contextmanager
 def _connected(path: str) -> Iterator[tuple[Any, str]]:
-    """The fsspec file system of a path, and the path within it. What the block raises becomes a StoreError."""
+    """Yield the fsspec file system of a path, and the path within it. What the block raises becomes a StoreError."""
     import fsspec  # late: most commands do without it
 
     if has_keys(path):
@@ -194,5 +197,5 @@ def _connected(path: str) -> Iterator[tuple[Any, str]]:
 
 
 def exists(path: str | Path) -> bool:
-    """Whether there is a file or a folder, or files that a pattern such as `data/train-*` matches."""
+    """Return whether there is a file or a folder, or files that a pattern such as `data/train-*` matches."""
     return os.path.exists(path) or bool(glob(str(path)))

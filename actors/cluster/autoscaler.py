@@ -17,8 +17,8 @@ def request_machines(needs: Mapping[str, float], missing: int, avoided: Collecti
     The cluster has one request, which each call replaces. So a run repeats its own as long as replicas are missing.
 
     Args:
-        needs, missing: CPUs and GPUs of one process, and the number of processes.
-        avoided: machines that count as full.
+        needs, missing: are the CPUs and GPUs of one process, and the number of processes.
+        avoided: holds the machines that count as full.
 
     Returns:
         A warning for the run's log if the request fails.
@@ -36,7 +36,7 @@ def request_machines(needs: Mapping[str, float], missing: int, avoided: Collecti
 
 
 def _in_use(avoided: Collection[str]) -> list[dict[str, float]]:
-    """The CPUs and GPUs that are in use on each machine that stays."""
+    """Return the CPUs and GPUs that are in use on each machine that stays."""
     free = free_resources()
     draining = draining_nodes()
     bundles = []
@@ -49,5 +49,5 @@ def _in_use(avoided: Collection[str]) -> list[dict[str, float]]:
 
 
 def _whole_as_int(bundle: Mapping[str, float]) -> dict[str, Any]:
-    """Whole amounts as integers, which every version of the autoscaler takes."""
+    """Turn whole amounts into integers, which every version of the autoscaler takes."""
     return {kind: int(amount) if amount == int(amount) else amount for kind, amount in bundle.items()}

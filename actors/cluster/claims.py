@@ -36,7 +36,7 @@ class ClaimedReplicaActor(ReplicaActor):
     """A `ReplicaActor` that is called through `call`.
 
     Args:
-        orphan_timeout: see `ORPHAN_TIMEOUT`. None: the process ends with its owner, and needs no timeout.
+        orphan_timeout: limits the idle seconds (`ORPHAN_TIMEOUT`). With None, the process ends with its owner.
     """
 
     def __init__(self, orphan_timeout: int | None = None) -> None:
@@ -52,7 +52,7 @@ class ClaimedReplicaActor(ReplicaActor):
             threading.Thread(target=self._end_as_orphan, args=(orphan_timeout,), daemon=True, name="orphan").start()
 
     def claim(self, tenant: str, epoch: int) -> int:
-        """Become, or stay, the replica `tenant`; returns how many calls it has made with its other processes.
+        """Become, or stay, the replica `tenant`. Return how many calls it has made with its other processes.
 
         Raises:
             Superseded: a coordinator with a higher epoch has claimed it.
@@ -86,7 +86,7 @@ class ClaimedReplicaActor(ReplicaActor):
         return result
 
     def position(self) -> tuple[int, bytes]:
-        """The step of the weights, and the hash of the last commit before it."""
+        """Return the step of the weights, and the hash of the last commit before it."""
         assert self.replica is not None
         return self.replica.step, self._head
 
@@ -97,7 +97,7 @@ class ClaimedReplicaActor(ReplicaActor):
         self._idle_seconds = 0
 
     def _end_as_orphan(self, timeout: int) -> None:
-        """Seconds are counted, and not read from a clock: the process itself may have been frozen."""
+        """Exit after `timeout` idle seconds. They are counted, because a clock runs on while the process is frozen."""
         while True:
             time.sleep(1.0)
             self._idle_seconds = 0 if self._busy else self._idle_seconds + 1

@@ -12,12 +12,12 @@ _log = logging.getLogger(__name__)
 
 
 def as_zoray_error(error: BaseException, who: str, host: str = "its machine") -> ZorayError:
-    """The `ZorayError` that the other process raised, or a new one that says what happened to it.
+    """Return the `ZorayError` that the other process raised, or a new one that says what happened to it.
 
     Args:
-        error: what the call has raised.
-        who: the process, as in "replica r1".
-        host: the name of its machine.
+        error: is what the call has raised.
+        who: is the process, as in "replica r1".
+        host: is the name of its machine.
     """
     cause = error.cause if isinstance(error, RayTaskError) else error
     if isinstance(cause, ZorayError):
@@ -31,7 +31,7 @@ def as_zoray_error(error: BaseException, who: str, host: str = "its machine") ->
 
 
 def _describe_loss(error: RayError, host: str) -> str:
-    """Ray's own texts name actors and machines by their ids."""
+    """Say why a process was lost. Ray's own texts name actors and machines only by their ids."""
     if isinstance(error, OutOfMemoryError):
         return f"Ray has killed its process, because {host} is short of memory"
     if isinstance(error, ActorUnavailableError):

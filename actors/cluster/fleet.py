@@ -58,14 +58,15 @@ class Fleet:
     """All replicas of a run. It does nothing before `start`.
 
     Args:
-        snapshots: folder or URI where the run keeps its snapshots.
+        snapshots: is the folder or URI where the run keeps its snapshots.
         events: gets the replicas' replies, and the replicas that join or are lost.
 
     Attributes:
-        members: what is known of the replicas and their machines.
-        handshakes: the replies of the replicas that have loaded the model, by name.
-        trainable_file: the run's core.safetensors, if it has one.
-        dtype: the run's; `auto` until `start` has returned, unless the configuration or the ledger names one.
+        members: holds what is known of the replicas and their machines.
+        handshakes: are the replies of the replicas that have loaded the model, by name.
+        trainable_file: is the run's core.safetensors, if it has one.
+        dtype: is the run's dtype. It is `auto` until `start` has returned, unless the configuration or the ledger names
+            one.
         on_change: is called when `members` has changed, before anything is done about it.
     """
 
@@ -87,7 +88,7 @@ class Fleet:
 
     @property
     def activity(self) -> str:
-        """What the replica that is nearest to joining does, in words."""
+        """Say what the replica that is nearest to joining does."""
         stages = {replica.stage for replica in self._replicas.values() if replica.joining is not None}
         waiting = "waiting for a machine with room" if self.members.nodes else Stage.STARTING.value
         return next((stage.value for stage in reversed(Stage) if stage in stages), waiting)
@@ -119,7 +120,7 @@ class Fleet:
         return first
 
     def stop_start(self) -> None:
-        """If `start` is waiting for the first replica, end it with `StoppedAtStart`."""
+        """End `start` with `StoppedAtStart` if it is waiting for the first replica."""
         if self._tasks and not self._handshake.first.done():
             self._fail(StoppedAtStart("stopped while it was starting"))
 

@@ -1,4 +1,4 @@
-"""From a replica's processes to a replica at the run's step: load, compare identities, replay."""
+"""Brings a replica's processes to the run's step: loads the model, compares identities, and replays commits."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ class Handshake:
     """Brings replicas into one run. A replica that has been through it before does no part of it again.
 
     Args:
-        snapshots: folder or URI where the run keeps its snapshots.
+        snapshots: is the folder or URI where the run keeps its snapshots.
 
     Attributes:
-        first: the reply of the first replica that has loaded the model. All others must have its identity.
-        ledger: replicas wait for it before they replay. In a new run it is made from `first`.
-        replies: by name, of the replicas that have loaded the model.
-        trainable_file: the run's core.safetensors. In a new run, the first replica makes it.
-        dtype: the run's. While it is `auto`, the first replica that is asked chooses it.
+        first: is the reply of the first replica that has loaded the model. All others must have its identity.
+        ledger: is awaited by replicas before they replay. In a new run it is made from `first`.
+        replies: holds the replies of the replicas that have loaded the model, by name.
+        trainable_file: is the run's core.safetensors. In a new run, the first replica makes it.
+        dtype: is the run's. While it is `auto`, the first replica that is asked chooses it.
     """
 
     def __init__(self, snapshots: str, journal: Journal) -> None:
@@ -49,7 +49,7 @@ class Handshake:
         self._making_core = asyncio.Lock()
 
     async def bring_in(self, replica: ReplicaProcesses) -> int:
-        """Load the model, the newest snapshot and the commits after it; returns the step of the weights.
+        """Load the model, the newest snapshot and the commits after it. Return the step of the weights.
 
         Raises:
             ZorayError: it cannot load the model or the data, differs from the others, or hangs.

@@ -21,10 +21,10 @@ _UNLIMITED = 1 << 16
 
 
 def find_machines(needs: Mapping[str, float]) -> tuple[NodeView, ...]:
-    """The live machines, and how many more processes fit on each.
+    """Return the live machines, and how many more processes fit on each.
 
     Args:
-        needs: CPUs and GPUs of one process, by Ray's names. Kinds of which it needs none do not count.
+        needs: are the CPUs and GPUs of one process, by Ray's names. Kinds of which it needs none do not count.
     """
     free = free_resources()
     draining = draining_nodes()
@@ -39,19 +39,19 @@ def find_machines(needs: Mapping[str, float]) -> tuple[NodeView, ...]:
 
 
 def host_names() -> dict[str, str]:
-    """The host name of each live or dead machine, by its id. On Kubernetes it is the name of the pod."""
+    """Return the host name of each live or dead machine, by its id. On Kubernetes it is the name of the pod."""
     return {node["NodeID"]: node["NodeManagerHostname"] for node in ray.nodes()}  # type: ignore[no-untyped-call]
 
 
 def head_node() -> str:
-    """Id of the cluster's head; of this machine while the head restarts."""
+    """Return the id of the cluster's head, or that of this machine while the head restarts."""
     nodes = ray.nodes()  # type: ignore[no-untyped-call]
     heads = (node["NodeID"] for node in nodes if node["Alive"] and _HEAD in node["Resources"])
     return str(next(heads, ray.get_runtime_context().get_node_id()))
 
 
 def worker_nodes() -> list[str]:
-    """Ids of the other live machines that are not about to be taken away."""
+    """Return the ids of the other live machines that are not about to be taken away."""
     nodes = ray.nodes()  # type: ignore[no-untyped-call]
     draining = draining_nodes()
     workers = (node["NodeID"] for node in nodes if node["Alive"] and _HEAD not in node["Resources"])
@@ -59,7 +59,7 @@ def worker_nodes() -> list[str]:
 
 
 def _room(free: float, need: float) -> int:
-    """How often a need fits into what is free. Several may share a GPU, but none takes parts of two."""
+    """Return how often a need fits into what is free. Several may share a GPU, but none takes parts of two."""
     slack = 1e-9  # 0.3 / 0.1 is just below 3
     if need >= 1:
         return int(free / need + slack)
@@ -68,12 +68,12 @@ def _room(free: float, need: float) -> int:
 
 
 def describe_needs(needs: Mapping[str, float]) -> str:
-    """CPUs and GPUs in words, as in "4 CPU and 1 GPU"; empty if there are none."""
+    """Put CPUs and GPUs into words, as in "4 CPU and 1 GPU". The text is empty if there are none."""
     return " and ".join(f"{need:g} {kind}" for kind, need in needs.items() if need > 0)
 
 
 def no_room(needs: Mapping[str, float], shards: int = 1) -> ResourceError:
-    """The error that there is no room for a single replica, with the numbers."""
+    """Return the error that there is no room for a single replica, with the numbers."""
     kinds = [kind for kind, need in needs.items() if need > 0]
     nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]
     totals = sorted((", ".join(f"{node.get(kind, 0):g} {kind}" for kind in kinds) for node in nodes), reverse=True)

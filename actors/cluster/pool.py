@@ -17,7 +17,7 @@ NAMESPACE = "zoray"
 """Ray's namespace of the processes that outlive their coordinator."""
 
 CALL_OPTIONS: dict[str, Any] = {"max_restarts": 0, "max_task_retries": 0, "enable_task_events": False}
-"""Of a replica's actors. The run repeats failed passes itself, and Ray's record of each call takes time."""
+"""Replicas' actors get these. The run repeats failed passes itself, and Ray's record of each call takes time."""
 
 
 class _Slot(NamedTuple):
@@ -39,8 +39,8 @@ class ReplicaPool:
                 status = run_here(config, RunFolder.create(config, "trial"), pool)
 
     Args:
-        keep: keep processes between runs.
-        embedded: Ray was started for this program alone. Replicas may then share CPU cores.
+        keep: says whether to keep processes between runs.
+        embedded: says whether Ray was started for this program alone. Replicas may then share CPU cores.
     """
 
     def __init__(self, *, keep: bool = True, embedded: bool = False) -> None:
@@ -49,23 +49,23 @@ class ReplicaPool:
         self._idle: defaultdict[_Slot, list[Any]] = defaultdict(list)
 
     def needs(self, config: RunConfig) -> dict[str, float]:
-        """CPUs and GPUs that a new replica reserves."""
+        """Return the CPUs and GPUs that a new replica reserves."""
         return {kind: need for kind, need in config.needs.items() if kind != "CPU" or not self.embedded}
 
     def needs_of_process(self, config: RunConfig) -> dict[str, float]:
-        """CPUs and GPUs that each of its processes reserves on its machine."""
+        """Return the CPUs and GPUs that each of its processes reserves on its machine."""
         return {kind: need / config.memory.shards for kind, need in self.needs(config).items()}
 
     def idle(self, node: str, config: RunConfig) -> int:
-        """Number of processes kept on a machine that suit this configuration."""
+        """Return the number of processes kept on a machine that suit this configuration."""
         return len(self._idle[self._slot(node, config)])
 
     def take(self, node: str, config: RunConfig, place: Any = None, name: str | None = None) -> Any:
-        """A process on this machine: one that was kept, or a new one.
+        """Return a process on this machine: one that was kept, or a new one.
 
         Args:
-            place: Ray's scheduling strategy, if room is reserved for the process.
-            name: under which other coordinators find it. It then outlives this process.
+            place: is Ray's scheduling strategy, if room is reserved for the process.
+            name: lets other coordinators find the process, which then outlives this one.
         """
         slot = self._slot(node, config)
         if self._idle[slot] and place is None and name is None:

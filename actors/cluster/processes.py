@@ -72,11 +72,11 @@ class ReplicaProcesses:
     coordinator. On a cluster they are in a placement group, which ends them when the job ends.
 
     Attributes:
-        name: of the replica.
-        nodes, actors: the machine and the handle of each process.
-        config: that the processes were started for.
-        joining: the task that loads the model and replays commits; None once the replica has joined.
-        stage: how far that task is.
+        name: names the replica.
+        nodes, actors: are the machine and the handle of each process.
+        config: is the configuration that the processes were started for.
+        joining: is the task that loads the model and replays commits, or None once the replica has joined.
+        stage: says how far that task is.
     """
 
     def __init__(self, name: str, nodes: tuple[str, ...], config: RunConfig, pool: ReplicaPool, term: Term) -> None:
@@ -104,7 +104,7 @@ class ReplicaProcesses:
             self.actors.append(self._pool.take(node, self.config, place, name))
 
     def find(self) -> bool:
-        """Look for the processes that an earlier coordinator has started; returns whether all of them are there."""
+        """Look for the processes that an earlier coordinator has started. Return whether all of them are there."""
         if not self._pool.embedded:
             with suppress(ValueError):
                 self._group = get_placement_group(self._tenant)
@@ -142,7 +142,7 @@ class ReplicaProcesses:
             raise ResourceError("its processes are out of step: the last coordinator has reached only some of them")
 
     def renew_claim(self) -> list[Any]:
-        """Keep the processes from ending as orphans; returns Ray's references to their replies."""
+        """Keep the processes from ending as orphans. Return Ray's references to their replies."""
         return [actor.claim.remote(self._tenant, self._term.epoch) for actor in self.actors]
 
     async def reach(self, stage: Stage, call: Awaitable[_T], timeout: float | None = None) -> _T:
@@ -161,7 +161,7 @@ class ReplicaProcesses:
             raise ResourceError(what, advice="look at its machine and at the storage it reads from") from None
 
     async def choose_dtype(self) -> str:
-        """What `dtype: auto` means on the GPU of the first process."""
+        """Return what `dtype: auto` means on the GPU of the first process."""
         await self._share_gpus()
         return str(await self._send(self.actors[0], "choose_dtype", self.config))
 
@@ -183,7 +183,7 @@ class ReplicaProcesses:
         return list(await asyncio.gather(*(self._send(actor, method, *arguments) for actor in self.actors)))
 
     async def work(self, name: str, requests: Sequence[tuple[Item, bytes]]) -> tuple[list[Outcome], int]:
-        """Send one request to each process; returns the outcomes and the size of the replies in bytes.
+        """Send one request to each process. Return the outcomes and the size of the replies in bytes.
 
         If there are fewer requests than processes, the remaining processes get the last request too: each of them
         holds a part of the weights.
@@ -226,7 +226,7 @@ class ReplicaProcesses:
             remove_placement_group(self._group)
 
     async def _share_gpus(self) -> None:
-        """It must come before any call that initializes CUDA."""
+        """Let the shards on a machine see each other's GPUs. This must precede any call that initializes CUDA."""
         if not self.config.gpus_per_replica or len(self.actors) == 1:
             return
         by_process = zip(self.actors, gpus_to_share(self.nodes, await self.call("gpus")), strict=True)

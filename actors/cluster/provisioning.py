@@ -40,7 +40,8 @@ class Provisioning:
     """The machines of one run. `zoray.protocol.membership` decides which of them get replicas.
 
     Attributes:
-        requested: the autoscaler may have a request of this run. After a takeover, it may be the last coordinator's.
+        requested: says whether the autoscaler may have a request of this run. After a takeover, it may be the last
+            coordinator's.
     """
 
     def __init__(self, pool: ReplicaPool, journal: Journal) -> None:
@@ -53,7 +54,7 @@ class Provisioning:
         self.requested = False
 
     async def look(self, config: RunConfig) -> NodesSeen | None:
-        """The live machines, with their room for processes of this configuration; None if Ray does not tell."""
+        """Return the live machines with their room for such processes, or None if Ray does not tell."""
         seen = time.monotonic() - _VIEW_LAG
         try:
             machines = await asyncio.to_thread(find_machines, self._pool.needs_of_process(config))

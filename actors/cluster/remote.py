@@ -10,7 +10,7 @@ from zoray.own_process import OwnProcess
 
 
 def remote_class(cls: type) -> Any:
-    """`ray.remote(cls)`, for a worker whose path may begin with a user's own `actors` or `launch`.
+    """Return `ray.remote(cls)`, for a worker whose path may begin with a user's own `actors` or `launch`.
 
     A worker unpickles the bases of its class in order, so it imports `zoray.own_process` before the module of `cls`.
     Unlike Ray's `worker_process_setup_hook`, this needs no runtime environment, and no say in who calls `ray.init`.

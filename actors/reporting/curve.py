@@ -25,7 +25,7 @@ class Curve:
     """Means of a noisy quantity over groups of `width` steps; the width doubles when there are too many groups.
 
     Args:
-        limit: most points of the curve; an even number.
+        limit: caps the points of the curve, and must be even.
     """
 
     def __init__(self, limit: int = 128) -> None:
@@ -35,7 +35,7 @@ class Curve:
 
     @classmethod
     def of(cls, values: Iterable[tuple[int, float]], limit: int = 128) -> Curve:
-        """The curve of (step, value) pairs."""
+        """Return the curve of (step, value) pairs."""
         curve = cls(limit)
         for step, value in values:
             curve.add(step, value)
@@ -43,7 +43,7 @@ class Curve:
 
     @property
     def points(self) -> Points:
-        """(mean step, mean value) of each group that has a finite value."""
+        """Return the (mean step, mean value) of each group that has a finite value."""
         return tuple((group.steps / group.size, group.values / group.size) for group in self._groups if group.size)
 
     def add(self, step: int, value: float) -> None:

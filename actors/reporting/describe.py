@@ -22,7 +22,7 @@ def describe(
     progress: Progress,
     now: float,
 ) -> RunStatus:
-    """The status of a run. `state` is None while it starts, and `now` is the coordinator's clock in seconds."""
+    """Return the status of a run. `state` is None while it starts, and `now` is the coordinator's clock in seconds."""
     faults = asdict(state.counters) if state else {}
     checks = faults.pop("checks", 0)
     return RunStatus(
@@ -38,10 +38,10 @@ def describe(
 
 
 def describe_progress(progress: Progress, members: Membership, state: State | None, joining: str) -> Progress:
-    """The journal's progress, with what has happened since the last commit.
+    """Return the journal's progress, with what has happened since the last commit.
 
     Args:
-        joining: what the replica that is nearest to joining does.
+        joining: is what the replica that is nearest to joining does.
     """
     remaining = progress.remaining
     if remaining is None and state is not None:
@@ -51,7 +51,7 @@ def describe_progress(progress: Progress, members: Membership, state: State | No
 
 
 def first_estimate(state: State, progress: Progress) -> float | None:
-    """Seconds that a run will take, from the passes of its first step; None if there is nothing to tell it from."""
+    """Estimate a run's seconds from the passes of its first step. Return None if there are none to go by."""
     settings = state.settings
     durations = state.durations.get(Kind.PASS, ())
     if settings.keeps_batches:  # the first step reads the examples, and the others take no time beside it

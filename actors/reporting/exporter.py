@@ -122,32 +122,32 @@ class Exporter:
         self._faults = counters
 
     def failed(self, reason: str) -> None:
-        """The run ends with an error; `reason` is that of `Finish`."""
+        """Record that the run ends with an error. `reason` is that of `Finish`."""
         self._failure.labels(self._run, reason).set_to_current_time()
 
     def estimated(self, remaining: float) -> None:
-        """The remaining steps will take so many seconds."""
+        """Record how many seconds the remaining steps will take."""
         self._set(remaining_seconds=remaining)
 
     def begin(self, step: int) -> None:
-        """The run goes on from this step."""
+        """Record that the run goes on from this step."""
         self._set(committed_steps=step, last_commit_timestamp_seconds=time.time())
 
     def changed(self, event: str) -> None:
-        """A replica was "started", has "joined", has "left" as it was asked to, or was "lost"."""
+        """Record that a replica was "started", has "joined", has "left" as it was asked to, or was "lost"."""
         self._replica_events.labels(self._run, event).inc()
 
     def memory(self, replica: str, sizes: Mapping[str, int]) -> None:
-        """A replica has said how many bytes of memory it uses, by kind."""
+        """Record how many bytes of memory a replica uses, by kind."""
         self._memory_sizes[replica] = sizes
 
     def exchanged(self, sent: int, received: int) -> None:
-        """Bytes were exchanged with replicas."""
+        """Count bytes that were exchanged with replicas."""
         self._bytes.labels(self._run, "sent").inc(sent)
         self._bytes.labels(self._run, "received").inc(received)
 
     def evaluated(self, evaluation: Evaluation, metric: Metric = LOSS) -> None:
-        """An evaluation is complete."""
+        """Record a complete evaluation."""
         for name, value in (("eval_accuracy_ratio", evaluation.accuracy), ("eval_score", evaluation.score)):
             # A task without an accuracy or a score always reports 0, so a series begins with its first nonzero value.
             if value or any(metric.samples for metric in self._gauges[name].collect()):
@@ -155,12 +155,12 @@ class Exporter:
         self._set_metric("eval_", metric, evaluation.loss)
 
     def _set_metric(self, prefix: str, metric: Metric, loss: float) -> None:
-        """A metric without a gauge of its own is exported as the loss that it stands for."""
+        """Set a metric's gauge. One without a gauge of its own is exported as the loss that it stands for."""
         exported = metric if metric.name in self._gauges else LOSS
         self._set(**{prefix + exported.name: exported.value(loss)})
 
     def count_completions(self, report: CompletionReport) -> None:
-        """A replica has reported its completions."""
+        """Count the completions that a replica has reported."""
         self._set(reward_spread=report.spread)
         self._totals["answers_total"].inc(report.answers)
         self._totals["answer_tokens_total"].inc(report.tokens)
@@ -169,7 +169,7 @@ class Exporter:
     def committed(
         self, record: StepRecord, split: Split, row: Mapping[str, float], trainable: int = 0, metric: Metric = LOSS
     ) -> None:
-        """A step is committed; `row` is that of `metrics/steps.jsonl`."""
+        """Record a committed step. `row` is its row of `metrics/steps.jsonl`."""
         assert record.update is not None
         self._set(
             committed_steps=record.step + 1,

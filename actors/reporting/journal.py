@@ -33,10 +33,10 @@ class Journal:
     """Writes down what the coordinator reports.
 
     Args:
-        metric: what the loss stands for.
+        metric: is what the loss stands for.
 
     Attributes:
-        progress: where the run is.
+        progress: says where the run is.
     """
 
     def __init__(
@@ -68,10 +68,10 @@ class Journal:
         """Start at `step`, the first one that is not in the ledger.
 
         Args:
-            step: of the next commit.
-            metrics_url: where Prometheus finds the run.
-            tokens: of training data in a step.
-            weights, trainable: number of weights of the model, and of those that are trained.
+            step: is the step of the next commit.
+            metrics_url: says where Prometheus finds the run.
+            tokens: counts the training tokens of a step.
+            weights, trainable: count the model's weights, and those that are trained.
         """
         self._tokens = tokens
         self.progress = replace(self.progress, metrics_url=metrics_url, weights=weights, trainable=trainable)

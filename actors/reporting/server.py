@@ -59,7 +59,7 @@ class Server:
     """Serves a coordinator in its event loop, from now until `close`.
 
     Attributes:
-        server_port: the port of `listener`.
+        server_port: is the port of `listener`.
     """
 
     def __init__(self, coordinator: _Coordinator, listener: socket.socket) -> None:
@@ -77,11 +77,11 @@ class Server:
 
     @property
     def metrics_url(self) -> str:
-        """Where Prometheus finds the run. By IP address: the name of a pod may resolve on no other machine."""
+        """Return the URL for Prometheus. It has an IP address, because a pod's name may resolve nowhere else."""
         return f"http://{ray.util.get_node_ip_address()}:{self.server_port}/metrics"  # type: ignore[no-untyped-call]
 
     async def wait_for_scrape(self) -> None:
-        """If Prometheus watches the run, wait until it has read the metrics once more."""
+        """Wait until Prometheus has read the metrics once more, if it watches the run."""
         self._scraped.clear()
         with suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, self._last_scrape + _SCRAPE_TIMEOUT - time.monotonic())):
@@ -153,7 +153,7 @@ async def serve_in_place(coordinator: _Coordinator, port: int, wait: bool) -> Se
     """Start a server on the port of the last coordinator, or else on any free one.
 
     Args:
-        wait: for the port. A frozen process has it until Ray has killed it.
+        wait: says whether to wait for the port. A frozen process has it until Ray has killed it.
     """
     deadline = time.monotonic() + (_PORT_TIMEOUT if wait else 0.0)
     while True:
@@ -165,7 +165,7 @@ async def serve_in_place(coordinator: _Coordinator, port: int, wait: bool) -> Se
 
 
 def _interface() -> str:
-    """Where to listen: on loopback if Ray does, else everywhere, for Prometheus and for other machines."""
+    """Return where to listen: on loopback if Ray does, else everywhere, for Prometheus and for other machines."""
     address = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
     try:
         return address if ipaddress.IPv4Address(address).is_loopback else ""

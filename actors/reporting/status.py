@@ -14,22 +14,23 @@ class Progress:
     """Where a run is.
 
     Attributes:
-        step, max_steps: committed steps, and the steps of the whole run.
-        activity: what the run is doing, in words: "loading the model", "evaluating 5/13 batches", "training", ...
-        loss: of the last step; None before the first.
-        metric: what the loss stands for.
-        answers: the latest completions of the best and the worst direction, with their mean rewards.
-        first, last: the first and the latest evaluation.
-        tokens_per_second: training tokens, of recent steps.
-        split: where recent steps' time went.
-        replicas: how many are starting or active.
-        sent, received: bytes between the coordinator and all replicas since it started.
-        remaining: seconds that the remaining steps will take, without evaluations; None before the first step.
-        replica_steps: steps since it started, each counted once for every replica there was.
-        weights, trainable: number of weights of the model, and of those that are trained; 0 before it is loaded.
-        curve: of the training loss, from the first step on: (step, mean loss around it).
-        warnings: the latest.
-        metrics_url: where Prometheus finds the run.
+        step, max_steps: count the committed steps, and the steps of the whole run.
+        activity: is what the run is doing, in words: "loading the model", "evaluating 5/13 batches", "training", ...
+        loss: is the loss of the last step, or None before the first.
+        metric: is what the loss stands for.
+        answers: are the latest completions of the best and the worst direction, with their mean rewards.
+        first, last: are the first and the latest evaluation.
+        tokens_per_second: is the rate of training tokens in recent steps.
+        split: says where recent steps' time went.
+        replicas: says how many are starting or active.
+        sent, received: count the bytes between the coordinator and all replicas since it started.
+        remaining: holds the seconds that the remaining steps will take, without evaluations, or None before the first
+            step.
+        replica_steps: counts the steps since it started, each counted once for every replica there was.
+        weights, trainable: count the model's weights, and those that are trained. Both are 0 before it is loaded.
+        curve: traces the training loss from the first step on, as (step, mean loss around it).
+        warnings: holds the latest warnings.
+        metrics_url: says where Prometheus finds the run.
     """
 
     step: int
@@ -59,16 +60,16 @@ class ReplicaStatus:
     """One replica.
 
     Attributes:
-        name: r0, r1, ...; never used twice in a run.
-        state: "starting" (loads the model, replays), "active" or "leaving".
-        node: id of its machine, hexadecimal.
-        host: name of its machine; on Kubernetes, of its pod.
-        pids: of all its processes.
-        step: the step its weights are known to be at; None while it starts.
-        lag: committed steps it has not been seen to hold.
-        item: what it runs, in words.
-        seconds: how long it has been in this state.
-        nodes: id of the machine of each process.
+        name: is r0, r1, ...; never used twice in a run.
+        state: is "starting" (loads the model, replays), "active" or "leaving".
+        node: is the id of its machine, hexadecimal.
+        host: is the name of its machine; on Kubernetes, of its pod.
+        pids: are the ids of all its processes.
+        step: is the step its weights are known to be at, or None while it starts.
+        lag: counts the committed steps it has not been seen to hold.
+        item: is what it runs, in words.
+        seconds: says how long it has been in this state.
+        nodes: has the id of the machine of each process.
     """
 
     name: str
@@ -88,14 +89,14 @@ class RunStatus:
     """A run in progress.
 
     Attributes:
-        run: its name.
-        state: "starting", "running", "stopping" or how it ended.
-        target: how many replicas it should have.
-        replicas: those that are starting, active or leaving.
-        progress: step, losses, speed, bytes, time left.
-        faults: counters by kind.
-        text: how it ended; None while it goes on.
-        checks: passes that were repeated to check their slopes.
+        run: is its name.
+        state: is "starting", "running", "stopping" or how it ended.
+        target: says how many replicas it should have.
+        replicas: are those that are starting, active or leaving.
+        progress: has the step, the losses, the speed, the bytes and the time left.
+        faults: has counters by kind.
+        text: says how it ended, or None while it goes on.
+        checks: counts the passes that were repeated to check their slopes.
     """
 
     run: str
@@ -108,12 +109,12 @@ class RunStatus:
     checks: int = 0
 
     def count(self, state: str) -> int:
-        """How many replicas are in this state: "starting", "active" or "leaving"."""
+        """Return how many replicas are in this state: "starting", "active" or "leaving"."""
         return sum(replica.state == state for replica in self.replicas)
 
 
 def describe_replicas(target: int, active: int, starting: int) -> str:
-    """How many of the wanted replicas work, and what the others do."""
+    """Say how many of the wanted replicas work, and what the others do."""
     parts = [f"{active} of {target} replicas active"]
     if starting:
         parts.append(f"{starting} starting")

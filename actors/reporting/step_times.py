@@ -45,7 +45,7 @@ class StepTimes:
         self._recent.append(split)
 
     def usual(self) -> Split:
-        """The mean of the recent steps, without those that have stalled."""
+        """Return the mean of the recent steps, without those that have stalled."""
         limit = _STALL_FACTOR * median_low(split.total for split in self._recent)
         splits = [split for split in self._recent if split.total <= limit]
         return Split(

@@ -95,7 +95,7 @@ class Trackers:
                 self._faults[thread.name] = f"it has not finished within {_TIMEOUT:g} s"
 
     def dropped(self) -> list[str]:
-        """A warning for each tracker that has failed since the last call."""
+        """Return a warning for each tracker that has failed since the last call."""
         faults = self._faults
         self._faults = {}
         return [f"{name} gets no more values of this run: {fault}" for name, fault in faults.items()]
@@ -175,13 +175,13 @@ class Trackers:
 
 
 def installed(name: TrackerName) -> bool:
-    """Whether a tracker can be imported. A folder of its name, which it may have written, does not count."""
+    """Return whether a tracker can be imported. A folder of its name, which it may have written, does not count."""
     spec = find_spec(name)
     return spec is not None and spec.origin is not None
 
 
 def chosen(config: RunConfig) -> tuple[TrackerName, ...]:
-    """The trackers that `report_to` names; `all` are those that are installed."""
+    """Return the trackers that `report_to` names; `all` are those that are installed."""
     asked = config.report_to if isinstance(config.report_to, list) else [config.report_to]
     return tuple(name for name in get_args(TrackerName) if name in asked or ("all" in asked and installed(name)))
 

@@ -21,8 +21,8 @@ class Stored:
     """The content of the file.
 
     Attributes:
-        job: see `Term`. The file of another job says nothing of this one's replicas.
-        memory: the section `memory` that `zoray scale` has set for new replicas, as YAML.
+        job: identifies the job (see `Term`). The file of another job says nothing of this one's replicas.
+        memory: is the section `memory` that `zoray scale` has set for new replicas, as YAML.
     """
 
     job: str
@@ -37,10 +37,10 @@ class HandoverFile:
     """The file during one coordinator's term.
 
     Args:
-        target: how many replicas a new run should have.
+        target: says how many replicas a new run should have.
 
     Attributes:
-        memory: see `Stored`. It is written with the next `update`.
+        memory: becomes `Stored.memory` with the next `update`.
     """
 
     def __init__(self, term: Term, target: int) -> None:
@@ -50,7 +50,7 @@ class HandoverFile:
         self._stored: Stored | None = None
 
     def read(self) -> Handover | None:
-        """What the last coordinator of this job has left, if anything."""
+        """Return what the last coordinator of this job has left, if anything."""
         self._stored = read_handover(self._term)
         if self._stored is None:
             return None
@@ -72,7 +72,7 @@ class HandoverFile:
 
 
 def read_handover(term: Term) -> Stored | None:
-    """What an earlier coordinator of this job has left; None if nothing, or if its machine died while it wrote."""
+    """Return what an earlier coordinator of this job has left, or None if that is missing or half written."""
     with suppress(FileNotFoundError, ValueError):
         stored = _JSON.validate_json(_path(term).read_bytes())
         return stored if stored.job == term.job else None

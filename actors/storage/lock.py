@@ -39,10 +39,10 @@ class Term:
     """The right of one coordinator to write a run and to command its replicas, on any machine that sees the folder.
 
     Attributes:
-        lock_path, claim: the lock's file, and its content during the term.
-        job: the same for all terms under one lock, and for no others.
-        epoch: 1 in the first term of a job, and higher in each later one.
-        supervised: if the coordinator fails, another one takes over.
+        lock_path, claim: are the lock's file, and its content during the term.
+        job: is the same for all terms under one lock, and for no others.
+        epoch: is 1 in the first term of a job, and higher in each later one.
+        supervised: says whether if the coordinator fails, another one takes over.
     """
 
     lock_path: Path
@@ -53,11 +53,11 @@ class Term:
 
     @property
     def is_takeover(self) -> bool:
-        """Whether another coordinator of this job came before."""
+        """Return whether another coordinator of this job came before."""
         return self.epoch > 1
 
     def holds(self) -> bool:
-        """Whether the term lasts."""
+        """Return whether the term lasts."""
         try:
             # By name, because a deleted file has none, and NFS shows changes when a file is opened.
             return self.lock_path.read_bytes() == self.claim
@@ -67,7 +67,7 @@ class Term:
             return True  # the volume may come back; if it does not, the ledger cannot be written either
 
     def check(self) -> None:
-        """Raises LedgerError if the term is over."""
+        """Raise LedgerError if the term is over."""
         if not self.holds():
             raise LedgerError("another coordinator has taken this run over", advice="follow that one: `zoray list`")
 
@@ -76,9 +76,9 @@ class RunLock:
     """The right to write one run. As a context manager it is acquired, unless it was, and released.
 
     Attributes:
-        path: the file, `<run>/lock`.
-        lost: another machine has taken the run, or the file is gone: stop writing.
-        term: the current one, once the lock is acquired.
+        path: is the file, `<run>/lock`.
+        lost: says whether another machine has taken the run, or the file is gone: stop writing.
+        term: is the current one, once the lock is acquired.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -90,11 +90,11 @@ class RunLock:
         self._released = threading.Event()
 
     def acquire(self, break_lock: bool = False) -> RunLock:
-        """Take the run, or refuse at once; returns itself.
+        """Take the run, or refuse at once. Return itself.
 
         Args:
-            break_lock: take it from another machine even if that renewed its lock a moment ago. A process that holds
-                the flock is alive for certain, and keeps the run.
+            break_lock: says whether to take it from another machine even if that renewed its lock a moment ago. A
+                process that holds the flock is alive for certain, and keeps the run.
 
         Raises:
             RunError: another process has the run.
@@ -123,7 +123,7 @@ class RunLock:
         return self
 
     def renew(self) -> bool:
-        """Show other machines that this process is alive; returns whether the run is still its own."""
+        """Show other machines that this process is alive. Return whether the run is still its own."""
         with self._guard:
             if self._fd < 0:
                 return False
@@ -188,7 +188,7 @@ class RunLock:
 
 
 def held_by(folder: Path) -> dict[str, Any] | None:
-    """Who has the run of a folder (host, pid, since, run); None if nobody, or if its lock cannot be read."""
+    """Return who has the run of a folder (host, pid, since, run), or None if nobody, or if its lock cannot be read."""
     with suppress(OSError):
         fd = os.open(folder / "lock", os.O_RDONLY)
         try:
@@ -200,7 +200,7 @@ def held_by(folder: Path) -> dict[str, Any] | None:
 
 
 def _is_held(fd: int, kind: int) -> bool | None:
-    """Take the flock if it is free; returns whether another process has it, or None if the volume has no flock."""
+    """Take the flock if it is free. Return whether another process has it, or None if the volume has no flock."""
     for attempt in range(10):
         try:
             fcntl.flock(fd, kind | fcntl.LOCK_NB)
@@ -215,7 +215,7 @@ def _is_held(fd: int, kind: int) -> bool | None:
 
 
 def _seems_alive(fd: int, held: bool | None, owner: dict[str, Any]) -> bool:
-    """Whether the process that wrote the file still has the run."""
+    """Return whether the process that wrote the file still has the run."""
     if held is False and owner.get("host") == socket.gethostname():
         return False  # on this machine it would hold the flock
     return bool(held) or _age(fd) < STALE_AFTER
@@ -226,7 +226,10 @@ def _age(fd: int) -> float:
 
 
 def _read_owner(fd: int) -> dict[str, Any] | None:
-    """Content of the file; None if it is empty. Content that cannot be read may be half written by another machine."""
+    """Return the content of the file, or None if it is empty.
+
+    Content that cannot be read may be half written by another machine.
+    """
     content = os.pread(fd, 1 << 16, 0)
     if not content:
         return None

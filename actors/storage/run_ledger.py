@@ -17,8 +17,8 @@ class LedgerEnd(NamedTuple):
     """What the state machine needs of the last commits.
 
     Attributes:
-        skipped: null commits in a row, up to the number that ends a run.
-        method_state: of the last commit.
+        skipped: counts the null commits in a row, up to the number that ends a run.
+        method_state: is the method's state in the last commit.
     """
 
     skipped: int
@@ -26,14 +26,14 @@ class LedgerEnd(NamedTuple):
 
 
 def read_end(ledger: Ledger) -> LedgerEnd:
-    """How a ledger ends."""
+    """Read how a ledger ends."""
     last = list(ledger.commits(max(0, ledger.next_step - MAX_SKIPPED_STEPS)))
     skipped = list(takewhile(lambda commit: not commit.applied, reversed(last)))
     return LedgerEnd(len(skipped), last[-1].method_state if last else ())
 
 
 def create_ledger(folder: RunFolder, first: HandshakeReply, trainable_file: bytes) -> Ledger:
-    """The ledger of a new run, with the header that its first replica has made."""
+    """Create the ledger of a new run, with the header that its first replica has made."""
     folder.write_trainable_file(trainable_file)
     return Ledger.create(folder.ledger, first.header)
 

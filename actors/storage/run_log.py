@@ -9,7 +9,7 @@ from zoray.runs import RunFolder
 
 
 def file_logger(folder: RunFolder, writer: str = "coordinator") -> logging.Logger:
-    """A logger that appends to the run's log."""
+    """Return a logger that appends to the run's log."""
     logger = logging.Logger(f"zoray.run.{folder.name}.{writer}")
     logger.setLevel(logging.INFO)
     handler = logging.FileHandler(folder.log)
@@ -33,7 +33,7 @@ class LogReader:
         self._position = 0
 
     def new_lines(self) -> list[LogLine]:
-        """The whole lines that were added since the last call."""
+        """Return the whole lines that were added since the last call."""
         try:
             with self._path.open("rb") as file:
                 file.seek(self._position)

@@ -15,15 +15,15 @@ _VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 
 def own_gpus() -> list[str]:
-    """Ids of the GPUs that Ray has given this process."""
+    """Return the ids of the GPUs that Ray has given this process."""
     return [str(gpu) for gpu in ray.get_gpu_ids()]
 
 
 def gpus_to_share(nodes: Sequence[str], gpus: Sequence[Sequence[str]]) -> list[list[str]]:
-    """For each process, the GPUs of all processes on its machine, in one order for all of them.
+    """Return for each process the GPUs of all processes on its machine, in one order for all of them.
 
     Args:
-        nodes, gpus: the machine and the own GPUs of each process.
+        nodes, gpus: are the machine and the own GPUs of each process.
     """
     by_node = defaultdict[str, set[str]](set)
     for node, own in zip(nodes, gpus, strict=True):
@@ -32,6 +32,6 @@ def gpus_to_share(nodes: Sequence[str], gpus: Sequence[Sequence[str]]) -> list[l
 
 
 def make_visible(gpus: Sequence[str]) -> int:
-    """Show this process these GPUs; returns the index of its own. CUDA must not have been initialized yet."""
+    """Show this process these GPUs. Return the index of its own. CUDA must not have been initialized yet."""
     os.environ[_VISIBLE] = ",".join(gpus)
     return gpus.index(own_gpus()[0])

@@ -19,7 +19,7 @@ class ProgressNotes(logging.Handler):
 
 
 def take_progress_note(actor: Any) -> str | None:
-    """What a process has said of its progress since the last call."""
+    """Return what a process has said of its progress since the last call."""
     key = _progress_key(actor._actor_id.hex())
     note: bytes | None = internal_kv._internal_kv_get(key)
     if note is None:

@@ -37,7 +37,7 @@ def serving_request(genesis: bytes) -> Iterator[None]:
 
 
 def is_serving(genesis: bytes) -> bool:
-    """Whether a server of this run works on a request on this machine."""
+    """Return whether a server of this run works on a request on this machine."""
     try:
         with open(_lock_path(genesis), "rb") as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -55,9 +55,9 @@ class Yielding:
     """Pauses one replica for requests. Under constant requests, it still computes a fifth of the time.
 
     Args:
-        genesis: see `serving_request`.
-        modules: the replica can pause before each of them runs.
-        engine: vLLM's processes, if they compute for the replica. They are suspended.
+        genesis: identifies the run, by the hash of its ledger's header.
+        modules: are the modules before which the replica can pause.
+        engine: holds vLLM's processes, if they compute for the replica. They are suspended.
     """
 
     def __init__(self, genesis: bytes, modules: Sequence[Any], engine: Sequence[psutil.Process]) -> None:

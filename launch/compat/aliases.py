@@ -35,7 +35,7 @@ def add_commands(app: typer.Typer) -> None:
 
 
 def handler_for(served: Served) -> type[BaseHTTPRequestHandler]:
-    """A handler of models, completions and chat completions. New programs use `routes.application`."""
+    """Return a handler of models, completions and chat completions. New programs use `routes.application`."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:

@@ -57,9 +57,9 @@ def migrate(run: str, to: str | None = None, output_dir: str = "runs", overrides
     """Write an old run as a new one, and print what could not be carried over. The old folder is only read.
 
     Args:
-        run: its path, or its name under `output_dir`.
-        to: the new run's folder. Default: NAME-migrated, beside the old one.
-        overrides: `key=value` for the new run, such as where the model and the data are on this machine.
+        run: is its path, or its name under `output_dir`.
+        to: is the new run's folder. Default: NAME-migrated, beside the old one.
+        overrides: are `key=value` for the new run, such as where the model and the data are on this machine.
 
     Raises:
         RunError: neither ledger nor snapshot can be used, or `to` exists.
@@ -102,7 +102,7 @@ def migrate(run: str, to: str | None = None, output_dir: str = "runs", overrides
 
 
 def _with_old_classes(config: RunConfig, old: OldRun) -> tuple[RunConfig, Task]:
-    """The configuration with the newest data rules that give the old run's classes, and its task."""
+    """Return the configuration with the newest data rules that give the old run's classes, and its task."""
     tokenizer = load_tokenizer(config)
     labels = old.header["labels"]
     id2label = {int(key): name for key, name in (labels["id2label"] or {}).items()}
@@ -130,7 +130,7 @@ def _class_names(count: int | None, id2label: dict[int, str] | None) -> list[str
 
 
 def _initial_replica(config: RunConfig, task: Task) -> tuple[Replica, Header]:
-    """A replica at step 0, and the header of its ledger."""
+    """Return a replica at step 0, and the header of its ledger."""
     model = load_model(config, num_labels=task.num_labels, id2label=task.id2label)
     replica = Replica(model, config.seed, objective=task.objective)
     with quiet():
@@ -179,7 +179,7 @@ def _carry_ledger(old: OldRun, config: RunConfig, task: Task, folder: RunFolder)
 
 
 def _evaluation_row(row: dict[str, Any]) -> dict[str, Any]:
-    """An old row has means and a standard error; today's have the sums too."""
+    """Return an old row has means and a standard error; today's have the sums too."""
     count = row["count"]
     loss = row["loss"]
     squares = count * loss**2 + row["standard_error"] ** 2 * count * (count - 1)

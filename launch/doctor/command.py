@@ -25,8 +25,8 @@ def doctor(path: str | None, overrides: Sequence[str], address: str | None = Non
     """Run all checks, and print each result and a report.
 
     Args:
-        path: the run's YAML file. Without one, a tiny sample model is checked, on GPUs if there are any.
-        address: of a cluster's job server, on whose head the command then runs.
+        path: is the run's YAML file. Without one, a tiny sample model is checked, on GPUs if there are any.
+        address: names a cluster's job server, on whose head the command then runs.
 
     Raises:
         ConfigError: the configuration is wrong.
@@ -59,7 +59,7 @@ def doctor(path: str | None, overrides: Sequence[str], address: str | None = Non
 
 
 async def _check_cluster(config: RunConfig, embedded: bool, report: Report) -> RunConfig:
-    """Returns the configuration with the dtype that was checked."""
+    """Check the cluster, and return the configuration with the dtype that was checked."""
     from actors.cluster.machines import no_room
     from actors.cluster.pool import ReplicaPool
     from launch.doctor.machines import check_machines, suitable_machines
@@ -88,7 +88,7 @@ def _report_busy(machines: Sequence[Machine], report: Report) -> None:
 
 
 def _facts(config: RunConfig) -> dict[str, str]:
-    """What a bug report needs, without the user's prompts and data."""
+    """Return what a bug report needs, without the user's prompts and data."""
     from launch.doctor.machines import installed_versions
 
     run = {

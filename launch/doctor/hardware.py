@@ -18,16 +18,16 @@ from zoray.update.digest import tensor_digest
 from zoray.update.reference import Shard
 
 _UPDATE_DIGEST = 0xF2A808B8FC56F74D
-"""Of the weights after `check_cpu_update`. The update is exact, so every correct machine gets it."""
+"""The weights have this digest after `check_cpu_update`. The update is exact, so every correct machine gets it."""
 
 _GATHERED_BYTES = 16 << 20
-"""Of each process, in the all-gather that is timed."""
+"""Each process contributes so many bytes to the all-gather that is timed."""
 
 _BROKEN = "do not train on this machine; if it happens on others too, report it"
 
 
 def check_driver() -> str:
-    """The NVIDIA driver is new enough for this torch."""
+    """Check that the NVIDIA driver is new enough for this torch."""
     require_driver()
     version = driver_cuda_version()
     if version is None:
@@ -36,7 +36,7 @@ def check_driver() -> str:
 
 
 def check_device(device: str) -> str:
-    """The device multiplies two matrices correctly."""
+    """Check that the device multiplies two matrices correctly."""
     if device == "cuda":
         require_gpu()
     factor = (torch.arange(256 * 256) % 7 - 3).view(256, 256)
@@ -54,7 +54,7 @@ def check_device(device: str) -> str:
 
 
 def check_cpu_update() -> str:
-    """The CPU applies a known commit to known weights with the known result."""
+    """Check that the CPU applies a known commit to known weights with the known result."""
     dtypes = {"a": torch.float32, "b": torch.bfloat16, "c": torch.float16, "sketched": torch.bfloat16}
     weights = {name: torch.ones(96, 192, dtype=dtype) for name, dtype in dtypes.items()}
     directions = Directions(make_layout(weights), 0)
@@ -71,7 +71,7 @@ def check_cpu_update() -> str:
 
 
 def check_kernels(dtype: str) -> str:
-    """Both update kernels compile for this GPU, and give the CPU's bits."""
+    """Check that both update kernels compile for this GPU, and give the CPU's bits."""
     device = torch.device("cuda", torch.cuda.current_device())
     for sketched in (False, True):
         fault = kernel_fault(device, getattr(torch, dtype), sketched)
@@ -84,7 +84,7 @@ def check_kernels(dtype: str) -> str:
 
 
 def check_collective(device: str) -> str:
-    """An all-gather, as a sharded replica makes for each layer, brings every process's part. All must call this."""
+    """Check that an all-gather, as for each sharded layer, brings every part. All processes must call this."""
     size = distributed.get_world_size()
     part = torch.full((_GATHERED_BYTES // 4,), float(distributed.get_rank()), device=device)
     parts = [torch.empty_like(part) for _ in range(size)]

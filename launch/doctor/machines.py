@@ -42,9 +42,9 @@ class Machine:
     """A node of the cluster.
 
     Attributes:
-        node: Ray's id.
-        name: its host name, which on Kubernetes is that of the pod.
-        room: how many processes of a replica fit on it now.
+        node: is Ray's id.
+        name: is its host name, which on Kubernetes is that of the pod.
+        room: says how many processes of a replica fit on it now.
     """
 
     node: str
@@ -62,7 +62,7 @@ class Machine:
 
 
 def suitable_machines(needs: Mapping[str, float]) -> list[Machine]:
-    """The live machines that have these CPUs and GPUs, whether or not they are free."""
+    """Return the live machines that have these CPUs and GPUs, whether or not they are free."""
     totals = {node["NodeID"]: node["Resources"] for node in ray.nodes()}  # type: ignore[no-untyped-call]
     views = [
         view
@@ -78,7 +78,7 @@ def suitable_machines(needs: Mapping[str, float]) -> list[Machine]:
 
 
 def installed_versions() -> dict[str, str]:
-    """Of Zoray, Python, and the libraries that are installed for this process."""
+    """Return the versions of Zoray, Python, and the libraries that are installed for this process."""
     versions = {"zoray": f"{__version__} (code {code_digest()})", "python": platform.python_version()}
     for library in _LIBRARIES:
         with suppress(PackageNotFoundError):
@@ -90,7 +90,7 @@ class Inspector:
     """An actor that reserves nothing, so that it also runs on a busy machine."""
 
     def versions(self) -> dict[str, str]:
-        """See `installed_versions`."""
+        """Return the versions that are installed on this machine."""
         return installed_versions()
 
     def exchange_files(self, place: str, name: str) -> None:
@@ -150,7 +150,7 @@ async def _check_machine(machine: Machine, place: str | None, report: Report) ->
 
 def _require_equal(theirs: Mapping[str, str], ours: Mapping[str, str]) -> None:
     def release(versions: Mapping[str, str], name: str) -> str:
-        """Without the build, as in 2.13.0+cu126, and without Python's patch level."""
+        """Return a version without its build, as in 2.13.0+cu126, and without Python's patch level."""
         text = versions.get(name, "none").partition("+")[0]
         return text.rpartition(".")[0] if name == "python" else text
 
@@ -166,7 +166,10 @@ def _require_equal(theirs: Mapping[str, str], ours: Mapping[str, str]) -> None:
 
 @contextmanager
 def _trial_place(config: RunConfig, report: Report) -> Iterator[str | None]:
-    """Where a run would keep its snapshots, with a file in it; None if it cannot be written. Nothing is left behind."""
+    """Yield where a run would keep its snapshots, with a file in it, or None if it cannot be written.
+
+    Nothing is left behind.
+    """
     output_dir = Path(config.output_dir).expanduser().absolute()
     is_new = not stores.exists(output_dir)
     folder = RunFolder(output_dir / f".doctor-{secrets.token_hex(4)}")

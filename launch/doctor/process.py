@@ -47,14 +47,14 @@ class TrialProcess(ReplicaActor):
         self.load("doctor", with_local_sample(config), snapshots="", rank=rank)
 
     def self_check(self, trainable_file: bytes) -> tuple[HandshakeReply, bool | None]:
-        """The handshake, and whether directions share a forward; None if the estimator perturbs nothing."""
+        """Return the handshake, and whether directions share a forward, or None if the estimator perturbs nothing."""
         reply = self.handshake(trainable_file)
         assert self.replica is not None
         checked = self.replica.self_check
         return reply, None if checked is None else checked.by_row
 
     def time_step(self, header: Header) -> str:
-        """See `launch.doctor.timing`. `header` is that of the handshake."""
+        """Time a step, and describe the result. `header` is that of the handshake."""
         from launch.doctor.timing import time_step
         from zoray.estimators import make_estimator
 

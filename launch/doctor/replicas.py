@@ -35,8 +35,8 @@ class _Check:
 
     Attributes:
         run: returns what it has seen.
-        why_not: if it does not apply.
-        is_needed: the checks after it cannot run if it fails.
+        why_not: gives the reason if the check does not apply.
+        is_needed: means that the checks after it cannot run if it fails.
     """
 
     name: str
@@ -56,7 +56,7 @@ class FirstReplica:
 
 
 def place_replicas(machines: Sequence[Machine], shards: int) -> list[list[Machine]]:
-    """The machine of each process of each trial replica, so that every machine with room is in one if it can be."""
+    """Choose a machine for each process of each trial replica, so that all machines with room take part if they can."""
     free = [machine for machine in machines if machine.room]
     placements: list[list[Machine]] = []
     for machine in free:
@@ -76,7 +76,7 @@ async def check_replicas(
     """Run the trial replicas at the same time, but for those that share a machine.
 
     Args:
-        needs: CPUs and GPUs that each process reserves.
+        needs: are the CPUs and GPUs that each process reserves.
     """
     first = FirstReplica(dtype=config.dtype)
     waiting = list(placements)

@@ -13,7 +13,7 @@ from pathlib import Path
 from zoray.errors import ZorayError, reason
 
 _SECRET_NAME = re.compile("TOKEN|SECRET|PASSW|CREDENTIAL|KEY", re.IGNORECASE)
-"""Of an environment variable whose value is a secret."""
+"""Matches the name of an environment variable whose value is a secret."""
 
 _SHORTEST_SECRET = 6
 """Shorter values are switches, such as TOKENIZERS_PARALLELISM=false."""
@@ -39,8 +39,8 @@ class Result:
     """One check on one machine, or on the machines of one replica.
 
     Attributes:
-        detail: what was seen, or why the check was not run.
-        advice: what to do, if it has failed.
+        detail: is what was seen, or why the check was not run.
+        advice: is what to do, if it has failed.
     """
 
     check: str
@@ -64,7 +64,7 @@ class Report:
 
     @property
     def has_failed(self) -> bool:
-        """Whether any check has."""
+        """Return whether any check has failed."""
         return any(result.status is Status.FAILED for result in self.results)
 
     def passed(self, check: str, machine: str, detail: str) -> None:
@@ -81,7 +81,7 @@ class Report:
         self._add(Result(check, machine, Status.FAILED, detail, error.advice or "report it, with the text below"))
 
     def text(self, facts: Mapping[str, str]) -> str:
-        """The report to paste into a bug. Machines with equal results share a line."""
+        """Return the report to paste into a bug. Machines with equal results share a line."""
         machines = defaultdict(list)
         for result in self.results:
             machines[replace(result, machine="")].append(result.machine)
@@ -97,7 +97,7 @@ class Report:
 
 
 def without_secrets(text: str) -> str:
-    """The text without the secrets of this process's environment, credentials in URLs, tokens, and the home folder."""
+    """Remove the environment's secrets, credentials in URLs, tokens, and the home folder from a text."""
     values = [value for name, value in os.environ.items() if _SECRET_NAME.search(name)]
     for value in sorted(values, key=len, reverse=True):
         if len(value) >= _SHORTEST_SECRET:
@@ -108,7 +108,7 @@ def without_secrets(text: str) -> str:
 
 
 def shareable(error: Exception) -> ZorayError:
-    """Any error as a `ZorayError` without secrets. A worker calls this, because only it knows its own."""
+    """Turn any error into a `ZorayError` without secrets. A worker calls this, because only it knows its own."""
     if not isinstance(error, ZorayError):
         error = ZorayError(f"{type(error).__name__}: {reason(error)}.")
     where, advice = (text and without_secrets(text) for text in (error.where, error.advice))

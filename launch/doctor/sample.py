@@ -19,7 +19,7 @@ _TEXTS = "(sample texts).jsonl"
 
 
 def sample_config(overrides: Sequence[str]) -> RunConfig:
-    """The configuration of a run on the sample.
+    """Return the configuration of a run on the sample.
 
     Raises:
         ConfigError: an override is wrong.
@@ -29,7 +29,7 @@ def sample_config(overrides: Sequence[str]) -> RunConfig:
 
 
 def with_local_sample(config: RunConfig) -> RunConfig:
-    """The configuration with this machine's copy of the sample, wherever it names the sample."""
+    """Return the configuration with this machine's copy of the sample, wherever it names the sample."""
     if config.model == _MODEL:
         config = config.model_copy(update={"model": str(_sample_folder())})
     if config.task.train == _TEXTS:
@@ -51,7 +51,7 @@ def _sample_folder() -> Path:
 
 
 def _write_model(folder: Path) -> None:
-    """A Llama over bytes. Its weights are made of integers, so they have the same bits on every machine."""
+    """Write a Llama over bytes. Its weights are made of integers, so they have the same bits on every machine."""
     import numpy as np
     import torch
     from tokenizers import Tokenizer, models, pre_tokenizers

@@ -24,7 +24,7 @@ _PASSES = 3
 
 _REPEATS = 3
 _REPEAT_BELOW = 0.5
-"""Seconds. Work that is quicker is repeated, and its best time counts."""
+"""Work that takes fewer seconds is repeated, and its best time counts."""
 
 
 def time_step(replica: Replica, estimator: Estimator, batches: Batches, learning_rate: float) -> str:
@@ -67,7 +67,7 @@ def time_step(replica: Replica, estimator: Estimator, batches: Batches, learning
 
 
 def _plain_pass(replica: Replica, estimator: Estimator, batches: Sequence[Batch]) -> None:
-    """The rows of a pass, without directions."""
+    """Run the rows of a pass, without directions."""
     if isinstance(estimator, Backprop):
         # One sketch, of the lowest parameter, makes the backward pass go all the way down.
         ranks = dict(zip((spec.name for spec in replica.layout.specs), estimator.ranks, strict=True))

@@ -21,7 +21,7 @@ from urllib.request import Request, proxy_bypass, urlopen
 from zoray.errors import ConfigError, ResourceError, RunError
 
 Job = dict[str, Any]
-"""Ray's description of a job."""
+"""Return Ray's description of a job."""
 
 FOLDER_KEY = "zoray_run"
 """Key in the metadata of a run's job. The value is the run's folder on the cluster."""
@@ -38,7 +38,7 @@ class JobServer:
     """Client for Ray's job server. It uses the REST API, because importing Ray's own client takes seconds.
 
     Args:
-        address: of Ray's dashboard, with or without `http://`. Default: $RAY_ADDRESS, or else 127.0.0.1:8265.
+        address: locates Ray's dashboard, with or without `http://`. Default: $RAY_ADDRESS, or else 127.0.0.1:8265.
     """
 
     def __init__(self, address: str | None = None) -> None:
@@ -50,7 +50,7 @@ class JobServer:
         self._has_replied = False
 
     def submit(self, command: str, metadata: dict[str, str], runtime_env: dict[str, Any]) -> str:
-        """Start a job that runs a `zoray` command; returns its id."""
+        """Start a job that runs a `zoray` command. Return its id."""
         job: dict[str, Any] = {
             "entrypoint": _REQUIRE_ZORAY + command,
             "metadata": metadata,
@@ -77,13 +77,13 @@ class JobServer:
         self._request("DELETE", job)
 
     def runs(self) -> dict[str, Job]:
-        """The latest job of each run, by the run's name."""
+        """Return the latest job of each run, by the run's name."""
         jobs = [job for job in self._request("GET") if FOLDER_KEY in (job["metadata"] or {})]
         jobs.sort(key=lambda job: job["start_time"])
         return {PurePath(job["metadata"][FOLDER_KEY]).name: job for job in jobs}
 
     def run(self, name: str) -> Job:
-        """The latest job of a run.
+        """Return the latest job of a run.
 
         Raises:
             RunError: there is none.
@@ -98,19 +98,22 @@ class JobServer:
         return runs[name]
 
     def folder(self, run: str, output_dir: str) -> str:
-        """A run's folder on the cluster: `run` itself if it is a path. An `output_dir` other than "runs" decides."""
+        """Return a run's folder on the cluster: `run` itself if it is a path.
+
+        An `output_dir` other than "runs" decides.
+        """
         if os.path.dirname(run):
             return run
         runs = self.runs() if output_dir == "runs" else {}
         return str(runs[run]["metadata"][FOLDER_KEY]) if run in runs else os.path.join(output_dir, run)
 
     def output(self, job: str) -> list[str]:
-        """The lines that a job has printed so far."""
+        """Return the lines that a job has printed so far."""
         text = self._request("GET", f"{job}/logs")["logs"].rpartition("\n")[0]
         return [line for line in text.splitlines() if not _LINES_OF_RAY.search(line)]
 
     def follow(self, job: str, seconds: float = 1.0) -> Iterator[str]:
-        """The lines that a job prints until it ends; `seconds` pass between two requests."""
+        """Yield the lines that a job prints until it ends; `seconds` pass between two requests."""
         shown = 0
         ended = False
         while not ended:
@@ -121,7 +124,7 @@ class JobServer:
             time.sleep(0 if ended else seconds)
 
     def run_command(self, *arguments: str) -> tuple[str, int]:
-        """Run `zoray ARGUMENTS` on the head; returns its output and its exit status."""
+        """Run `zoray ARGUMENTS` on the head. Return its output and its exit status."""
         job = self.submit(shlex.join(["zoray", *arguments]), {}, {})
         output = "\n".join(self.follow(job, seconds=0.05))
         ended = self.job(job)
@@ -166,7 +169,7 @@ class JobServer:
 
 
 def _find_token() -> str:
-    """Ray's token, from where Ray's own client takes it; empty if there is none."""
+    """Return Ray's token, from where Ray's own client takes it. It is empty if there is none."""
     if token := os.environ.get("RAY_AUTH_TOKEN"):
         return token
     path = Path(os.environ.get("RAY_AUTH_TOKEN_PATH", "~/.ray/auth_token")).expanduser()

@@ -59,7 +59,7 @@ def listing(address: str, as_json: bool = False, output_dir: str = "runs") -> No
 
 
 def _submitted_runs(server: JobServer) -> dict[str, dict[str, str]]:
-    """The state of each run's job, and the last thing that the run has said about itself."""
+    """Return the state of each run's job, and the last thing that the run has said about itself."""
     rows = {}
     for name, job in server.runs().items():
         lines = [line for line in server.output(job["submission_id"]) if line.startswith(("step ", "error: "))]
@@ -69,7 +69,7 @@ def _submitted_runs(server: JobServer) -> dict[str, dict[str, str]]:
 
 
 def _stored_runs(server: JobServer, output_dir: str) -> dict[str, dict[str, str]]:
-    """The runs in a folder on the head. Ray's list of jobs ends with its head, but a shared volume stays."""
+    """Return the runs in a folder on the head. Ray's list of jobs ends with its head, but a shared volume stays."""
     output, status = server.run_command("list", "--json", f"--output-dir={output_dir}")
     if status:
         raise ResourceError(f"The head cannot list its runs: {output.removeprefix('error: ')}", where=server.address)

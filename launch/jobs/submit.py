@@ -28,10 +28,10 @@ def submit(
     """Start a run on a cluster.
 
     Args:
-        config_path, overrides: as for `zoray train`.
-        address: see `JobServer`.
-        follow: print the run's output until it ends; otherwise until it starts.
-        working_dir: folder with the user's own code. Every process of the run can import it.
+        config_path, overrides: mean what they do in `zoray train`.
+        address: names the job server (see `JobServer`).
+        follow: says whether to print the run's output until it ends; otherwise until it starts.
+        working_dir: is the folder with the user's own code. Every process of the run can import it.
 
     Raises:
         ConfigError: the configuration or the folder cannot be used.
@@ -57,7 +57,7 @@ def submit(
 
 
 def train_command(config: RunConfig, start: str = "") -> str:
-    """A `zoray train` command that contains the configuration.
+    """Return a `zoray train` command that contains the configuration.
 
     A relative `output_dir` is in the folder `start`, whose variables the shell expands. It expands nothing else.
     """

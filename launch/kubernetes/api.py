@@ -28,7 +28,7 @@ class RunObjects:
         self._tls = ssl.create_default_context(cafile=_ACCOUNT / "ca.crt")
 
     def job_has_ended(self) -> bool:
-        """Whether no head will come any more: the Job is complete, has failed or was deleted."""
+        """Return whether no head will come any more: the Job is complete, has failed or was deleted."""
         job = self._request("GET", self._job, may_be_missing=True)
         if job is None:
             return True
@@ -36,7 +36,7 @@ class RunObjects:
         return any(entry["type"] in ("Complete", "Failed") and entry["status"] == "True" for entry in conditions)
 
     def workers(self) -> int:
-        """How many worker pods there should be."""
+        """Return how many worker pods there should be."""
         return int(self._request("GET", self._scale)["spec"].get("replicas", 0))
 
     def scale_workers(self, pods: int) -> None:

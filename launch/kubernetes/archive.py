@@ -20,7 +20,7 @@ _LEFT_OUT = {".git", ".cache", "__pycache__"}
 
 
 def files_in(path: Path, name: str) -> dict[str, Path]:
-    """A file, or all files in a folder, by their names in a stream in which `path` is called `name`."""
+    """Return a file, or all files in a folder, by their names in a stream in which `path` is called `name`."""
     if not path.is_dir():
         return {name: path}
     files = {}
@@ -33,13 +33,13 @@ def files_in(path: Path, name: str) -> dict[str, Path]:
 
 
 def digest(path: Path) -> str:
-    """The SHA-256 of a file."""
+    """Return the SHA-256 of a file."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def digests(folder: Path, names: Iterable[str]) -> dict[str, str]:
-    """The SHA-256 of those files that a folder has."""
+    """Return the SHA-256 of those files that a folder has."""
     return {name: digest(folder / name) for name in names if (folder / name).is_file()}
 
 

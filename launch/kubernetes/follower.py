@@ -22,7 +22,7 @@ class PodFollower:
     """Runs beside `zoray train` in the head's pod.
 
     Args:
-        started_job: a file on the volume, with the uid of the last Job that has started the workers.
+        started_job: is a file on the volume, with the uid of the last Job that has started the workers.
     """
 
     def __init__(self, objects: RunObjects, config: RunConfig, pods_per_replica: int, started_job: Path) -> None:
@@ -66,7 +66,7 @@ class PodFollower:
                 self._target = target
 
     def _start_workers(self) -> None:
-        """In a Job's first head, ask for the configuration's replicas. Later heads keep the number that they find."""
+        """Ask for the configuration's replicas in a Job's first head. Later heads keep the number that they find."""
         job = os.environ["ZORAY_JOB_UID"]
         if self._started_job.exists() and self._started_job.read_text() == job:
             return

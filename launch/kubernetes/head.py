@@ -26,7 +26,7 @@ _STEP_TIMEOUT = 60
 """Seconds that the run has to finish its step after SIGTERM. The pod is killed after 90."""
 
 _FAILURE_SECONDS = 35
-"""For which a failure is exported: two scrapes of k8s/monitoring/podmonitor.yaml."""
+"""A failure is exported for so many seconds: two scrapes of k8s/monitoring/podmonitor.yaml."""
 
 _RAY_OPTIONS = ("--head", f"--port={GCS_PORT}", "--no-monitor")
 """The monitor is Ray's autoscaler."""
@@ -35,7 +35,7 @@ _RAY_OPTIONS = ("--head", f"--port={GCS_PORT}", "--no-monitor")
 def run_head(
     name: str, config_path: str, command: Sequence[str], ray_options: Sequence[str], pods_per_replica: int
 ) -> int:
-    """Run a command on a new Ray cluster, and let the run follow the number of worker pods; returns the exit status.
+    """Run a command on a new Ray cluster, and let the run follow the number of worker pods. Return the exit status.
 
     Raises:
         ResourceError: this is not a pod.
@@ -81,7 +81,7 @@ def _prepare_folder(folder: Path) -> None:
 
 @contextmanager
 def _lifeline() -> Iterator[None]:
-    """During a block, keep a connection open to each worker that asks for one."""
+    """Keep a connection open to each worker that asks for one during the block."""
     ended = threading.Event()
 
     class Server(socketserver.ThreadingTCPServer):
@@ -101,7 +101,7 @@ def _lifeline() -> Iterator[None]:
 
 
 def _run(command: Sequence[str]) -> int:
-    """Run the command, and pass SIGTERM on to it; returns its status as a shell would."""
+    """Run the command, and pass SIGTERM on to it. Return its status as a shell would."""
     process = subprocess.Popen(command)
     stopping = threading.Event()
 

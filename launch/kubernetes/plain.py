@@ -14,7 +14,7 @@ _UNUSED_PORTS = ("dashboard", "client")
 
 
 def plain_objects(ray_job: Object, *, auth: bool, retries: int, ttl: int | None, pods_per_replica: int) -> list[Object]:
-    """The objects that run what a RayJob would. They take its pod templates over, and change them."""
+    """Return the objects that run what a RayJob would. They take its pod templates over, and change them."""
     name = ray_job["metadata"]["name"]
     objects = read_template("plain.yaml", name)
     spec_of = {described["kind"]: described["spec"] for described in objects if "spec" in described}
@@ -42,7 +42,7 @@ def plain_objects(ray_job: Object, *, auth: bool, retries: int, ttl: int | None,
 
 
 def _pod(group: Object, name: str, role: str, auth: bool) -> Object:
-    """A group's pod template, which runs `zoray pod ROLE` with the group's options of `ray start`."""
+    """Return a group's pod template, which runs `zoray pod ROLE` with the group's options of `ray start`."""
     pod: Object = group["template"]
     pod["metadata"]["labels"]["app.kubernetes.io/component"] = role
     pod["spec"].update(serviceAccountName=f"{name}-pods", automountServiceAccountToken=True)

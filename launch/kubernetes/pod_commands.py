@@ -78,7 +78,7 @@ def export(arguments: list[str], shown_as: Annotated[str, typer.Option(help="The
 
 @contextmanager
 def _on_volume() -> Iterator[Path]:
-    """The working directory, which is the volume. Its errors are explained."""
+    """Yield the working directory, which is the volume. Its errors are explained."""
     try:
         yield Path.cwd()
     except OSError as error:

@@ -24,7 +24,7 @@ _POLL_SECONDS = 0.05
 
 
 def pod_address_family() -> socket.AddressFamily:
-    """IPv4 or IPv6, as this pod's own address."""
+    """Return whether this pod's own address is IPv4 or IPv6, as an address family."""
     return socket.AF_INET6 if ":" in os.environ["POD_IP"] else socket.AF_INET
 
 

@@ -81,7 +81,7 @@ def render(
 
 
 def job_name(config: RunConfig, stem: str) -> str:
-    """Name of the run and of its objects: `run_name`, or one made from the name of the configuration's file.
+    """Return the name of the run and of its objects: `run_name`, or one made from the name of the configuration's file.
 
     Raises:
         ConfigError: Kubernetes would refuse the name.

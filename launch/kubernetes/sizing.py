@@ -12,30 +12,30 @@ from zoray.errors import ModelError
 
 GPU = "nvidia.com/gpu"
 UNKNOWN_MEMORY = "8Gi"
-"""Of a worker pod on CPUs, if the model cannot be read."""
+"""A worker pod on CPUs gets this memory if the model cannot be read."""
 
 _UNKNOWN_GIB_PER_PROCESS = 16
 """The same for each process that has CUDA or vLLM, whose libraries alone take up to 10 GiB."""
 
 
 def replicas_per_pod(config: RunConfig) -> int:
-    """One, or as many as share a GPU: a pod has whole GPUs."""
+    """Return 1, or the number of replicas that share a GPU: a pod has whole GPUs."""
     gpus = config.needs["GPU"]
     return int(1 / gpus + 1e-9) if 0 < gpus < 1 else 1
 
 
 def pods_for(config: RunConfig, pods_per_replica: int) -> int:
-    """The worker pods that the configuration's replicas need."""
+    """Return the worker pods that the configuration's replicas need."""
     return math.ceil(config.replicas / _sharing(config, pods_per_replica)) * pods_per_replica
 
 
 def replicas_on(pods: int, config: RunConfig, pods_per_replica: int) -> int:
-    """The replicas that fit on some worker pods."""
+    """Return the replicas that fit on some worker pods."""
     return pods * _sharing(config, pods_per_replica) // pods_per_replica
 
 
 def worker_memory(config: RunConfig, pods_per_replica: int = 1) -> str:
-    """Memory of a worker pod, with 20 % and 1 GiB to spare: for errors of the estimate and for Ray's own processes."""
+    """Return a worker pod's memory, with 20 % to spare for errors of the estimate and 1 GiB for Ray's processes."""
     from zoray.planning import host_bytes
 
     replicas = _sharing(config, pods_per_replica) / pods_per_replica
@@ -67,5 +67,5 @@ def size_workers(group: Object, config: RunConfig, memory: str, pods_per_replica
 
 
 def _sharing(config: RunConfig, pods_per_replica: int) -> int:
-    """The replicas that have processes in one pod."""
+    """Return the replicas that have processes in one pod."""
     return replicas_per_pod(config) if pods_per_replica == 1 else 1

@@ -23,14 +23,14 @@ TEMPLATE = Path(__file__).parents[1] / "rayjob.yaml"
 
 
 def read_template(file: str, name: str) -> list[Object]:
-    """The objects of a template in `launch/`, for the run of this name."""
+    """Return the objects of a template in `launch/`, for the run of this name."""
     text = TEMPLATE.with_name(file).read_text().replace("first-run", name)
     # Through JSON, so that parts that YAML's anchors share can be changed one by one.
     return list(json.loads(json.dumps(list(yaml.safe_load_all(text)))))
 
 
 def read_ray_job(name: str, image: str, claim: str) -> Object:
-    """The RayJob of `k8s/base/run/rayjob.yaml`, with this image and volume claim in all its pods."""
+    """Return the RayJob of `k8s/base/run/rayjob.yaml`, with this image and volume claim in all its pods."""
     (job,) = read_template(TEMPLATE.name, name)
     for group in (head_group(job), worker_group(job)):
         container(group["template"])["image"] = image
@@ -42,25 +42,25 @@ def read_ray_job(name: str, image: str, claim: str) -> Object:
 
 
 def head_group(job: Object) -> Object:
-    """The head of a RayJob: its pod template and its options of `ray start`."""
+    """Return the head of a RayJob: its pod template and its options of `ray start`."""
     group: Object = job["spec"]["rayClusterSpec"]["headGroupSpec"]
     return group
 
 
 def worker_group(job: Object) -> Object:
-    """The workers of a RayJob: their number, their pod template and their options of `ray start`."""
+    """Return the workers of a RayJob: their number, their pod template and their options of `ray start`."""
     group: Object = job["spec"]["rayClusterSpec"]["workerGroupSpecs"][0]
     return group
 
 
 def container(pod: Object) -> Object:
-    """The one container of a pod or a pod template."""
+    """Return the one container of a pod or a pod template."""
     only: Object = pod["spec"]["containers"][0]
     return only
 
 
 def to_yaml(objects: list[Object]) -> str:
-    """Objects as documents for `kubectl apply`."""
+    """Return the objects as documents for `kubectl apply`."""
     return yaml.dump_all(objects, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=120)
 
 

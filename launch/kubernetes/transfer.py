@@ -24,8 +24,9 @@ def upload(config_path: str, overrides: list[str], also: Sequence[Path], replace
     """Copy the local files that a configuration names to where the rendered run looks for them.
 
     Args:
-        also: further files or folders, beside the configuration or in the working directory.
-        replace: overwrite files of other content. Runs that have read them can then no longer be resumed.
+        also: holds further files or folders, beside the configuration or in the working directory.
+        replace: says whether to overwrite files of other content. Runs that have read them can then no longer be
+            resumed.
 
     Raises:
         DataError: a file is missing or lies elsewhere, or the volume has another one of its name.
@@ -60,7 +61,7 @@ def download(run: str, to: Path, export_arguments: Sequence[str], pod: VolumePod
     """Export a run in a pod, and copy the result into a new folder of this machine.
 
     Args:
-        export_arguments: further arguments of `zoray export`.
+        export_arguments: are further arguments of `zoray export`.
 
     Raises:
         RunError: the folder is not empty or cannot be written.
@@ -100,7 +101,7 @@ def _receive_export(pod: VolumePod, to: Path, arguments: Sequence[str]) -> None:
 
 
 def _files_to_upload(config_path: str, overrides: list[str], also: Sequence[Path]) -> dict[str, Path]:
-    """Local files by their paths on the volume."""
+    """Return the local files by their paths on the volume."""
     folders = (Path(config_path).resolve().parent, Path.cwd())
     paths = [Path(os.path.abspath(path)) for path in also]
     for path in local_files(RunFile(config_path, overrides).complete(), config_path).values():

@@ -28,7 +28,7 @@ class VolumePod:
     """A pod like a run's workers, without Ray and GPUs. It exists within a `with` block.
 
     Attributes:
-        memory: its request and limit. None: no limit.
+        memory: is its request and limit. None: no limit.
     """
 
     image: str
@@ -60,7 +60,7 @@ class VolumePod:
             print(f"warning: {self.name} is left behind: {error.what}", file=sys.stderr)
 
     def manifest(self) -> Object:
-        """The pod, as it is created."""
+        """Return the pod, as it is created."""
         pod = worker_group(read_ray_job("zoray-copy", self.image, self.claim))["template"]
         pod["metadata"]["generateName"] = "zoray-copy-"
         pod["spec"].update(terminationGracePeriodSeconds=1, activeDeadlineSeconds=_LIFETIME)
@@ -107,7 +107,7 @@ class VolumePod:
 
 
 def _obstacle(status: Object) -> str:
-    """What Kubernetes says keeps a pod from running; empty if it is just starting."""
+    """Return what Kubernetes says keeps a pod from running, or empty if it is just starting."""
     states = [state for entry in status.get("containerStatuses", ()) for state in entry["state"].values()]
     states += [condition for condition in status.get("conditions", ()) if condition["type"] == "PodScheduled"]
     explained = (f"{state['reason']}: {state['message']}" for state in (*states, status) if state.get("message"))

@@ -53,7 +53,7 @@ def _watch(node: RayNode, lifeline: socket.socket) -> None:
 
 
 def _wait_for_head(head: str, objects: RunObjects) -> socket.socket:
-    """The connection to a head whose Ray is up. It becomes readable when that head is gone."""
+    """Connect to a head whose Ray is up. The connection becomes readable when that head is gone."""
     next_question = time.monotonic()
     while True:
         lifeline = socket.socket(pod_address_family())  # with both families, DNS would be asked five times as often
@@ -74,7 +74,7 @@ def _wait_for_head(head: str, objects: RunObjects) -> socket.socket:
 
 
 def _end_workers_with_job(objects: RunObjects) -> None:
-    """Workers do this and not the head, which may have been killed."""
+    """End the workers if the Job has ended. They do this themselves, because the head may have been killed."""
     try:
         if objects.job_has_ended():
             print("the run has ended: scaling its workers to 0")

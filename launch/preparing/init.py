@@ -66,7 +66,7 @@ def init(example: str, to: Path) -> None:
 
 
 def _files_of(example: str) -> dict[str, str]:
-    """The text of each file by its name; the run file comes first."""
+    """Return the text of each file by its name; the run file comes first."""
     lines = (_FILES / "messages.tsv").read_text("utf-8").splitlines()[1:]
     rows = [json.dumps(EXAMPLES[example](*line.split("\t"))) + "\n" for line in lines]
     files = {

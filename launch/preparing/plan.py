@@ -33,11 +33,11 @@ class Machine:
     gpu_memory: int = 0
 
     def holds(self, config: RunConfig, need: Needs) -> int:
-        """How many replicas fit."""
+        """Return how many replicas fit."""
         return self.processes(config, need) // config.memory.shards
 
     def processes(self, config: RunConfig, need: Needs) -> int:
-        """How many processes of replicas fit."""
+        """Return how many processes of replicas fit."""
         share = config.gpus_per_replica
         processes = self.host // sum(need.host.values())
         if not share:
@@ -47,7 +47,7 @@ class Machine:
         return min(processes, floor(self.gpus / share + 1e-9))
 
     def needed(self, config: RunConfig, need: Needs) -> int | None:
-        """Over how many such machines one replica spreads; None if not one of its processes fits."""
+        """Return over how many such machines a replica spreads, or None if not one of its processes fits."""
         processes = self.processes(config, need)
         return -(-config.memory.shards // processes) if processes else None
 
@@ -113,7 +113,7 @@ def _machine(config: RunConfig, device_memory: str | None, host_memory: str | No
 
 
 def _bytes(text: str, option: str) -> int:
-    """Bytes of an amount such as 80GiB, 80Gi or 80GB."""
+    """Return the bytes of an amount such as 80GiB, 80Gi or 80GB."""
     match = _SIZE.fullmatch(text.strip())
     if match is None:
         raise ConfigError(f"{text!r} is not an amount of memory.", where=option, advice="Write it as in 80GiB.")
@@ -123,7 +123,7 @@ def _bytes(text: str, option: str) -> int:
 
 
 def _changes_that_fit(config: RunConfig, shapes: Shapes, machine: Machine) -> Iterator[str]:
-    """Overrides with which a replica fits, at most one of each key."""
+    """Yield the overrides with which a replica fits, at most one of each key."""
     memories: list[Any] = [{"kind": "streamed"}] if config.gpus_per_replica else []
     memories += [
         {"kind": "zero3", "shards": shards} for shards in (2, 4, 8, 16, 32, 64) if config.gpus_per_replica in (0, 1)

@@ -52,10 +52,10 @@ class _ModelInput:
     """An example as the model gets it.
 
     Attributes:
-        input_ids: what it reads.
-        labels: one for each of those tokens, an encoder-decoder's target, or the number of a class.
-        target: the text of the labels, unless they are among the tokens that it reads.
-        cut: text did not fit into `max_length`.
+        input_ids: holds what it reads.
+        labels: has one for each of those tokens, an encoder-decoder's target, or the number of a class.
+        target: is the text of the labels, unless they are among the tokens that it reads.
+        cut: says whether text did not fit into `max_length`.
     """
 
     input_ids: list[int]
@@ -65,7 +65,7 @@ class _ModelInput:
 
     @property
     def trained(self) -> list[int]:
-        """The tokens that the loss is on."""
+        """Return the tokens that the loss is on."""
         return [] if isinstance(self.labels, int) else [label for label in self.labels if label != _IGNORED]
 
 
@@ -73,9 +73,9 @@ def preview(config_path: str, overrides: list[str], as_json: bool = False, count
     """Print the first examples of a run with their trained tokens, and counts of its data.
 
     Args:
-        config_path, overrides: as for `zoray train`.
-        as_json: print only an object for each example: `text`, `trained_text`, `input_ids`, `labels`.
-        count: of examples. Default: 3, and 10 as JSON.
+        config_path, overrides: mean what they do in `zoray train`.
+        as_json: says whether to print only an object for each example: `text`, `trained_text`, `input_ids`, `labels`.
+        count: limits the examples. Default: 3, and 10 as JSON.
 
     Raises:
         ZorayError: the run would not start with these rows.
@@ -113,7 +113,7 @@ class _Preview:
     """The examples of a run's files.
 
     Attributes:
-        warnings: what has been noticed so far.
+        warnings: holds what has been noticed so far.
     """
 
     def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
@@ -129,7 +129,7 @@ class _Preview:
             self.warnings += self._classes.warnings
 
     def print_json(self, count: int) -> None:
-        """An object a line for the first examples."""
+        """Print the first examples, one JSON object a line."""
         examples = self._examples(row_chunks(self._rows(self._config.task.train, held_out=False)))
         for example in map(self._model_input, islice(examples, max(0, count))):
             trained = self._decode(example.trained) if example.target is None else example.target
@@ -137,7 +137,7 @@ class _Preview:
             print(json.dumps({**texts, "input_ids": example.input_ids, "labels": example.labels}))
 
     def print_text(self, console: Console, count: int) -> None:
-        """The first examples, and the counts of the training and the held-out data."""
+        """Print the first examples, and the counts of the training and the held-out data."""
         task = self._config.task
         for key, path in {"train": task.train, "eval": task.eval}.items():
             if path is None:
@@ -160,7 +160,7 @@ class _Preview:
         return self._encoder.finish(example for chunk in chunks for example in self._encode(iter(chunk)))
 
     def _model_input(self, example: Example) -> _ModelInput:
-        """An example as it is in a training batch; of several choices, the right one."""
+        """Return an example as it is in a training batch. Of several choices, it has the right one."""
         tokens = list(example["tokens"])
         cut = bool(example["cut"][0])
         if self._classes is not None:
@@ -195,7 +195,7 @@ class _Preview:
         console.print(text, end="\n\n")
 
     def _parts(self, example: _ModelInput) -> list[tuple[str, bool]]:
-        """The text of an example in parts, and whether the loss is on each."""
+        """Return the text of an example in parts, and whether the loss is on each."""
         whole = self._decode(example.input_ids)
         if example.target is not None or isinstance(example.labels, int):
             return [(f"{whole}\n→ ", False), (example.target or "", True)]
@@ -210,7 +210,7 @@ class _Preview:
         return parts
 
     def _counts(self, examples: list[Example], training: bool) -> Iterator[str]:
-        """Lines about lengths, cuts and classes."""
+        """Yield the lines about lengths, cuts and classes."""
         rows = [self._model_input(example) for example in examples]
         lengths = [len(row.input_ids) for row in rows]
         yield f"tokens per example: shortest {min(lengths):,}, median {median(lengths):,.0f}, longest {max(lengths):,}"
@@ -233,7 +233,7 @@ class _Preview:
 
 
 def _row_counts(read: int, others: Iterator[Row], examples: int) -> Iterator[str]:
-    """Lines about the number of rows. `read` of them gave the examples, and the others are only counted."""
+    """Yield the lines about the number of rows. `read` of them gave the examples, and the others are only counted."""
     deadline = time.process_time() + _COUNTING_SECONDS
     total = read
     has_others = timed_out = False

@@ -89,7 +89,7 @@ def _show_choices(config: RunConfig, tokenizer: Any, batch: Batch, before: Any, 
 
 
 def _prompts(tokenizer: Any, batch: Batch) -> list[str]:
-    """The prompt of each example, without the lines that all start with, such as few-shot examples."""
+    """Return the prompt of each example, without the lines that all start with, such as few-shot examples."""
     # Words that start with the same token have a row each, all with the same prompt.
     rows = batch["candidate"] == 0 if "candidate" in batch else slice(None)
     starts = (batch["labels"][rows] >= 0).int().argmax(1).tolist()

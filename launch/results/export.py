@@ -99,7 +99,7 @@ def _report(comparison: Comparison | None, merged: bool) -> None:
 
 
 def _prompt_of(config: RunConfig, ledger: Ledger, tokenizer: Any) -> str | None:
-    """The template of a run's prompts, with its few-shot examples, if the run has label words."""
+    """Return the template of a run's prompts, with its few-shot examples, if the run has label words."""
     if not isinstance(config.task, LabelWordsTask):
         return None
     if has_examples(config):

@@ -29,11 +29,11 @@ from zoray.stores import exists
 def open_run(
     run: str, output_dir: str, quick: bool = True, overrides: Sequence[str] = ()
 ) -> tuple[RunFolder, RunConfig, Ledger]:
-    """Folder, configuration and ledger of a run, for reading.
+    """Open a run for reading, and return its folder, its configuration and its ledger.
 
     Args:
-        quick: see `Ledger.open`.
-        overrides: `key=value`, for what does not change the run: where its model and its data are on this machine.
+        quick: checks only the ledger's end (see `Ledger.open`).
+        overrides: are `key=value`, for what does not change the run: where its model and its data are on this machine.
 
     Raises:
         RunError: there is no such run, it has no ledger, or an override would make it another run.
@@ -68,7 +68,7 @@ def require_model(config: RunConfig) -> None:
 
 
 def base_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replica:
-    """A replica of the run's base model, at step 0.
+    """Load a replica of the run's base model, at step 0.
 
     Raises:
         ModelError: the model cannot be loaded any more.
@@ -96,20 +96,23 @@ def _load_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Repli
 
 
 def labels_of(ledger: Ledger) -> dict[str, Any]:
-    """The run's classes, as the arguments `num_labels` and `id2label` of `load_model`."""
+    """Return the run's classes, as the arguments `num_labels` and `id2label` of `load_model`."""
     labels = ledger.header["labels"]
     names = {int(key): name for key, name in (labels["id2label"] or {}).items()}
     return {"num_labels": labels["num_labels"], "id2label": names or None}
 
 
 def on_disk(config: RunConfig) -> AbstractContextManager[None]:
-    """In this block, models are loaded to `memory.nvme_path`, if the run has one and this machine has it too."""
+    """Return a context in which models load to `memory.nvme_path`, if the run and this machine have one."""
     path = config.memory.nvme_path
     return loading_to_disk(path) if path and Path(path).expanduser().is_dir() else nullcontext()
 
 
 def _fits_on_gpu(config: RunConfig, model: torch.nn.Module) -> bool:
-    """Whether a replica has its weights on a GPU, and this machine has one with room: replay is much faster there."""
+    """Return whether a replica has its weights on a GPU, and this machine has one with room.
+
+    Replay is much faster there.
+    """
     if device_of(config) == "cpu" or config.memory.kind != "resident" or not torch.cuda.is_available():
         return False
     needed = sum(parameter.nbytes for parameter in model.parameters() if not parameter.is_cuda)
@@ -117,7 +120,7 @@ def _fits_on_gpu(config: RunConfig, model: torch.nn.Module) -> bool:
 
 
 def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any) -> Task:
-    """The run's task.
+    """Open the run's task.
 
     Raises:
         DataError: the data are not where the run had them.
@@ -144,14 +147,14 @@ def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any) -> Task:
 
 
 def has_examples(config: RunConfig) -> bool:
-    """Whether prompts begin with rows of the training data."""
+    """Return whether prompts begin with rows of the training data."""
     if not isinstance(config.task, LabelWordsTask):
         return False
     return bool(config.task.examples or config.trainable_rule.few_shot_examples)
 
 
 def place_of(replica: Replica) -> str:
-    """The device of a replica's trained weights."""
+    """Return the device of a replica's trained weights."""
     return next(parameter for parameter in replica.model.parameters() if parameter.requires_grad).device.type
 
 
@@ -163,7 +166,7 @@ def require_step(ledger: Ledger, step: int | None) -> None:
 
 
 def restore(folder: RunFolder, config: RunConfig, ledger: Ledger, step: int | None = None) -> Replica:
-    """A replica with a run's weights at a step (by default the last one), made with the help of its snapshots.
+    """Return a replica with a run's weights at a step (by default the last one), made with the help of its snapshots.
 
     Raises:
         ZorayError: the run's model or the step does not exist.

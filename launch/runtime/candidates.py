@@ -42,9 +42,9 @@ class Candidate:
     """A coordinator's actor and its machine.
 
     Attributes:
-        sees_folder: Ray's reference to whether it sees the run's folder.
-        has_replied: it has replied before.
-        asked: when `sees_folder` was asked for.
+        sees_folder: is Ray's reference to whether it sees the run's folder.
+        has_replied: says whether it has replied before.
+        asked: says when `sees_folder` was asked for.
     """
 
     actor: Any
@@ -58,12 +58,12 @@ class Candidates:
     """Starts the coordinators of one job, and keeps a standby, so that a takeover need not wait for a new process.
 
     Args:
-        embedded: Ray runs on this machine for this run alone.
-        log: the run's.
+        embedded: says whether Ray runs on this machine for this run alone.
+        log: writes to the run's log.
 
     Attributes:
-        head: id of Ray's head.
-        unusable: ids of the workers that get no coordinator any more.
+        head: is the id of Ray's head.
+        unusable: holds the ids of the workers that get no coordinator any more.
     """
 
     def __init__(self, folder: RunFolder, config: RunConfig, embedded: bool, log: logging.Logger) -> None:
@@ -76,7 +76,7 @@ class Candidates:
         self._standby: Candidate | None = None
 
     def take(self, term: Term) -> Candidate | None:
-        """A process that is up and sees the run's folder; None if there is none, even on the head."""
+        """Return a process that is up and sees the run's folder, or None if there is none, even on the head."""
         for candidate, timeout in self._in_order(term):
             if self._is_usable(candidate, candidate.actor.sees.remote(term), timeout):
                 return candidate
@@ -95,7 +95,7 @@ class Candidates:
         self._standby = self._start(self._best_node(beside=active.node), term)
 
     def draining(self) -> set[str]:
-        """Ids of the machines that are about to be taken away."""
+        """Return the ids of the machines that are about to be taken away."""
         try:
             return set() if self._embedded else set(draining_nodes())
         except RayError:  # the head may be restarting
@@ -107,7 +107,7 @@ class Candidates:
             ray.kill(self._standby.actor)
 
     def _in_order(self, term: Term) -> Iterator[tuple[Candidate, float]]:
-        """Processes for the next term, the best first, each with the seconds that it has to reply."""
+        """Yield the processes for the next term, the best first, each with the seconds that it has to reply."""
         standby = self._standby
         self._standby = None
         if standby is not None:
@@ -120,7 +120,7 @@ class Candidates:
         yield self._start(self.head, term), _HEAD_TIMEOUT
 
     def _is_usable(self, candidate: Candidate, sees_folder: Any, timeout: float) -> bool:
-        """Whether a process can be the coordinator. If not, it is ended, and its machine is not tried again."""
+        """Return whether a process can be the coordinator. If not, it is ended, and its machine is not tried again."""
         with suppress(RayError):
             if candidate.node not in self.draining() and ray.get(sees_folder, timeout=timeout):
                 return True
@@ -133,7 +133,7 @@ class Candidates:
         return False
 
     def _best_node(self, beside: str | None = None) -> str:
-        """With `coordinator_node: worker`, a usable worker other than `beside`. Else the head."""
+        """Choose the head, or with `coordinator_node: worker` a usable worker other than `beside`."""
         if self._embedded or self._config.coordinator_node == "head":
             return self.head
         usable = (node for node in worker_nodes() if node != beside and node not in self.unusable)
@@ -145,7 +145,7 @@ class Candidates:
 
 
 def is_ready(call: Any, timeout: float) -> bool:
-    """Whether a call to an actor has ended within so many seconds."""
+    """Return whether a call to an actor has ended within so many seconds."""
     ready, _ = ray.wait([call], timeout=timeout)
     return bool(ready)
 
@@ -154,9 +154,9 @@ def start_coordinator(folder: RunFolder, config: RunConfig, embedded: bool, node
     """Start a coordinator of a run, as an actor. It dies with this process.
 
     Args:
-        folder, config: of the run.
-        embedded: what `launch.runtime.cluster.connect` returned.
-        node: id of its machine; by default the head.
+        folder, config: describe the run.
+        embedded: is what `launch.runtime.cluster.connect` returned.
+        node: is the id of its machine; by default the head.
     """
     place = NodeAffinitySchedulingStrategy(node or head_node(), soft=False)
     options = {"num_cpus": 0, "scheduling_strategy": place, "max_concurrency": 64}

@@ -86,7 +86,7 @@ def check_snapshots(folder: RunFolder, config: RunConfig) -> None:
 
 
 def check_machine(config: RunConfig) -> None:
-    """If the run will use this machine: look for its libraries, a free port and enough memory.
+    """Look for the run's libraries, a free port and enough memory, if it will use this machine.
 
     Raises:
         ConfigError, ResourceError: one of them is missing.

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def on_signal(action: Callable[[], None]) -> Iterator[None]:
-    """During a block, call `action` on Ctrl-C, on SIGTERM, and once when the terminal is closed.
+    """Call `action` during the block on Ctrl-C, on SIGTERM, and once when the terminal is closed.
 
     The action must not raise: an exception in the middle of Ray's C++ code aborts the process.
     """

@@ -54,14 +54,14 @@ class Supervisor:
     """The coordinators of one job, one after the other. As a context manager, it leaves no process behind.
 
     Args:
-        lock: of the run, acquired.
-        embedded: Ray runs on this machine for this run alone.
+        lock: is the run's lock, already acquired.
+        embedded: says whether Ray runs on this machine for this run alone.
         show: is given the run's status a few times a second.
 
     Attributes:
-        progress: the latest that a coordinator has reported.
-        interrupted: the run was stopped by a signal, or because Ray's head is about to be taken away.
-        without_coordinator: the run has ended while it had none.
+        progress: is the latest that a coordinator has reported.
+        interrupted: says whether the run was stopped by a signal, or because Ray's head is about to be taken away.
+        without_coordinator: says whether the run has ended while it had none.
     """
 
     def __init__(
@@ -176,7 +176,9 @@ class Supervisor:
         return self.progress
 
     def _follow(self, call: Any, standby: bool = False) -> Any:
-        """The result of a call to the coordinator. Meanwhile it is asked for its status, which shows that it lives.
+        """Wait for the result of a call to the coordinator.
+
+        Meanwhile it is asked for its status, which shows that it lives.
 
         Raises:
             _TermEnded: it has died, does not reply, or has to leave its machine.
@@ -249,7 +251,10 @@ class Supervisor:
 
 
 def _ask_for_status(coordinator: Any, timeout: float) -> RunStatus:
-    """Time without a reply is counted in polls, and not read from a clock: this process may have been suspended too."""
+    """Poll the coordinator.
+
+    Time without a reply is counted in polls, because this process may have been suspended too.
+    """
     call = coordinator.status.remote()
     for _ in range(int(timeout / _POLL_SECONDS)):
         if is_ready(call, _POLL_SECONDS):

@@ -27,9 +27,9 @@ class Delta:
     """What one token adds to a completion.
 
     Attributes:
-        choice: number of the completion.
+        choice: is the number of the completion.
         text: may be empty.
-        finish_reason: `stop` or `length` in a completion's last delta, which stands for no token.
+        finish_reason: is `stop` or `length` in a completion's last delta, which stands for no token.
     """
 
     choice: int
@@ -41,10 +41,10 @@ class Detokenizer:
     """Turns tokens into text as they come. It holds back an incomplete character or stop string.
 
     Args:
-        before: the tokens that the text continues.
+        before: holds the tokens that the text continues.
 
     Attributes:
-        stopped: whether a stop string has been generated. The text ends before it.
+        stopped: says whether a stop string has been generated. The text ends before it.
     """
 
     def __init__(self, tokenizer: Any, before: Sequence[int], stops: Sequence[str]) -> None:
@@ -56,7 +56,7 @@ class Detokenizer:
         self.stopped = False
 
     def add(self, token: int) -> str:
-        """The text that is certain after one more token."""
+        """Take one more token, and return the text that is now certain."""
         self._tokens.append(token)
         text = self._text()
         if not self.stopped:
@@ -66,14 +66,14 @@ class Detokenizer:
         return self._new(text)
 
     def rest(self) -> str:
-        """What was held back."""
+        """Return what was held back."""
         return self._new(self._text())
 
     def _decode(self) -> str:
         return str(self._tokenizer.decode(self._tokens, skip_special_tokens=True, clean_up_tokenization_spaces=False))
 
     def _text(self) -> str:
-        """The completion so far, up to the first stop string. Sets `stopped`."""
+        """Return the completion so far, up to the first stop string. Sets `stopped`."""
         decoded = self._decode()
         context = os.path.commonprefix([self._context, decoded])  # noqa: RUF071 (these are no paths)
         text = decoded[len(context) :]
@@ -88,7 +88,7 @@ class Detokenizer:
 
 
 def _overlap(text: str, stop: str) -> int:
-    """Length of the longest proper prefix of `stop` that `text` ends with."""
+    """Return the length of the longest proper prefix of `stop` that `text` ends with."""
     return next((size for size in range(len(stop) - 1, 0, -1) if text.endswith(stop[:size])), 0)
 
 
@@ -111,7 +111,7 @@ def _complete_one(
     ended = False
 
     def after_token(tokens: torch.Tensor, *_: Any, **__: Any) -> torch.Tensor:
-        """A stopping criterion: unlike a streamer, it can also end the completion."""
+        """Pass a new token on. As a stopping criterion, unlike a streamer, it can also end the completion."""
         nonlocal ended
         if not ended:
             token = int(tokens[0, -1])
@@ -144,7 +144,7 @@ def _eos_tokens(model: Any, tokenizer: Any) -> list[int]:
 
 
 def _sampling(request: Request) -> dict[str, Any]:
-    """The request decides how tokens are chosen, and not the model's generation_config.json."""
+    """Return the request's sampling options, which override the model's generation_config.json."""
     plain = {"num_beams": 1, "num_return_sequences": 1, "repetition_penalty": 1.0}
     if request.temperature < _GREEDY_BELOW:
         return {**plain, "do_sample": False}

@@ -39,7 +39,7 @@ class Prompts:
         tokenizer("")  # the first call may change the tokenizer's settings, which fails beside other threads
 
     def of(self, request: Request) -> list[Prompt]:
-        """The request's prompts.
+        """Return the request's prompts.
 
         Raises:
             RequestError: the model cannot read one, or has no room for its completion.
@@ -60,7 +60,7 @@ class Prompts:
         return list(self._tokenizer(text, add_special_tokens=special, verbose=False)["input_ids"])
 
     def _of_chat(self, messages: list[dict[str, Any]]) -> list[int]:
-        """The tokens that training makes of these messages."""
+        """Return the tokens that training makes of these messages."""
         try:
             chat = prompt_chat(messages, {}, "messages")
             if self._is_seq2seq:

@@ -26,8 +26,8 @@ class Reply:
     Each token gives a piece, which may be empty. So the server can notice at any token that its client has left.
 
     Args:
-        version: of the weights.
-        prompt_tokens: of all prompts.
+        version: names the weights that generated it.
+        prompt_tokens: counts the tokens of all prompts.
     """
 
     def __init__(self, request: Request, version: str, prompt_tokens: int) -> None:
@@ -38,7 +38,7 @@ class Reply:
         self._head = {"id": f"{prefix}-{secrets.token_hex(12)}", "created": int(time.time()), "model": version}
 
     def pieces(self, deltas: Iterable[Delta]) -> Iterator[bytes]:
-        """Server-sent events if the request streams, or else one JSON object at the end."""
+        """Return the server-sent events if the request streams, or else one JSON object at the end."""
         counted = self._counted(deltas)
         return self._streamed(counted) if self._request.stream else self._whole(counted)
 
@@ -86,17 +86,17 @@ def _choice(delta: Delta, content: dict[str, Any]) -> dict[str, Any]:
 
 
 def event(value: Any) -> bytes:
-    """A server-sent event."""
+    """Return a server-sent event."""
     return f"data: {json.dumps(value)}\n\n".encode()
 
 
 def model_card(name: str) -> dict[str, Any]:
-    """An entry of `/v1/models`."""
+    """Return an entry of `/v1/models`."""
     return {"id": name, "object": "model", "created": 0, "owned_by": "zoray"}
 
 
 def error_reply(error: Exception) -> tuple[int, dict[str, Any]]:
-    """The HTTP status and the body for an error. One that is no fault of the request is logged too."""
+    """Return the HTTP status and the body for an error. One that is no fault of the request is logged too."""
     param = code = None
     if isinstance(error, RequestError):
         status = error.status

@@ -38,9 +38,9 @@ class RequestError(ValueError):
     """A request that is refused.
 
     Args:
-        param: the parameter at fault.
-        code: OpenAI's name of the error.
-        status: the HTTP status.
+        param: is the parameter at fault.
+        code: is OpenAI's name of the error.
+        status: is the HTTP status.
     """
 
     def __init__(self, message: str, param: str | None = None, code: str | None = None, status: int = 400) -> None:
@@ -81,22 +81,22 @@ class Request(BaseModel):
 
     @property
     def chat(self) -> bool:
-        """Whether it asks for a chat completion."""
+        """Return whether it asks for a chat completion."""
         return self.messages is not None
 
     @property
     def token_limit(self) -> int | None:
-        """The most tokens to generate for each choice, if it says."""
+        """Return the most tokens to generate for each choice, if the request sets a limit."""
         return self.max_tokens if self.max_completion_tokens is None else self.max_completion_tokens
 
     @property
     def stops(self) -> list[str]:
-        """The texts that end a completion."""
+        """Return the texts that end a completion."""
         return [self.stop] if isinstance(self.stop, str) else self.stop
 
 
 def parse(body: Mapping[str, Any]) -> Request:
-    """The request in a JSON object. A null is the parameter's default.
+    """Parse the request in a JSON object. A null is the parameter's default.
 
     Raises:
         RequestError: a parameter is wrong, missing or not supported.

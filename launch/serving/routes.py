@@ -23,7 +23,7 @@ _MAX_REQUEST_BYTES = 4 << 20
 
 
 def application(served: Served) -> web.Application:
-    """The server of a model."""
+    """Return the server of a model."""
 
     async def models(_: web.Request) -> web.Response:
         return web.json_response({"object": "list", "data": [model_card(served.name)]})
@@ -46,7 +46,7 @@ def application(served: Served) -> web.Application:
 
 
 def read_body(path: str, content: bytes) -> dict[str, Any]:
-    """The JSON object of a request to one of `COMPLETIONS`.
+    """Return the JSON object of a request to one of `COMPLETIONS`.
 
     Raises:
         RequestError: it is none, or lacks what the route needs.

@@ -37,9 +37,9 @@ class Served:
     """A run's model that follows the run's ledger, and generates in this process, for one request at a time.
 
     Args:
-        run: name or path of the run.
-        output_dir: folder the runs are in.
-        overrides: `key=value`, for where the run's model is.
+        run: is the name or path of the run.
+        output_dir: is the folder the runs are in.
+        overrides: are `key=value`, for where the run's model is.
 
     Raises:
         RunError: the run's model generates no text.
@@ -66,7 +66,7 @@ class Served:
 
     @property
     def version(self) -> str:
-        """Name of the weights: `run@step`."""
+        """Return the name of the weights: `run@step`."""
         return f"{self.name}@{self._replica.step}"
 
     def follow(self) -> None:

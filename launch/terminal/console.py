@@ -8,7 +8,7 @@ from rich.console import Console
 
 
 def plain_console(*, stderr: bool = False) -> Console:
-    """A console that prints text as it is: no colors for numbers, no line breaks of its own."""
+    """Return a console that prints text as it is: no colors for numbers, no line breaks of its own."""
     console = Console(stderr=stderr, highlight=False, soft_wrap=True, markup=False)
     if not console.is_terminal:
         console.width = 200  # tables in a file or a pipe are not cut
@@ -16,7 +16,7 @@ def plain_console(*, stderr: bool = False) -> Console:
 
 
 def size(count: float) -> str:
-    """A number of bytes, as in 1.5 MiB."""
+    """Format a number of bytes, as in 1.5 MiB."""
     for unit in ("B", "KiB", "MiB"):
         if count < 1024:
             return f"{count:.0f} B" if unit == "B" else f"{count:.1f} {unit}"
@@ -25,5 +25,5 @@ def size(count: float) -> str:
 
 
 def clock(seconds: float) -> str:
-    """Hours, minutes and seconds."""
+    """Format a duration as hours, minutes and seconds."""
     return str(timedelta(seconds=round(seconds)))

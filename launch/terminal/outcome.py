@@ -12,7 +12,7 @@ from zoray.runs import RunFolder
 
 
 def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
-    """What training has achieved up to a step, in words: the held-out scores after and before."""
+    """Say what training has achieved up to a step: the held-out scores after and before."""
     evaluations = {
         int(row["step"]): Evaluation(*(row[field.name] for field in fields(Evaluation)))
         for row in folder.rows("evaluations")
@@ -43,7 +43,7 @@ def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
 
 
 def _change(first: Evaluation, last: Evaluation, metric: Metric) -> str:
-    """By how much the metric has changed, with the standard error of differences on equal batches."""
+    """Say by how much the metric has changed, with the standard error of differences on equal batches."""
     # Resumed with other held-out data, it has other batches; and a batch whose scores all failed has no loss.
     same = len(first.part_losses) == len(last.part_losses)
     falls = [before - after for before, after in zip(first.part_losses, last.part_losses, strict=False)]

@@ -13,7 +13,7 @@ from actors.reporting.status import Progress, ReplicaStatus, RunStatus, describe
 from launch.terminal.console import clock, size
 
 _MAX_REPLICAS = 12
-"""Rows of the table of replicas."""
+"""The table of replicas has at most so many rows."""
 
 _CHART_HEIGHT = 5
 _LABEL_WIDTH = 10
@@ -21,7 +21,7 @@ _LABEL_WIDTH = 10
 
 
 def line(progress: Progress) -> str:
-    """The progress in one line; empty if there is nothing to say yet."""
+    """Return the progress in one line, or empty if there is nothing to say yet."""
     left = "" if progress.remaining is None else f"  {clock(progress.remaining)} left"
     if progress.activity != "training":
         return progress.activity + left if progress.loss is None else progress.activity
@@ -32,7 +32,7 @@ def line(progress: Progress) -> str:
 
 
 def view(status: RunStatus, width: int) -> RenderableType:
-    """Everything about a run in progress, for a terminal of so many columns."""
+    """Render everything about a run in progress, for a terminal of so many columns."""
     progress = status.progress
     doing = status.state if status.state == "stopping" else progress.activity
     grid = Table.grid(padding=(0, 2))
@@ -51,7 +51,7 @@ def view(status: RunStatus, width: int) -> RenderableType:
 
 
 def facts(progress: Progress) -> list[tuple[str, str]]:
-    """Label and value of everything that is known of a run's progress."""
+    """Return the label and value of everything that is known of a run's progress."""
     rows = []
     if progress.remaining is not None:
         rows.append(("time left", clock(progress.remaining)))
@@ -74,14 +74,14 @@ def facts(progress: Progress) -> list[tuple[str, str]]:
 
 
 def exchanged(progress: Progress) -> str:
-    """Bytes exchanged, and what data-parallel training would have sent for the same steps."""
+    """Return the bytes exchanged, and what data-parallel training would have sent for the same steps."""
     own = progress.sent + progress.received
     gradients = 2 * progress.trainable * progress.replica_steps
     return size(own) + (f"; data-parallel training would send {size(gradients)}" if gradients > own else "")
 
 
 def chart(points: Sequence[tuple[float, float]], width: int) -> list[str]:
-    """The training loss or reward over the steps so far, as lines of text with the highest and the lowest value."""
+    """Draw the training loss or reward so far as lines of text, with the highest and the lowest value."""
     if len(points) < 2:
         return []
     values = [value for _, value in points]

@@ -26,7 +26,7 @@ class Result(NamedTuple):
 
     @property
     def loss(self) -> float:
-        """Mean held-out loss; infinite if the trial diverged."""
+        """Return the mean held-out loss; infinite if the trial diverged."""
         return fmean(self.losses) if self.losses and all(map(math.isfinite, self.losses)) else math.inf
 
 
@@ -48,7 +48,7 @@ def halve(trials: Sequence[Trial], steps: int, run: Callable[[Sequence[Trial], i
 
 
 def compare(one: Losses, other: Losses) -> tuple[float, float]:
-    """Mean of `other - one`, and its standard error.
+    """Return the mean of `other - one`, and its standard error.
 
     Both are losses on the same batches, so what makes a batch hard drops out of the difference.
     """

@@ -74,7 +74,7 @@ def train_or_resume(config_path: str, overrides: list[str]) -> None:
 
 
 def _is_abandoned(path: Path) -> bool:
-    """Whether a folder is what a run leaves that is killed before its first step, and contains nothing else."""
+    """Return whether a folder is what a run leaves that is killed before its first step, and contains nothing else."""
     if not path.is_dir():
         return False
     names = {entry.name for entry in path.iterdir() if not entry.name.startswith(".") and entry.suffix != ".tmp"}

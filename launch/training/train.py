@@ -77,11 +77,11 @@ def resume(
     """Continue a run after its last committed step. If it is finished, print its result.
 
     Args:
-        run: its name, or the path of its folder.
-        overrides: keys of the configuration to change.
-        output_dir: folder of the runs.
-        break_lock: continue even if another machine seems to run it.
-        repair: if the ledger is damaged, keep the commits before the damage.
+        run: is its name, or the path of its folder.
+        overrides: are the keys of the configuration to change.
+        output_dir: is the folder of the runs.
+        break_lock: says whether to continue even if another machine seems to run it.
+        repair: says whether to if the ledger is damaged, keep the commits before the damage.
 
     Raises:
         ZorayError: the run cannot continue; the error names the key if an override would change what it computes.
@@ -99,7 +99,7 @@ def resume(
 
 
 def continue_run(folder: RunFolder, config: RunConfig, break_lock: bool = False, repair: bool = False) -> None:
-    """See `resume`. `config` computes the same as the run's own, which it replaces when the run goes on."""
+    """Continue a run as `resume` does. `config` computes the same as the run's own, and replaces it."""
     with RunLock(folder.path).acquire(break_lock) as lock:
         folder.require_ledger()
         with Ledger.open(folder.ledger, repair=repair, quick=True) as ledger:

@@ -39,13 +39,13 @@ class Search:
         self._console = console
 
     def settle_dtype(self) -> RunConfig:
-        """The configuration without `dtype: auto`, so that all trials have one. A run of one step chooses it."""
+        """Return the configuration without `dtype: auto`, so that all trials have one. A run of one step chooses it."""
         if self._config.dtype == "auto":
             self._config = self._config.with_dtype(self._train("dtype", 1, {}).config().dtype)
         return self._config
 
     def run(self, trials: Sequence[Trial], steps: int) -> list[Result]:
-        """Train trials up to a step; returns the losses of their evaluations there."""
+        """Train trials up to a step. Return the losses of their evaluations there."""
         self._console.print(f"{steps} steps of each of {len(trials)} trials")
         results = []
         for trial in trials:
@@ -57,17 +57,17 @@ class Search:
         return results
 
     def words(self, trial: Trial) -> str:
-        """The values of a trial that the configuration does not have already."""
+        """Return the values of a trial that the configuration does not have already."""
         epsilon = "" if trial.epsilon == self._config.epsilon else f", epsilon {trial.epsilon:g}"
         return f"learning_rate {trial.learning_rate:g}{epsilon}"
 
     def losses(self, trial: Trial, step: int) -> Losses:
-        """The losses of a trial's evaluation at a step."""
+        """Return the losses of a trial's evaluation at a step."""
         rows = RunFolder(self._study / _name(trial)).rows("evaluations")
         return next((tuple(row["part_losses"]) for row in rows if row["step"] == step), ())
 
     def first_guess(self) -> float:
-        """The learning rate with which the steps are as long as those of method `curvature`, which needs no tuning."""
+        """Return the learning rate whose steps are as long as those of `curvature`, which needs no tuning."""
         self._console.print(f"{_GUESS_STEPS} steps with method curvature for a first guess")
         folder = self._train("first-guess", _GUESS_STEPS, {"method": "curvature", "learning_rate": None})
         if folder.read_state().get("state") == "numerics":

@@ -83,14 +83,14 @@ def tune(
 
 
 def _lead(best: Result, other: Result, search: Search) -> str:
-    """By how much the best trial is ahead of another, and whether that may be chance."""
+    """Say by how much the best trial is ahead of another, and whether that may be chance."""
     lead, error = compare(best.losses, other.losses)
     sure = "surely better" if lead > 2 * error else "not surely better"
     return f"{sure} than {search.words(other.trial)}, by {lead:.4f} ± {error:.4f}"
 
 
 def _load(path: str, overrides: Sequence[str]) -> tuple[RunConfig, float | None]:
-    """The configuration, and the learning rate to search around if there is one."""
+    """Return the configuration, and the learning rate to search around if there is one."""
     # Some methods have no default, and the search needs none. The user's overrides come later, and win.
     in_file = read_document(Path(path)).data.get("learning_rate") is not None
     try:

@@ -32,9 +32,9 @@ def monitor(output_dir: str, port: int, grafana_port: int, interval: float) -> N
     """Watch the runs below a folder until Ctrl-C.
 
     Args:
-        output_dir: folder of the runs.
-        port, grafana_port: of the servers, on this machine only.
-        interval: seconds between two scrapes.
+        output_dir: is the folder of the runs.
+        port, grafana_port: are where the servers listen, on this machine only.
+        interval: holds the seconds between two scrapes.
 
     Raises:
         ResourceError: Prometheus is not installed, or a server ends by itself.
@@ -96,7 +96,7 @@ class Server:
             )
 
     def check(self) -> None:
-        """Raises ResourceError, with the last line of its log, if the process has ended."""
+        """Raise ResourceError, with the last line of its log, if the process has ended."""
         status = self._process.poll()
         if status is not None:
             last_line = (self.log.read_text(errors="replace").strip() or "nothing").splitlines()[-1]
@@ -150,7 +150,7 @@ def write_settings(folder: Path, url: str, interval: float) -> None:
 
 
 def write_targets(folder: Path, runs: Path) -> list[str]:
-    """Tell Prometheus of the runs in progress below a folder; returns their names."""
+    """Tell Prometheus of the runs in progress below a folder. Return their names."""
     urls = {run.name: run.read_state().get("metrics_url") for run in RunFolder.all(str(runs)) if in_progress(run)}
     targets = {name: urlsplit(url).netloc for name, url in urls.items() if url}
     labels = {"cluster": "local", "namespace": runs.name}
@@ -165,7 +165,7 @@ def write_targets(folder: Path, runs: Path) -> list[str]:
 
 
 def find_prometheus() -> str:
-    """Path of the program. Raises ResourceError if it is not installed."""
+    """Return the path of the program, or raise ResourceError if it is not installed."""
     program = shutil.which("prometheus")
     if program is None:
         advice = "`apt-get install prometheus` or `brew install prometheus`; `zoray watch` and `plot` work without it"
@@ -174,7 +174,7 @@ def find_prometheus() -> str:
 
 
 def find_grafana() -> list[str] | None:
-    """The command that starts Grafana's server; None if it is not installed."""
+    """Return the command that starts Grafana's server, or None if it is not installed."""
     program = shutil.which("grafana")
     if program is None:
         return None
@@ -185,7 +185,7 @@ def find_grafana() -> list[str] | None:
 
 
 def grafana_settings(folder: Path, port: int) -> dict[str, str]:
-    """Environment variables of Grafana: everybody on this machine may look."""
+    """Return the environment variables of Grafana: everybody on this machine may look."""
     return {
         "GF_PATHS_PROVISIONING": str(folder / "provisioning"),
         "GF_PATHS_DATA": str(folder / "grafana"),

@@ -53,7 +53,7 @@ def plot(run: str, to: Path | None, output_dir: str) -> None:
 
 
 def smooth(values: list[float], share: float = 0.02) -> list[float]:
-    """Exponential moving average over about `share` of the values; NaNs are passed over."""
+    """Return the exponential moving average over about `share` of the values; NaNs are passed over."""
     rate = 1 / max(1.0, share * len(values))
     average = math.nan
     averages = []
@@ -65,7 +65,7 @@ def smooth(values: list[float], share: float = 0.02) -> list[float]:
 
 
 def _draw_curve(axis: Any, rows: list[dict[str, Any]], key: str, title: str, color: str) -> None:
-    """A noisy quantity of each step, and its moving average."""
+    """Draw a noisy quantity of each step, and its moving average."""
     x = [row["step"] for row in rows]
     y = [row[key] for row in rows]
     # One point has no line.

@@ -76,7 +76,7 @@ def show_summary(summary: Summary, end: str | None = None) -> None:
 
 
 def next_commands(summary: Summary) -> list[str]:
-    """What can be done with a run that is not in progress."""
+    """Return what can be done with a run that is not in progress."""
     if summary.state == "damaged":
         return []
     name = summary.reference

@@ -136,7 +136,7 @@ def _alias_member(owner: Any, old: str, new: str) -> None:
 
 
 def _with_old_arguments(function: Callable[..., Any], renamed: dict[str, str]) -> Callable[..., Any]:
-    """The function, which also takes old keywords. In place of a `metric` it takes the flag `rewards`."""
+    """Let a function take old keywords too, and the flag `rewards` in place of a `metric`."""
     parameters = list(inspect.signature(function).parameters)
 
     def converted(name: str, value: Any) -> Any:
@@ -155,7 +155,7 @@ def _with_old_arguments(function: Callable[..., Any], renamed: dict[str, str]) -
 
 
 def _estimator_from_flags(cls: Any) -> None:
-    """`Method.__init_subclass__`. Flags chose a method's estimator: programs may read them, and subclasses set them."""
+    """Keep a `Method` subclass's estimator and the flags that once chose it in agreement."""
     flags = {"measures_curvature": "two_sided_with_curvature", "one_sided": "one_sided"}
     for flag, estimator in flags.items():
         if vars(cls).get(flag):
@@ -175,7 +175,7 @@ _DERIVED: dict[str, Any] = {
 
 
 def with_old_keys(items: list[tuple[str, Any]]) -> dict[str, Any]:
-    """A `dict_factory` for `dataclasses.asdict`: the JSON of a status has the flag `rewards` beside its `metric`."""
+    """Make a status's dict for `dataclasses.asdict`, with the flag `rewards` beside its `metric`."""
     fields = dict(items)
     if "metric" in fields:
         fields["rewards"] = fields["metric"]["name"] == REWARD.name
@@ -183,7 +183,7 @@ def with_old_keys(items: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def engine_of(objective: object) -> Any:
-    """`Objective.engine`, which a program may set in place of the argument `engine` of a `Replica`."""
+    """Return `Objective.engine`, which a program may set in place of the argument `engine` of a `Replica`."""
     return getattr(objective, "engine", None)
 
 
@@ -192,12 +192,12 @@ NO_LEARNING_RATE = "depends on the model, and none is given"
 
 
 def named(loss: float, rewards: bool) -> str:
-    """`Metric.text`, with a flag for the metric."""
+    """Return `Metric.text`, with a flag for the metric."""
     return (REWARD if rewards else LOSS).text(loss)
 
 
 def trainable_tag(value: Any) -> str:
-    """Which form `trainable` has: a `name`, `adapters` or `layer_cores`."""
+    """Return which form `trainable` has: a `name`, `adapters` or `layer_cores`."""
     if isinstance(value, str) or value is None:
         return "name"
     return "adapters" if "lora" in dict(value) else "layer_cores"

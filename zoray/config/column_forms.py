@@ -24,12 +24,15 @@ CHAT_OPTION_COLUMNS = ("system", "system_prompt", "tools", "functions", "history
 
 
 def identifier(column: str) -> str:
-    """The name of a column as a prompt spells it."""
+    """Return the name of a column as a prompt spells it."""
     return re.sub(r"\W", "_", column)
 
 
 def keys_for_columns(cells: dict[str, Any], task: TaskKeys) -> TaskKeys:
-    """The keys of the first form that a row fits; empty if it fits none. `task` has the keys that the user gave."""
+    """Return the keys of the first form that a row fits, or empty if it fits none.
+
+    `task` has the keys that the user gave.
+    """
     values = {identifier(name): cell for name, cell in cells.items()}
     names = {identifier(name).lower(): identifier(name) for name in cells}
     label = _first(names, _LABELS)
@@ -67,7 +70,10 @@ def keys_for_columns(cells: dict[str, Any], task: TaskKeys) -> TaskKeys:
 
 
 def _first(names: dict[str, str], wanted: tuple[str, ...]) -> str | None:
-    """The first of the wanted columns that the data have. `names` has their spelling there, by their lower case."""
+    """Return the first of the wanted columns that the data have.
+
+    `names` has their spelling there, by their lower case.
+    """
     return next((names[name] for name in wanted if name in names), None)
 
 
@@ -82,7 +88,10 @@ def _classification_keys(names: dict[str, str], columns: list[str], label: str) 
 
 
 def _prompt_keys(names: dict[str, str], column: str | None) -> TaskKeys:
-    """The keys for the prompt in a column. TRL's `prompt` is continued as it is; the others are a user's message."""
+    """Return the keys for the prompt in a column.
+
+    TRL's `prompt` is continued as it is; the others are a user's message.
+    """
     if column is None:
         return {}
     if column == "instruction":

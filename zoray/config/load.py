@@ -61,9 +61,9 @@ def load(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, stored:
     """Read a configuration file, complete it from its data, and check it. `RunFile` does so in two steps.
 
     Args:
-        path: a YAML file.
-        overrides: `a.b=value`, the value in YAML; they win over the file.
-        stored: whether the file is the config.yaml of a run, in which a missing key means what it meant then.
+        path: is a YAML file.
+        overrides: are `a.b=value`, the value in YAML; they win over the file.
+        stored: says whether the file is the config.yaml of a run, in which a missing key means what it meant then.
 
     Relative paths of the model and the data are looked up beside the file, then in the working directory. For those
     given as overrides it is the other way round. What exists in neither place stays as written: it may be a name on the
@@ -79,7 +79,7 @@ def load(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, stored:
 
 
 def from_document(document: Document, folder: Path, overrides: Sequence[str], *, complete: bool) -> RunConfig:
-    """The configuration of a file in `folder`, as `load` describes it.
+    """Return the configuration of a file in `folder`, as `load` describes it.
 
     Unless the document is `complete`, keys that it leaves out are found from the columns of the data.
     """
@@ -101,7 +101,7 @@ def _apply(document: Document, folder: Path, overrides: Sequence[str]) -> list[P
 
 
 def with_memory(config: RunConfig, text: str) -> RunConfig:
-    """The configuration with another section `memory`, given as YAML.
+    """Return the configuration with another section `memory`, given as YAML.
 
     Raises:
         ConfigError: it is not a valid section.
@@ -112,7 +112,10 @@ def with_memory(config: RunConfig, text: str) -> RunConfig:
 
 
 def dump(config: RunConfig) -> str:
-    """The configuration as YAML, with every key that is settled. `load` reads it back to an equal configuration."""
+    """Return the configuration as YAML, with every key that is settled.
+
+    `load` reads it back to an equal configuration.
+    """
     return dump_yaml(config.model_dump(mode="json"))
 
 
@@ -137,7 +140,7 @@ def _has_wrong_key(draft: Document) -> bool:
 
 
 def _keep_spellings(error: ValidationError, document: Document) -> bool:
-    """Where a text is wanted and YAML read a number, put it back as it was written: `run_name: 1.10`. True if any."""
+    """Restore the spelling of texts that YAML read as numbers (`run_name: 1.10`). Return whether there were any."""
     kept = False
     for details in error.errors():
         keys = error_keys(details["loc"], document.data)

@@ -32,7 +32,7 @@ MAX_DEFAULT_STEPS = 1000
 """The default of `max_steps` is one epoch, but no more than this."""
 
 _CHARACTERS_PER_TOKEN = 4
-"""Of English text. It serves to estimate the epoch of packed documents without a tokenizer."""
+"""English text has about so many. This estimates the epoch of packed documents without a tokenizer."""
 
 _KIND_OF_KEY = {
     "reward": "reward",
@@ -46,7 +46,7 @@ _NAMING_KEYS = {
     "classification": {"text_column", "prompt", "label_words"},
     "multiple_choice": {"choices", "prompt"},
 }
-"""Of each kind, the keys with which a run file names its columns itself."""
+"""With these keys, a run file of each kind names its columns itself."""
 
 _KINDS = ", ".join(repr(kind) for kind in TASKS if kind != "prompted")
 _NOT_HERE_ADVICE = (
@@ -60,9 +60,9 @@ def recognize(data: dict[str, Any], folders: Sequence[Path], where: Where) -> No
     """Fill in the keys that a run file leaves out, and log them.
 
     Args:
-        data: the keys of the file, with absolute paths. They are changed in place.
-        folders: where the user's functions are looked for.
-        where: the place of a key, for messages.
+        data: holds the keys of the file, with absolute paths. They are changed in place.
+        folders: says where the user's functions are looked for.
+        where: is the place of a key, for messages.
 
     Raises:
         ConfigError: a key is needed, and the data are not on this machine or have no known form.
@@ -126,7 +126,7 @@ def _fill_in_stand_ins(data: dict[str, Any], folders: Sequence[Path]) -> bool:
 
 
 def _unread_columns(cells: dict[str, Any], task: TaskKeys) -> list[str]:
-    """The columns that no key names, and that are no part of a chat."""
+    """Return the columns that no key names, and that are no part of a chat."""
     values = " ".join(str(value) for name, value in task.items() if name.endswith(("prompt", "_column", "choices")))
     named = set(re.findall(r"\w+", values.lower()))
     if "text_column" not in task:
@@ -137,13 +137,13 @@ def _unread_columns(cells: dict[str, Any], task: TaskKeys) -> list[str]:
 
 
 def _from_keys(task: TaskKeys) -> TaskKeys:
-    """The kind that the other keys imply."""
+    """Return the kind that the other keys imply."""
     kinds = [kind for name, kind in _KIND_OF_KEY.items() if name in task]
     return {"kind": kinds[0]} if kinds and "kind" not in task else {}
 
 
 def _from_columns(task: TaskKeys, where: Where) -> tuple[TaskKeys, dict[str, Any]]:
-    """The keys for the form of the data, and the cells that it was recognized from."""
+    """Return the keys for the form of the data, and the cells that it was recognized from."""
     if not isinstance(task.get("train"), str):
         return {}, {}
     kind = task.get("kind")
@@ -172,7 +172,7 @@ def _from_columns(task: TaskKeys, where: Where) -> tuple[TaskKeys, dict[str, Any
 
 
 def _shorter_length(data: dict[str, Any]) -> int | None:
-    """The model's limit on tokens, if it is below the default of `task.max_length`."""
+    """Return the model's limit on tokens, if it is below the default of `task.max_length`."""
     from zoray.models.source import read_config
 
     with suppress(ValidationError, ModelError):  # the run reports it
@@ -251,7 +251,7 @@ def _fill_in_rate(data: dict[str, Any], where: Where) -> None:
 
 
 def _packed_text(config: RunConfig, cells: dict[str, Any]) -> str | None:
-    """The text of a row that is packed with others; None if the row is an example."""
+    """Return the text of a row that is packed with others, or None if the row is an example."""
     from zoray.data.source import find_column
 
     if not isinstance(config.task, CausalLMTask) or config.task.prompt is not None:
@@ -273,7 +273,7 @@ def _rows(files: list[File]) -> Iterator[dict[str, Any]]:
 
 
 def _first_cells(files: list[File]) -> dict[str, Any]:
-    """The columns of the first rows, each with its first cell that is not null."""
+    """Return the columns of the first rows, each with its first cell that is not null."""
     from zoray.data.parallel import row_chunks
     from zoray.data.source import CONTINUED, read_rows
 

@@ -25,13 +25,13 @@ from ruamel.yaml.resolver import VersionedResolver
 from zoray.errors import ConfigError, reason
 
 MAX_SIZE = 250_000
-"""Bytes of a run file."""
+"""A run file has at most so many bytes."""
 
 MAX_DEPTH = 32
-"""Levels of mappings and lists."""
+"""Mappings and lists nest at most so deep."""
 
 MAX_VALUES = 10_000
-"""Keys and values, with each alias counted as all that it stands for."""
+"""A run file has at most so many keys and values. An alias counts as all that it stands for."""
 
 _TAG = "tag:yaml.org,2002:"
 _NUMBER = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)[eE][-+]?\d+")
@@ -92,10 +92,10 @@ class Document:
     """A configuration's data, and where each key was given.
 
     Attributes:
-        source: the file, for messages.
-        lines: of the keys in the file.
-        overrides: `key=value` from the command line, by their keys.
-        spellings: of the values without quotes, as they were written: `1.10` for the number 1.1.
+        source: is the file, for messages.
+        lines: has the line of each key in the file.
+        overrides: are `key=value` from the command line, by their keys.
+        spellings: keeps unquoted values as they were written: `1.10` for the number 1.1.
     """
 
     source: str
@@ -105,7 +105,7 @@ class Document:
     spellings: dict[Keys, str] = field(default_factory=dict)
 
     def where(self, keys: Keys) -> str:
-        """The place of a key, or of the section that lacks it."""
+        """Return the place of a key, or of the section that lacks it."""
         for length in range(len(keys), 0, -1):
             if text := self.overrides.get(keys[:length]):
                 return f"the command line, {text}"
@@ -130,7 +130,7 @@ def read_document(file: Path) -> Document:
 
 
 def parse(text: str, where: str, document: Document | None = None, keys: Keys = ()) -> Any:
-    """The value of some YAML. Its lines and spellings are noted in `document`, under `keys`.
+    """Return the value of some YAML. Its lines and spellings are noted in `document`, under `keys`.
 
     Raises:
         ConfigError: it is not YAML, is beyond the limits, or has a key twice.
@@ -147,7 +147,7 @@ def parse(text: str, where: str, document: Document | None = None, keys: Keys = 
 
 
 def dump_yaml(data: dict[str, Any]) -> str:
-    """The data as YAML that `read_document` reads back."""
+    """Return the data as YAML that `read_document` reads back."""
     yaml = _yaml()
     yaml.Representer = _Representer
     yaml.default_flow_style = False
@@ -286,7 +286,7 @@ def _as_config_error(text: str, where: str) -> Iterator[None]:
 
 
 def _advice(problem: str, lines: list[str]) -> str:
-    """`lines` are the one with the problem, and the one before it."""
+    """Return advice on a syntax error. `lines` are the one with the problem, and the one before it."""
     if "'\\t'" in problem:
         return "Indent with spaces, not with tabs, and put a space after a colon."
     if any(line.startswith("```") for line in lines):

@@ -1,4 +1,4 @@
-"""From data files to batches.
+"""Turns data files into batches.
 
 1. `source` and `readers` read the rows of files.
 2. `encoders` tokenize rows into examples. Chats go through `chat` first.

@@ -48,12 +48,12 @@ class Task(ABC, Generic[_Section]):
 
     Attributes:
         encoder: turns rows into examples.
-        settings: the section `task` of the configuration.
-        objective: what training minimizes and evaluations measure.
-        num_labels, id2label: classes of a classification with a head, and their names if the data have names.
-        beginning: length of the few-shot prefix that all prompts share, in tokens. Truncation keeps it.
-        warnings: what the user should know about the data.
-        eval_size: number of held-out examples that are evaluated; 0 without held-out data.
+        settings: is the section `task` of the configuration.
+        objective: is what training minimizes and evaluations measure.
+        num_labels, id2label: are the classes of a classification with a head, and their names if the data have names.
+        prefix_length: counts the tokens of the few-shot prefix that all prompts share. Truncation keeps it.
+        warnings: holds what the user should know about the data.
+        eval_size: is the number of held-out examples that are evaluated, or 0 without held-out data.
     """
 
     num_labels: int | None = None
@@ -84,7 +84,9 @@ class Task(ABC, Generic[_Section]):
         self.eval_size = len(self._eval_ids)
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
-        """Examples with the columns that `collate` needs. `cut` is [1] where text did not fit into max_length.
+        """Turn rows into examples with the columns that `collate` needs.
+
+        `cut` is [1] where text did not fit into max_length.
 
         It is called for each chunk of rows, perhaps in another process, and must keep nothing between calls.
         """
@@ -92,57 +94,63 @@ class Task(ABC, Generic[_Section]):
 
     @abstractmethod
     def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:
-        """The batch of some examples, for training or for an evaluation."""
+        """Return the batch of some examples, for training or for an evaluation."""
 
     @property
     def eval_batches(self) -> int:
-        """Batches of an evaluation. Their number does not depend on the number of replicas."""
+        """Return the number of batches in an evaluation. It does not depend on the number of replicas."""
         return math.ceil(self.eval_size / self._eval_batch_size)
 
     @property
     def digest(self) -> str:
-        """SHA-256 (hex) of the tokenized training data."""
+        """Return the SHA-256 (hex) of the tokenized training data."""
         return self._train.digest
 
     @property
     def largest_token(self) -> int:
-        """The largest token id of both splits. The model needs an embedding for it."""
+        """Return the largest token id of both splits. The model needs an embedding for it."""
         splits = [split for split in (self._train, self._held_out) if split is not None]
         return max(self.pad_id, *(int(split.column("tokens").max()) for split in splits))
 
     @property
     def tokens_per_example(self) -> float:
-        """Mean number of tokens in a training batch per example, without padding; estimated from a sample."""
+        """Estimate from a sample how many tokens an example has in a training batch, without padding."""
         sample = fixed_sample(self.train_size, 256)
         return float(self.batch(sample)["attention_mask"].sum()) / len(sample)
 
     def of_step(self, seed: int, step: int, count: int) -> npt.NDArray[np.int64]:
-        """Indices of the training examples of a step, in a run that reads `count` in each."""
+        """Return the indices of the training examples of a step, in a run that reads `count` in each."""
         return sample_ids(seed, self.train_size, step, count)
 
     def longest_first(self, ids: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
-        """Indices of training examples, sorted by their number of tokens."""
+        """Return the indices of training examples, sorted by their number of tokens."""
         return ids[np.argsort(-self._train.sizes("tokens", ids), kind="stable")]
 
     def first(self, start: int, count: int) -> npt.NDArray[np.int64]:
-        """Indices of training examples in a random order that is the same in every run, from number `start` on."""
+        """Return `count` indices from `start` on, of a shuffle of the training data that every run shares."""
         return permutation(0, self.train_size, 0)[start : start + count]
 
     def batch(self, ids: Iterable[int], step: int = 0) -> Batch:
-        """The training examples of those indices, in that order. Sampling seeds depend on the step."""
+        """Return the training examples of those indices, in that order. Sampling seeds depend on the step."""
         return self.collate(self._train, [int(index) for index in ids], training=True)
 
     def gradient_batches(self, model: Any, ids: npt.NDArray[np.int64], rows: int) -> list[WeightedBatch]:
-        """Batches of `rows` examples whose weighted losses have the task's gradient. `rows` divides `len(ids)`."""
+        """Return the batches of `rows` examples whose weighted losses have the task's gradient.
+
+        `rows` divides `len(ids)`.
+        """
         return [(self.batch(group), torch.ones(rows)) for group in self.longest_first(ids).reshape(-1, rows)]
 
     def no_gradient(self) -> DataError:
-        """The error for `gradient_batches` whose gradient is 0 or not finite."""
+        """Return the error for `gradient_batches` whose gradient is 0 or not finite."""
         what = "The first examples give no bases for subspace adapters: their loss does not change, or is not finite."
         return DataError(what, where="task.train", advice="Check the data. With float16, try dtype: bfloat16.")
 
     def eval_batch(self, shard: int) -> Batch:
-        """Batch number `shard` of the evaluation, 0 <= shard < eval_batches. They are equally large, or nearly so."""
+        """Return batch number `shard` of the evaluation, 0 <= shard < eval_batches.
+
+        They are equally large, or nearly so.
+        """
         if self._held_out is None or not 0 <= shard < self.eval_batches:
             raise IndexError(f"evaluation batch {shard} of {self.eval_batches}")
         start = self.eval_size * shard // self.eval_batches
@@ -151,7 +159,7 @@ class Task(ABC, Generic[_Section]):
         return self.collate(self._held_out, ids.tolist(), training=False)
 
     def padded(self, rows: Sequence[torch.Tensor], starts: torch.Tensor) -> Batch:
-        """Rows of tokens, padded on the right. Labels are the tokens from `starts` (rows,) on."""
+        """Make a batch of rows of tokens, padded on the right. Labels are the tokens from `starts` (rows,) on."""
         if self.encoder.seq2seq:
             return split_batch(rows, starts, self.pad_id)
         ids = self.pad(rows, self.pad_id)
@@ -162,7 +170,7 @@ class Task(ABC, Generic[_Section]):
         return {"input_ids": ids, "attention_mask": mask.long(), "labels": labels}
 
     def prompts(self, rows: Sequence[torch.Tensor]) -> Batch:
-        """`prompt_ids` and `prompt_mask`: rows of tokens padded on the left, so that text can follow on the right."""
+        """Return `prompt_ids` and `prompt_mask`, padded on the left so that text can follow on the right."""
         flipped = [row.flip(0) for row in rows]
         return {
             "prompt_ids": self.pad(flipped, self.pad_id).flip(1),
@@ -170,11 +178,11 @@ class Task(ABC, Generic[_Section]):
         }
 
     def pad(self, rows: Sequence[torch.Tensor], value: int) -> torch.Tensor:
-        """Rows padded on the right to the length of the longest."""
+        """Pad rows on the right to the length of the longest."""
         return pad_sequence(list(rows), batch_first=True, padding_value=value).long()
 
     def _open(self, path: str, count: int | None, seed: int = 0, held_out: bool = False) -> Examples:
-        """The examples of all rows, or of at most `count`, taken at random because files are often sorted."""
+        """Return the examples of all rows, or of at most `count`, taken at random because files are often sorted."""
         encoder = self.encoder
         files = find_files(path, rules=encoder.rules, held_out=held_out, warn=self._warn)
         warnings: list[str] = []
@@ -209,7 +217,7 @@ class Task(ABC, Generic[_Section]):
 
 
 def score_of(objective: str, folder: str | None = None) -> Score | None:
-    """The score that a configuration names; None for the loss. `folder` is `task.functions_dir`.
+    """Return the score that a configuration names, or None for the loss. `folder` is `task.functions_dir`.
 
     Raises:
         ConfigError: a function that cannot be imported.

@@ -39,8 +39,8 @@ class Examples:
     A column is ragged: the tensor `NAME` has the integers of all examples, and `/NAME` the offset of each example.
 
     Attributes:
-        digest: SHA-256 (hex) of all examples.
-        warnings: what was noticed while they were made.
+        digest: is the SHA-256 (hex) of all examples.
+        warnings: holds what was noticed while they were made.
     """
 
     def __init__(self, path: Path) -> None:
@@ -52,31 +52,31 @@ class Examples:
         self._values = {name: tensors[name] for name in self._offsets}
 
     def __len__(self) -> int:
-        """Number of examples."""
+        """Return the number of examples."""
         return len(next(iter(self._offsets.values()))) - 1
 
     def sizes(self, name: str, examples: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
-        """How many integers some examples have in a column."""
+        """Return how many integers some examples have in a column."""
         offsets: npt.NDArray[np.int64] = self._offsets[name].numpy()
         return offsets[examples + 1] - offsets[examples]
 
     def column(self, name: str) -> torch.Tensor:
-        """The integers of all examples in a column, one after the other, int32."""
+        """Return the integers of all examples in a column, one after the other, int32."""
         return self._values[name]
 
     def lists(self, name: str, examples: Iterable[int]) -> list[torch.Tensor]:
-        """The integers of some examples in a column, int32."""
+        """Return the integers of some examples in a column, int32."""
         values = self._values[name]
         offsets = self._offsets[name]
         return [values[offsets[i] : offsets[i + 1]] for i in examples]
 
     def integers(self, name: str, examples: Iterable[int]) -> torch.Tensor:
-        """The integers of some examples in a column, one after the other, int64."""
+        """Return the integers of some examples in a column, one after the other, int64."""
         return torch.cat(self.lists(name, examples)).long()
 
 
 def open_examples(fingerprint: str, make: Callable[[], Iterable[Example]], warnings: Sequence[str] = ()) -> Examples:
-    """The examples of that fingerprint. They are made if this machine does not have them yet.
+    """Return the examples of that fingerprint. They are made if this machine does not have them yet.
 
     `warnings` may grow while they are made, and is stored with them.
 
@@ -99,7 +99,7 @@ def open_examples(fingerprint: str, make: Callable[[], Iterable[Example]], warni
 
 
 def fingerprint(files: Iterable[File], tokenizer: PreTrainedTokenizerBase, settings: Mapping[str, Any]) -> str:
-    """The cache key: a hash of the files (path, size, version), the tokenizer and the task's settings."""
+    """Return the cache key: a hash of the files (path, size, version), the tokenizer and the task's settings."""
     tokenizer("")  # Removes the truncation and padding of earlier calls from the tokenizer's state.
     backend = getattr(tokenizer, "backend_tokenizer", None)
     state = tokenizer.get_vocab() if backend is None else backend.to_str()

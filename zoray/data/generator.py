@@ -22,15 +22,15 @@ class Generator:
     """Generates a completion for each row of a batch's `prompt_ids`.
 
     Args:
-        tokenizer: of the model.
-        padding: id of the pad token.
-        max_new_tokens: of a completion.
-        stops: strings that end a completion.
+        tokenizer: is the model's tokenizer.
+        padding: is the id of the pad token.
+        max_new_tokens: limits the length of a completion.
+        stops: are strings that end a completion.
         temperature: 0 is greedy decoding. Otherwise tokens are sampled with the seeds in the batch's `draws` (rows,).
             Both signs of a perturbation then get the same random numbers, and differ only by their weights.
 
     Attributes:
-        tokens: the number generated so far.
+        tokens: counts the tokens generated so far.
     """
 
     def __init__(
@@ -59,12 +59,12 @@ class Generator:
             self._settings |= {"stop_strings": self.stops, "tokenizer": tokenizer}
 
     def __call__(self, model: nn.Module, batch: Batch) -> list[str]:
-        """The completion of each prompt, up to the first stop, without white space around it."""
+        """Return the completion of each prompt, up to the first stop, without white space around it."""
         texts, _ = self.generate(model, batch, self.temperature)
         return texts
 
     def generate(self, model: nn.Module, batch: Batch, temperature: float) -> tuple[list[str], list[list[int]]]:
-        """The completions at some temperature, and the tokens of each, including its end token."""
+        """Return the completions at some temperature, and the tokens of each, including its end token."""
         prompts = batch["prompt_ids"]
         end_tokens = self._end_tokens(model)
         settings = {**self._settings, "eos_token_id": end_tokens or None}
@@ -83,7 +83,7 @@ class Generator:
         return [text.strip() for text in texts], tokens
 
     def _end_tokens(self, model: Any) -> list[int]:
-        """The EOS tokens of the model and the tokenizer, and the stops that are one token."""
+        """Return the EOS tokens of the model and the tokenizer, and the stops that are one token."""
         of_model = model.generation_config.eos_token_id
         if not isinstance(of_model, list):
             of_model = [of_model]
@@ -93,7 +93,7 @@ class Generator:
 def _sample(
     temperature: float, seeds: Sequence[int], prompt_length: int, input_ids: torch.Tensor, logits: torch.Tensor
 ) -> torch.Tensor:
-    """A logits processor that samples a token for each row, and masks all others.
+    """Sample a token for each row, and mask all others, as a logits processor.
 
     Unlike with `do_sample`, the random number depends only on the row's seed and the position, not on the batch.
     """

@@ -25,13 +25,16 @@ _INVISIBLE = dict.fromkeys(map(ord, "\ufeff\u200b\u200e\u200f\u2060\xad"))
 
 
 def spelling(label: Any) -> str:
-    """A label as the name of a class: composed (NFC), without invisible characters and spaces around it."""
+    """Return a label as the name of a class: composed (NFC), without invisible characters and spaces around it."""
     return label_text(unicodedata.normalize("NFC", str(label)).translate(_INVISIBLE))
 
 
 @lru_cache(maxsize=1 << 16)
 def label_key(text: str) -> str:
-    """What all spellings of a label have in common. `Positive` is `positive`, and `1.00`, `+1` and `01` are `1`."""
+    """Return what all spellings of a label have in common.
+
+    `Positive` is `positive`, and `1.00`, `+1` and `01` are `1`.
+    """
     key = " ".join(unicodedata.normalize("NFKC", spelling(text)).casefold().split())
     number = key.replace("\u2212", "-")
     if _DECIMAL_COMMA.fullmatch(number):
@@ -43,23 +46,23 @@ def label_key(text: str) -> str:
 
 
 def integer(key: str) -> int | None:
-    """The value of a key that is a whole number."""
+    """Return the value of a key that is a whole number."""
     return int(key) if re.fullmatch(r"-?\d{1,200}", key, re.ASCII) else None
 
 
 def is_score(key: str) -> bool:
-    """Whether a key is a number that is not whole."""
+    """Return whether a key is a number that is not whole."""
     return bool(re.fullmatch(r"-?(\d+\.\d+|\d+(\.\d+)?%|inf)", key, re.ASCII))
 
 
 def is_missing(key: str) -> bool:
-    """Whether a key stands for a missing value."""
+    """Return whether a key stands for a missing value."""
     return key in MISSING or bool(_SPREADSHEET_ERROR.fullmatch(key))
 
 
 @versioned("rules", rules_1="_data:find_label")
 def find_label(cell: Any, labels: tuple[str, ...], rules: int = 2) -> str | None:
-    """The one of `labels` that a cell means: that with the same spelling, or else the only one with the same key."""
+    """Return the one of `labels` that has the cell's spelling, or else the only one that has its key."""
     return None if cell is None else _find(str(cell), labels)
 
 
@@ -73,7 +76,7 @@ def _find(text: str, labels: tuple[str, ...]) -> str | None:
 
 
 def number_of_label(task: LabelWordsTask, cells: dict[str, Any], place: str, rules: int = 2) -> int:
-    """The index of a row's label among the labels that have a word.
+    """Return the index of a row's label among the labels that have a word.
 
     Raises:
         DataError: it has none.
@@ -94,7 +97,7 @@ def number_of_label(task: LabelWordsTask, cells: dict[str, Any], place: str, rul
 
 
 def no_label(cell: Any, where: str) -> DataError:
-    """The error for a cell that stands for a missing value."""
+    """Return the error for a cell that stands for a missing value."""
     return DataError(
         f"The row has no label: the cell is {'null' if cell is None else repr(cell)}.",
         where=where,

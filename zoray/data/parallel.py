@@ -51,12 +51,12 @@ _encode: Encode
 
 
 def encode_all(encode: Encode, rows: Iterator[Row], name: str) -> Iterator[Example]:
-    """The examples of all rows, in their order, whatever the number of CPUs.
+    """Yield the examples of all rows, in their order, whatever the number of CPUs.
 
     Args:
         encode: is called for each chunk, perhaps in a forked process. It must keep nothing between calls.
         rows: are read as they are needed.
-        name: of the data, for the progress.
+        name: names the data in progress lines.
 
     Raises:
         ResourceError: a process was killed. Or whatever `encode` and `rows` raise.
@@ -81,7 +81,7 @@ def encode_all(encode: Encode, rows: Iterator[Row], name: str) -> Iterator[Examp
 
 
 def row_chunks(rows: Iterator[Row]) -> Iterator[list[Row]]:
-    """The rows in lists that are small enough for one call of a tokenizer."""
+    """Yield the rows in lists that are small enough for one call of a tokenizer."""
     chunk: list[Row] = []
     size = 0
     for row in rows:
@@ -96,7 +96,7 @@ def row_chunks(rows: Iterator[Row]) -> Iterator[list[Row]]:
 
 
 def usable_cpus() -> int:
-    """The CPUs of this process, as far as the memory and the limits of its container allow a worker on each."""
+    """Return the CPUs of this process, as far as the memory and the limits of its container allow a worker on each."""
     cpus = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     cgroup = Path("/sys/fs/cgroup")
     with suppress(OSError, ValueError):  # no container, or "max"
@@ -108,7 +108,7 @@ def usable_cpus() -> int:
 def _in_processes(
     encode: Encode, chunks: Iterator[list[Row]], workers: int
 ) -> Iterator[tuple[list[Row], list[Example]]]:
-    """Each chunk with its examples. Only two chunks for each worker exist at a time."""
+    """Yield the each chunk with its examples. Only two chunks for each worker exist at a time."""
     first = next(chunks, None)
     if first is None:
         return
@@ -147,7 +147,7 @@ def _exit_with_parent(parent: int) -> None:
 
 
 def _encode_chunk(chunk: list[Row]) -> list[Example]:
-    """Long columns go back as arrays, which the parent copies without looking at each number."""
+    """Encode a chunk in a worker. Long columns go back as arrays, which the parent copies in one piece."""
     return [
         {name: array("i", values) if len(values) > 16 else values for name, values in example.items()}
         for example in _encode(iter(chunk))

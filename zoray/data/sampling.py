@@ -15,7 +15,7 @@ _KEY = 0x5A6F_7261_7902
 
 
 def sample_ids(run_seed: int, n_examples: int, batch: int, batch_size: int) -> npt.NDArray[np.int64]:
-    """Indices of the examples in batch number `batch` of the run, shape (batch_size,), each in [0, n_examples).
+    """Return the indices (batch_size,) of the examples in the run's batch number `batch`, each below `n_examples`.
 
     A batch may span two epochs; only then can it hold an example twice.
     """
@@ -25,13 +25,16 @@ def sample_ids(run_seed: int, n_examples: int, batch: int, batch_size: int) -> n
 
 
 def fixed_sample(n_examples: int, limit: int | None) -> npt.NDArray[np.int64]:
-    """Indices of at most `limit` examples: random, because files are often sorted, but the same in every run."""
+    """Return the indices of at most `limit` examples.
+
+    They are random, because files are often sorted, but the same in every run.
+    """
     return np.sort(permutation(0, n_examples, 0)[:limit])
 
 
 @lru_cache(maxsize=2)
 def permutation(run_seed: int, n_examples: int, epoch: int) -> npt.NDArray[np.int64]:
-    """The order of one epoch, shape (n_examples,), read-only.
+    """Return the order of one epoch, shape (n_examples,), read-only.
 
     It is the stable order of raw Philox words, because NumPy guarantees only the raw stream never to change.
     """

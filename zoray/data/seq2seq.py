@@ -18,12 +18,12 @@ if TYPE_CHECKING:
 def encode_pairs(
     tokenizer: PreTrainedTokenizerBase, texts: Sequence[tuple[str, str, str]], max_length: int
 ) -> list[Example]:
-    """The `tokens` of each source and then its target, the `start` of the target, and whether one was `cut`.
+    """Return the `tokens` of each source and then its target, the `start` of the target, and whether one was `cut`.
 
     They are tokenized apart, each with the tokenizer's special tokens. Each loses its end beyond `max_length`.
 
     Args:
-        texts: source, target, and the place of the row for messages.
+        texts: has the source, target, and the place of the row for messages.
 
     Raises:
         DataError: a source or a target has no token.
@@ -42,7 +42,10 @@ def encode_pairs(
 def _tokenize(
     tokenizer: PreTrainedTokenizerBase, argument: str, texts: list[str], max_length: int
 ) -> list[tuple[list[int], bool]]:
-    """The tokens of each text, and whether it was cut. Translation models tokenize a `text_target` differently."""
+    """Return the tokens of each text, and whether it was cut.
+
+    Translation models tokenize a `text_target` differently.
+    """
 
     def tokens(given: list[str], **limits: Any) -> list[list[int]]:
         ids: list[list[int]] = tokenizer(**{argument: given}, verbose=False, **limits)["input_ids"]
@@ -58,7 +61,7 @@ def _tokenize(
 
 
 def split_batch(rows: Sequence[torch.Tensor], starts: torch.Tensor, pad_id: int) -> Batch:
-    """Sources as `input_ids` and `attention_mask`, and targets as `labels` with a width of their own."""
+    """Return the sources as `input_ids` and `attention_mask`, and targets as `labels` with a width of their own."""
     from zoray.forward.batch import IGNORED
 
     sources = [row[:start] for row, start in zip(rows, starts.tolist(), strict=True)]

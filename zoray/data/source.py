@@ -62,12 +62,14 @@ _ACCEPTED: dict[CellKind, tuple[tuple[type, ...], str]] = {
 
 
 def _ignore(warning: str) -> None:
-    """For callers that only look ahead: whoever reads all rows passes the warnings on."""
+    """Drop a warning, for callers that only look ahead. Whoever reads all rows passes the warnings on."""
 
 
 @versioned("rules", rules_1="_data:find_files")
 def find_files(path: str, *, rules: int = 2, held_out: bool = False, warn: Warn = _ignore) -> list[File]:
-    """The files of a data set. Where it has splits: those of `train`, or with `held_out` of `validation` or `test`.
+    """Return the files of a data set.
+
+    If it has splits, they are those of `train`, or with `held_out` of `validation` or `test`.
 
     Raises:
         DataError: the path does not exist, is of no known format, or is a folder without such files.
@@ -87,7 +89,7 @@ def find_files(path: str, *, rules: int = 2, held_out: bool = False, warn: Warn 
 def read_rows(
     files: list[File], columns: Mapping[str, CellKind], others: bool = False, *, rules: int = 2, warn: Warn = _ignore
 ) -> Iterator[Row]:
-    """The rows of all files, with the named columns, every cell checked.
+    """Yield the rows of all files, with the named columns, every cell checked.
 
     With `others`, the rows have their other columns too, unchecked.
 
@@ -120,7 +122,7 @@ def read_rows(
 
 
 def class_names(files: list[File], column: str) -> list[str] | None:
-    """The names that the files give to the numbers in a column (a ClassLabel of `datasets`), if they do.
+    """Return the names that the files give to the numbers in a column (a ClassLabel of `datasets`), if they do.
 
     Raises:
         DataError: two files declare different names.
@@ -138,7 +140,7 @@ def class_names(files: list[File], column: str) -> list[str] | None:
 
 @contextmanager
 def _reading(file: File) -> Iterator[None]:
-    """Formats and object stores have errors of their own, which become a DataError."""
+    """Turn the errors of formats and object stores into a DataError."""
     try:
         yield
     except DataError:
@@ -149,7 +151,7 @@ def _reading(file: File) -> Iterator[None]:
 
 
 def _checked(row: Cells, column: str, kind: CellKind, where: str) -> Any:
-    """The cell of a column.
+    """Return the cell of a column.
 
     Raises:
         DataError: the column is missing, or the cell is null or of another type.

@@ -22,18 +22,21 @@ _CHARACTERS_PER_TOKEN = 32
 
 
 def chunks(rows: Iterator[Any]) -> Iterator[list[Any]]:
-    """The rows in lists: tokenizers are faster with many texts at a time."""
+    """Yield the rows in lists: tokenizers are faster with many texts at a time."""
     while chunk := list(islice(rows, 1024)):
         yield chunk
 
 
 def clipped(text: str, max_length: int) -> str:
-    """The beginning of a text, with far more than `max_length` tokens. Tokenizing all of it may exhaust the memory."""
+    """Return the beginning of a text, with far more than `max_length` tokens.
+
+    Tokenizing all of it may exhaust the memory.
+    """
     return text[: _max_characters(max_length)]
 
 
 def clipped_prompt(text: str, max_length: int) -> str:
-    """The beginning and the end of a prompt, each with far more than `max_length` tokens."""
+    """Return the beginning and the end of a prompt, each with far more than `max_length` tokens."""
     limit = _max_characters(max_length)
     return text if len(text) <= 2 * limit else text[:limit] + text[-limit:]
 
@@ -43,7 +46,7 @@ def _max_characters(max_length: int) -> int:
 
 
 def token_ids(tokenizer: PreTrainedTokenizerBase, texts: list[str], special: bool = False) -> list[list[int]]:
-    """The tokens of texts; with `special`, also those that the tokenizer puts around each."""
+    """Return the tokens of texts; with `special`, also those that the tokenizer puts around each."""
     if not texts:
         return []
     encoded = tokenizer(texts, add_special_tokens=special, return_attention_mask=False, verbose=False)
@@ -51,24 +54,24 @@ def token_ids(tokenizer: PreTrainedTokenizerBase, texts: list[str], special: boo
 
 
 def without_second_bos(tokenizer: PreTrainedTokenizerBase, tokens: list[int]) -> list[int]:
-    """A text may spell out the BOS token that the tokenizer adds as well."""
+    """Drop the BOS token that the tokenizer adds to a text which spells one out."""
     return tokens[1:] if tokens[:2] == [tokenizer.bos_token_id] * 2 else tokens
 
 
 def closes_texts(tokenizer: PreTrainedTokenizerBase) -> bool:
-    """Whether the tokenizer ends every text with a token of its own, after which nothing could follow."""
+    """Return whether the tokenizer ends every text with a token of its own, after which nothing could follow."""
     return tokenizer("a")["input_ids"][-1] in (tokenizer.eos_token_id, tokenizer.sep_token_id)
 
 
 def common_tokens(one: Sequence[int], other: Sequence[int]) -> int:
-    """The length of the common prefix of two rows of tokens."""
+    """Return the length of the common prefix of two rows of tokens."""
     if one == other[: len(one)]:
         return len(one)
     return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(one, other, strict=False)))
 
 
 def join(prompt: str, answer: str) -> str:
-    """A prompt and its answer, with a space between them unless there is white space."""
+    """Join a prompt and its answer, with a space between them unless there is white space."""
     if not prompt or prompt[-1].isspace() or answer[:1].isspace():
         return prompt + answer
     return f"{prompt} {answer}"
@@ -84,21 +87,21 @@ def encode_answers(
     whole_words: bool = False,
     one_bos: bool = False,
 ) -> list[Example]:
-    """The `tokens` of each prompt with its answer, the `start` of the answer, and whether they were `cut`.
+    """Return the `tokens` of each prompt with its answer, the `start` of the answer, and whether they were `cut`.
 
     Both are tokenized together, with a space between them unless the prompt ends in white space. The answer begins with
     the first token that the prompt alone does not have. A long prompt loses what comes first, but not the
     BOS token; a long answer loses its end, and leaves the prompt half of the tokens.
 
     Args:
-        texts: prompt, answer, and the place of the row for messages.
-        max_length: most tokens of an example.
-        reserved: tokens that must remain free behind the prompt.
-        beginning: length of the few-shot prefix, which is never cut.
-        templated: texts come from a chat template, which has put in all spaces and special tokens.
-        whole_words: no token has parts of two words. So an answer is tokenized once for all prompts that end in the
-            same word.
-        one_bos: a prompt that spells out the BOS token does not get a second one.
+        texts: has the prompt, answer, and the place of the row for messages.
+        max_length: is the most tokens of an example.
+        reserved: counts the tokens that must remain free behind the prompt.
+        beginning: is the length of the few-shot prefix, which is never cut.
+        templated: says whether texts come from a chat template, which has put in all spaces and special tokens.
+        whole_words: says whether no token has parts of two words. So an answer is tokenized once for all prompts that
+            end in the same word.
+        one_bos: means that a prompt that spells out the BOS token does not get a second one.
 
     Raises:
         DataError: an answer has no token that could be predicted.
@@ -134,7 +137,7 @@ def encode_answers(
 
 
 def _last_word(text: str) -> str:
-    """The last word of a text, with the white space on both sides of it."""
+    """Return the last word of a text, with the white space on both sides of it."""
     parts = text.rsplit(None, 1)
     return text[len(parts[0]) :] if len(parts) == 2 else text
 
@@ -142,7 +145,7 @@ def _last_word(text: str) -> str:
 def encode_chats(
     tokenizer: PreTrainedTokenizerBase, texts: Sequence[tuple[Rendered, str]], max_length: int
 ) -> list[Example]:
-    """The examples of rendered chats, each with the place of its row. They are cut as by `encode_answers`.
+    """Return the examples of rendered chats, each with the place of its row. They are cut as by `encode_answers`.
 
     `start` has the positions where the loss starts, ends, starts again, and so on. A token is trained if any of its
     characters is.
@@ -208,7 +211,7 @@ def _truncate(
     reserved: int = 0,
     prefix_length: int = 0,
 ) -> Example:
-    """An example of at most `max_length` tokens. The prompt is what comes before the first boundary."""
+    """Return an example of at most `max_length` tokens. The prompt is what comes before the first boundary."""
     start = boundaries[0]
     answer_room = max_length - min(start, max_length // 2)
     answer = tokens[start : start + answer_room]
@@ -224,5 +227,5 @@ def _truncate(
 
 
 def trained_mask(length: int, boundaries: Sequence[int]) -> list[bool]:
-    """Which tokens of an example are trained, from its `start`."""
+    """Return which tokens of an example are trained, from its `start`."""
     return [bisect_right(boundaries, position) % 2 == 1 for position in range(length)]

@@ -1,1 +1,1 @@
-"""From (run seed, step, index) to a random perturbation of all trained weights."""
+"""Turns (run seed, step, index) into a random perturbation of all trained weights."""

@@ -26,12 +26,10 @@ class ParamSpec:
     """One trained parameter, viewed as a matrix of `rows` x `cols` in row-major order.
 
     Attributes:
-        factored: the direction of this parameter is an outer product of a left factor (one sign per
-            row) and a right factor (one sign per column). Otherwise it has one sign per element,
-            and `rows` is 1.
-        offset: where the parameter's bytes begin in a direction: first the left factor, then the
-            right one.
-        row_bytes, col_bytes: length of the two factors; `row_bytes` is 0 if not factored.
+        factored: says whether the direction of this parameter is an outer product of a left factor (one sign per row)
+            and a right factor (one sign per column). Otherwise it has one sign per element, and `rows` is 1.
+        offset: says where the parameter's bytes begin in a direction: first the left factor, then the right one.
+        row_bytes, col_bytes: are the length of the two factors; `row_bytes` is 0 if not factored.
     """
 
     name: str
@@ -46,12 +44,12 @@ class ParamSpec:
 
     @property
     def numel(self) -> int:
-        """Number of elements."""
+        """Return the number of elements."""
         return self.rows * self.cols
 
     @property
     def end(self) -> int:
-        """Where the parameter's bytes end in a direction."""
+        """Return where the parameter's bytes end in a direction."""
         return self.offset + self.row_bytes + self.col_bytes
 
 
@@ -64,24 +62,24 @@ class Layout:
 
     @property
     def numel(self) -> int:
-        """Number of trained weights."""
+        """Return the number of trained weights."""
         return sum(spec.numel for spec in self.specs)
 
     @property
     def main_dtype(self) -> torch.dtype:
-        """The dtype of the largest parameter."""
+        """Return the dtype of the largest parameter."""
         dtype: torch.dtype = getattr(torch, max(self.specs, key=lambda spec: spec.numel).dtype)
         return dtype
 
     @property
     def identity(self) -> str:
-        """Digest (hex) of the layout. Replicas can share a ledger only if theirs are equal."""
+        """Return the digest (hex) of the layout. Replicas can share a ledger only if theirs are equal."""
         description = json.dumps([asdict(spec) for spec in self.specs], sort_keys=True)
         return hashlib.sha256(description.encode()).hexdigest()[:32]
 
 
 def trainable_parameters(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
-    """The parameters that require a gradient, sorted by name. A tied parameter appears once."""
+    """Return the parameters that require a gradient, sorted by name. A tied parameter appears once."""
     return dict(sorted((name, p) for name, p in model.named_parameters() if p.requires_grad))
 
 
@@ -115,7 +113,7 @@ def make_layout(parameters: Mapping[str, torch.Tensor]) -> Layout:
 
 
 def shape_of(tensor: torch.Tensor) -> tuple[int, ...]:
-    """The shape of a parameter. One that ZeRO-3 has partitioned is empty, and has its shape as `ds_shape`."""
+    """Return the shape of a parameter. One that ZeRO-3 has partitioned is empty, and has its shape as `ds_shape`."""
     return tuple(getattr(tensor, "ds_shape", tensor.shape))
 
 
@@ -126,5 +124,5 @@ def matrix_view(shape: tuple[int, ...]) -> tuple[int, int]:
 
 
 def _aligned_bytes(bits: int) -> int:
-    """Bytes that hold so many bits, rounded up to whole blocks."""
+    """Return the bytes that hold so many bits, rounded up to whole blocks."""
     return -(-bits // (8 * BLOCK_BYTES)) * BLOCK_BYTES

@@ -32,26 +32,29 @@ _KEY = 0x5A6F_7261_7901
 
 
 def direction_bytes(run_seed: int, step: int, index: int, start: int, stop: int) -> Bytes:
-    """Bytes [start, stop) of a direction, both multiples of `BLOCK_BYTES`; 0 <= run_seed < 2^64."""
+    """Return bytes [start, stop) of a direction, both multiples of `BLOCK_BYTES`; 0 <= run_seed < 2^64."""
     return _random_bytes(run_seed, (start // BLOCK_BYTES, 0, index, step), (stop - start) // 8)
 
 
 def _random_bytes(run_seed: int, counter: tuple[int, int, int, int], count: int) -> Bytes:
-    """The bytes of `count` 64-bit words."""
+    """Return the bytes of `count` 64-bit words."""
     key = np.array([run_seed, _KEY], dtype=np.uint64)
     words = np.random.Philox(counter=np.array(counter, dtype=np.uint64), key=key).random_raw(count)
     return words.astype("<u8", copy=False).view(np.uint8)
 
 
 def unpack_signs(packed: Bytes, count: int) -> npt.NDArray[np.int8]:
-    """The first `count` signs of each row of packed bytes: bit 0 is +1, bit 1 is -1."""
+    """Return the first `count` signs of each row of packed bytes: bit 0 is +1, bit 1 is -1."""
     bits = np.unpackbits(packed, axis=-1, count=count, bitorder="little").view(np.int8)
     signs: npt.NDArray[np.int8] = 1 - 2 * bits
     return signs
 
 
 def vector_bytes(rank: int, length: int) -> int:
-    """Bytes of each vector of a basis: whole 64-bit words. A basis of full rank is the identity, and has none."""
+    """Return the bytes of each vector of a basis: whole 64-bit words.
+
+    A basis of full rank is the identity, and has none.
+    """
     return 0 if rank == length else 8 * -(-length // 64)
 
 
@@ -59,8 +62,8 @@ class Directions:
     """The directions of one run.
 
     Args:
-        layout: the trained parameters.
-        run_seed: 0 <= run_seed < 2^64.
+        layout: describes the trained parameters.
+        run_seed: seeds the directions, with 0 <= run_seed < 2^64.
     """
 
     def __init__(self, layout: Layout, run_seed: int) -> None:
@@ -69,12 +72,15 @@ class Directions:
         self._newest_bases: dict[tuple[str, tuple[int, int]], tuple[int, PackedBases]] = {}
 
     def read(self, addresses: Sequence[Address], start: int, stop: int) -> Bytes:
-        """Bytes [start, stop) of several directions, shape (len(addresses), stop - start)."""
+        """Return bytes [start, stop) of several directions, shape (len(addresses), stop - start)."""
         rows = [direction_bytes(self.run_seed, step, index, start, stop) for step, index in addresses]
         return np.stack(rows) if rows else np.zeros((0, stop - start), np.uint8)
 
     def bases(self, step: int, spec: ParamSpec, ranks: tuple[int, int]) -> Bases:
-        """A^T (ranks[0], rows) and B^T (ranks[1], cols) of a parameter in a step; None stands for the identity."""
+        """Return A^T (ranks[0], rows) and B^T (ranks[1], cols) of a parameter in a step.
+
+        None stands for the identity.
+        """
         left, right = self.packed_bases(step, spec, ranks)
         return (
             unpack_signs(left, spec.rows) if left.size else None,
@@ -82,7 +88,7 @@ class Directions:
         )
 
     def packed_bases(self, step: int, spec: ParamSpec, ranks: tuple[int, int]) -> PackedBases:
-        """The bits of `bases`, shape (rank, `vector_bytes`) each. They must not be written to.
+        """Return the bits of `bases`, shape (rank, `vector_bytes`) each. They must not be written to.
 
         The newest bases of each parameter are kept, because all passes of a step and its update need them.
         """

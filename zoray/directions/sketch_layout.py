@@ -17,10 +17,10 @@ class SketchSpec:
     """The sketch C = A^T G B of one parameter.
 
     Attributes:
-        index: of the parameter in the layout.
-        ranks: rows and columns of C.
-        entries: where C is among the entries of all sketches.
-        left, right: where A^T and B^T are among the bytes of all bases; empty for the identity.
+        index: is the parameter's position in the layout.
+        ranks: are the rows and columns of C.
+        entries: says where C is among the entries of all sketches.
+        left, right: say where A^T and B^T are among the bytes of all bases; empty for the identity.
     """
 
     parameter: ParamSpec
@@ -35,12 +35,12 @@ class SketchLayout:
     """The sketches of all parameters that have one.
 
     Args:
-        ranks: of each parameter of the layout; (0, 0) if it has no sketch.
+        ranks: gives the ranks of each parameter of the layout, or (0, 0) if it has no sketch.
 
     Attributes:
-        specs: by the parameter's name, in the order of the layout.
-        entries: numbers in all sketches.
-        basis_bytes: bytes of all bases of one step.
+        specs: describes each sketch by its parameter's name, in the order of the layout.
+        entries: counts the numbers in all sketches.
+        basis_bytes: counts the bytes of all bases of one step.
     """
 
     def __init__(self, directions: Directions, ranks: Sequence[Ranks]) -> None:
@@ -59,7 +59,7 @@ class SketchLayout:
             self.basis_bytes = right.stop
 
     def packed_bases(self, step: int) -> Bytes:
-        """The bits of all bases of a step."""
+        """Return the bits of all bases of a step."""
         packed = np.empty(self.basis_bytes, np.uint8)
         for spec in self.specs.values() if self.basis_bytes else ():
             left, right = self._directions.packed_bases(step, spec.parameter, spec.ranks)

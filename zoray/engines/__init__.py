@@ -9,5 +9,5 @@ from zoray.schema import RunConfig
 
 
 def make_engine(config: RunConfig) -> Engine:
-    """The engine of a run."""
+    """Return the engine of a run."""
     return cast(Engine, config.engine_rule)

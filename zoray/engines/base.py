@@ -20,7 +20,7 @@ class Engine(EngineRules[RunConfig]):
     """Runs the model with `transformers`, in the replica's own process."""
 
     def load_base(self, labels: Mapping[str, Any]) -> Checkpoint:
-        """The base model, as far as a replica has it. `labels` are the arguments of `load_checkpoint`."""
+        """Load the base model, as far as a replica has it. `labels` are the arguments of `load_checkpoint`."""
         from zoray.models.checkpoint import load_checkpoint
 
         return load_checkpoint(self.config, **labels)
@@ -29,14 +29,14 @@ class Engine(EngineRules[RunConfig]):
         """Drop what a replica does not need of the base model, once the trained parameters are chosen."""
 
     def runnable_model(self, model: nn.Module) -> nn.Module:
-        """A replica's model in a form that this process can run, also backward."""
+        """Return a replica's model in a form that this process can run, also backward."""
         return model
 
     @property
     def make_prober(self) -> MakeProber | None:
-        """The argument `engine` of a `Replica`; None if the replica runs its model itself."""
+        """Return the argument `engine` of a `Replica`, or None if the replica runs its model itself."""
         return None
 
     def processes(self) -> list[psutil.Process]:
-        """The other processes that compute for this replica."""
+        """Return the other processes that compute for this replica."""
         return []

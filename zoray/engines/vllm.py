@@ -54,7 +54,7 @@ class Vllm(Engine):
             raise invalid("quantization", "With engine: vllm, vLLM has the weights.", advice)
 
     def load_base(self, labels: Mapping[str, Any]) -> Checkpoint:
-        """The model with placeholders for its weights."""
+        """Return the model with placeholders for its weights."""
         from zoray.models.checkpoint import Checkpoint
         from zoray.models.placeholders import placeholder_model
 
@@ -92,11 +92,11 @@ class Vllm(Engine):
 
     @property
     def make_prober(self) -> MakeProber:
-        """Starts the server."""
+        """Return a function that starts the server, and makes its prober."""
         return self._start
 
     def processes(self) -> list[psutil.Process]:
-        """The processes of this replica's vLLM server."""
+        """Return the processes of this replica's vLLM server."""
         from zoray.engines.vllm_server import engine_processes
 
         return engine_processes()

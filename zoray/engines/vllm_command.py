@@ -27,7 +27,7 @@ _PARALLELISM = ("--tensor-parallel-size", "-tp", "--pipeline-parallel-size", "-p
 
 
 def server_program() -> list[str]:
-    """The command that starts vLLM's OpenAI-compatible server, without arguments.
+    """Return the command that starts vLLM's OpenAI-compatible server, without arguments.
 
     Raises:
         ModelError: vLLM is not installed.
@@ -42,7 +42,7 @@ def server_program() -> list[str]:
 
 
 def server_arguments(config: RunConfig, adapters: int, length: int | str, layers: Iterable[str]) -> list[str]:
-    """The server's arguments for the model, its adapters and its GPUs. `VllmServer` describes the parameters."""
+    """Return the server's arguments for the model, its adapters and its GPUs. `VllmServer` describes the parameters."""
     task: Any = config.task
     needed_rank = config.trainable_rule.lora_rank or 1
     max_rank = next(rank for rank in _LORA_RANKS if rank >= needed_rank)
@@ -72,7 +72,10 @@ def _model_arguments(config: RunConfig) -> list[str]:
 
 
 def _gpu_arguments(gpus: float, engine_args: Sequence[str]) -> list[str]:
-    """What makes vLLM use the replica's GPUs: all of several, or its share of one. `engine_args` take precedence."""
+    """Return what makes vLLM use the replica's GPUs: all of several, or its share of one.
+
+    `engine_args` take precedence.
+    """
     given = {argument.partition("=")[0].replace("_", "-") for argument in engine_args}
     if gpus > 1 and given.isdisjoint(_PARALLELISM):
         return [f"--tensor-parallel-size={int(gpus)}"]

@@ -22,10 +22,10 @@ class VllmProber:
     """Does the same as `zoray.forward.prober.Prober`, with completions from vLLM.
 
     Args:
-        model: with LoRA or subspace adapters, the only trained parameters.
-        directions: of the run.
+        model: has LoRA or subspace adapters as its only trained parameters.
+        directions: generates the run's directions.
         objective: computes the rewards of the completions.
-        server: of the base model.
+        server: serves the base model.
     """
 
     def __init__(self, model: nn.Module, directions: Directions, objective: Any, server: VllmServer) -> None:
@@ -37,7 +37,7 @@ class VllmProber:
         self._server = server
 
     def losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
-        """The negative rewards at each point, on its own batch."""
+        """Return the negative rewards at each point, on its own batch."""
         all_rows = join_batches(batches)
         sizes = [count_rows(batch) for batch in batches]
         losses_by_point = self._generate_and_score(points, batches, epsilon, all_rows).split(sizes)
@@ -48,14 +48,14 @@ class VllmProber:
         return means
 
     def evaluate(self, batch: Batch) -> RowLosses:
-        """The negative rewards at the unperturbed weights."""
+        """Return the negative rewards at the unperturbed weights."""
         unperturbed = ((0, 0), 0)  # any direction, with the sign 0
         return self._generate_and_score([unperturbed], [batch], 0.0, batch)
 
     def _generate_and_score(
         self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float, all_rows: Batch
     ) -> RowLosses:
-        """The negative reward of every row. Each batch is completed with the adapter at its point."""
+        """Return the negative reward of every row. Each batch is completed with the adapter at its point."""
         folders = [self._write_adapter(number, point, epsilon) for number, point in enumerate(points)]
         requests = []
         for number, batch in enumerate(batches):

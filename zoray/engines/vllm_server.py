@@ -55,15 +55,15 @@ class VllmServer:
     """A vLLM server for one model, on this machine.
 
     Args:
-        config: of the run.
-        adapters: how many run at a time.
-        length: longest prompt with its completion, in tokens; "auto": what the model and the memory allow.
-        layers: names of the layers that have adapters, so that vLLM skips other kinds. Default: all.
+        config: is the run's configuration.
+        adapters: says how many run at a time.
+        length: is the longest prompt with its completion, in tokens; "auto": what the model and the memory allow.
+        layers: are the names of the layers that have adapters, so that vLLM skips other kinds. Default: all.
 
     Attributes:
-        address: of its OpenAI-compatible API.
-        folder: for adapters.
-        sampling: the sampling parameters of every request.
+        address: locates its OpenAI-compatible API.
+        folder: receives the adapters.
+        sampling: holds the sampling parameters of every request.
 
     Raises:
         ModelError: vLLM is missing, or does not start.
@@ -106,7 +106,7 @@ class VllmServer:
         """Generate a completion for each row. Returns their texts, and the number of generated tokens.
 
         Args:
-            adapters: the folders of the adapters that the rows refer to.
+            adapters: are the folders of the adapters that the rows refer to.
         """
         # vLLM's prefix cache is keyed by the adapter's name, so a reused name would get stale keys and values.
         names = [f"adapter-{next(self._names)}" for _ in adapters]
@@ -134,7 +134,7 @@ class VllmServer:
         self._call("/v1/unload_lora_adapter", {"lora_name": name})
 
     def send(self, path: str, body: Mapping[str, Any]) -> HTTPResponse:
-        """Send a request; returns the open response.
+        """Send a request. Return the open response.
 
         Raises:
             ModelError: vLLM refuses it.
@@ -178,7 +178,7 @@ class VllmServer:
         raise ModelError(f"vLLM does not start: {why}", where="task.engine", advice="see dtype and task.engine_args")
 
     def _first_error(self) -> str:
-        """The first error in vLLM's log. Later ones only say that another of its processes has ended."""
+        """Return the first error in vLLM's log. Later ones only say that another of its processes has ended."""
         match = _LOGGED_ERROR.search(self._log.read_text())
         return " ".join(match[1].split())[:300] if match else "its log has no error"
 
@@ -188,7 +188,10 @@ class VllmServer:
 
 
 def engine_processes() -> list[psutil.Process]:
-    """The processes that compute for this process's vLLM server. vLLM names them `VLLM::EngineCore` and the like."""
+    """Return the processes that compute for this process's vLLM server.
+
+    vLLM names them `VLLM::EngineCore` and the like.
+    """
     engines = []
     for process in psutil.Process().children(recursive=True):
         with suppress(psutil.NoSuchProcess):
@@ -216,6 +219,6 @@ def _free_port() -> int:
 
 
 def _shared_memory_folder() -> str | None:
-    """/dev/shm, if it has room for adapters. In Docker it has only 64 MB."""
+    """Return the /dev/shm, if it has room for adapters. In Docker it has only 64 MB."""
     has_room = os.access("/dev/shm", os.W_OK) and shutil.disk_usage("/dev/shm").free > 2**31
     return "/dev/shm" if has_room else None

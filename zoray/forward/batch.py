@@ -18,24 +18,24 @@ IGNORED = -100
 
 
 def count_rows(batch: Batch) -> int:
-    """Rows of a batch: those of `labels`, or of the first tensor if it has none."""
+    """Count the rows of a batch: those of `labels`, or of the first tensor if it has none."""
     if not batch:
         raise DataError("The batch is empty.")
     return len(batch["labels"] if "labels" in batch else next(iter(batch.values())))
 
 
 def batch_device(batch: Batch) -> torch.device:
-    """Where a batch's tensors are."""
+    """Return where a batch's tensors are."""
     return next(iter(batch.values())).device
 
 
 def has_rows(tensor: torch.Tensor, rows: int) -> bool:
-    """Whether a tensor of a batch has an entry for each row. Otherwise all rows share it."""
+    """Return whether a tensor of a batch has an entry for each row. Otherwise all rows share it."""
     return tensor.dim() > 0 and len(tensor) == rows
 
 
 def join_batches(batches: Sequence[Batch], padding: int = 0) -> Batch:
-    """The rows of all batches, one behind the other.
+    """Concatenate the rows of all batches.
 
     Shorter rows are padded: tokens with `padding`, labels with -100, and the rest with zeros.
 
@@ -58,7 +58,7 @@ def join_batches(batches: Sequence[Batch], padding: int = 0) -> Batch:
 
 
 def split_batch(batch: Batch, sizes: Sequence[int]) -> list[Batch]:
-    """A batch in parts of so many rows; the inverse of `join_batches`, but for the padding."""
+    """Split a batch into parts of so many rows. This undoes `join_batches`, but for the padding."""
     parts = {
         name: torch.split(tensor, list(sizes)) if has_rows(tensor, sum(sizes)) else [tensor] * len(sizes)
         for name, tensor in batch.items()
@@ -67,7 +67,7 @@ def split_batch(batch: Batch, sizes: Sequence[int]) -> list[Batch]:
 
 
 def resize_batch(batch: Batch, count: int) -> Batch:
-    """The batch's first `count` rows. Missing ones are made of the tokens of others."""
+    """Return the batch's first `count` rows. Missing ones are made of the tokens of others."""
     rows = count_rows(batch)
 
     def row(tensor: torch.Tensor, index: int) -> torch.Tensor:
@@ -82,10 +82,10 @@ def resize_batch(batch: Batch, count: int) -> Batch:
 
 
 def pad_to_width(name: str, tensor: torch.Tensor, width: int, padding: int = 0) -> torch.Tensor:
-    """A tensor of a batch with a second dimension of this size; prompts are padded on the left.
+    """Pad the second dimension of a batch's tensor to this size. Prompts are padded on the left.
 
     Args:
-        padding: for tokens. A mask hides it, but a classifier over a decoder looks for the last token before it.
+        padding: fills up tokens. A mask hides it, but a classifier over a decoder looks for the last token before it.
     """
     missing = width - tensor.shape[1]
     if not missing:
@@ -96,11 +96,11 @@ def pad_to_width(name: str, tensor: torch.Tensor, width: int, padding: int = 0) 
 
 
 def pad_to_bucket(batch: Batch, padding: int, longest: int | None = None) -> Batch:
-    """The batch, its rows padded to the next of 8, 12, 16, 24, 32, 48, ...: each width is compiled by itself.
+    """Pad the batch's rows to the next of 8, 12, 16, 24, 32, 48, ..., because each width is compiled by itself.
 
     Args:
-        padding: token to pad with.
-        longest: most tokens that the model takes.
+        padding: is the token to pad with.
+        longest: is the most tokens that the model takes.
     """
     if "attention_mask" not in batch:
         return batch

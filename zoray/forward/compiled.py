@@ -24,7 +24,7 @@ class CompiledForward:
     """Runs a model's forward compiled, or eagerly if the compiler fails.
 
     Args:
-        model: resident, and with slots for all that is trained. Its forward is taken as it is now.
+        model: is resident, and with slots for all that is trained. Its forward is taken as it is now.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -42,7 +42,7 @@ class CompiledForward:
         self._graphed = torch.compile(self._eager, dynamic=False, options={**exact, "triton.cudagraphs": True})
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """The model's output."""
+        """Return the model's output."""
         if self.failed:
             return self._eager(*args, **kwargs)
         tokens = max(leaf.shape[:2].numel() for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor))

@@ -16,11 +16,11 @@ Forward = Callable[..., Any]
 
 
 def deduplicating_forwards(blocks: Sequence[nn.Module], sources: torch.Tensor) -> dict[nn.Module, Forward]:
-    """A forward for each block that computes only the distinct rows, and copies the outputs to their repeats.
+    """Return a forward for each block that computes only the distinct rows, and copies the outputs to their repeats.
 
     Args:
         blocks: `zoray.forward.rows.find_rows` must have accepted their calls.
-        sources: for each row, the index of the first row with the same inputs.
+        sources: gives for each row the index of the first row with the same inputs.
     """
     distinct, copies = torch.unique(sources, return_inverse=True)
     return selecting_forwards(blocks, distinct, copies) if len(distinct) < len(copies) else {}
@@ -29,7 +29,7 @@ def deduplicating_forwards(blocks: Sequence[nn.Module], sources: torch.Tensor) -
 def selecting_forwards(
     blocks: Sequence[nn.Module], selected: torch.Tensor, restored: torch.Tensor
 ) -> dict[nn.Module, Forward]:
-    """A forward for each block that computes `block(inputs[selected])[restored]`."""
+    """Return a forward for each block that computes `block(inputs[selected])[restored]`."""
 
     def run(forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
         args, kwargs = tree_map_only(torch.Tensor, partial(_select, selected, len(restored)), (args, kwargs))
@@ -39,7 +39,7 @@ def selecting_forwards(
 
 
 def _select(index: torch.Tensor, rows: int, tensor: torch.Tensor) -> torch.Tensor:
-    """Some of a tensor's rows; the tensor itself if all rows share it."""
+    """Return some of a tensor's rows, or the tensor itself if all rows share it."""
     if len(tensor) % rows == 0:
         return torch.unflatten(tensor, 0, (rows, -1))[index].flatten(0, 1)
     if len(tensor) > 1:

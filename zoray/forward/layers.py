@@ -29,13 +29,13 @@ class Layer:
     """A module that uses trained parameters.
 
     Args:
-        slots: what the pass adds to the weights.
-        name: the module's name in the model.
-        specs: of the trained parameters that it uses.
+        slots: holds what the pass adds to the weights.
+        name: is the module's name in the model.
+        specs: describe the trained parameters that it uses.
 
     Attributes:
-        by_row: whether each row may have a direction and a sign of its own.
-        rows: which of its inputs have the rows in front (see `zoray.forward.rows`).
+        by_row: says whether each row may have a direction and a sign of its own.
+        rows: says which of its inputs have the rows in front (see `zoray.forward.rows`).
     """
 
     by_row = True
@@ -48,15 +48,15 @@ class Layer:
         self.rows: RowsInFront = ()
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """The module's output."""
+        """Return the module's output."""
         raise NotImplementedError
 
     def to_perturb(self) -> Specs:
-        """The parameters that a module around this one has not perturbed already."""
+        """Return the parameters that a module around this one has not perturbed already."""
         return {parameter: spec for parameter, spec in self.specs.items() if parameter not in self.slots.applied_to}
 
     def with_rows(self, args: Any, kwargs: Any) -> tuple[Any, Any]:
-        """The arguments; if there are several slots, what all rows share is repeated for each."""
+        """Return the arguments; if there are several slots, what all rows share is repeated for each."""
         if self.slots.count == 1:
             return args, kwargs
         leaves, structure = tree_flatten((args, kwargs))
@@ -76,7 +76,7 @@ class LinearLayer(Layer):
     """y = x W^T + bias + (x.b) a^T, for `nn.Linear` and GPT-2's `Conv1D`."""
 
     def __call__(self, *args: Any, **kwargs: Any) -> torch.Tensor:
-        """The output, shape (..., out), for an input of shape (..., in)."""
+        """Return the output, shape (..., out), for an input of shape (..., in)."""
         (x,), _ = self.with_rows((*args, *kwargs.values()), {})
         matrix, base, a, b = self._parts(x.dtype)
         if torch.compiler.is_compiling():
@@ -97,7 +97,7 @@ class LinearLayer(Layer):
         return out.view(*x.shape[:-1], width)
 
     def _fused(self, x: torch.Tensor, matrix: torch.Tensor, base: Any, a: Any, b: Any) -> torch.Tensor:
-        """The output in plain operations, which the compiler merges with those before and after the product."""
+        """Return the output in plain operations, which the compiler merges with those before and after the product."""
         rows = x.reshape(self.slots.count, -1, len(matrix))
         out = rows @ matrix
         if a is not None:
@@ -107,11 +107,11 @@ class LinearLayer(Layer):
         return out.to(x.dtype).view(*x.shape[:-1], matrix.shape[1])
 
     def of_tokens(self, x: torch.Tensor, row: torch.Tensor) -> Callable[[slice], torch.Tensor]:
-        """The output for single tokens, a range of features at a time.
+        """Return the output for single tokens, a range of features at a time.
 
         Args:
-            x: inputs (tokens, in).
-            row: the row of the pass that each token is from.
+            x: holds the inputs (tokens, in).
+            row: is the row of the pass that each token is from.
         """
         matrix, base, a, b = self._parts(x.dtype)
         slot = row // (self.slots.rows // self.slots.count)
@@ -128,7 +128,7 @@ class LinearLayer(Layer):
         return outputs
 
     def _parts(self, dtype: torch.dtype) -> tuple[torch.Tensor, Any, Any, Any]:
-        """The matrix (in, out), and if there are any: the bias of each slot or of all, and the directions' factors."""
+        """Return the matrix (in, out), any bias (of each slot or of all), and any factors of the directions."""
         weight = self.module.get_parameter("weight")
         bias = self.module._parameters.get("bias")
         transposed = is_conv1d(self.module)
@@ -154,7 +154,7 @@ class CopiedModule(Layer):
         self._in_float32 = not others
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """The output, of whatever structure."""
+        """Return the output, of whatever structure."""
         specs = self.to_perturb()
         dtype = next(iter(self.specs)).dtype
         wide = torch.float32 if self._in_float32 else dtype
@@ -176,7 +176,7 @@ class EmbeddingLayer(CopiedModule):
         self._look_up = with_values(module)
 
     def __call__(self, *args: Any, **kwargs: Any) -> torch.Tensor:
-        """The output, shape (..., dim), for tokens of shape (...)."""
+        """Return the output, shape (..., dim), for tokens of shape (...)."""
         if self.slots.count == 1 and type(self.module).forward is not nn.Embedding.forward:
             return super().__call__(*args, **kwargs)  # type: ignore[no-any-return]
         args, kwargs = self.with_rows(args, kwargs)
@@ -201,7 +201,7 @@ class NormLayer(CopiedModule):
         self._run = with_values(module)
 
     def __call__(self, *args: Any, **kwargs: Any) -> torch.Tensor:
-        """The output, in the shape of the input (..., features)."""
+        """Return the output, in the shape of the input (..., features)."""
         if self.slots.count == 1:
             return super().__call__(*args, **kwargs)  # type: ignore[no-any-return]
         (x,), _ = self.with_rows((*args, *kwargs.values()), {})
@@ -224,7 +224,7 @@ class NormLayer(CopiedModule):
 
 
 def make_layer(slots: Slots, module: nn.Module, name: str, specs: Specs) -> Layer:
-    """The layer for a module; the arguments are those of `Layer`.
+    """Return the layer for a module; the arguments are those of `Layer`.
 
     A class that derives from `nn.Linear` and has a `forward` of its own is not that layer, nor is an instance that
     another library has given a `forward`.
@@ -246,7 +246,7 @@ def make_layer(slots: Slots, module: nn.Module, name: str, specs: Specs) -> Laye
 
 
 def with_values(module: nn.Module) -> Callable[..., Any]:
-    """The module's own code, as a function of the values of its parameters and of its arguments."""
+    """Return the module's own code, as a function of the values of its parameters and of its arguments."""
     twin = copy.copy(module)
     forward = type(module).forward
     twin.__dict__["_parameters"] = {}
@@ -259,13 +259,13 @@ def with_values(module: nn.Module) -> Callable[..., Any]:
 
 
 def is_conv1d(module: nn.Module) -> bool:
-    """Whether a module is GPT-2's `Conv1D`: a linear layer whose weight is stored (in, out)."""
+    """Return whether a module is GPT-2's `Conv1D`: a linear layer whose weight is stored (in, out)."""
     library = sys.modules.get("transformers.pytorch_utils")  # without transformers there is none
     return library is not None and type(module).forward is library.Conv1D.forward
 
 
 def _cast(values: Any, old: torch.dtype, new: torch.dtype) -> Any:
-    """The tensors of one dtype in another."""
+    """Cast the tensors of one dtype to another."""
     if old == new:
         return values
     return tree_map(lambda x: x.to(new) if isinstance(x, torch.Tensor) and x.dtype == old else x, values)

@@ -23,13 +23,12 @@ class RowLosses:
     """Losses of a batch, shape (rows,) each.
 
     Attributes:
-        sums: sum over the row's targets, float64.
-        counts: number of targets, int64.
-        correct: whether the most likely class is the right one, for a classification.
-        scores: of the model's outputs (float64), higher is better, where an evaluation measures
-            one.
-        outputs: log-likelihoods of the batch's `words`, if it has any; else the logits, if they
-            exist as a whole.
+        sums: is the sum over the row's targets, float64.
+        counts: is the number of targets, int64.
+        correct: says whether the most likely class is the right one, for a classification.
+        scores: rate the model's outputs (float64, higher is better), where an evaluation measures one.
+        outputs: are the log-likelihoods of the batch's `words`, if it has any; else the logits, if they exist as a
+            whole.
     """
 
     sums: torch.Tensor
@@ -39,17 +38,17 @@ class RowLosses:
     outputs: torch.Tensor | None = None
 
     def split(self, sizes: Sequence[int]) -> list[RowLosses]:
-        """The losses of parts of the rows, in order; `sizes` says how many rows each has."""
+        """Return the losses of parts of the rows, in order; `sizes` says how many rows each has."""
         tensors = self.sums, self.counts, self.correct, self.scores, self.outputs
         columns = [[None] * len(sizes) if tensor is None else torch.split(tensor, list(sizes)) for tensor in tensors]
         return [RowLosses(*part) for part in zip(*columns, strict=True)]
 
     def mean(self) -> float:
-        """Mean over all targets; NaN where there is none."""
+        """Return the mean over all targets, or NaN where there is none."""
         return float(self.sums.sum() / self.counts.sum())
 
     def noise(self) -> float | None:
-        """A sample with mean 0 and the variance of `mean`; None without two rows with a target.
+        """Return a sample with mean 0 and the variance of `mean`, or None without two rows with a target.
 
         It is (m_1 - m_2) sqrt(n_1 n_2) / n, with the means m of n_1 and n_2 targets in the two
         halves of the rows.
@@ -66,7 +65,7 @@ class RowLosses:
         return (total(sums[:middle]) / n_1 - total(sums[middle:]) / n_2) * math.sqrt(n_1 * n_2) / (n_1 + n_2)
 
     def summary(self) -> Evaluation:
-        """Sums over the examples: the rows that have a target."""
+        """Return the sums over the examples: the rows that have a target."""
         losses = (self.sums / self.counts)[self.counts > 0]
         correct = 0 if self.correct is None else int(self.correct.sum())
         score = 0.0 if self.scores is None else float(self.scores.sum())

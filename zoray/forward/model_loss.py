@@ -44,13 +44,13 @@ class ModelLoss:
 
     Args:
         model: returns logits, or an output with `logits`.
-        shifted: the logits at t belong to the label at t + 1, as in causal language models.
-        head: the module that computes the logits, if the model returns its output untouched. It
-            then runs for labeled tokens only, a slice of the vocabulary at a time.
+        shifted: says whether the logits at t belong to the label at t + 1, as in causal language models.
+        head: is the module that computes the logits, if the model returns its output untouched. It then runs for
+            labeled tokens only, a slice of the vocabulary at a time.
 
     Attributes:
-        accepted: names of the arguments that the model's forward takes.
-        checkpointing: a backward pass computes the logits of each slice again, and none are kept for it.
+        accepted: holds the names of the arguments that the model's forward takes.
+        checkpointing: says whether a backward pass computes the logits of each slice again, and none are kept for it.
     """
 
     checkpointing = False
@@ -63,7 +63,7 @@ class ModelLoss:
         self.accepted = frozenset(inspect.signature((base() if base else model).forward).parameters)
 
     def __call__(self, batch: Batch) -> RowLosses:
-        """Losses of each row (see `token_losses` for a batch with `words`)."""
+        """Return the losses of each row (see `token_losses` for a batch with `words`)."""
         head = self.head
         if head is None:
             return self.from_logits(self.logits(self.run(batch)), batch)
@@ -89,7 +89,7 @@ class ModelLoss:
         return results[0]
 
     def run(self, batch: Batch, with_labels: bool = False) -> Any:
-        """The model's output."""
+        """Return the model's output."""
         inputs: dict[str, Any] = {name: tensor for name, tensor in batch.items() if name not in _NO_INPUTS}
         if "use_cache" in self.accepted:
             inputs["use_cache"] = False
@@ -100,7 +100,7 @@ class ModelLoss:
         return self.model(**inputs)
 
     def logits(self, output: Any) -> torch.Tensor:
-        """The logits in the model's output.
+        """Return the logits in the model's output.
 
         Raises:
             ModelError: there are none.
@@ -111,7 +111,7 @@ class ModelLoss:
         return logits
 
     def from_logits(self, logits: torch.Tensor, batch: Batch) -> RowLosses:
-        """Losses of each row from logits of one of the shapes above.
+        """Return the losses of each row from logits of one of the shapes above.
 
         Raises:
             ModelError: the logits or the labels have another shape.
@@ -138,7 +138,10 @@ def _unchanged(hidden: torch.Tensor) -> torch.Tensor:
 
 
 def _outputs_of(head: nn.Linear) -> Callable[[torch.Tensor, torch.Tensor], Logits]:
-    """Computes the outputs of a linear layer for tokens of some rows, perturbed or tapped if the layer is."""
+    """Return a function that computes a linear layer's outputs for some tokens.
+
+    They are perturbed or tapped if the layer is.
+    """
     layer = head.__dict__.get("forward")
     of_tokens: Callable[[torch.Tensor, torch.Tensor], Logits] | None = getattr(layer, "of_tokens", None)
     if of_tokens is not None:
@@ -152,7 +155,7 @@ def _outputs_of(head: nn.Linear) -> Callable[[torch.Tensor, torch.Tensor], Logit
 
 
 def _decoder_inputs(model: Any, labels: torch.Tensor) -> torch.Tensor:
-    """What a decoder is given for these labels: each token's predecessor."""
+    """Return what a decoder is given for these labels: each token's predecessor."""
     if hasattr(model, "prepare_decoder_input_ids_from_labels"):
         prepared: torch.Tensor = model.prepare_decoder_input_ids_from_labels(labels=labels)
         return prepared

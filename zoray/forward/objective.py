@@ -25,7 +25,7 @@ class Objective:
     """The loss of each row, or a score instead.
 
     Args:
-        score: what probes maximize in place of minimizing the loss.
+        score: is what probes maximize in place of minimizing the loss.
     """
 
     generates = False
@@ -36,12 +36,12 @@ class Objective:
 
     @property
     def identity(self) -> str:
-        """Replicas must minimize the same thing."""
+        """Return a name for the objective, by which replicas check that they minimize the same thing."""
         return "loss" if self.score is None else self.score.identity or self.score.name
 
     @property
     def needs_logits(self) -> bool:
-        """Whether the score is computed from all logits."""
+        """Return whether the score is computed from all logits."""
         return self.score is not None and self.score.function is not None
 
     def forward(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
@@ -49,7 +49,7 @@ class Objective:
         return losses()
 
     def minimized(self, losses: RowLosses, batch: Batch) -> RowLosses:
-        """What a probe minimizes, for each example; the losses are those of one point."""
+        """Return what a probe minimizes, for each example; the losses are those of one point."""
         by_example = self.by_example(losses, batch)
         if self.score is None:
             return by_example
@@ -58,22 +58,22 @@ class Objective:
         return RowLosses(cost.to(used.device) * used, used.long())
 
     def evaluate(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
-        """The losses of an evaluation, and the values of the user's score function."""
+        """Return the losses of an evaluation, and the values of the user's score function."""
         by_example = self.by_example(losses(), batch)
         if self.score is None or self.score.function is None:
             return _without_tokens(by_example)
         return _without_tokens(replace(by_example, scores=self._values(self.score, by_example, batch)))
 
     def by_example(self, losses: RowLosses, batch: Batch) -> RowLosses:
-        """The losses of examples, from those of rows."""
+        """Return the losses of examples, from those of rows."""
         return losses
 
     def report(self) -> CompletionReport | None:
-        """What has become of a reward task's completions since the last call."""
+        """Return what has become of a reward task's completions since the last call."""
         return None
 
     def score_batch(self, batch: Batch) -> Mapping[str, Any]:
-        """What a score function is given as the batch."""
+        """Return what a score function is given as the batch."""
         return batch
 
     def _values(self, score: Score, by_example: RowLosses, batch: Batch) -> torch.Tensor:
@@ -91,8 +91,8 @@ class Candidates(Objective):
     `candidate`, and `correct` says which are right.
 
     Args:
-        answer_only: the loss is that of the first right candidate. Otherwise it is the cross
-            entropy of that one among all, by mean log-likelihoods per token.
+        answer_only: says whether the loss is that of the first right candidate. Otherwise it is the cross entropy of
+            that one among all, by mean log-likelihoods per token.
     """
 
     needs_logits = False
@@ -102,7 +102,7 @@ class Candidates(Objective):
         self.answer_only = answer_only
 
     def by_example(self, losses: RowLosses, batch: Batch) -> RowLosses:
-        """The losses of examples; `outputs` are the candidates' mean log-likelihoods."""
+        """Return the losses of examples; `outputs` are the candidates' mean log-likelihoods."""
         right = _right(batch)
         target = right.int().argmax(1)
         examples = torch.arange(len(right), device=right.device)
@@ -119,7 +119,7 @@ class Candidates(Objective):
         return RowLosses(cost, torch.ones_like(target), correct, outputs=likelihood)
 
     def score_batch(self, batch: Batch) -> Mapping[str, Any]:
-        """The number of the right candidate, the first one if there are several."""
+        """Return the number of the right candidate, the first one if there are several."""
         return {"labels": _right(batch).int().argmax(1)}
 
 
@@ -128,7 +128,7 @@ class Text(Objective):
 
     Args:
         generator: runs the model and returns a text for each row.
-        score: what probes maximize.
+        score: is what probes maximize.
     """
 
     needs_logits = False
@@ -139,18 +139,18 @@ class Text(Objective):
         self.generates = score is not None
 
     def forward(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
-        """The losses of the right answers; with a score, the texts' distance from its maximum."""
+        """Return the losses of the right answers; with a score, the texts' distance from its maximum."""
         if self.score is None:
             return losses()
         cost = self.score.maximum - self._text_scores(self.score, self.generator(model, batch), batch)
         return RowLosses(cost, torch.ones(len(cost), dtype=torch.int64))
 
     def minimized(self, losses: RowLosses, batch: Batch) -> RowLosses:
-        """What `forward` returned."""
+        """Return what `forward` returned."""
         return losses
 
     def evaluate(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
-        """The losses of the right answers, how many texts are exactly right, and their F1 or the user's score."""
+        """Return the losses of the right answers, the count of exact matches, and the F1 or the user's score."""
         by_example = losses()
         texts = self.generator(model, batch)
         score = F1 if self.score is None or self.score.function is None else self.score
@@ -165,26 +165,26 @@ class Text(Objective):
 
 
 def _without_tokens(by_example: RowLosses) -> RowLosses:
-    """The losses with the outputs for each class or word, but without those for each token, which may be large."""
+    """Drop the outputs for each token, which may be large, and keep those for each class or word."""
     return (
         by_example if by_example.outputs is None or by_example.outputs.dim() < 3 else replace(by_example, outputs=None)
     )
 
 
 def references(batch: Batch) -> list[list[str]]:
-    """The right answers of each row, whose JSON is there in UTF-8, padded with zeros."""
+    """Return the right answers of each row, whose JSON is there in UTF-8, padded with zeros."""
     return [json.loads(bytes(row[row != 0].tolist())) for row in batch["references"].cpu()]
 
 
 def _right(batch: Batch) -> torch.Tensor:
-    """Which candidates are right, bool (examples, candidates)."""
+    """Return which candidates are right, bool (examples, candidates)."""
     if "words" in batch:
         return functional.one_hot(batch["right"], batch["words"].shape[1]).bool()
     return _by_candidate(batch["correct"] != 0, False, batch)
 
 
 def _by_candidate(values: torch.Tensor, missing: float, batch: Batch) -> torch.Tensor:
-    """Values of rows as (examples, candidates)."""
+    """Return the values of rows as (examples, candidates)."""
     number = batch["candidate"]
     example = (number == 0).cumsum(0) - 1
     table = values.new_full((int(example[-1]) + 1, int(number.max()) + 1), missing)

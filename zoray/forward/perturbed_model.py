@@ -23,12 +23,12 @@ class PerturbedModel:
     """A model and the layers that compute its perturbed output.
 
     Args:
-        indirect: see `zoray.forward.self_check.indirect_uses`.
+        indirect: lists the parameters that modules use without owning them (`zoray.forward.self_check.indirect_uses`).
 
     Attributes:
-        slots: what a pass adds to the weights.
-        specs: of each trained parameter. A tied one has one spec, whichever module uses it.
-        layers: of each module that uses trained parameters.
+        slots: holds what a pass adds to the weights.
+        specs: describe the trained parameters. A tied one has one spec, whichever module uses it.
+        layers: has a layer for each module that uses trained parameters.
         compiled: runs the whole model in a pass, if it is set.
     """
 
@@ -52,7 +52,7 @@ class PerturbedModel:
 
     @property
     def shared_by_rows(self) -> str | None:
-        """Why all rows of a forward must be at one point, for the user; None if they need not."""
+        """Return why all rows of a forward must be at one point, for the user, or None if they need not."""
         if self._used_by_loss:
             return "the loss uses weights of the model itself"
         for layer in self.layers.values():

@@ -25,12 +25,13 @@ class Prober:
     """Runs the forwards of a model.
 
     Attributes:
-        run: the model's losses on a batch.
-        objective: what passes minimize and evaluations measure.
-        by_row: run all points in one forward.
-        can_pad: rows of unequal width can be padded. That would change a user's loss, and inputs without a mask.
-        shared_blocks: blocks that run before any trained layer, once for all points that share a batch.
-        before_passes: called once, before the first pass, with its number of points.
+        run: computes the model's losses on a batch.
+        objective: is what passes minimize and evaluations measure.
+        by_row: says whether to run all points in one forward.
+        can_pad: says whether rows of unequal width can be padded. That would change a user's loss, and inputs without a
+            mask.
+        shared_blocks: are the blocks that run before any trained layer, once for all points that share a batch.
+        before_passes: is called once, before the first pass, with its number of points.
     """
 
     def __init__(self, model: PerturbedModel, losses: Losses) -> None:
@@ -46,7 +47,7 @@ class Prober:
         self._longest = getattr(settings, "max_position_embeddings", None)
 
     def losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
-        """What is minimized, at each point on its own batch.
+        """Return what is minimized, at each point on its own batch.
 
         Batches that do not fit into one forward, unlike the first one, take one each. Nothing of that is remembered: a
         loss must not depend on the passes before it.
@@ -70,10 +71,10 @@ class Prober:
         return [self.joined_losses([point], [batch], epsilon)[0] for point, batch in zip(points, batches, strict=True)]
 
     def forward(self, points: Sequence[Point], batch: Batch, sizes: Sequence[int], epsilon: float) -> list[RowLosses]:
-        """The losses of a batch's rows, from one forward.
+        """Return the losses of a batch's rows, from one forward.
 
         Args:
-            sizes: how many of the rows are at each point.
+            sizes: says how many of the rows are at each point.
         """
         uneven = len(set(sizes)) > 1
         if uneven:
@@ -88,12 +89,12 @@ class Prober:
         return losses.split(sizes)
 
     def evaluate(self, batch: Batch) -> RowLosses:
-        """The losses at theta, with what else the objective measures."""
+        """Return the losses at theta, with what else the objective measures."""
         with torch.no_grad():
             return self.objective.evaluate(self.model.model, batch, lambda: self.run(batch))
 
     def joined_losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
-        """The same as `losses`, always in one forward."""
+        """Compute what `losses` does, always in one forward."""
         sizes = [count_rows(batch) for batch in batches]
         batch = join_batches(batches, self._padding)
         if self.model.compiled:
@@ -104,7 +105,7 @@ class Prober:
         return [MeanLoss(cost.mean(), cost.noise()) for cost in costs]
 
     def _shared_forwards(self, batches: Sequence[Batch], sizes: Sequence[int]) -> dict[torch.nn.Module, Forward]:
-        """Forwards with which the frozen blocks read each batch once. Empty for compiled models."""
+        """Return the forwards with which the frozen blocks read each batch once. Empty for compiled models."""
         if self.model.compiled or not self.shared_blocks:
             return {}
         starts: dict[int, int] = {}

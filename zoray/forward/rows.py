@@ -19,10 +19,10 @@ from torch.utils._pytree import tree_leaves
 from zoray.errors import ModelError
 
 FEW = 2
-"""Rows of the first of the two forwards."""
+"""The first of the two forwards has so many rows."""
 
 MORE = 3
-"""Rows of the second."""
+"""The second forward has so many rows."""
 
 Call = tuple[str, list[torch.Size]]
 """The name of a module that was called, and the shapes of the tensors it was given."""
@@ -37,7 +37,7 @@ class RowsUnclear(ModelError):
 
 @contextmanager
 def recorded_calls(names: Mapping[nn.Module, str]) -> Iterator[list[Call]]:
-    """The calls of these modules during the block, in order."""
+    """Yield the calls of these modules during the block, in order."""
     calls: list[Call] = []
 
     def record(module: nn.Module, args: Any, kwargs: Any) -> None:
@@ -51,7 +51,7 @@ def recorded_calls(names: Mapping[nn.Module, str]) -> Iterator[list[Call]]:
 
 
 def find_rows(few: Sequence[Call], more: Sequence[Call]) -> dict[str, RowsInFront]:
-    """What each module is given, from the calls of a forward of `FEW` rows and of one of `MORE`.
+    """Return what each module is given, from the calls of a forward of `FEW` rows and of one of `MORE`.
 
     Raises:
         RowsUnclear: a tensor is of neither kind, or a module is not always given the same kinds.

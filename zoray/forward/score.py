@@ -29,10 +29,9 @@ class Score:
     """One number per example, computed from a model's outputs; higher is better.
 
     Attributes:
-        name: in configurations.
-        function: (outputs, batch) -> one number per example; None: whether the likeliest answer is
-            right.
-        maximum: what is minimized is this minus the score.
+        name: is what a run file calls it.
+        function: is (outputs, batch) -> one number per example; None: whether the likeliest answer is right.
+        maximum: is the best score. Training minimizes this minus the score.
         identity: tells a user's function from one of the same name with another source.
     """
 
@@ -42,7 +41,7 @@ class Score:
     identity: str = ""
 
     def values(self, outputs: Any, batch: Mapping[str, Any], examples: int) -> torch.Tensor:
-        """What the function returns, float64 (examples,) on the CPU.
+        """Return what the function returns, float64 (examples,) on the CPU.
 
         Raises:
             RunError: the function fails. On another machine it may not.
@@ -72,6 +71,6 @@ F1 = Score("f1", lambda texts, batch: overlap(texts, batch["references"]))
 
 
 def load_function(name: str, where: str = "objective", folder: str | None = None) -> Score:
-    """The score that `package.module:function` names. See `zoray.functions.import_function`."""
+    """Return the score that `package.module:function` names. See `zoray.functions.import_function`."""
     function, identity = import_function(name, where, folder)
     return Score(name, function, 0.0, identity)

@@ -16,16 +16,16 @@ class LossSource(Protocol):
     """What slopes need of a `zoray.Replica`."""
 
     def losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
-        """The loss at each point theta + sign epsilon z, on its own batch."""
+        """Return the loss at each point theta + sign epsilon z, on its own batch."""
 
     def center_loss(self, batch: Batch) -> MeanLoss:
-        """The loss at theta."""
+        """Return the loss at theta."""
 
 
 def two_sided_probes(
     replica: LossSource, step: int, directions: Sequence[int], batches: Sequence[Batch], epsilon: float, curvature: bool
 ) -> list[ProbeResult]:
-    """The slope along each direction on its batch; with `curvature`, also the curvature along the first one."""
+    """Return the slope along each direction on its batch; with `curvature`, also the curvature along the first one."""
     addresses = [(step, direction) for direction in directions]
     points = [(address, sign) for address in addresses for sign in (1, -1)]
     batch_of_point = [batch for batch in batches for _ in (1, -1)]
@@ -45,7 +45,7 @@ def two_sided_probes(
 def one_sided_probes(
     replica: LossSource, step: int, directions: Sequence[int], batches: Sequence[Batch], epsilon: float
 ) -> list[ProbeResult]:
-    """The slope along each direction. The batches are all equal."""
+    """Return the slope along each direction. The batches are all equal."""
     plus = replica.losses([((step, direction), 1) for direction in directions], batches, epsilon)
     center = replica.center_loss(batches[0])
     return [

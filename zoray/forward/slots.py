@@ -24,9 +24,9 @@ class _Buffers(NamedTuple):
     """The memory of a number of slots.
 
     Attributes:
-        signs: of each slot's whole direction, int8 (count, 8 * bytes of a direction).
-        steps: sign * epsilon of each slot, (count, 1).
-        factors: views of `signs`, by their first byte.
+        signs: holds each slot's whole direction, int8 (count, 8 * bytes of a direction).
+        steps: holds sign * epsilon of each slot, (count, 1).
+        factors: are views of `signs`, by their first byte.
     """
 
     signs: torch.Tensor
@@ -38,12 +38,12 @@ class Slots:
     """The points at which a pass evaluates the loss.
 
     Args:
-        directions: the run's directions.
+        directions: are the run's directions.
 
     Attributes:
-        count: number of slots. The rows of the pass are divided into as many equal parts, in order.
-        rows: rows of the pass.
-        applied_to: parameters that have perturbed values at the moment.
+        count: is the number of slots. The rows of the pass are divided into as many equal parts, in order.
+        rows: counts the rows of the pass.
+        applied_to: holds the parameters that have perturbed values at the moment.
     """
 
     def __init__(self, directions: Directions) -> None:
@@ -58,9 +58,9 @@ class Slots:
         """Fill a slot for each point.
 
         Args:
-            epsilon: distance from theta.
-            rows: rows of the pass, a multiple of the number of points.
-            device: where the model computes.
+            epsilon: is the distance from theta.
+            rows: counts the rows of the pass, a multiple of the number of points.
+            device: says where the model computes.
         """
         self.count = len(points)
         self.rows = rows
@@ -87,7 +87,7 @@ class Slots:
         self._factors = {}
 
     def factors(self, spec: ParamSpec) -> tuple[torch.Tensor, torch.Tensor]:
-        """The factors a (count, rows) and b (count, cols) of what is added to a matrix: sign * epsilon * z = a b^T.
+        """Return the factors a (count, rows) and b (count, cols) of the perturbation sign * epsilon * z = a b^T.
 
         The direction of a single row or column has a sign for each element.
         """
@@ -97,14 +97,14 @@ class Slots:
         return self._factors[spec.offset] * self._steps, self._factors[spec.offset + spec.row_bytes]
 
     def vectors(self, vector: torch.Tensor, spec: ParamSpec | None) -> torch.Tensor:
-        """A vector at each of the points, float32 (count, n); (1, n) if it is not trained."""
+        """Return a vector at each of the points, float32 (count, n); (1, n) if it is not trained."""
         exact = vector.detach().float().view(1, -1)
         if spec is None:
             return exact
         return exact + self._factors[spec.offset] * self._steps
 
     def _factor_views(self, signs: torch.Tensor) -> dict[int, torch.Tensor]:
-        """The signs of each factor, int8 (count, length), by its first byte.
+        """Return the signs of each factor, int8 (count, length), by its first byte.
 
         The compiler sees only these views, and not where they begin. With offsets, each layer would compile its own
         kernels.
@@ -134,7 +134,7 @@ class Slots:
                 parameter.data = values
 
     def _copy(self, parameter: torch.Tensor, spec: ParamSpec) -> torch.Tensor:
-        """A perturbed copy of a parameter, float32."""
+        """Return a perturbed copy of a parameter, float32."""
         if self.count > 1:
             raise RowsUnclear(f"{spec.name} can have one value at a time")
         exact = parameter.detach().float()

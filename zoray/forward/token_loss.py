@@ -33,14 +33,14 @@ def token_losses(
     vocabulary: int,
     checkpointing: bool = False,
 ) -> RowLosses:
-    """Losses of each row, and the log-likelihoods of its `words` if the batch has any.
+    """Return the losses of each row, and the log-likelihoods of its `words` if the batch has any.
 
     Args:
-        batch: `labels` (rows, T). With `words` (rows, n), a row has one label, and these are other
-            tokens that could stand in its place.
-        shifted: the logits at t belong to the label at t + 1.
-        logits_at: the logits of tokens, given their rows and their places in them.
-        checkpointing: a backward pass computes the logits of each slice again.
+        batch: has `labels` (rows, T). With `words` (rows, n), a row has one label, and these are other tokens that
+            could stand in its place.
+        shifted: says whether the logits at t belong to the label at t + 1.
+        logits_at: returns the logits of tokens, given their rows and their places in them.
+        checkpointing: says whether a backward pass computes the logits of each slice again.
     """
     labels = batch["labels"]
     words = batch.get("words")
@@ -59,7 +59,7 @@ def token_losses(
 
 
 def logits_of_tokens(logits: torch.Tensor, row: torch.Tensor, place: torch.Tensor) -> Logits:
-    """The logits of some tokens, from logits that exist as a whole."""
+    """Return the logits of some tokens, from logits that exist as a whole."""
     if not logits.requires_grad:
         return lambda part: logits[row, place, part]
     # The gradient of each slice would have the size of all logits. That of a split is made once.
@@ -68,11 +68,11 @@ def logits_of_tokens(logits: torch.Tensor, row: torch.Tensor, place: torch.Tenso
 
 
 def _cross_entropies(logits: Logits, vocabulary: int, targets: torch.Tensor, checkpointing: bool) -> torch.Tensor:
-    """-log p of each target, float64 and in the shape of `targets`."""
+    """Return -log p of each target, float64 and in the shape of `targets`."""
     width = _slice_width(len(targets), targets.is_cuda)
 
     def of_slice(start: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """The log-sum-exp of a slice, and its logits at the targets; 0 for targets outside of it."""
+        """Return the log-sum-exp of a slice, and its logits at the targets, or 0 for targets outside of it."""
         values = logits(slice(start, min(start + width, vocabulary))).float()
         column = targets - start
         inside = (column >= 0) & (column < values.shape[1])

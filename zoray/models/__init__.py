@@ -1,1 +1,1 @@
-"""From a checkpoint to weights that can be trained."""
+"""Turns a checkpoint into weights that can be trained."""

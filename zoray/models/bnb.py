@@ -25,7 +25,7 @@ _CHECKPOINT_DIGEST = "zoray_checkpoint_digest"
 
 
 def quantization_arguments(config: RunConfig, device: str) -> dict[str, Any]:
-    """The arguments with which `from_pretrained` quantizes a model as the run asks."""
+    """Return the arguments with which `from_pretrained` quantizes a model as the run asks."""
     from transformers import BitsAndBytesConfig
 
     if config.quantization is None:
@@ -44,7 +44,7 @@ def quantization_arguments(config: RunConfig, device: str) -> dict[str, Any]:
 
 @versioned("config.model_rules", rules_1="_models:unquantized_modules")
 def _unquantized_modules(config: RunConfig) -> list[str] | None:
-    """None leaves the choice to transformers, which skips the output layer."""
+    """Return the modules to keep unquantized. None leaves the choice to transformers, which skips the output layer."""
     return _HEADS if config.task.architecture == "classifier" else None
 
 
@@ -54,7 +54,10 @@ def identify_by_checkpoint(model: nn.Module, config: RunConfig) -> None:
 
 
 def portable_state(model: nn.Module) -> dict[str, torch.Tensor]:
-    """The model's `state_dict`; after `identify_by_checkpoint`, with that digest in place of the quantized weights."""
+    """Return the model's `state_dict`.
+
+    After `identify_by_checkpoint`, it has that digest in place of the quantized weights.
+    """
     state: dict[str, torch.Tensor] = model.state_dict(keep_vars=True)
     # The model that has the digest may be wrapped, for example by peft.
     digests = [vars(module)[_CHECKPOINT_DIGEST] for module in model.modules() if _CHECKPOINT_DIGEST in vars(module)]
@@ -66,17 +69,17 @@ def portable_state(model: nn.Module) -> dict[str, torch.Tensor]:
 
 
 def quantized_layers(model: nn.Module) -> dict[str, nn.Module]:
-    """The layers of bitsandbytes, by name."""
+    """Return the layers of bitsandbytes, by name."""
     return {name: layer for name, layer in model.named_modules() if type(layer).__module__.startswith("bitsandbytes")}
 
 
 def eight_bit_layers(model: nn.Module) -> list[nn.Module]:
-    """The layers that also quantize their activations (LLM.int8)."""
+    """Return the layers that also quantize their activations (LLM.int8)."""
     return [layer for layer in quantized_layers(model).values() if type(layer).__name__ == "Linear8bitLt"]
 
 
 def unrounded_activations(model: nn.Module) -> AbstractContextManager[object]:
-    """In this block, 8-bit layers multiply their dequantized weights with their inputs as they are.
+    """Let 8-bit layers multiply their dequantized weights with their unrounded inputs during the block.
 
     Rounded inputs move the logits by a tenth of their spread or more, which would hide faults in a comparison.
     """

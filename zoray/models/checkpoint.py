@@ -42,8 +42,8 @@ class Checkpoint(NamedTuple):
     """A model as `transformers` has loaded it.
 
     Attributes:
-        new: names of the parameters that do not come from its files.
-        notes: for the user: what was left out or newly made.
+        new: holds the names of the parameters that do not come from its files.
+        notes: tell the user what was left out or newly made.
     """
 
     model: Any
@@ -52,14 +52,14 @@ class Checkpoint(NamedTuple):
 
 
 def device_of(config: RunConfig) -> str:
-    """Where a replica's weights are."""
+    """Return where a replica's weights are."""
     return "cuda" if config.gpus_per_replica > 0 and not config.engine_rule.is_external else "cpu"
 
 
 def load_checkpoint(
     config: RunConfig, *, num_labels: int | None = None, id2label: Mapping[int, str] | None = None
 ) -> Checkpoint:
-    """The plain model, with a head for the task. See `zoray.loading.load_model`."""
+    """Load the plain model, with a head for the task. See `zoray.loading.load_model`."""
     source = find(config)
     auto = _auto_class(config)
     head = _head(config, num_labels, id2label)
@@ -107,7 +107,7 @@ def _make_portable(model: nn.Module, new: set[str], config: RunConfig) -> None:
 
 
 def load_export(config: RunConfig, folder: Path) -> nn.Module:
-    """A run's exported model, from its files alone."""
+    """Load a run's exported model, from its files alone."""
     with quiet():
         model: nn.Module = _auto_class(config).from_pretrained(
             folder, dtype="auto", trust_remote_code=config.trust_remote_code
@@ -117,7 +117,7 @@ def load_export(config: RunConfig, folder: Path) -> nn.Module:
 
 
 def model_kind(config: RunConfig) -> str:
-    """`causal`, `seq2seq` or `classifier`: a key of `AUTO`."""
+    """Return `causal`, `seq2seq` or `classifier`: a key of `AUTO`."""
     return "seq2seq" if is_seq2seq(config) else config.task.architecture
 
 
@@ -177,7 +177,7 @@ def align(model: nn.Module) -> None:
 
 
 def meta_model(config: RunConfig) -> nn.Module:
-    """The model on the device "meta", made from its config.json alone: it has shapes, but no weights.
+    """Return the model on the device "meta", made from its config.json alone: it has shapes, but no weights.
 
     Raises:
         ModelError: there is no config.json, or it is of an unknown architecture or not of the kind the task needs.
@@ -192,7 +192,7 @@ def meta_model(config: RunConfig) -> nn.Module:
 
 
 def read_checkpoint(folder: Path) -> dict[str, torch.Tensor]:
-    """All tensors of a model's safetensors files, as they are stored."""
+    """Return all tensors of a model's safetensors files, as they are stored."""
     files = set(folder.glob("*.safetensors"))
     index = folder / "model.safetensors.index.json"
     if index.exists():
@@ -201,7 +201,7 @@ def read_checkpoint(folder: Path) -> dict[str, torch.Tensor]:
 
 
 def _settings(config: RunConfig, source: Mapping[str, Any], labels: Mapping[str, Any]) -> PreTrainedConfig:
-    """The model's own configuration, with no more layers than the run uses."""
+    """Return the model's own configuration, with no more layers than the run uses."""
     from transformers import AutoConfig
 
     settings: PreTrainedConfig = AutoConfig.from_pretrained(**source, **labels)

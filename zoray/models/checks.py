@@ -15,8 +15,8 @@ def require_kind(config: RunConfig, settings: Any, auto: Any) -> None:
     """Refuse a model whose architecture cannot do the task, before its weights are read.
 
     Args:
-        settings: the model's `PreTrainedConfig`.
-        auto: the `AutoModelFor...` class that would load it.
+        settings: is the model's `PreTrainedConfig`.
+        auto: is the `AutoModelFor...` class that would load it.
 
     Raises:
         ModelError: it has no class for the task, or sees the tokens that it is to predict.
@@ -65,7 +65,7 @@ def check_lengths(config: RunConfig, model: nn.Module) -> None:
 
 
 def max_positions(model: nn.Module) -> int | None:
-    """The longest sequence the model takes, in tokens; None if its configuration sets no limit."""
+    """Return the longest sequence the model takes, in tokens, or None if its configuration sets no limit."""
     config: Any = model.config
     declared = getattr(config.get_text_config(), "max_position_embeddings", None)
     only_relative_positions = not getattr(config, "position_biased_input", True)  # DeBERTa

@@ -30,10 +30,10 @@ def check_folder(folder: Path) -> None:
 
 
 def download_folder(uri: str, weights: bool) -> Path:
-    """A local copy of a model on an object store. All processes of a machine share it.
+    """Return a local copy of a model on an object store. All processes of a machine share it.
 
     Args:
-        weights: download the weights too, and not only the config and the tokenizer.
+        weights: says whether to download the weights too, and not only the config and the tokenizer.
 
     Raises:
         ModelError: there is no model at `uri`, or the download fails.
@@ -53,7 +53,10 @@ def download_folder(uri: str, weights: bool) -> Path:
 
 
 def _list_files(uri: str) -> list[stores.File]:
-    """The files of a model on an object store. Weights in other formats count only if there are no safetensors."""
+    """Return the files of a model on an object store.
+
+    Weights in other formats count only if there are no safetensors.
+    """
     try:
         files = stores.list_files(uri)
     except stores.StoreError as error:

@@ -22,7 +22,7 @@ class HeadChoice(NamedTuple):
 
 
 def checkpoint_classes(config: RunConfig) -> list[str] | None:
-    """The classes of the checkpoint's head for sequence classification, in its order; None if it has no such head.
+    """Return the classes of the checkpoint's classification head in its order, or None if it has no such head.
 
     Raises:
         ModelError: there is no such model.
@@ -45,7 +45,7 @@ def choose_head(config: RunConfig, num_labels: int | None, id2label: Mapping[int
     """Keep a trained head only for the same classes in the same order. If either side has no names, the count decides.
 
     Args:
-        num_labels, id2label: the classes of the run's data.
+        num_labels, id2label: are the classes of the run's data.
     """
     trained = checkpoint_classes(config)
     if trained is None or num_labels is None:
@@ -66,13 +66,13 @@ def choose_head(config: RunConfig, num_labels: int | None, id2label: Mapping[int
 
 
 def output_layer(model: nn.Module, classes: int) -> nn.Module | None:
-    """The last layer with an output for each class."""
+    """Return the last layer with an output for each class."""
     layers = reversed(list(model.modules()))
     return next((layer for layer in layers if getattr(layer, "out_features", 0) == classes), None)
 
 
 def default_names(count: int) -> list[str]:
-    """The names that transformers gives to classes without any."""
+    """Return the names that transformers gives to classes without any."""
     return [f"LABEL_{number}" for number in range(count)]
 
 

@@ -29,8 +29,8 @@ def find_snapshot(name: str, revision: str | None, *, weights: bool = True) -> S
     """Ask the hub for a model; if that fails, use the cache. `from_pretrained` would retry for every file.
 
     Args:
-        revision: a branch, a tag or a commit; None: `main`.
-        weights: the cache counts only if it has the weights too.
+        revision: is a branch, a tag or a commit; None: `main`.
+        weights: means that the cache counts only if it has the weights too.
 
     Raises:
         ModelError: neither has the model.
@@ -49,7 +49,7 @@ def find_snapshot(name: str, revision: str | None, *, weights: bool = True) -> S
 
 
 def cached_commit(name: str, revision: str | None, *, weights: bool = True) -> str | None:
-    """The commit of which this machine has config.json and, if `weights` is set, the weights."""
+    """Return the commit of which this machine has config.json and, if `weights` is set, the weights."""
     from huggingface_hub import try_to_load_from_cache
 
     with suppress(ValueError):  # no model can have this name
@@ -71,7 +71,7 @@ def _ask_hub(name: str, revision: str | None) -> str:
 
 
 def _status(error: Exception) -> int:
-    """The HTTP status of a reply; 0 if there was none."""
+    """Return the HTTP status of a reply, or 0 if there was none."""
     return int(getattr(getattr(error, "response", None), "status_code", 0))
 
 

@@ -10,7 +10,7 @@ from zoray.forward.layers import is_conv1d
 
 
 def ordered_product(left: torch.Tensor, right: torch.Tensor) -> torch.Tensor:
-    """left @ right, added up term by term. BLAS chooses its order and its fused multiply-adds by the CPU."""
+    """Return left @ right, added up term by term. BLAS chooses its order and its fused multiply-adds by the CPU."""
     total = left.new_zeros(len(left), right.shape[1])
     for column, row in zip(left.t(), right, strict=True):
         total += torch.outer(column, row)
@@ -18,7 +18,7 @@ def ordered_product(left: torch.Tensor, right: torch.Tensor) -> torch.Tensor:
 
 
 def linear_shape(module: Any) -> tuple[int, int] | None:
-    """(out, in) of a linear layer, quantized or not; None for other modules."""
+    """Return the shape (out, in) of a linear layer, quantized or not, or None for other modules."""
     if is_conv1d(module):
         return module.nf, module.nx
     return (module.out_features, module.in_features) if hasattr(module, "in_features") else None

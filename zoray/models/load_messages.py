@@ -13,7 +13,7 @@ _MAX_LISTED_MODULES = 12
 
 
 def describe_loading(new: Collection[str], left_out: Collection[str]) -> list[str]:
-    """Notes on the parameters that were newly initialized, and on those of the checkpoint that the model lacks."""
+    """Return notes on newly initialized parameters, and on those of the checkpoint that the model lacks."""
     notes = []
     if new:
         notes.append(f"weights newly initialized from the seed: {_list_modules(new)}")
@@ -23,7 +23,7 @@ def describe_loading(new: Collection[str], left_out: Collection[str]) -> list[st
 
 
 def _list_modules(parameter_names: Collection[str]) -> str:
-    """The modules that own the parameters. More than two of a numbered block are shown as `layer.3.*`."""
+    """Return the modules that own the parameters. More than two of a numbered block are shown as `layer.3.*`."""
     modules_by_block: dict[str, set[str]] = defaultdict(set)
     for name in parameter_names:
         module = re.sub(r"\.(weight|bias)$", "", name)
@@ -39,7 +39,7 @@ def _list_modules(parameter_names: Collection[str]) -> str:
 
 
 def loading_error(config: RunConfig, error: Exception) -> ModelError:
-    """The error for the user when `transformers` cannot load a model."""
+    """Return the error for the user when `transformers` cannot load a model."""
     if "SafetensorError" in type(error).__name__:
         what = f"A weight file is damaged: {reason(error)}"
         advice = "Copy or download the model again."

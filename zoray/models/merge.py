@@ -13,7 +13,7 @@ from zoray.models.quiet import quiet
 
 
 def merge_lora(model: Any) -> Any:
-    """A `PeftModel` as a plain model, with the adapter merged into its weights."""
+    """Return a `PeftModel` as a plain model, with the adapter merged into its weights."""
     import peft
 
     if not quantized_layers(model):
@@ -24,12 +24,12 @@ def merge_lora(model: Any) -> Any:
 
 
 def merge_adapter(model: Any, settings: Any, weights: Mapping[str, torch.Tensor]) -> Any:
-    """The model with a LoRA adapter added to its weights, on the CPU.
+    """Return the model with a LoRA adapter added to its weights, on the CPU.
 
     A quantized model is dequantized first: rounding the sums to 4 or 8 bits would lose most of the adapter.
 
     Args:
-        settings, weights: the adapter's `peft.LoraConfig` and its state dict.
+        settings, weights: are the adapter's `peft.LoraConfig` and its state dict.
     """
     import peft
 
@@ -47,7 +47,7 @@ def _merge(wrapped: Any) -> Any:
 
 
 def _untie_if_adapted(model: Any) -> None:
-    """If an adapted weight is tied, give each module weights of its own: the adapter acts on one of them only."""
+    """Untie the weights if a tied one is adapted, because the adapter acts on one of its modules only."""
     owners_by_address: dict[int, list[tuple[nn.Module, str]]] = {}
     for module in model.modules():
         for name, parameter in module.named_parameters(recurse=False):

@@ -28,7 +28,7 @@ _ROUNDING = {"float32": 2e-4, "float16": 0.03, "bfloat16": 0.15}
 
 
 def sample_batch(config: RunConfig, tokenizer: PreTrainedTokenizerBase, model: Any) -> Batch:
-    """Two short texts of unequal length. All tokens are labels; for a classifier, class 0 is."""
+    """Return two short texts of unequal length. All tokens are labels; for a classifier, class 0 is."""
     length = min(config.task.max_length, max_positions(model) or config.task.max_length)
     rows = [torch.tensor(ids) for ids in tokenizer(_TEXTS, truncation=True, max_length=length)["input_ids"]]
     ids = pad_sequence(rows, batch_first=True, padding_value=padding_id(tokenizer))
@@ -40,12 +40,12 @@ def sample_batch(config: RunConfig, tokenizer: PreTrainedTokenizerBase, model: A
 
 
 def moved(batch: Batch, device: str | torch.device) -> Batch:
-    """The batch on a device."""
+    """Return the batch on a device."""
     return {name: tensor.to(device) for name, tensor in batch.items()}
 
 
 def logits_of(model: nn.Module, batch: Batch) -> torch.Tensor:
-    """The logits of the model's own forward, float32 on the CPU: (rows, T, vocabulary) or (rows, classes).
+    """Return the logits of the model's own forward, float32 on the CPU: (rows, T, vocabulary) or (rows, classes).
 
     They are 0 at padding, and where they are not finite: some models mask tokens with -inf.
     """
@@ -58,7 +58,10 @@ def logits_of(model: nn.Module, batch: Batch) -> torch.Tensor:
 
 
 def difference(logits: torch.Tensor, expected: torch.Tensor) -> float:
-    """Mean absolute difference; infinite if the shapes differ. A shift of all logits of a token does not count."""
+    """Return the mean absolute difference; infinite if the shapes differ.
+
+    A shift of all logits of a token does not count.
+    """
     if logits.shape != expected.shape:
         return float("inf")
     errors = logits - expected
@@ -68,7 +71,7 @@ def difference(logits: torch.Tensor, expected: torch.Tensor) -> float:
 
 
 def tolerance(expected: torch.Tensor, dtype: str) -> float:
-    """The `difference` that rounding may explain, on another device or after a merge."""
+    """Return the `difference` that rounding may explain, on another device or after a merge."""
     spread = float((expected - expected.mean(-1, keepdim=True)).abs().mean())
     if expected.dim() == 2:
         spread = max(spread, 1.0)  # the few logits of a classifier may be close by chance

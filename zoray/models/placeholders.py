@@ -13,7 +13,7 @@ from zoray.schema import RunConfig
 
 
 def placeholder_model(config: RunConfig) -> nn.Module:
-    """The frozen model, with zeros that take no memory in place of its weights.
+    """Return the frozen model, with zeros that take no memory in place of its weights.
 
     It has a digest of its files as a buffer. That makes them a part of the run's identity, as weights otherwise are.
     """

@@ -51,13 +51,13 @@ class QuantizedLinear(nn.Module):
             self.register_buffer(name, part)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """The same as `nn.Linear`."""
+        """Compute what `nn.Linear` does."""
         weight = dequantize(dict(self.named_buffers(recurse=False)), self._scheme)
         return functional.linear(x, weight.to(x.dtype), self.bias)
 
 
 def can_dequantize(scheme: Mapping[str, Any]) -> bool:
-    """Whether this module knows the format."""
+    """Return whether this module knows the format."""
     method = scheme.get("quant_method")
     if method == "awq":
         return scheme.get("bits") == 4 and str(scheme.get("version", "gemm")).lower() == "gemm"
@@ -72,7 +72,7 @@ def can_dequantize(scheme: Mapping[str, Any]) -> bool:
 
 
 def load_quantized(config: RunConfig) -> nn.Module:
-    """The frozen model, on the CPU. Experts are dequantized on loading, because transformers fuses them.
+    """Load the frozen model, on the CPU. Experts are dequantized on loading, because transformers fuses them.
 
     Raises:
         ModelError: the checkpoint lacks weights.
@@ -122,7 +122,7 @@ def _replace_quantized_tensors(
 
 
 def dequantize(parts: Mapping[str, torch.Tensor], scheme: Mapping[str, Any]) -> torch.Tensor:
-    """A layer's weight (out, in) in float32, from its tensors in the checkpoint."""
+    """Return a layer's weight (out, in) in float32, from its tensors in the checkpoint."""
     if "weight" in parts:
         return _dequantize_fp8(parts, scheme)
     # values are (in, out); scales and zeros are (groups, out).
@@ -150,7 +150,10 @@ def dequantize(parts: Mapping[str, torch.Tensor], scheme: Mapping[str, Any]) -> 
 
 
 def _dequantize_fp8(parts: Mapping[str, torch.Tensor], scheme: Mapping[str, Any]) -> torch.Tensor:
-    """FP8 has a scale for the whole matrix, for each row, or for each block. The last blocks may be smaller."""
+    """Dequantize FP8, which has a scale for the whole matrix, each row, or each block.
+
+    The last blocks may be smaller.
+    """
     rows, columns = parts["weight"].shape
     scale = parts.get("weight_scale_inv", parts.get("weight_scale"))
     assert scale is not None
@@ -161,7 +164,7 @@ def _dequantize_fp8(parts: Mapping[str, torch.Tensor], scheme: Mapping[str, Any]
 
 
 def _weight_settings(scheme: Mapping[str, Any]) -> dict[str, Any]:
-    """How compressed-tensors has quantized the weights; empty for other formats."""
+    """Return how compressed-tensors has quantized the weights, or empty for other formats."""
     return next((group["weights"] for group in scheme.get("config_groups", {}).values()), {})
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 @contextmanager
 def quiet() -> Iterator[None]:
-    """In this block, `transformers` shows no progress bars and logs only errors, and Python shows no warnings."""
+    """Hide Python's warnings, and the progress bars and all logs but errors of `transformers`, during the block."""
     from transformers.utils import logging
 
     hf_logging: Any = logging  # its functions have no annotations

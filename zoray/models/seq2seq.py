@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @versioned("config.model_rules", rules_1="_models:is_seq2seq")
 def is_seq2seq(config: RunConfig) -> bool:
-    """Whether the run trains an encoder and a decoder on pairs of texts.
+    """Return whether the run trains an encoder and a decoder on pairs of texts.
 
     False if the model cannot be read: loading it says why.
     """
@@ -57,10 +57,10 @@ def check_seq2seq(config: RunConfig) -> None:
 
 
 def generate(model: Any, ids: torch.Tensor, mask: torch.Tensor, **settings: Any) -> torch.Tensor:
-    """The completions of left-padded prompts as token ids, from a decoder-only or an encoder-decoder model.
+    """Return the completions of left-padded prompts as token ids, from a decoder-only or an encoder-decoder model.
 
     Args:
-        settings: keyword arguments of `model.generate`.
+        settings: are the keyword arguments of `model.generate`.
     """
     from zoray.memory.partitioned import is_partitioned  # `zoray preview` imports this module without torch
 

@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 
 
 def find(config: RunConfig, *, weights: bool = True) -> dict[str, Any]:
-    """The model's source: the arguments of `from_pretrained` that say where it is.
+    """Return the model's source: the arguments of `from_pretrained` that say where it is.
 
     Only a model on the hub has a `revision`. A model on an object store is downloaded first.
 
     Args:
-        weights: the weights are needed too, and not only the config and the tokenizer.
+        weights: says whether the weights are needed too, and not only the config and the tokenizer.
 
     Raises:
         ModelError: there is no such model.
@@ -47,7 +47,7 @@ def find(config: RunConfig, *, weights: bool = True) -> dict[str, Any]:
 
 
 def pin_revision(config: RunConfig) -> RunConfig:
-    """The configuration of a new run. If its model is on the hub, `revision` becomes the hub's current commit.
+    """Return the configuration of a new run. If its model is on the hub, `revision` becomes the hub's current commit.
 
     Raises:
         ModelError: there is no such model, or no such revision.
@@ -61,7 +61,7 @@ def pin_revision(config: RunConfig) -> RunConfig:
 
 
 def read_config(config: RunConfig) -> dict[str, Any]:
-    """The model's config.json, read without transformers and torch.
+    """Return the model's config.json, read without transformers and torch.
 
     Raises:
         ModelError: there is no such model, or the file is damaged.
@@ -78,7 +78,7 @@ def read_config(config: RunConfig) -> dict[str, Any]:
 
 
 def load_tokenizer(config: RunConfig) -> PreTrainedTokenizerBase:
-    """The tokenizer that comes with the model.
+    """Load the tokenizer that comes with the model.
 
     Raises:
         ModelError: the model cannot be found, or has no tokenizer.
@@ -99,7 +99,7 @@ def load_tokenizer(config: RunConfig) -> PreTrainedTokenizerBase:
 
 
 def padding_id(tokenizer: PreTrainedTokenizerBase) -> int:
-    """The tokenizer's pad token, else its EOS token, else 0. Padding is masked, so any token works."""
+    """Return the tokenizer's pad token, else its EOS token, else 0. Padding is masked, so any token works."""
     for token in (tokenizer.pad_token_id, tokenizer.eos_token_id):
         if token is not None:
             return int(token)
@@ -107,7 +107,10 @@ def padding_id(tokenizer: PreTrainedTokenizerBase) -> int:
 
 
 def local_folder(config: RunConfig) -> Path:
-    """The folder with the model's safetensors files. A model of the hub is downloaded into the hub's cache first."""
+    """Return the folder with the model's safetensors files.
+
+    A model of the hub is downloaded into the hub's cache first.
+    """
     from huggingface_hub import snapshot_download
 
     source = find(config)
@@ -118,7 +121,7 @@ def local_folder(config: RunConfig) -> Path:
 
 
 def needs_download(config: RunConfig) -> bool:
-    """Whether the weights are on the Hugging Face hub, and not yet on this machine."""
+    """Return whether the weights are on the Hugging Face hub, and not yet on this machine."""
     name = config.model
     if stores.is_uri(name) or os.path.isdir(Path(name).expanduser()) or _is_path(name):
         return False
@@ -126,7 +129,9 @@ def needs_download(config: RunConfig) -> bool:
 
 
 def model_file(source: Mapping[str, Any], name: str) -> Path | None:
-    """The local path of a model's file, downloaded if need be; None if there is none. `source` comes from `find`.
+    """Return the local path of a model's file, downloaded if need be, or None if there is none.
+
+    `source` comes from `find`.
 
     Raises:
         ModelError: the download fails.
@@ -147,7 +152,7 @@ def model_file(source: Mapping[str, Any], name: str) -> Path | None:
 
 
 def _is_path(name: str) -> bool:
-    """Whether the name can only be a path, and not that of a model on the hub."""
+    """Return whether the name can only be a path, and not that of a model on the hub."""
     return name.startswith(("/", ".", "~")) or name.count("/") > 1
 
 

@@ -15,7 +15,7 @@ from zoray.schema import RunConfig
 
 
 def weight_files(config: RunConfig) -> list[Path]:
-    """The files from which transformers reads the weights. Those of a model on the hub are downloaded first.
+    """Return the files from which transformers reads the weights. Those of a model on the hub are downloaded first.
 
     Raises:
         ModelError: there are none, or one is missing.
@@ -37,7 +37,7 @@ def weight_files(config: RunConfig) -> list[Path]:
 
 
 def digest_of_weights(config: RunConfig) -> int:
-    """A 63-bit digest of the model's weight files. For a model on the hub it is that of the commit."""
+    """Return a 63-bit digest of the model's weight files. For a model on the hub it is that of the commit."""
     source = find(config)
     if "revision" in source:
         return _to_63_bits(hashlib.sha256(source["revision"].encode()).digest())
@@ -46,7 +46,7 @@ def digest_of_weights(config: RunConfig) -> int:
 
 
 def digest_of(files: Iterable[Path]) -> int:
-    """A 63-bit digest of the contents of files."""
+    """Return a 63-bit digest of the contents of files."""
     digest = hashlib.sha256()
     for path in files:
         with path.open("rb") as file:
@@ -55,5 +55,5 @@ def digest_of(files: Iterable[Path]) -> int:
 
 
 def _to_63_bits(digest: bytes) -> int:
-    """A number that fits an int64 tensor."""
+    """Return a number that fits an int64 tensor."""
     return int.from_bytes(digest[:8], "little") >> 1

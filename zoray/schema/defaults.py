@@ -24,7 +24,7 @@ _EPSILON_IN_16_BITS = 3e-3
 
 
 def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
-    """The keys of a run file, with the defaults of its device, trainable, task and estimator. Later ones win."""
+    """Return the keys of a run file, with the defaults of its device, trainable, task and estimator. Later ones win."""
     task = section_of(given.get("task"))
     estimator = ESTIMATORS.get(_estimator_name(given), EstimatorRules)
     value = estimator.trainable(given)
@@ -52,18 +52,21 @@ def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
 
 
 def noise_factor(steps: Any, at_full_rate: int) -> float:
-    """The factor of the learning rate with which so many steps add no more noise than `at_full_rate` steps do."""
+    """Return the learning rate's factor with which so many steps add no more noise than `at_full_rate` steps."""
     return math.sqrt(at_full_rate / steps) if isinstance(steps, int | float) and steps > at_full_rate else 1.0
 
 
 def unused_keys(given: Mapping[str, Any]) -> frozenset[str]:
-    """The keys of other estimators than the run's."""
+    """Return the keys of other estimators than the run's."""
     of_any = {key for estimator in ESTIMATORS.values() for key in estimator.keys}
     return frozenset(of_any - ESTIMATORS[_estimator_name(given)].used_keys(given))
 
 
 def without_unused(given: dict[str, Any]) -> dict[str, Any]:
-    """The keys of a run file, without those of another estimator. These must be null: they would have no effect."""
+    """Return the keys of a run file, without those of another estimator.
+
+    These must be null: they would have no effect.
+    """
     estimator = _estimator_name(given)
     if estimator not in ESTIMATORS:
         return given  # the key's own check reports it

@@ -14,12 +14,12 @@ UNRECORDED = {"data_rules": 1, "model_rules": 1, "revision": None}
 
 
 def with_rules_of(begun: RunConfig, config: RunConfig) -> RunConfig:
-    """The configuration with what was settled when a run began: the versions of the rules, and `dtype: auto`."""
+    """Return the configuration with what was settled when a run began: the versions of the rules, and `dtype: auto`."""
     return config.with_dtype(begun.dtype).model_copy(update={name: getattr(begun, name) for name in UNRECORDED})
 
 
 def fixed_keys(config: RunConfig) -> dict[str, Any]:
-    """The keys that decide what is computed, flat (`task.max_length`), with JSON values.
+    """Return the keys that decide what is computed, flat (`task.max_length`), with JSON values.
 
     Two runs with the same values on identical hardware have the same ledger. The model and the training data are left
     out: their content is compared by digests (`zoray.identity`). `max_steps` is left out if the learning rate does
@@ -40,7 +40,7 @@ def fixed_keys(config: RunConfig) -> dict[str, Any]:
 
 
 def changed(old: RunConfig, new: RunConfig) -> list[tuple[str, Any, Any]]:
-    """The fixed keys in which two configurations differ, as (key, old value, new value).
+    """Return the fixed keys in which two configurations differ, as (key, old value, new value).
 
     A key that only one of them has is None in the other.
     """

@@ -51,19 +51,19 @@ class _Dict(dict[str, Any]):
 
 
 def _is_numbers(value: Any) -> bool:
-    """Whether a value is a number, or lists of numbers. Their text is that of JSON too."""
+    """Return whether a value is a number, or lists of numbers. Their text is that of JSON too."""
     return all(map(_is_numbers, value)) if isinstance(value, list) else type(value) in (int, float)
 
 
 def _guarded(cell: Any) -> Any:
-    """A cell whose lists and objects no filter or operator can turn into Python's text of them."""
+    """Return a cell whose lists and objects no filter or operator can turn into Python's text of them."""
     if isinstance(cell, dict):
         return _Dict({name: _guarded(inner) for name, inner in cell.items()})
     return _List(map(_guarded, cell)) if isinstance(cell, list) and not _is_numbers(cell) else cell
 
 
 def _printable(value: Any) -> Any:
-    """Jinja's `finalize`: refuse a value that would be printed as `None`, or with `repr`."""
+    """Refuse a value that would be printed as `None`, or with `repr`. Jinja calls this as `finalize`."""
     _not_null(value)
     is_scalar = isinstance(value, str | bool | Decimal | datetime.date | datetime.time | datetime.timedelta | Undefined)
     if not is_scalar and not _is_numbers(value):
@@ -84,11 +84,11 @@ _WITHOUT_REPR = _ENVIRONMENT.overlay(finalize=_printable)
 
 @versioned("rules", rules_1="_data:render")
 def render(prompt: str, cells: Mapping[str, Any], place: str, rules: int = 2) -> str:
-    """The text of a prompt for a row.
+    """Return the text of a prompt for a row.
 
     Args:
-        cells: of the row, by column.
-        place: of the row, for messages.
+        cells: are the row's cells, by column.
+        place: locates the row, for messages.
         rules: is the run's `data_rules`.
 
     Raises:
@@ -100,19 +100,19 @@ def render(prompt: str, cells: Mapping[str, Any], place: str, rules: int = 2) ->
 
 
 def evaluate(expression: str, cells: Mapping[str, Any], place: str) -> Any:
-    """The value of an expression for a row; arguments and errors as of `render`."""
+    """Return the value of an expression for a row; arguments and errors as of `render`."""
     return _fill(_expression(expression), expression, cells, place)
 
 
 @cache
 def columns(text: str) -> frozenset[str]:
-    """The columns that a prompt uses. Those of an expression are the columns of the prompt `{expression}`."""
+    """Return the columns that a prompt uses. Those of an expression are the columns of the prompt `{expression}`."""
     return frozenset(meta.find_undeclared_variables(_ENVIRONMENT.parse(text)))
 
 
 @cache
 def optional_columns(text: str) -> frozenset[str]:
-    """The columns that a prompt can do without: those in a condition, before `or`, or with a `default`."""
+    """Return the columns that a prompt can do without: those in a condition, before `or`, or with a `default`."""
     tree = _ENVIRONMENT.parse(text)
     guards: list[Any] = [node.test for node in tree.find_all(nodes.If)]
     guards += [node.test for node in tree.find_all(nodes.CondExpr)]
@@ -126,7 +126,7 @@ def optional_columns(text: str) -> frozenset[str]:
 
 @cache
 def sole_expression(prompt: str) -> str | None:
-    """The expression of a prompt that has nothing else, such as `{prompt}`. Its value may be messages."""
+    """Return the expression of a prompt that has nothing else, such as `{prompt}`. Its value may be messages."""
     match = re.fullmatch(r"\{([^{}%#]+)\}", prompt.strip())
     if match is None or match[1].startswith("-") or match[1].endswith("-"):  # Jinja's control of white space
         return None
@@ -134,7 +134,7 @@ def sole_expression(prompt: str) -> str | None:
 
 
 def syntax_error(text: str) -> str | None:
-    """What is wrong with a prompt, or with an expression in braces; None if it is valid."""
+    """Return what is wrong with a prompt, or with an expression in braces, or None if it is valid."""
     try:
         _template(text)
     except TemplateError as error:
@@ -143,7 +143,7 @@ def syntax_error(text: str) -> str | None:
 
 
 def label_text(label: Any) -> str:
-    """A label as a key of `label_words`: `0`, `true`, `entailment`. In a CSV file, `True` is a text."""
+    """Return a label as a key of `label_words`: `0`, `true`, `entailment`. In a CSV file, `True` is a text."""
     text = str(label).strip()
     if re.fullmatch(r"-?\d+\.0", text):
         return text[:-2]  # pandas stores a column of integers with gaps as floats

@@ -38,16 +38,19 @@ class EstimatorRules(ABC, Generic[_Config]):
     @classmethod
     @abstractmethod
     def from_config(cls, config: _Config) -> EstimatorRules[_Config]:
-        """The estimator of a run."""
+        """Make the estimator of a run."""
 
     @classmethod
     def used_keys(cls, given: Mapping[str, Any]) -> set[str]:
-        """Which of all estimators' `keys` a run with the given keys reads."""
+        """Return which of all estimators' `keys` a run with the given keys reads."""
         return set(cls.keys)
 
     @classmethod
     def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Defaults that depend on the keys of the run file, which are not checked yet. They win over all others."""
+        """Return the defaults that depend on the keys of the run file, which are not checked yet.
+
+        They win over all others.
+        """
         return {}
 
     @classmethod
@@ -72,27 +75,27 @@ class EstimatorRules(ABC, Generic[_Config]):
     @property
     @abstractmethod
     def passes(self) -> list[range]:
-        """What each pass of a step has: numbers of directions, or of examples."""
+        """Return what each pass of a step has: numbers of directions, or of examples."""
 
     @property
     @abstractmethod
     def examples(self) -> int:
-        """Examples that a step reads. One that several directions share counts for each."""
+        """Return how many examples a step reads. One that several directions share counts for each."""
 
     @property
     @abstractmethod
     def rows(self) -> int:
-        """Examples in one batch."""
+        """Return the number of examples in one batch."""
 
     @property
     @abstractmethod
     def pass_sizes(self) -> dict[str, int]:
-        """The keys that make a pass smaller, with their values; the one to lower first comes first."""
+        """Return the keys that make a pass smaller, with their values; the one to lower first comes first."""
 
     @property
     @abstractmethod
     def commit_bytes(self) -> int:
-        """About how many bytes a step adds to the ledger."""
+        """Return about how many bytes a step adds to the ledger."""
 
     def commit_bytes_for(self, weights: int) -> int:
         """Return `commit_bytes` for a model with so many trained weights."""
@@ -104,11 +107,11 @@ class EstimatorRules(ABC, Generic[_Config]):
 
     @abstractmethod
     def describe(self) -> str:
-        """A step in a few words, for people."""
+        """Describe a step in a few words, for the user."""
 
     @property
     def distinct_examples(self) -> int:
-        """Examples by which a step advances in the data."""
+        """Return by how many examples a step advances in the data."""
         return self.examples
 
 
@@ -141,7 +144,7 @@ class TrainableRules(Generic[_Config]):
 
     @classmethod
     def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Defaults that depend on the keys of the run file, which are not checked yet."""
+        """Return the defaults that depend on the keys of the run file, which are not checked yet."""
         return {}
 
     def check(self) -> None:
@@ -149,12 +152,12 @@ class TrainableRules(Generic[_Config]):
 
     @property
     def lora_rank(self) -> int | None:
-        """The largest rank of a LoRA adapter that equals what is trained; None if no adapter of the layers does."""
+        """Return the largest rank of a LoRA adapter of the layers that equals what is trained, or None if none does."""
         return None
 
     @property
     def files(self) -> list[str]:
-        """What replicas read besides the model and the data."""
+        """Return what replicas read besides the model and the data."""
         return []
 
 
@@ -165,7 +168,7 @@ class EngineRules(Generic[_Config]):
     """Another process has the base weights. A replica has the adapter alone, on the CPU."""
 
     title: ClassVar[str] = "transformers"
-    """Its name in messages."""
+    """Messages call the engine by this name."""
 
     def __init__(self, config: _Config) -> None:
         self.config = config

@@ -20,20 +20,20 @@ class Section(BaseModel):
 
 
 def key(default: Any, description: str, *, fixed: bool | Literal["content"] = False, **limits: Any) -> Any:
-    """A configuration key.
+    """Declare a configuration key.
 
     Args:
-        default: `...` if the key is required.
-        description: for docs/configuration.md, which is generated.
-        fixed: the key decides what is computed, so it cannot change when a run is resumed. "content": a file that may
-            be moved, but not changed.
-        limits: as for `pydantic.Field`.
+        default: is `...` if the key is required.
+        description: goes into docs/configuration.md, which is generated.
+        fixed: says whether the key decides what is computed, so it cannot change when a run is resumed. "content": a
+            file that may be moved, but not changed.
+        limits: are passed on to `pydantic.Field`.
     """
     return Field(default, description=description, json_schema_extra={"fixed": fixed}, **limits)
 
 
 def invalid(key: str, message: str, advice: str) -> PydanticCustomError:
-    """An error that a validator raises. `zoray.config.load` adds the file and the line of the key."""
+    """Return an error that a validator raises. `zoray.config.load` adds the file and the line of the key."""
     return PydanticCustomError("invalid", "{message}", {"key": key, "message": message, "advice": advice})
 
 

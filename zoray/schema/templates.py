@@ -18,7 +18,7 @@ _TREC = "{text.strip()}\nThis question asks for:"
 
 
 def _label_words(prompt: str, *words: str) -> dict[str, Any]:
-    """A classification whose labels 0, 1, ... have these words."""
+    """Return a classification whose labels 0, 1, ... have these words."""
     return {"kind": "classification", "prompt": prompt, "label_words": {str(i): word for i, word in enumerate(words)}}
 
 

@@ -18,7 +18,7 @@ BIAS_AND_NORM = "bias_and_norm"
 """The value of `trainable` for all biases and norms."""
 
 MAX_SUBSPACE_RANK = 8
-"""Of the trained matrix of one layer."""
+"""The trained matrix of one layer has at most this rank."""
 
 _TEXT = TypeAdapter(str)
 
@@ -71,11 +71,12 @@ class TrainableCore(Section):
 
 @versioned("model_rules", rules_1="_models:trainable_name")
 def trainable_name(value: Any, *, classifies: bool, model_rules: Any = 2) -> str:
-    """The entry of `TRAINABLES` that a value of `trainable` means.
+    """Return the entry of `TRAINABLES` that a value of `trainable` means.
 
     Args:
-        value: as it stands in a file, or in a `RunConfig`.
-        classifies: the task chooses between labels, so that a linear probe can learn it. Else `head` is a pattern.
+        value: is the key's value as it stands in a file, or in a `RunConfig`.
+        classifies: says whether the task chooses between labels, so that a linear probe can learn it. Else `head` is a
+            pattern.
         model_rules: is the run's key of that name.
     """
     if isinstance(value, dict | Section):

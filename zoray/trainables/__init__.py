@@ -17,5 +17,5 @@ from zoray.trainables.base import Trainable
 
 
 def make_trainable(config: RunConfig) -> Trainable:
-    """The trainable of a run."""
+    """Return the trainable of a run."""
     return cast(Trainable, config.trainable_rule)

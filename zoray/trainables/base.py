@@ -32,15 +32,15 @@ class Trainable(TrainableRules[RunConfig]):
     # Training
 
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
-        """The loaded model, in which exactly the trained parameters require a gradient. It may add some.
+        """Return the loaded model, in which exactly the trained parameters require a gradient. It may add some.
 
         Args:
-            new: names of the parameters that the checkpoint did not have, such as a classification head's.
+            new: holds the names of the parameters that the checkpoint did not have, such as a classification head's.
         """
         raise NotImplementedError
 
     def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
-        """The run's core.safetensors, if `has_file`.
+        """Return the run's core.safetensors, if `has_file`.
 
         Args:
             runnable_model: returns the base model with its weights. With an external engine it must load them first.
@@ -48,23 +48,26 @@ class Trainable(TrainableRules[RunConfig]):
         return b""
 
     def attach(self, model: nn.Module, file: bytes) -> nn.Module:
-        """The model with the parameters that the run's file describes."""
+        """Return the model with the parameters that the run's file describes."""
         return model
 
     def batches(self, task: Task, model: nn.Module, device: str = "cpu") -> Batches:
-        """The batches of the run, for the model that `attach` has returned."""
+        """Return the batches of the run, for the model that `attach` has returned."""
         from zoray.trainables.batches import Batches
 
         return Batches(self.config, task, device)
 
     def inner_model(self, model: nn.Module) -> nn.Module:
-        """The model that reads tokens, if `attach` has wrapped it in one that does not."""
+        """Return the model that reads tokens, if `attach` has wrapped it in one that does not."""
         return model
 
     # Export
 
     def merged(self, model: Any) -> Any:
-        """A plain Hugging Face model on the CPU that computes what the trained one does. That one may be changed."""
+        """Return a plain Hugging Face model on the CPU that computes what the trained one does.
+
+        That one may be changed.
+        """
         return model.cpu()
 
     def check_adapter_export(self, run: str) -> None:
@@ -73,11 +76,14 @@ class Trainable(TrainableRules[RunConfig]):
             raise RunError(f"{run} has no adapter.", where="--adapter", advice="leave --adapter out")
 
     def save_adapter(self, model: Any, folder: Path, revision: str | None) -> Mapping[str, torch.Tensor]:
-        """If `is_adapter`: write the adapter as `peft` does, and return its weights. `revision` is the base model's."""
+        """Write the adapter as `peft` does, and return its weights.
+
+        It needs `is_adapter`. `revision` is the base model's.
+        """
         raise NotImplementedError
 
     def compared_logits(self, model: nn.Module) -> Logits:
-        """The logits by which a replica's model and its exports are compared."""
+        """Return the logits by which a replica's model and its exports are compared."""
         from zoray.models.outputs import logits_of
 
         return logits_of

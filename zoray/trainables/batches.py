@@ -25,17 +25,17 @@ class Batches:
         self._estimator = make_estimator(config)
 
     def first(self) -> Batch:
-        """The batch of a replica's self-check."""
+        """Return the batch of a replica's self-check."""
         return self._on_device(self._estimator.first_batch(self._task))
 
     def of_pass(self, step: int, number: int) -> list[Batch]:
-        """The batches of a pass. If directions share one, it is the same object."""
+        """Return the batches of a pass. If directions share one, it is the same object."""
         batches = self._estimator.batches(self._task, step, number)
         moved = {id(batch): self._on_device(batch) for batch in batches}
         return [moved[id(batch)] for batch in batches]
 
     def of_evaluation(self, number: int) -> Batch:
-        """Batch number `number` of an evaluation."""
+        """Return batch number `number` of an evaluation."""
         return self._on_device(self._task.eval_batch(number))
 
     def _on_device(self, batch: Batch) -> Batch:
@@ -56,11 +56,11 @@ class CachedFeatures(Batches):
         self._evaluations: dict[int, Batch] = {}
 
     def first(self) -> Batch:
-        """A few examples of the first pass."""
+        """Return a few examples of the first pass."""
         return self._features(self._examples(0)[: self._config.rows_read])
 
     def of_pass(self, step: int, number: int) -> list[Batch]:
-        """One batch, for all directions of the pass."""
+        """Return one batch, for all directions of the pass."""
         if number not in self._passes:
             ids = self._task.longest_first(self._examples(number))
             rows = self._config.rows_read
@@ -69,7 +69,7 @@ class CachedFeatures(Batches):
         return [self._passes[number]] * len(self._estimator.passes[number])
 
     def of_evaluation(self, number: int) -> Batch:
-        """The features of evaluation batch `number`."""
+        """Return the features of evaluation batch `number`."""
         if number not in self._evaluations:
             self._evaluations[number] = self._read(super().of_evaluation(number))
         return self._evaluations[number]
@@ -78,7 +78,7 @@ class CachedFeatures(Batches):
         return self._read(self._on_device(self._task.batch(ids)))
 
     def _examples(self, number: int) -> npt.NDArray[np.int64]:
-        """The examples of a pass. If they do not divide evenly, the last pass wraps around to the first ones."""
+        """Return the examples of a pass. If they do not divide evenly, the last pass wraps around to the first ones."""
         passes = len(self._config.passes)
         count = min(self._task.train_size, passes * self._config.per_direction_batch_size)
         size = math.ceil(count / passes)
@@ -87,6 +87,6 @@ class CachedFeatures(Batches):
 
 
 def batch_for(task: Task, config: RunConfig, step: int, direction: int) -> Batch:
-    """The batch of one direction of an SPSA run."""
+    """Return the batch of one direction of an SPSA run."""
     pass_number, index = divmod(direction, config.directions_per_pass)
     return make_estimator(config).batches(task, step, pass_number)[index]

@@ -45,7 +45,7 @@ class Head(Trainable):
 
     @classmethod
     def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Many directions, since they cost no forward pass of the model."""
+        """Default to many directions, since they cost no forward pass of the model."""
         return dict(_DEFAULTS)
 
     def check(self) -> None:
@@ -60,49 +60,49 @@ class Head(Trainable):
         return model.requires_grad_(False)
 
     def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
-        """The scale of the features."""
+        """Return the scale of the features."""
         from zoray.trainables.linear_probe_scale import measure_scale
 
         return measure_scale(runnable_model(), task)
 
     def attach(self, model: nn.Module, file: bytes) -> nn.Module:
-        """The probe, with the model inside."""
+        """Return the probe, with the model inside."""
         from zoray.trainables.linear_probe import LinearProbe
 
         return LinearProbe(model, file)
 
     def batches(self, task: Task, model: Any, device: str = "cpu") -> Batches:
-        """The same examples in every step, as features."""
+        """Return the same examples in every step, as features."""
         from zoray.trainables.batches import CachedFeatures
 
         return CachedFeatures(self.config, task, device, model.read)
 
     def inner_model(self, model: Any) -> nn.Module:
-        """The frozen model."""
+        """Return the frozen model."""
         frozen: nn.Module = model.model
         return frozen
 
     def merged(self, model: Any) -> Any:
-        """The frozen model, with the probe added to its head."""
+        """Return the frozen model, with the probe added to its head."""
         from zoray.trainables.linear_probe import unwrap_probe
 
         return unwrap_probe(model.cpu(), adapter=False)
 
     def check_adapter_export(self, run: str) -> None:
-        """Only with label words is the probe an adapter."""
+        """Refuse a classification head: only with label words is the probe an adapter."""
         if self.config.task.architecture == "classifier":
             what = f"{run} trained a classification head, which cannot be exported as an adapter."
             raise RunError(what, where="--adapter", advice="leave --adapter out")
 
     def save_adapter(self, model: Any, folder: Path, revision: str | None) -> Mapping[str, torch.Tensor]:
-        """A LoRA adapter of the language model's head."""
+        """Write a LoRA adapter of the language model's head."""
         from zoray.trainables.adapter_files import save_peft_model
         from zoray.trainables.linear_probe import unwrap_probe
 
         return save_peft_model(unwrap_probe(model.cpu(), adapter=True), folder, revision, is_classifier=False)
 
     def compared_logits(self, model: Any) -> Logits:
-        """Those of the labels alone: a probe computes no others."""
+        """Compare the logits of the labels alone: a probe computes no others."""
         from zoray.trainables.linear_probe import label_logits
 
         return partial(label_logits, model.words.cpu())

@@ -29,16 +29,16 @@ class LinearProbe(nn.Module):
     """A model that chooses between label words or classes, with R as its only trained parameter.
 
     Args:
-        model: a language model or a classifier; it is frozen.
-        scale: the file from `measure_scale`.
+        model: is a language model or a classifier; it is frozen.
+        scale: is the file from `measure_scale`.
 
     Attributes:
-        core: R. The name is part of the parameter's name, and so of the run's identity.
-        words: the head's row for each label word or class, int64 (words,).
-        mean: unit vector in the direction of the mean of h, (width,).
-        along: typical length of h along `mean`, a scalar.
-        across: typical size of each element of the rest of h, (width,).
-        contrasts: B, (words, words - 1).
+        core: is R. The name is part of the parameter's name, and so of the run's identity.
+        words: holds the head's row for each label word or class, int64 (words,).
+        mean: is the unit vector in the direction of the mean of h, (width,).
+        along: is the typical length of h along `mean`, a scalar.
+        across: is the typical size of each element of the rest of h, (width,).
+        contrasts: is B, (words, words - 1).
 
     Raises:
         ModelError: the model has no linear head.
@@ -65,7 +65,7 @@ class LinearProbe(nn.Module):
         nn.init.zeros_(self.core.weight)
 
     def forward(self, hidden: torch.Tensor, logits: torch.Tensor) -> torch.Tensor:
-        """Logits of the words (rows, words), from the features that `read` returns."""
+        """Return the logits of the words (rows, words), from the features that `read` returns."""
         return torch.addmm(logits, self.core(hidden), self.contrasts.t())
 
     def read(self, batch: Batch) -> dict[str, torch.Tensor]:
@@ -79,12 +79,12 @@ class LinearProbe(nn.Module):
         return {"hidden": self.scaled(hidden), "logits": logits, "labels": batch.get("right", batch["labels"])}
 
     def scaled(self, hidden: torch.Tensor) -> torch.Tensor:
-        """V h, for rows of h."""
+        """Return V h, for rows of h."""
         along = (hidden @ self.mean)[:, None] * self.mean
         return (hidden - along) / self.across + along / self.along
 
     def adapter(self) -> tuple[torch.Tensor, torch.Tensor]:
-        """The probe as a LoRA adapter of the head: lora_A = R V (rank, width), and lora_B (vocabulary, rank)."""
+        """Return the probe as a LoRA adapter of the head: lora_A = R V (rank, width), and lora_B (vocabulary, rank)."""
         vocabulary = head_of(self.model).weight.shape[0]
         rank = self.core.weight.shape[0]
         v = self.scaled(torch.eye(len(self.mean), device=self.mean.device)).t()
@@ -94,7 +94,7 @@ class LinearProbe(nn.Module):
 
 
 def unwrap_probe(probe: LinearProbe, *, adapter: bool) -> nn.Module:
-    """A plain Hugging Face model with R merged into its head, or a `PeftModel` with R as its adapter."""
+    """Return a plain Hugging Face model with R merged into its head, or a `PeftModel` with R as its adapter."""
     lora_a, lora_b = probe.adapter()
     if adapter:
         return _with_head_adapter(probe.model, lora_a, lora_b)
@@ -138,7 +138,7 @@ def _with_head_adapter(model: Any, lora_a: torch.Tensor, lora_b: torch.Tensor) -
 
 
 def label_logits(words: torch.Tensor, model: nn.Module, batch: Batch) -> torch.Tensor:
-    """The logits of a probe's `words` before each row's last token, from the probe or from its export."""
+    """Return the logits of a probe's `words` before each row's last token, from the probe or from its export."""
     rows = torch.arange(len(batch["labels"]))
     last = batch["attention_mask"].sum(1).cpu() - 1
     if not isinstance(model, LinearProbe):
@@ -155,7 +155,7 @@ def label_logits(words: torch.Tensor, model: nn.Module, batch: Batch) -> torch.T
 
 
 def _helmert_contrasts(count: int) -> torch.Tensor:
-    """B (words, words - 1): column k compares word k + 1 with the words before it; the columns are orthonormal."""
+    """Return B (words, words - 1), whose orthonormal column k compares word k + 1 with the words before it."""
     earlier_words = torch.tril(torch.ones(count, count))[:-1]
     next_word = torch.diag(torch.arange(1.0, count), 1)[:-1]
     return functional.normalize(earlier_words - next_word).t().contiguous()

@@ -27,7 +27,7 @@ class PrefixCache:
             self._cache = model(input_ids=tokens[None], use_cache=True).past_key_values
 
     def model_inputs(self, input_ids: torch.Tensor) -> dict[str, Any]:
-        """Arguments with which the model runs only the tokens after the prefix; all tokens if a row lacks it."""
+        """Return arguments with which the model runs only the tokens after the prefix, or all if a row lacks it."""
         length = len(self.tokens)
         if input_ids.shape[1] <= length or not (input_ids[:, :length] == self.tokens).all():
             return {"input_ids": input_ids, "use_cache": False}
@@ -36,7 +36,7 @@ class PrefixCache:
         return {"input_ids": input_ids[:, length:], "past_key_values": cache}
 
     def _prepend(self, keys: torch.Tensor, values: torch.Tensor, layer_idx: int, *rest: Any) -> Any:
-        """Replaces `Cache.update`: returns the prefix's keys and values followed by the new ones, and stores none.
+        """Return the prefix's keys and values followed by the new ones. Unlike `Cache.update`, store none.
 
         With long prompts, the keys and values of all layers could take as much memory as the weights.
         """
@@ -46,7 +46,7 @@ class PrefixCache:
 
 
 def common_prefix(model: nn.Module, batches: Sequence[Batch]) -> torch.Tensor | None:
-    """The tokens that all prompts start with; None if they are too few, or the model cannot use a `PrefixCache`."""
+    """Return the tokens that all prompts start with, or None if they are too few or a `PrefixCache` fails."""
     shortest_prompt = min(int(_first_label_positions(batch).min()) for batch in batches)
     candidate = batches[0]["input_ids"][0, : shortest_prompt - 1]
     matches = [(batch["input_ids"][:, : len(candidate)] == candidate).all(0) for batch in batches]
@@ -58,7 +58,7 @@ def common_prefix(model: nn.Module, batches: Sequence[Batch]) -> torch.Tensor | 
 
 
 def _cache_works(model: nn.Module, prefix: torch.Tensor, batch: Batch) -> bool:
-    """Whether the model computes the same features with the prefix cached as without."""
+    """Return whether the model computes the same features with the prefix cached as without."""
     two_rows = {name: tensor[[0, -1]] for name, tensor in batch.items()}  # also from a batch of one
     expected = head_inputs(model, two_rows, None)
     try:
@@ -70,7 +70,7 @@ def _cache_works(model: nn.Module, prefix: torch.Tensor, batch: Batch) -> bool:
 
 
 def head_inputs(model: nn.Module, batch: Batch, prefix: PrefixCache | None) -> torch.Tensor:
-    """The hidden state that predicts each row's first label, or a classifier's pooled state; (rows, width)."""
+    """Return the hidden state that predicts each row's first label, or a classifier's pooled state; (rows, width)."""
     if is_classifier(model):
         return _pooled_state(model, batch)
     captured: list[torch.Tensor] = []
@@ -101,12 +101,12 @@ def _first_label_positions(batch: Batch) -> torch.Tensor:
 
 
 def is_classifier(model: nn.Module) -> bool:
-    """Whether the model has a classification head, and not a language model's."""
+    """Return whether the model has a classification head, and not a language model's."""
     return type(model).__name__.endswith("ForSequenceClassification")
 
 
 def head_of(model: Any) -> nn.Linear:
-    """The layer that computes the logits; in a classifier, the last one with an output per class.
+    """Return the layer that computes the logits; in a classifier, the last one with an output per class.
 
     Raises:
         ModelError: it is not an unquantized `nn.Linear`.

@@ -27,7 +27,7 @@ _VARIANCE_FLOOR = 0.1
 
 
 def measure_scale(model: nn.Module, task: Task) -> bytes:
-    """The safetensors file from which every replica makes the same `LinearProbe`.
+    """Return the safetensors file from which every replica makes the same `LinearProbe`.
 
     Raises:
         ModelError: the model cannot have a linear probe.
@@ -57,7 +57,7 @@ def measure_scale(model: nn.Module, task: Task) -> bytes:
 
 
 def _feature_statistics(hidden: torch.Tensor) -> dict[str, torch.Tensor]:
-    """`mean`, `along` and `across` of hidden states (examples, width). See `LinearProbe`."""
+    """Return `mean`, `along` and `across` of hidden states (examples, width). See `LinearProbe`."""
     mean = functional.normalize(hidden.mean(0), dim=0)
     along = hidden @ mean
     residuals = hidden - along[:, None] * mean

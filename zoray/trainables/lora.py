@@ -25,17 +25,17 @@ class Lora(Trainable):
 
     @property
     def settings(self) -> LoraConfig:
-        """The keys under `trainable.lora`."""
+        """Return the keys under `trainable.lora`."""
         assert isinstance(self.config.trainable, TrainableLora)
         return self.config.trainable.lora
 
     @property
     def lora_rank(self) -> int:
-        """The rank of the adapters."""
+        """Return the rank of the adapters."""
         return self.settings.r
 
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
-        """The model wrapped by `peft`."""
+        """Return the model wrapped by `peft`."""
         from zoray.models.checkpoint import model_kind
 
         model = add_adapters(model, self.settings, model_kind(self.config), new)
@@ -43,7 +43,7 @@ class Lora(Trainable):
         return model
 
     def merged(self, model: Any) -> Any:
-        """The base model, with the adapters added to its weights."""
+        """Return the base model, with the adapters added to its weights."""
         from zoray.models.merge import merge_lora
 
         return merge_lora(model)
@@ -63,10 +63,10 @@ def _initialize(model: nn.Module, config: RunConfig) -> None:
 
 
 def add_adapters(model: Any, lora: LoraConfig, architecture: str, new: Sequence[str]) -> nn.Module:
-    """The model with LoRA adapters in its own dtype. The modules of `new` parameters are trained with them.
+    """Return the model with LoRA adapters in its own dtype. The modules of `new` parameters are trained with them.
 
     Args:
-        architecture: `causal`, `seq2seq` or `classifier`.
+        architecture: is `causal`, `seq2seq` or `classifier`.
 
     Raises:
         ConfigError: `target_modules` matches nothing.

@@ -20,7 +20,7 @@ def select(model: nn.Module, trainable: str, new: Sequence[str] = ()) -> None:
     """Apply `full`, `bias_and_norm` or a regular expression; a tied parameter is found under each of its names.
 
     Args:
-        new: names of parameters that the checkpoint did not have.
+        new: holds the names of parameters that the checkpoint did not have.
 
     Raises:
         ConfigError: nothing matches.
@@ -49,7 +49,7 @@ def select(model: nn.Module, trainable: str, new: Sequence[str] = ()) -> None:
 
 
 def _biases_and_norms(model: nn.Module) -> Iterator[nn.Parameter]:
-    """All parameters of norms, and what other modules call a bias (BitFit, Ben Zaken et al. 2022).
+    """Yield all parameters of norms, and what other modules call a bias (BitFit, Ben Zaken et al. 2022).
 
     A model's own norms are recognized by the name of their class (`LlamaRMSNorm`).
     """

@@ -42,25 +42,25 @@ class Subspace(Trainable):
 
     @classmethod
     def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Steps of a fixed length, with the learning rate rounded to one significant digit."""
+        """Default to steps of a fixed length, with the learning rate rounded to one significant digit."""
         rate = _RATE * noise_factor(given.get("max_steps") or _STEPS, _STEPS_AT_FULL_RATE)
         return {"method": "evolution", "learning_rate": float(f"{rate:.1g}"), "max_steps": _STEPS}
 
     @property
     def settings(self) -> SubspaceConfig:
-        """The keys under `trainable.subspace`, or under its alias `trainable.core`."""
+        """Return the keys under `trainable.subspace`, or under its alias `trainable.core`."""
         (settings,) = vars(self.config.trainable).values()
         assert isinstance(settings, SubspaceConfig)
         return settings
 
     @property
     def lora_rank(self) -> int:
-        """The largest rank that a layer can get."""
+        """Return the largest rank that a layer can get."""
         return MAX_SUBSPACE_RANK
 
     @property
     def files(self) -> list[str]:
-        """The bases of another run."""
+        """Return the bases of another run."""
         return [self.settings.file] if self.settings.file else []
 
     def check(self) -> None:
@@ -75,7 +75,7 @@ class Subspace(Trainable):
         return model.requires_grad_(False)
 
     def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
-        """The bases U and V.
+        """Return the bases U and V.
 
         Raises:
             ZorayError: the model or the data give none, or `trainable.subspace.file` cannot be read.
@@ -95,7 +95,7 @@ class Subspace(Trainable):
             raise ConfigError(what, where="trainable.subspace.file", advice=advice) from error
 
     def attach(self, model: nn.Module, file: bytes) -> nn.Module:
-        """The model, with an adapter in each layer that the file has bases for."""
+        """Return the model, with an adapter in each layer that the file has bases for."""
         from safetensors.torch import load
 
         from zoray.trainables.subspace_layers import add_subspaces
@@ -104,13 +104,13 @@ class Subspace(Trainable):
         return model
 
     def merged(self, model: Any) -> Any:
-        """The base model, with the adapters added to its weights."""
+        """Return the base model, with the adapters added to its weights."""
         from zoray.trainables.subspace_layers import merge_subspaces
 
         return merge_subspaces(model)
 
     def save_adapter(self, model: Any, folder: Path, revision: str | None) -> Mapping[str, torch.Tensor]:
-        """An ordinary LoRA adapter."""
+        """Write an ordinary LoRA adapter."""
         from zoray.trainables.adapter_files import save_adapter
         from zoray.trainables.subspace_layers import as_lora
 

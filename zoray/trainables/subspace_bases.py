@@ -59,7 +59,7 @@ _TARGET_SLOPE = 100.0
 
 @torch.no_grad()
 def find_bases(model: Any, task: Task, settings: SubspaceConfig, seed: int) -> Bases:
-    """The scaled bases for a frozen model.
+    """Return the scaled bases for a frozen model.
 
     Raises:
         ModelError: no layer can have an adapter.
@@ -91,7 +91,7 @@ def find_bases(model: Any, task: Task, settings: SubspaceConfig, seed: int) -> B
 
 
 def count_basis_examples(task: Task, settings: SubspaceConfig) -> int:
-    """How many examples the bases come from: 64, or up to 512 with `bases: gradient` and short targets."""
+    """Return how many examples the bases come from: 64, or up to 512 with `bases: gradient` and short targets."""
     if settings.bases != "gradient" or not task.settings.has_targets:
         return _MIN_EXAMPLES
     ids = task.first(0, _MIN_EXAMPLES)
@@ -103,11 +103,11 @@ def count_basis_examples(task: Task, settings: SubspaceConfig) -> int:
 
 
 def allocate_ranks(worth: Mapping[str, torch.Tensor], numbers: int) -> Counter[str]:
-    """The rank of each layer's adapter, chosen greedily by worth per trained parameter.
+    """Return the rank of each layer's adapter, chosen greedily by worth per trained parameter.
 
     Args:
-        worth: by layer, what each further rank gains. From rank r to r + 1 costs 2 r + 1 parameters.
-        numbers: the budget of trained parameters.
+        worth: says by layer what each further rank gains. From rank r to r + 1 costs 2 r + 1 parameters.
+        numbers: is the budget of trained parameters.
     """
     offers = []
     for name, gains in worth.items():
@@ -122,7 +122,7 @@ def allocate_ranks(worth: Mapping[str, torch.Tensor], numbers: int) -> Counter[s
 
 
 def _batches(model: Any, task: Task, ids: Any) -> list[WeightedBatch]:
-    """Examples on the model's device."""
+    """Return the examples on the model's device."""
     batches = task.gradient_batches(model, ids, _BATCH_SIZE)
     return [(moved(batch, model.device), weights) for batch, weights in batches]
 
@@ -164,7 +164,7 @@ def _shape(layer: nn.Module) -> tuple[int, int]:
 
 
 def _dense_weight(layer: nn.Module, model: Any) -> torch.Tensor:
-    """A layer's matrix (out, in), from its outputs for unit vectors. That works with any quantization."""
+    """Return a layer's matrix (out, in), from its outputs for unit vectors. That works with any quantization."""
     _, in_features = _shape(layer)
     indices = torch.arange(in_features, device=model.device)
     columns = []
@@ -177,7 +177,7 @@ def _dense_weight(layer: nn.Module, model: Any) -> torch.Tensor:
 
 
 def _typical_slope(loss: ModelLoss, task: Task, bases: Bases, examples: Sequence[WeightedBatch]) -> float:
-    """Root mean square slope of a token's loss along random signs; with rewards, of a whole completion's loss."""
+    """Return the RMS slope along random signs of a token's loss, or with rewards of a whole completion's."""
     add_subspaces(loss.model, bases)
     matrices = [adapter.R.weight for adapter in subspaces_of(loss.model).values()]
     squared_slopes = []

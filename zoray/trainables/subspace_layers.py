@@ -72,7 +72,7 @@ def _bases_fit(layer: nn.Module, u: torch.Tensor, v: torch.Tensor) -> bool:
 
 
 def subspaces_of(model: nn.Module) -> dict[str, SubspaceAdapter]:
-    """The model's subspace adapters, by the name of their layer."""
+    """Return the model's subspace adapters, by the name of their layer."""
     return {
         name.removesuffix(".core"): module
         for name, module in model.named_modules()
@@ -88,7 +88,7 @@ def remove_subspaces(model: nn.Module) -> None:
 
 
 def as_lora(model: Any) -> tuple[Any, dict[str, torch.Tensor]]:
-    """The `peft.LoraConfig` and the weights of the equivalent LoRA adapter, zero-padded to one rank."""
+    """Return the `peft.LoraConfig` and the weights of the equivalent LoRA adapter, zero-padded to one rank."""
     import peft
 
     adapters = subspaces_of(model)
@@ -111,7 +111,7 @@ def as_lora(model: Any) -> tuple[Any, dict[str, torch.Tensor]]:
 
 
 def merge_subspaces(model: Any) -> Any:
-    """The model with its subspace adapters added to its weights."""
+    """Return the model with its subspace adapters added to its weights."""
     settings, weights = as_lora(model)
     remove_subspaces(model)
     return merge_adapter(model, settings, weights)

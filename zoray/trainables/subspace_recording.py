@@ -31,12 +31,12 @@ TOKENS_PER_LAYER = 512
 
 
 def predicts_label(batch: Batch) -> torch.Tensor:
-    """Whether the next token is a label, bool (rows, length)."""
+    """Return whether the next token is a label, bool (rows, length)."""
     return functional.pad(batch["labels"][:, 1:] != IGNORED, (0, 1))
 
 
 def output_projections(model: Any, batch: Batch) -> dict[str, nn.Module]:
-    """The last linear layer of each attention and each MLP in the upper blocks: `o_proj` and `down_proj` in a Llama.
+    """Return the last linear layer of each upper attention and MLP: `o_proj` and `down_proj` in a Llama.
 
     A forward pass on `batch` shows which layers run last.
 
@@ -66,7 +66,7 @@ def output_projections(model: Any, batch: Batch) -> dict[str, nn.Module]:
 def record_tokens(
     loss: ModelLoss, task: Task, layers: Mapping[str, nn.Module], examples: Sequence[WeightedBatch], *, backward: bool
 ) -> dict[str, torch.Tensor]:
-    """Each layer's outputs and inputs side by side, bfloat16 (tokens, out + in).
+    """Return the each layer's outputs and inputs side by side, bfloat16 (tokens, out + in).
 
     With `backward`, it records the gradients of the outputs in their place. Of a long completion it then takes the
     tokens that add most to the weight's gradient.
@@ -105,7 +105,7 @@ def record_tokens(
 
 
 def _select_tokens(batch: Batch, inputs: torch.Tensor, outputs: torch.Tensor, *, by_size: bool) -> torch.Tensor:
-    """Outputs and inputs (tokens, out + in) of tokens that predict a label; with `by_size`, of the largest ones."""
+    """Return outputs and inputs (tokens, out + in) of the tokens that predict a label, or `by_size` the largest."""
     inputs = inputs.reshape(*batch["labels"].shape, -1).float()
     outputs = outputs.reshape(*batch["labels"].shape, -1).float()
     sizes = inputs.norm(dim=2) * outputs.norm(dim=2) if by_size else 1.0
@@ -116,7 +116,10 @@ def _select_tokens(batch: Batch, inputs: torch.Tensor, outputs: torch.Tensor, *,
 
 
 def _upper_blocks(model: nn.Module) -> list[nn.Module]:
-    """The blocks that get adapters: the upper half. Lower ones do not help, and would double the backward pass."""
+    """Return the blocks that get adapters: the upper half.
+
+    Lower ones do not help, and would double the backward pass.
+    """
     blocks = transformer_blocks(model.get_decoder())  # type: ignore[operator]
     return blocks[len(blocks) // 2 :]
 

@@ -25,15 +25,15 @@ class Candidates(NamedTuple):
 
 
 def from_gradient(inputs: torch.Tensor, grads: torch.Tensor, examples_per_parameter: float) -> Candidates:
-    """The singular vectors of the weight's gradient grads^T inputs, after whitening the inputs.
+    """Return the singular vectors of the weight's gradient grads^T inputs, after whitening the inputs.
 
     The plain gradient lies mostly along what all inputs have in common, so its singular vectors move all predictions
     alike. Whitening brings out what tells examples apart. It works on a tokens x tokens matrix, however wide the layer.
 
     Args:
-        inputs: of the layer, (tokens, in).
-        grads: gradients of its outputs, (tokens, out).
-        examples_per_parameter: recorded examples, divided by the trained parameters of all layers.
+        inputs: are the layer's inputs, (tokens, in).
+        grads: are the gradients of its outputs, (tokens, out).
+        examples_per_parameter: is the number of recorded examples, divided by the trained parameters of all layers.
     """
     # Weight each token by its gradient norm. The product grads^T inputs stays the same.
     grad_norms = grads.norm(dim=1, keepdim=True)
@@ -56,7 +56,7 @@ def from_gradient(inputs: torch.Tensor, grads: torch.Tensor, examples_per_parame
 
 
 def from_forward(inputs: torch.Tensor, outputs: torch.Tensor, weight: torch.Tensor | None) -> Candidates:
-    """The singular vectors of the weight (out, in); without one, those of outputs^T inputs."""
+    """Return the singular vectors of the weight (out, in); without one, those of outputs^T inputs."""
     u, _, v = _truncated_svd(outputs.t() @ inputs if weight is None else weight)
     # An entry of 1 in R changes the layer's output by a tenth.
     u = 0.1 * u * outputs.norm() / len(outputs) ** 0.5
@@ -65,7 +65,7 @@ def from_forward(inputs: torch.Tensor, outputs: torch.Tensor, weight: torch.Tens
 
 
 def _truncated_svd(matrix: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-    """Left vectors (rows, n), singular values (n,) and right vectors (columns, n), without negligible ones."""
+    """Return left vectors (rows, n), singular values (n,) and right vectors (columns, n), but no negligible ones."""
     u, values, v = torch.svd_lowrank(matrix, min(2 * MAX_SUBSPACE_RANK, *matrix.shape), niter=4)
     count = min(MAX_SUBSPACE_RANK, int((values > _NEGLIGIBLE * values[0]).sum()))
     return u[:, :count], values[:count], v[:, :count]

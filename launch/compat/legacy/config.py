@@ -47,11 +47,11 @@ _DROPPED: dict[str, Any] = {
 """Keys that are gone, each with the value at which nothing is lost."""
 
 _METHODS = {"curvature": "curvature", "none": "mezo", "loss_deviation": "fzoo"}
-"""By the old `optimizer.normalize`."""
+"""Maps the old `optimizer.normalize` to today's `method`."""
 
 
 def translate(old: Document) -> tuple[dict[str, Any], list[str]]:
-    """Today's keys for an old configuration, and a sentence for each setting that they do not have.
+    """Return the today's keys for an old configuration, and a sentence for each setting that they do not have.
 
     Raises:
         RunError: what the run trained does not exist any more.

@@ -60,11 +60,11 @@ class OldRun:
     """An old run, with its ledger checked.
 
     Attributes:
-        folder: its files. Metrics have the same names as today.
-        document: its config.yaml.
-        header, commits: of its ledger, up to the first damaged record.
-        digests: of the weights that its replicas agreed on (hex), by step.
-        damage: what was found damaged, and left out.
+        folder: locates its files. Metrics have the same names as today.
+        document: is its config.yaml.
+        header, commits: come from its ledger, up to the first damaged record.
+        digests: are the digests (hex) of the weights that its replicas agreed on, by step.
+        damage: is what was found damaged, and left out.
 
     Raises:
         RunError: there is no such run, or it is of today's format.
@@ -87,7 +87,10 @@ class OldRun:
             self.damage.append(f"The ledger ends at step {len(self.commits)}, but the run had reached step {last}.")
 
     def has_directions_of(self, layout: Layout) -> bool:
-        """Whether the run's directions were today's: the same parameters own the same bits, and all are signs."""
+        """Return whether the run's directions were today's.
+
+        They were if the same parameters own the same bits, and all are signs.
+        """
         specs = [asdict(spec) for spec in layout.specs]
         for spec in specs:
             spec["rank"] = int(spec.pop("factored"))
@@ -96,7 +99,10 @@ class OldRun:
 
     @contextmanager
     def newest_snapshot(self) -> Iterator[Snapshot | None]:
-        """The newest snapshot whose weights are those that the replicas agreed on. Others are noted in `damage`."""
+        """Yield the newest snapshot whose weights are those that the replicas agreed on.
+
+        Others are noted in `damage`.
+        """
         parent = self.document.data.get("snapshot_dir")
         if parent and not stores.is_uri(parent):
             parent = str(self.folder.path.parent / parent)

@@ -33,7 +33,8 @@ class UniformKernel(TorchDispatchMode):
     Runs with `model_rules: 1` initialize their adapters with `uniform_`, so a replay must round as their CPU did.
 
     Args:
-        fused: low + u (high - low) is one multiply-add, as with AVX2 and AVX-512. Otherwise it is rounded twice.
+        fused: says whether low + u (high - low) is one multiply-add, as with AVX2 and AVX-512. Otherwise it is rounded
+            twice.
     """
 
     def __init__(self, fused: bool) -> None:
@@ -41,7 +42,7 @@ class UniformKernel(TorchDispatchMode):
         self._precision = torch.float64 if fused else torch.float32  # float64 holds the result exactly
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Called in place of every operation on tensors."""
+        """Run an operation on tensors, and round it in the chosen way if it is `uniform_`."""
         kwargs = kwargs or {}
         if func is not torch.ops.aten.uniform_.default or len(args) < 3 or args[0].dtype != torch.float32:
             return func(*args, **kwargs)

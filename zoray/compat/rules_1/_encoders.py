@@ -111,7 +111,7 @@ class _Causal(_Encoder, CausalEncoder):
 
 
 def _from_sharegpt(message: dict[str, Any]) -> dict[str, Any]:
-    """A message with `role` and `content`; ShareGPT's have other names."""
+    """Return a message with `role` and `content`; ShareGPT's have other names."""
     if "from" not in message:
         return message
     role = {"human": "user", "gpt": "assistant"}.get(message["from"], message["from"])

@@ -42,7 +42,7 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 def find_files(path: str) -> list[File]:
-    """The files of a data set.
+    """Return the files of a data set.
 
     Raises:
         DataError: the path does not exist, is of no known format, or is a folder without such files.
@@ -75,7 +75,7 @@ def find_files(path: str) -> list[File]:
 
 
 def read_rows(files: list[File], columns: Mapping[str, CellKind], others: bool = False) -> Iterator[tuple[Cells, str]]:
-    """The rows of all files, with the named columns, every cell checked.
+    """Yield the rows of all files, with the named columns, every cell checked.
 
     With `others`, the rows have their other columns too, unchecked.
 
@@ -101,7 +101,7 @@ def read_rows(files: list[File], columns: Mapping[str, CellKind], others: bool =
 
 
 def _checked(row: Cells, column: str, kind: CellKind, where: str) -> Any:
-    """The cell of a column. In prompts, `_` stands for spaces and hyphens of its name.
+    """Return the cell of a column. In prompts, `_` stands for spaces and hyphens of its name.
 
     Raises:
         DataError: the column is missing, or the cell is null or of another type.
@@ -125,7 +125,7 @@ def _checked(row: Cells, column: str, kind: CellKind, where: str) -> Any:
 
 
 def _open(file: File) -> Any:
-    """The content of a file, decompressed."""
+    """Return the content of a file, decompressed."""
     codec = {".gz": "gzip", ".bz2": "bz2", ".zst": "zstd"}.get(PurePosixPath(file.path).suffix)
     return pa.input_stream(stores.open_file(file.path), compression=codec)
 
@@ -169,7 +169,7 @@ def _read_csv(file: File, columns: list[str]) -> Iterator[Cells]:
 
 
 def _has_a_row_per_line(file: File) -> bool:
-    """Whether all lines have the same number of tabs, and at least one.
+    """Return whether all lines have the same number of tabs, and at least one.
 
     Such files often have unpaired quotation marks in their texts, which CSV's rules would read as one long cell.
     """
@@ -179,12 +179,12 @@ def _has_a_row_per_line(file: File) -> bool:
 
 
 def _unquoted(cell: str) -> str:
-    """The text of a cell that is quoted by CSV's rules. Any other cell stays as it is."""
+    """Return the text of a cell that is quoted by CSV's rules. Any other cell stays as it is."""
     return cell[1:-1].replace('""', '"') if re.fullmatch(r'"(?:[^"]|"")*+"', cell) else cell
 
 
 def _read_json(file: File, columns: list[str]) -> Iterator[Cells]:
-    """An array of objects, or an object a line."""
+    """Read an array of objects, or an object a line."""
     with _open(file) as stream:
         lines = io.TextIOWrapper(stream, "utf-8-sig", newline="\n")
         first = lines.readline()
@@ -223,7 +223,7 @@ def _object(value: Any, where: str) -> Cells:
 
 
 def _suffix(path: str) -> str:
-    """The suffix that tells the format, without that of the compression."""
+    """Return the suffix that tells the format, without that of the compression."""
     pure = PurePosixPath(path)
     return (PurePosixPath(pure.stem).suffix if pure.suffix in _COMPRESSED else pure.suffix).lower()
 

@@ -10,7 +10,7 @@ from zoray.errors import DataError
 
 
 def chat_error(what: str, place: str, advice: str = "See docs/chats.md for the forms of chats.") -> DataError:
-    """The error for a malformed chat."""
+    """Return the error for a malformed chat."""
     return DataError(what, where=place, advice=advice)
 
 
@@ -27,7 +27,7 @@ def parse_json(text: str, name: str, place: str) -> Any:
 
 
 def as_list(value: Any, name: str, place: str) -> list[Any]:
-    """A list from a list, its JSON text, or its only element."""
+    """Make a list from a list, its JSON text, or its only element."""
     if isinstance(value, str):
         value = parse_json(value, name, place)
     if value is None:
@@ -36,7 +36,10 @@ def as_list(value: Any, name: str, place: str) -> list[Any]:
 
 
 def as_object(value: Any, name: str, place: str) -> dict[str, Any]:
-    """A dict from a dict or its JSON text. Only the text keeps nulls: Arrow adds one for every key of other rows."""
+    """Make a dict from a dict or its JSON text.
+
+    Only the text keeps nulls: Arrow adds one for every key of other rows.
+    """
     value = parse_json(value, name, place) if isinstance(value, str) else _without_nulls(value)
     if not isinstance(value, dict):
         raise chat_error(f"The {name} must be an object, and not {excerpt(value)}.", place)
@@ -44,7 +47,7 @@ def as_object(value: Any, name: str, place: str) -> dict[str, Any]:
 
 
 def excerpt(value: Any) -> str:
-    """The start of a value's JSON, for an error."""
+    """Return the start of a value's JSON, for an error."""
     text = json.dumps(value, ensure_ascii=False, default=str)
     return text if len(text) <= 60 else text[:57] + "..."
 

@@ -25,9 +25,9 @@ class Chat:
     """A conversation.
 
     Attributes:
-        turns: in their order.
-        place: of the row, for errors.
-        options: the template's other arguments: `tools`, `documents`, and those in `chat_template_kwargs`.
+        turns: lists the chat's turns in order.
+        place: locates the row, for errors.
+        options: are the template's other arguments: `tools`, `documents`, and those in `chat_template_kwargs`.
     """
 
     turns: tuple[Turn, ...]
@@ -36,12 +36,12 @@ class Chat:
 
     @property
     def messages(self) -> list[Message]:
-        """The messages of the turns."""
+        """Return the messages of the turns."""
         return [turn.message for turn in self.turns]
 
 
 def is_chat(cell: Any) -> bool:
-    """Whether a cell has messages: a list, one message, an object with `messages`, or a list written as a text."""
+    """Return whether a cell has messages: a list, one message, an object with `messages`, or a list as text."""
     if isinstance(cell, str):
         return bool(_LOOKS_LIKE_CHAT.match(cell) and _HAS_ROLE.search(cell) and _HAS_CONTENT.search(cell))
     if isinstance(cell, dict):
@@ -50,12 +50,12 @@ def is_chat(cell: Any) -> bool:
 
 
 def parsed_chat(cell: Any, place: str) -> Any:
-    """The list or object of a cell that `is_chat`. Raises DataError if it is a text that cannot be parsed."""
+    """Return the list or object of a cell that `is_chat`. Raises DataError if it is a text that cannot be parsed."""
     return parse_json(cell, "chat", place) if isinstance(cell, str) else cell
 
 
 def conversation(cell: Any, cells: Mapping[str, Any], place: str) -> Chat:
-    """The chat in a cell, with what the row's other columns add. All messages of the assistant are trained.
+    """Return the chat in a cell, with what the row's other columns add. All messages of the assistant are trained.
 
     Raises:
         DataError: it is of no known form, or has something other than text.
@@ -64,13 +64,13 @@ def conversation(cell: Any, cells: Mapping[str, Any], place: str) -> Chat:
 
 
 def prompt_chat(prompt: Any, cells: Mapping[str, Any], place: str) -> Chat:
-    """A prompt, as messages or as the user's text. Nothing of it is trained. Raises as `conversation` does."""
+    """Return a prompt, as messages or as the user's text. Nothing of it is trained. Raises as `conversation` does."""
     turns = [Turn(turn.message) for turn in (*_history(cells, place), *_parse_turns(prompt, "user", place))]
     return _make_chat(turns, _row_columns(prompt, cells), place)
 
 
 def completed(prompt: Any, completion: Any, cells: Mapping[str, Any], place: str) -> Chat:
-    """A prompt and its completion, each as messages or as a text. Only the completion is trained.
+    """Return a prompt and its completion, each as messages or as a text. Only the completion is trained.
 
     The completion may repeat the prompt's messages. If the prompt ends with the assistant's, it continues that one.
     Raises as `conversation` does.
@@ -88,7 +88,7 @@ def completed(prompt: Any, completion: Any, cells: Mapping[str, Any], place: str
 
 
 def alternatives(prompt: Any, choices: Sequence[Any], cells: Mapping[str, Any], place: str) -> list[Chat]:
-    """A chat for each choice. The messages that all of them start with are not trained. `prompt` may be None.
+    """Return a chat for each choice. The messages that all of them start with are not trained. `prompt` may be None.
 
     Raises as `conversation` does.
     """
@@ -102,7 +102,7 @@ def alternatives(prompt: Any, choices: Sequence[Any], cells: Mapping[str, Any], 
 
 
 def plain_texts(chat: Chat) -> tuple[str, str] | None:
-    """Prompt and completion for a model without a template; None if the chat is more than one exchange of texts."""
+    """Return prompt and completion as plain texts, or None if the chat is more than one exchange of texts."""
     is_plain = all(turn.message.keys() == {"role", "content"} and not turn.excluded for turn in chat.turns)
     if chat.options or not is_plain:
         return None
@@ -116,7 +116,7 @@ def plain_texts(chat: Chat) -> tuple[str, str] | None:
 
 
 def _end_of_repeated_prompt(prompt: list[Turn], completion: list[Turn]) -> int:
-    """The number of a completion's turns up to the end of the prompt, if it repeats the prompt; else 0."""
+    """Return the number of a completion's turns up to the end of the prompt, if it repeats the prompt; else 0."""
     messages = [turn.message for turn in prompt]
     for end in range(len(prompt), len(completion)):
         if [turn.message for turn in completion[end - len(prompt) : end]] == messages:
@@ -125,12 +125,12 @@ def _end_of_repeated_prompt(prompt: list[Turn], completion: list[Turn]) -> int:
 
 
 def _row_columns(cell: Any, cells: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The row's columns. OpenAI's preferences have their tools in the cell, beside the messages."""
+    """Return the row's columns. OpenAI's preferences have their tools in the cell, beside the messages."""
     return {**cells, **cell} if isinstance(cell, dict) and "messages" in cell else cells
 
 
 def _parse_turns(cell: Any, role: str, place: str) -> list[Turn]:
-    """The turns of a cell; a text is one message of that role."""
+    """Return the turns of a cell; a text is one message of that role."""
     if isinstance(cell, str):
         cell = parse_json(cell, "chat", place) if is_chat(cell) else [{"role": role, "content": cell}]
     if isinstance(cell, dict):
@@ -150,7 +150,7 @@ def _continue_turn(prefill: Turn, rest: Turn, place: str) -> Turn:
 
 
 def _parse_tool(entry: Any, place: str) -> dict[str, Any]:
-    """A tool's definition as a JSON schema under `function`."""
+    """Return a tool's definition as a JSON schema under `function`."""
     entry = as_object(entry, "tool", place)
     function = entry.get("function") or {name: value for name, value in entry.items() if name != "type"}
     if not isinstance(function, dict) or not isinstance(function.get("name"), str):
@@ -161,7 +161,7 @@ def _parse_tool(entry: Any, place: str) -> dict[str, Any]:
 
 
 def _history(cells: Mapping[str, Any], place: str) -> list[Turn]:
-    """The earlier exchanges of an Alpaca row: pairs of texts, or messages."""
+    """Return the earlier exchanges of an Alpaca row: pairs of texts, or messages."""
     if not cells.get("history"):
         return []
     turns = []
@@ -174,7 +174,7 @@ def _history(cells: Mapping[str, Any], place: str) -> list[Turn]:
 
 
 def _make_chat(turns: list[Turn], cells: Mapping[str, Any], place: str) -> Chat:
-    """The chat with the system prompt, the tools and the other options of its row."""
+    """Return the chat with the system prompt, the tools and the other options of its row."""
     if not turns:
         raise chat_error("The chat has no message.", place, "Remove the row.")
     cells = {name.lower(): cell for name, cell in cells.items() if cell}

@@ -37,8 +37,8 @@ class Rendered:
     """The text of a chat.
 
     Attributes:
-        text: with all special tokens.
-        spans: its trained parts, in order.
+        text: includes all special tokens.
+        spans: are its trained parts, in order.
     """
 
     text: str
@@ -46,7 +46,10 @@ class Rendered:
 
 
 def in_template(tokenizer: PreTrainedTokenizerBase, messages: list[Any], *, answered: bool = False) -> str:
-    """Messages in the model's chat template, unchecked. Unless they are `answered`, the generation prompt follows."""
+    """Render messages in the model's chat template, unchecked.
+
+    Unless they are `answered`, the generation prompt follows.
+    """
     return apply_template(tokenizer, messages, {"add_generation_prompt": not answered})
 
 
@@ -55,7 +58,7 @@ class ChatTemplate:
 
     Args:
         tokenizer: has the template.
-        model: its name, for errors.
+        model: is its name, for errors.
 
     Raises:
         ModelError: the model has no chat template.
@@ -76,7 +79,7 @@ class ChatTemplate:
         self._skeleton = lru_cache(maxsize=256)(self._make_skeleton)
 
     def prompt(self, chat: Chat) -> str:
-        """The text after which the model generates its next message, or continues its last one.
+        """Return the text after which the model generates its next message, or continues its last one.
 
         Raises:
             DataError: the template refuses the chat, or drops a part of it.
@@ -91,7 +94,7 @@ class ChatTemplate:
         return self._try_renderers(chat, checked_text)
 
     def render(self, chat: Chat) -> list[Rendered]:
-        """The text of a chat, with each trained turn from its first word to its end token.
+        """Return the text of a chat, with each trained turn from its first word to its end token.
 
         There are several texts if the template hides a part of a trained turn once others follow, as it may do with
         reasoning. Such a turn is then the last of a text of its own.
@@ -107,7 +110,7 @@ class ChatTemplate:
         return [self._with_eos(rendered) for rendered in texts]
 
     def _try_renderers(self, chat: Chat, use: Callable[[Renderer], _T]) -> _T:
-        """The first result without an error. Templates differ in how they take the messages of tool calls."""
+        """Return the first result without an error. Templates differ in how they take the messages of tool calls."""
         has_calls = any("tool_calls" in turn.message for turn in chat.turns)
         styles = list(product((False, True), ("", None))) if has_calls else [(False, "")]
         errors = []
@@ -119,7 +122,7 @@ class ChatTemplate:
         raise errors[0]
 
     def _render_checked(self, renderer: Renderer) -> list[Rendered]:
-        """The slow path: render the whole chat, then shorter and shorter prefixes for the turns that were hidden."""
+        """Render the whole chat, then ever shorter prefixes for the turns that were hidden. This is the slow path."""
         turns = renderer.chat.turns
         pending = [index for index, turn in enumerate(turns) if turn.trained]
         texts = []
@@ -147,7 +150,7 @@ class ChatTemplate:
         return Rendered(rendered.text + self._eos, (*rendered.spans[:-1], (start, end + len(self._eos))))
 
     def _make_skeleton(self, roles: tuple[tuple[str, bool], ...]) -> Rendered | None:
-        """The text of all plain chats whose turns have these (role, trained), with a slot for each content."""
+        """Return the text of all plain chats whose turns have these (role, trained), with a slot for each content."""
         turns = tuple(
             Turn({"role": role, "content": _SLOT.format(index)}, trained) for index, (role, trained) in enumerate(roles)
         )
@@ -158,7 +161,10 @@ class ChatTemplate:
         return texts[0] if len(texts) == 1 else None
 
     def _from_skeleton(self, chat: Chat) -> Rendered | None:
-        """The fast path: render once. None unless the text is the chat's skeleton filled with its contents."""
+        """Render once, as the fast path.
+
+        Return None unless the text is the chat's skeleton filled with its contents.
+        """
         if chat.options or any(len(turn.message) > 2 or turn.excluded for turn in chat.turns):
             return None
         skeleton = self._skeleton(tuple((turn.message["role"], turn.trained) for turn in chat.turns))
@@ -175,7 +181,7 @@ class ChatTemplate:
 
 
 def _fill_slots(skeleton: Rendered, contents: Sequence[str]) -> Rendered:
-    """A skeleton with contents in its slots, and its spans moved accordingly."""
+    """Return a skeleton with contents in its slots, and its spans moved accordingly."""
 
     def fill(text: str) -> str:
         return _SLOT_PATTERN.sub(lambda slot: contents[int(slot[1])], text)

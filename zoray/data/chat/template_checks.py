@@ -23,12 +23,12 @@ class _Markers:
         self._parts: list[tuple[int | None, str]] = []
 
     def new(self, index: int | None, part: str) -> str:
-        """A marker for a part of the message of that index; without an index, for one of the chat's options."""
+        """Return a marker for a part of the message of that index; without an index, for one of the chat's options."""
         self._parts.append((index, part))
         return f"zq{len(self._parts) - 1}qz"  # letters and digits, which no template escapes
 
     def missing_from(self, text: str) -> list[tuple[int | None, str]]:
-        """The index and the part of the markers that a text lacks."""
+        """Return the index and the part of the markers that a text lacks."""
         present = set(map(int, re.findall(r"zq(\d+)qz", text)))
         return [part for number, part in enumerate(self._parts) if number not in present]
 
@@ -82,7 +82,7 @@ def _check_no_repr(renderer: Renderer, messages: Sequence[Message]) -> None:
 
 
 def _mark_message(message: Message, index: int, markers: _Markers) -> Message:
-    """A copy of a message with a marker in each of its parts."""
+    """Return a copy of a message with a marker in each of its parts."""
     reasoning = closing_tag = ""
     reply = message["content"]
     if message["role"] == "assistant":
@@ -109,7 +109,7 @@ def _mark_message(message: Message, index: int, markers: _Markers) -> Message:
 
 
 def _mark_options(options: dict[str, Any], markers: _Markers) -> dict[str, Any]:
-    """Copies of a chat's tools and documents, each with a marker."""
+    """Return the copies of a chat's tools and documents, each with a marker."""
     marked: dict[str, Any] = {}
     if "tools" in options:
         marked["tools"] = [
@@ -127,7 +127,7 @@ def _append_to_texts(document: dict[str, Any], marker: str) -> dict[str, Any]:
 
 
 def _containers(value: dict[str, Any] | list[Any]) -> Iterator[Any]:
-    """The lists and dicts inside a value, at any depth."""
+    """Yield the lists and dicts inside a value, at any depth."""
     for element in value.values() if isinstance(value, dict) else value:
         if isinstance(element, dict | list):
             yield element

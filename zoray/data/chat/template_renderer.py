@@ -19,14 +19,14 @@ _FIXED_DATE = "{% macro strftime_now(format) %}26 Jul 2024{% endmacro %}"
 
 
 def apply_template(tokenizer: PreTrainedTokenizerBase, messages: list[Any], options: dict[str, Any]) -> str:
-    """`apply_chat_template` as text, with a fixed date, and without thinking unless the options enable it."""
+    """Call `apply_chat_template` for text, with a fixed date, and without thinking unless the options enable it."""
     template = _FIXED_DATE + tokenizer.get_chat_template(tools=options.get("tools"))
     options = {"enable_thinking": False, **options, "tokenize": False, "chat_template": template}
     return str(tokenizer.apply_chat_template(messages, **options))
 
 
 def with_function(owner: dict[str, Any], **changes: Any) -> dict[str, Any]:
-    """A copy of a tool or a tool call, with changes to its `function`."""
+    """Return a copy of a tool or a tool call, with changes to its `function`."""
     return {**owner, "function": {**owner["function"], **changes}}
 
 
@@ -35,9 +35,10 @@ class Renderer:
     """Renders a chat, its prefixes and its variants, always with that chat's options.
 
     Attributes:
-        knows_developer: the template has the role `developer`. Otherwise such messages get the role `system`.
-        arguments_as_text: the arguments of tool calls are passed as JSON text, not as objects.
-        empty_content: the content of a message that has nothing but tool calls.
+        knows_developer: says whether the template has the role `developer`. Otherwise such messages get the role
+            `system`.
+        arguments_as_text: says whether the arguments of tool calls are passed as JSON text, not as objects.
+        empty_content: is the content of a message that has nothing but tool calls.
     """
 
     tokenizer: PreTrainedTokenizerBase
@@ -47,7 +48,7 @@ class Renderer:
     empty_content: str | None
 
     def text(self, messages: Sequence[Message], options: dict[str, Any] | None = None) -> str:
-        """The rendered messages. Raises DataError if the template refuses them."""
+        """Return the rendered messages. Raises DataError if the template refuses them."""
         thinks = any(turn.trained and _has_reasoning(turn.message) for turn in self.chat.turns)
         options = {"enable_thinking": thinks, **self.chat.options, **(options or {})}
         try:
@@ -57,14 +58,14 @@ class Renderer:
             raise DataError(what, where=self.chat.place, advice="Correct the row, or use another model.") from error
 
     def text_if_valid(self, messages: Sequence[Message], options: dict[str, Any] | None = None) -> str | None:
-        """The same, but None for messages that the template refuses, such as a system prompt alone."""
+        """Render messages, or return None if the template refuses them, as it may a system prompt alone."""
         try:
             return self.text(messages, options)
         except DataError:
             return None
 
     def omission_error(self, part: str) -> DataError:
-        """The error for a part of the chat that is missing from its text."""
+        """Return the error for a part of the chat that is missing from its text."""
         advice = "Use a model whose template has it, or remove it from the data."
         return DataError(f"The model's chat template does not write {part}.", where=self.chat.place, advice=advice)
 

@@ -33,18 +33,18 @@ class SpecialTokens:
         self._pattern = re.compile(alternatives or "(?!)")  # which matches nothing
 
     def close_span(self, text: str, start: int, end: int) -> bool:
-        """Whether a span ends with a special token, apart from white space."""
+        """Return whether a span ends with a special token, apart from white space."""
         tail = text[max(start, end - _WINDOW) : end].rstrip()
         return any(match.end() == len(tail) for match in self._pattern.finditer(tail))
 
     def extend_over_next(self, text: str, end: int) -> int:
-        """The end of the special token that follows a position, apart from white space; else that position."""
+        """Return the end of the special token that follows a position, apart from white space; else that position."""
         following = text[end : end + _WINDOW]
         match = self._pattern.match(following, len(following) - len(following.lstrip()))
         return end + match.end() if match else end
 
     def trim_partial(self, text: str, start: int, end: int) -> int:
-        """The end of a span, moved to the start of the special token that it would cut in two."""
+        """Return the end of a span, moved to the start of the special token that it would cut in two."""
         for match in self._pattern.finditer(text, start, end + _WINDOW):
             if match.end() > end:
                 return min(end, match.start())
@@ -54,7 +54,7 @@ class SpecialTokens:
 def trained_spans(
     renderer: Renderer, special: SpecialTokens, turns: Sequence[Turn], index: int, text: str
 ) -> list[Span]:
-    """The trained parts of the turn of that index, in the `text` of all turns.
+    """Return the trained parts of the turn of that index, in the `text` of all turns.
 
     Raises:
         DataError: the turn has excluded parts, and the template changes its content.
@@ -78,7 +78,7 @@ def trained_spans(
 
 
 def _locate(renderer: Renderer, special: SpecialTokens, messages: list[Message], index: int, text: str) -> Span:
-    """What the model generates in a turn: from the end of the generation prompt to the end of the turn."""
+    """Return what the model generates in a turn: from the end of the generation prompt to the end of the turn."""
     before = messages[:index]
     message = messages[index]
     after = messages[index + 1 :]
@@ -109,7 +109,7 @@ def _locate(renderer: Renderer, special: SpecialTokens, messages: list[Message],
 
 
 def _start_of(part: str, text: str, end: int) -> int:
-    """Where a part starts if it ends at `end` of a text; else `end`."""
+    """Return where a part starts if it ends at `end` of a text; else `end`."""
     return end - len(part) if text.endswith(part, 0, end) else end
 
 
@@ -118,7 +118,7 @@ def _common_length(one: str, other: str) -> int:
 
 
 def _with_anchor(message: Message) -> Message:
-    """A copy of a message with the anchor after its content, or after the name of its last tool call."""
+    """Return a copy of a message with the anchor after its content, or after the name of its last tool call."""
     if calls := message.get("tool_calls"):
         last = with_function(calls[-1], name=calls[-1]["function"]["name"] + _ANCHOR)
         return {**message, "tool_calls": [*calls[:-1], last]}

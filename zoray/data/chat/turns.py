@@ -59,9 +59,9 @@ class Turn:
     """A message with its loss mask.
 
     Attributes:
-        message: as a chat template takes it.
-        trained: whether the loss is on it. Only the assistant's messages can be.
-        excluded: character ranges of its content that are not trained.
+        message: has the form that a chat template takes.
+        trained: says whether the loss is on it. Only the assistant's messages can be.
+        excluded: holds the character ranges of its content that are not trained.
     """
 
     message: Message
@@ -70,7 +70,7 @@ class Turn:
 
 
 def parse_turn(raw: Any, place: str) -> Turn:
-    """The turn of a message as a data set has it.
+    """Return the turn of a message as a data set has it.
 
     Raises:
         DataError: it is malformed, or has something other than text.
@@ -107,7 +107,7 @@ def parse_turn(raw: Any, place: str) -> Turn:
 
 
 def _extra_keys(raw: Message, place: str) -> Message:
-    """A message's reasoning, and keys that only a template may know."""
+    """Return a message's reasoning, and keys that only a template may know."""
     extra = {}
     for name, value in raw.items():
         if name in _PARSED_KEYS or value in ("", [], {}):
@@ -121,7 +121,7 @@ def _extra_keys(raw: Message, place: str) -> Message:
 
 
 def _is_trained(raw: Mapping[str, Any], place: str) -> bool:
-    """Whether the flags of a message, or of a part of its content, put the loss on it."""
+    """Return whether the flags of a message, or of a part of its content, put the loss on it."""
     flags = {name: raw[name] for name in (*_TRAIN_FLAGS, "masked") if raw.get(name) is not None}
     for name, flag in flags.items():
         if flag not in (0, 1):
@@ -131,7 +131,7 @@ def _is_trained(raw: Mapping[str, Any], place: str) -> bool:
 
 
 def _untrained_ranges(raw: Message, length: int, place: str) -> list[Span]:
-    """The gaps between Axolotl's trained ranges, whose `end_offset` is inclusive."""
+    """Return the gaps between Axolotl's trained ranges, whose `end_offset` is inclusive."""
     ranges = next((raw[name] for name in _RANGE_KEYS if raw.get(name)), None)
     if ranges is None:
         return []
@@ -145,7 +145,7 @@ def _untrained_ranges(raw: Message, length: int, place: str) -> list[Span]:
 
 
 def _parse_content(content: Any, role: str, place: str) -> tuple[str, list[Span]]:
-    """The text of a content, which may be a list of parts, and the ranges of it that are not trained."""
+    """Return the text of a content, which may be a list of parts, and the ranges of it that are not trained."""
     if content is None or isinstance(content, str):
         return content or "", []
     parts = content if isinstance(content, list) else [content]
@@ -177,7 +177,7 @@ def _text_of_part(part: Any, place: str) -> str:
 
 
 def _parse_tool_call(raw: Any, place: str) -> dict[str, Any]:
-    """A call as `transformers` has it: its arguments are an object, where OpenAI has a JSON text."""
+    """Return a call as `transformers` has it: its arguments are an object, where OpenAI has a JSON text."""
     function = (raw.get("function") or raw) if isinstance(raw, dict) else None
     if not isinstance(function, dict) or not isinstance(function.get("name"), str):
         raise chat_error(f"The tool call {excerpt(raw)} names no function.", place)

@@ -25,19 +25,19 @@ class Numbering(NamedTuple):
 
 
 def numerals(count: int) -> list[str]:
-    """The names of classes that are only numbered."""
+    """Return the names of classes that are only numbered."""
     return [str(number) for number in range(count)]
 
 
 def by_rules_2(
     labels: list[LabelCount], declared: list[str] | None, trained: list[str] | None, warnings: list[str]
 ) -> Numbering:
-    """The checkpoint's classes if they fit the labels; else the declared ones; else a class for each label.
+    """Number the labels by the checkpoint's classes if they fit, else by the declared ones, else each by itself.
 
     Args:
-        labels: of the training data.
-        declared: the names of a `ClassLabel` in the data files.
-        trained: the classes of the checkpoint's head.
+        labels: are the labels of the training data.
+        declared: holds the names of a `ClassLabel` in the data files.
+        trained: holds the classes of the checkpoint's head.
         warnings: is appended to.
 
     Raises:
@@ -55,7 +55,7 @@ def by_rules_2(
 def _from_checkpoint_names(
     labels: list[LabelCount], declared: list[str] | None, trained: list[str]
 ) -> Numbering | None:
-    """The classes of a trained head, if every label is the name of one, or is declared to have such a name."""
+    """Return the classes of a trained head, if every label is the name of one, or is declared to have such a name."""
     if declared:
         meanings = {text: declared[number] for text, number in _from_declared(labels, declared).numbers.items()}
     else:
@@ -69,7 +69,7 @@ def _from_checkpoint_names(
 
 
 def _from_checkpoint_numbers(labels: list[LabelCount], trained: list[str], warnings: list[str]) -> Numbering | None:
-    """The classes of a trained head, if every label is the number of one."""
+    """Return the classes of a trained head, if every label is the number of one."""
     values = {label.text: integer(label_key(label.text)) for label in labels}
     used = set(values.values())
     class_values = _leading_numbers(trained)
@@ -86,14 +86,14 @@ def _from_checkpoint_numbers(labels: list[LabelCount], trained: list[str], warni
 
 
 def _leading_numbers(names: list[str]) -> list[int]:
-    """The numbers of names such as "1 star" and "2 stars"; none unless every name starts with its own."""
+    """Return the numbers of names such as "1 star" and "2 stars"; none unless every name starts with its own."""
     matches = [re.match(r"\d+\b", name) for name in names]
     numbers = [int(match[0]) for match in matches if match]
     return numbers if len(set(numbers)) == len(names) else []
 
 
 def _from_declared(labels: list[LabelCount], declared: list[str]) -> Numbering:
-    """The classes that the files declare. Labels are their numbers."""
+    """Return the classes that the files declare. Labels are their numbers."""
     numbers = _positions(declared) | _positions(numerals(len(declared)))
     for label in labels:
         if label.text not in numbers:
@@ -102,7 +102,7 @@ def _from_declared(labels: list[LabelCount], declared: list[str]) -> Numbering:
 
 
 def _from_labels(labels: list[LabelCount], warnings: list[str]) -> Numbering:
-    """A class for each label. Integers from 0 are the numbers of the classes, and all other labels are names."""
+    """Return a class for each label. Integers from 0 are the numbers of the classes, and all other labels are names."""
     groups: _Groups = {}
     for label in labels:
         groups.setdefault(label_key(label.text), []).append(label)
@@ -152,7 +152,7 @@ def _check_keys(groups: _Groups, warnings: list[str]) -> None:
 
 
 def _integer_keys(groups: _Groups) -> list[str]:
-    """The keys of the classes in their order, where all labels are integers."""
+    """Return the keys of the classes in their order, where all labels are integers."""
     values = sorted(map(int, groups))
     # One negative number marks rows without a label, as -1 and -100 do. Several are a scale, and -1 and 1 a pair.
     if sum(value < 0 for value in values) == 1 and values != [-1, 1]:
@@ -179,7 +179,7 @@ def _positions(names: list[str]) -> dict[str, int]:
 
 
 def _are_placeholders(names: list[str]) -> bool:
-    """Whether these are the names that `transformers` gives to classes without one."""
+    """Return whether these are the names that `transformers` gives to classes without one."""
     return names == [f"LABEL_{number}" for number in range(len(names))]
 
 

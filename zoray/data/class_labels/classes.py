@@ -23,11 +23,11 @@ class Classes:
     """The outputs of a head.
 
     Attributes:
-        names: of each class, in the order of the outputs.
-        numbers: the class of each spelling in the training data, and of other labels that held-out data may have.
-        rows: training rows of each class.
-        warnings: what the user should know about the labels.
-        rules: the run's `data_rules`.
+        names: has the name of each class, in the order of the outputs.
+        numbers: holds the class of each spelling in the training data, and of other labels that held-out data may have.
+        rows: counts the training rows of each class.
+        warnings: holds what the user should know about the labels.
+        rules: is the run's `data_rules`.
     """
 
     names: list[str]
@@ -41,16 +41,16 @@ class Classes:
 
     @property
     def count(self) -> int:
-        """The number of classes."""
+        """Return the number of classes."""
         return len(self.names)
 
     @property
     def id2label(self) -> dict[int, str] | None:
-        """The names by number; None if they are just the numbers."""
+        """Return the names by number, or None if they are just the numbers."""
         return None if self.names == class_numbering.numerals(self.count) else dict(enumerate(self.names))
 
     def number(self, cell: Any, place: str) -> int:
-        """The class of a label.
+        """Return the class of a label.
 
         Raises:
             DataError: there is no such class.
@@ -76,7 +76,7 @@ class Classes:
 
 @versioned("config.data_rules", rules_1="_data:read_classes")
 def read_classes(config: RunConfig) -> Classes:
-    """The classes of the training data; those of the model, if it is a trained classifier that has their labels.
+    """Return the classes of the training data, or those of a trained classifier that has their labels.
 
     Raises:
         DataError: labels are missing, are scores, or are all the same.
@@ -111,7 +111,7 @@ def _with_rows(numbering: class_numbering.Numbering, labels: list[LabelCount], w
 
 
 def _spelling_warnings(classes: Classes, labels: list[LabelCount]) -> list[str]:
-    """Warnings of spellings that were merged into one class, and of different classes that look alike."""
+    """Return the warnings of spellings that were merged into one class, and of different classes that look alike."""
     warnings = []
     spellings: dict[int, set[str]] = {}
     for label in labels:
@@ -129,7 +129,7 @@ def _spelling_warnings(classes: Classes, labels: list[LabelCount]) -> list[str]:
 
 
 def _size_warnings(classes: Classes, labels: list[LabelCount]) -> list[str]:
-    """Warnings of empty classes, and of a column that looks like ids."""
+    """Return the warnings of empty classes, and of a column that looks like ids."""
     warnings = []
     if empty := [name for name, rows in zip(classes.names, classes.rows, strict=True) if not rows]:
         warnings.append(f"{len(empty)} of {classes.count} classes have no row: {shorten(empty)}.")

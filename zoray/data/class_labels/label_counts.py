@@ -30,7 +30,7 @@ class LabelCount:
 
 
 def count_labels(files: list[stores.File], task: ClassificationTask, rules: int) -> list[LabelCount]:
-    """The labels of some files, in the order of their first rows.
+    """Return the labels of some files, in the order of their first rows.
 
     Raises:
         DataError: the files cannot be read or have too many labels, or the cache cannot be written.

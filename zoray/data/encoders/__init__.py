@@ -13,6 +13,6 @@ if TYPE_CHECKING:
 
 
 def make_encoder(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> Encoder:
-    """The encoder of a run's task. That of a classification with a head only reads rows."""
+    """Return the encoder of a run's task. That of a classification with a head only reads rows."""
     encoder: Encoder = resolve_name(config.task.encoder)(config, tokenizer)
     return encoder

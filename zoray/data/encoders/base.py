@@ -35,10 +35,11 @@ class Encoder(Generic[_Section]):
     """Turns rows into examples: `finish(encode(read(files)))`, where `encode` may get the rows chunk by chunk.
 
     Attributes:
-        task: the section `task` of the configuration.
-        rules: `data_rules`.
-        seq2seq: the model is an encoder-decoder. An example's tokens are then its source, and from `start` its target.
-        beginning: length of the few-shot prefix that all prompts share, in tokens. Truncation keeps it.
+        task: is the section `task` of the configuration.
+        rules: is `data_rules`.
+        seq2seq: says whether the model is an encoder-decoder. An example's tokens are then its source, and from `start`
+            its target.
+        prefix_length: counts the tokens of the few-shot prefix that all prompts share. Truncation keeps it.
     """
 
     prefix_length = 0
@@ -53,11 +54,11 @@ class Encoder(Generic[_Section]):
 
     @property
     def reads_all_columns(self) -> bool:
-        """Whether rows have all their columns, and not only those that the task names."""
+        """Return whether rows have all their columns, and not only those that the task names."""
         return bool(self.task.reads_all_columns or self.task.optional_columns)
 
     def read(self, files: list[File], warn: Callable[[str], None], held_out: bool = False) -> Iterator[Row]:
-        """The rows of some files.
+        """Yield the rows of some files.
 
         Raises:
             DataError: they cannot be read, or no training row has a column that the prompt asks for.
@@ -77,25 +78,25 @@ class Encoder(Generic[_Section]):
             raise DataError(what, where=files[0].path, advice="Correct its name in task.prompt.")
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
-        """The examples of some rows. `cut` is [1] where text did not fit into max_length."""
+        """Return the examples of some rows. `cut` is [1] where text did not fit into max_length."""
         raise NotImplementedError
 
     def finish(self, examples: Iterable[Example]) -> Iterable[Example]:
-        """A last pass over the examples of all rows in their order, such as packing."""
+        """Make a last pass over the examples of all rows in their order, such as packing."""
         return examples
 
     @cached_property
     def template(self) -> ChatTemplate:
-        """The model's chat template; raises ModelError if it has none."""
+        """Return the model's chat template, or raise ModelError if it has none."""
         return ChatTemplate(self.tokenizer, self.model)
 
     @property
     def has_template(self) -> bool:
-        """Whether chats go through a template."""
+        """Return whether chats go through a template."""
         return bool(self.tokenizer.chat_template) and not self.seq2seq
 
     def text(self, prompt: str, cells: Cells, place: str) -> str:
-        """A prompt's text for a row."""
+        """Return a prompt's text for a row."""
         text = render(prompt, cells, place, self.rules)
         for name in columns(prompt):
             cell = cells.get(name)
@@ -105,7 +106,7 @@ class Encoder(Generic[_Section]):
         return text
 
     def prompt(self, cells: Cells, place: str) -> Any:
-        """A row's prompt: its messages, if the prompt is nothing but their column, or else its text."""
+        """Return a row's prompt: its messages, if the prompt is nothing but their column, or else its text."""
         expression = sole_expression(self._prompt_template)
         if expression is not None:
             value = cells.get(expression) if expression in cells else evaluate(expression, cells, place)
@@ -115,20 +116,20 @@ class Encoder(Generic[_Section]):
 
     @property
     def _prompt_template(self) -> str:
-        """`task.prompt`, for the encoders of tasks that have one."""
+        """Return `task.prompt`, for the encoders of tasks that have one."""
         return cast(PromptTask, self.task).prompt
 
     def other_cells(self, cells: Cells) -> Cells:
-        """The cells that the task does not name. A chat finds its system prompt and its tools there."""
+        """Return the cells that the task does not name. A chat finds its system prompt and its tools there."""
         named = {name.lower() for name in (*self.task.columns, *self.task.optional_columns)}
         return {name: cell for name, cell in cells.items() if name.lower() not in named}
 
     def without_template(self, chat: Chat, required: bool) -> Pair | None:
-        """Prompt and completion of a chat as plain texts; None if the chat goes through the template.
+        """Return the prompt and completion of a chat as plain texts, or None if the chat goes through the template.
 
         Args:
-            chat: of a row.
-            required: the row has messages, which a decoder takes only with a template.
+            chat: is the chat of one row.
+            required: says whether the row has messages, which a decoder takes only with a template.
         """
         if self.has_template or (required and not self.seq2seq):
             return None
@@ -138,12 +139,12 @@ class Encoder(Generic[_Section]):
         return None if texts is None else (*texts, chat.place)
 
     def needs_pairs(self, place: str) -> DataError:
-        """The error for a row that an encoder-decoder model cannot learn from."""
+        """Return the error for a row that an encoder-decoder model cannot learn from."""
         what = f"{self.model} is an encoder-decoder model, which needs one source and one target in each row."
         return DataError(what, where=place, advice="Name them in task.prompt and task.text_column.")
 
     def encode_pairs(self, pairs: Sequence[Pair], reserved: int = 0, whole_words: bool = False) -> list[Example]:
-        """The examples of prompts with their answers; see `encode_answers`."""
+        """Return the examples of prompts with their answers; see `encode_answers`."""
         if not pairs:
             return []
         length = self.task.max_length
@@ -170,7 +171,7 @@ class Encoder(Generic[_Section]):
     def encode_mixed(
         self, items: Sequence[Pair | Chat], reserved: int = 0, whole_words: bool = False
     ) -> list[list[Example]]:
-        """The examples of each pair or chat. A chat may have several (`ChatTemplate.render`)."""
+        """Return the examples of each pair or chat. A chat may have several (`ChatTemplate.render`)."""
         chat_texts = []
         pairs = []
         text_counts = []  # 0 for a pair

@@ -35,16 +35,16 @@ class CausalEncoder(Encoder[CausalLMTask]):
 
     @property
     def reads_all_columns(self) -> bool:
-        """A chat takes its system prompt and its tools from other columns."""
+        """Return True, because a chat takes its system prompt and its tools from other columns."""
         return True
 
     def read(self, files: list[File], warn: Callable[[str], None], held_out: bool = False) -> Iterator[Row]:
-        """The rows; long documents in pieces."""
+        """Yield the rows, and long documents in pieces."""
         rows = super().read(files, warn, held_out)
         return self._documents.split(rows) if self.task.prompt is None else rows
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
-        """Completions or chats; or documents, which have no `start` until `finish` packs them."""
+        """Encode completions, chats or documents. Documents have no `start` until `finish` packs them."""
         for chunk in chunks(rows):
             first_cells, first_place = chunk[0]
             if self.task.prompt is None and self._documents.is_document(first_cells[self.task.text_column]):
@@ -60,7 +60,7 @@ class CausalEncoder(Encoder[CausalLMTask]):
         return self._documents.pack(examples, self.task.max_length)
 
     def _pair_or_chat(self, cells: Cells, place: str) -> Pair | Chat:
-        """What a row is: a prompt with its completion, or a chat."""
+        """Return what a row is: a prompt with its completion, or a chat."""
         cell = cells[self.task.text_column]
         if self.task.prompt is None:
             chat = conversation(cell, self.other_cells(cells), place)

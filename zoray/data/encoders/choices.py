@@ -50,11 +50,11 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
 
     @property
     def reads_all_columns(self) -> bool:
-        """A chat takes its system prompt and its tools from other columns."""
+        """Return whether rows keep all columns. A chat takes its system prompt and its tools from them."""
         return not self._has_words or super().reads_all_columns
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
-        """An example for each row."""
+        """Yield an example for each row."""
         # A long prompt is cut to the same length for all label words, even if some have more tokens than others.
         # After a line break, a word has no space before it and may be other tokens.
         words = self.task.label_words.values() if isinstance(self.task, LabelWordsTask) else ()
@@ -69,11 +69,11 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
 
     @cached_property
     def _tokens_stay_in_words(self) -> bool:
-        """Whether no token has parts of two words."""
+        """Return whether no token has parts of two words."""
         return not any(map(_TWO_WORDS.search, self.tokenizer.get_vocab()))
 
     def _items(self, cells: Cells, place: str) -> tuple[Sequence[Pair | Chat], set[int]]:
-        """The prompt with each choice, and the indices of the right ones."""
+        """Return the prompt with each choice, and the indices of the right ones."""
         task = self.task
         if isinstance(task, LabelWordsTask):
             right = {number_of_label(task, cells, place, self.rules)}
@@ -91,13 +91,13 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
         return [self.without_template(chat, required=has_messages) or chat for chat in chats], right
 
     def _continuation(self, choice_text: str, choice: Any, cells: Cells, place: str) -> Any:
-        """What continues the prompt for a choice: a text, or messages."""
+        """Return what continues the prompt for a choice: a text, or messages."""
         if is_chat(choice) and choice_text == "{choice}":
             return parsed_chat(choice, place)
         return self.text(choice_text, {**cells, "choice": choice}, place)
 
     def _concatenate(self, choices: list[Example], right: set[int]) -> Example:
-        """The example of a row, from those of its choices."""
+        """Return the example of a row, from those of its choices."""
         starts = [choice["start"][0] for choice in choices]
         rows = [choice["tokens"] for choice in choices]
         comparable = self._has_words and not self.seq2seq and len(set(starts)) == 1
@@ -119,7 +119,7 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
 
 
 def _single_turn(examples: list[Example], place: str) -> Example:
-    """The example of a choice, up to the end of what is trained."""
+    """Return the example of a choice, up to the end of what is trained."""
     example = examples[0]
     boundaries = example["start"]
     if len(examples) > 1 or len(boundaries) > 2:
@@ -129,14 +129,14 @@ def _single_turn(examples: list[Example], place: str) -> Example:
 
 
 def _split_off_prompt(texts: list[str]) -> tuple[str, list[str]]:
-    """The whole words that all texts begin with, and the rest of each."""
+    """Return the whole words that all texts begin with, and the rest of each."""
     shared = commonprefix([text[:-1] for text in texts])  # noqa: RUF071 (no paths)
     size = max(0, shared.rfind(" "), shared.rfind("\n"))
     return shared[:size], [text[size:] for text in texts]
 
 
 def prompt_with_examples(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> str:
-    """The task's prompt, after `task.examples` few-shot examples.
+    """Return the task's prompt, after `task.examples` few-shot examples.
 
     Every label gets equally many, rounded up. They take at most half of `max_length`.
     """
@@ -164,7 +164,7 @@ def prompt_with_examples(config: RunConfig, tokenizer: PreTrainedTokenizerBase) 
 
 
 def _few_shot_pools(config: RunConfig, tokenizer: PreTrainedTokenizerBase, per_label: int) -> list[list[str]]:
-    """For each label, training rows as prompt and label word, the shortest first."""
+    """Return for each label its training rows as prompt and label word, the shortest first."""
     task = config.task
     assert isinstance(task, LabelWordsTask)
     reader = Encoder(config, tokenizer)
@@ -182,7 +182,7 @@ def _few_shot_pools(config: RunConfig, tokenizer: PreTrainedTokenizerBase, per_l
 
 
 def _first_difference(rows: Sequence[Sequence[int]], start: int) -> int:
-    """The first position from `start` on where the rows have different tokens; 0 if one ends before."""
+    """Return the first position from `start` on where the rows have different tokens, or 0 if one ends before."""
     for position, tokens in enumerate(zip(*rows, strict=False)):
         if position >= start and len(set(tokens)) > 1:
             return position
@@ -190,7 +190,7 @@ def _first_difference(rows: Sequence[Sequence[int]], start: int) -> int:
 
 
 def _choices(task: MultipleChoiceTask, cells: Cells, place: str) -> tuple[list[Any], set[int]]:
-    """The choices of a row, each a text or messages, and the numbers of the right ones."""
+    """Return the choices of a row, each a text or messages, and the numbers of the right ones."""
     expressions: str | list[str] = task.choices
     if isinstance(expressions, str):
         choices = evaluate(expressions, cells, place)
@@ -219,7 +219,7 @@ def _is_choice(value: Any) -> bool:
 
 
 def _right_choices(choices: list[Any], answer: Any) -> set[int]:
-    """Numbers of the choices that an answer names by text or by number, or that one of several answers names."""
+    """Return the indices of the choices that an answer, or one of several, names by text or by number."""
     if isinstance(answer, list) and not is_chat(answer):
         return {index for element in answer for index in _right_choices(choices, element)}
     if answer in choices:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 def encode_texts(
     task: ClassificationTask, tokenizer: PreTrainedTokenizerBase, classes: Classes, rows: Iterator[Row]
 ) -> Iterator[Example]:
-    """The `tokens` of each row, their `types` for a pair of texts, its `label`, and whether it was `cut`."""
+    """Yield the `tokens` of each row, their `types` for a pair of texts, its `label`, and whether it was `cut`."""
 
     def texts_of(chunk: list[Row], column: str) -> list[str]:
         return [_clip(cells[column], task.max_length, classes.rules) for cells, _ in chunk]

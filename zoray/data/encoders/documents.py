@@ -37,7 +37,7 @@ class Documents:
         follow_rules(self, rules)
 
     def is_document(self, cell: Any) -> bool:
-        """Whether a cell is plain text, and not a chat."""
+        """Return whether a cell is plain text, and not a chat."""
         return isinstance(cell, str) and not is_chat(cell)
 
     def split(self, rows: Iterator[Row]) -> Iterator[Row]:
@@ -71,7 +71,7 @@ class Documents:
                 context = rest = ""
 
     def tokenize(self, rows: list[Row]) -> Iterator[list[int]]:
-        """The tokens of documents or their pieces. Each document ends with one EOS token."""
+        """Yield the tokens of documents or their pieces. Each document ends with one EOS token."""
         eos = self._tokenizer.eos_token_id
         texts = [cells.get(_CONTEXT, "") + cells[self._column] for cells, _ in rows]
         for (cells, _), tokens in zip(rows, token_ids(self._tokenizer, texts, special=True), strict=True):
@@ -113,7 +113,7 @@ class Documents:
         yield {"tokens": rest, "start": [0], "cut": [0]}
 
     def _without_context(self, tokens: list[int], context: str, piece: str) -> list[int]:
-        """The tokens of a piece, from those of its context and itself."""
+        """Return the tokens of a piece, from those of its context and itself."""
         context_tokens = self._without_suffix(token_ids(self._tokenizer, [context], special=True)[0])
         if common_tokens(context_tokens, tokens) == len(context_tokens):
             return tokens[len(context_tokens) :]
@@ -121,7 +121,7 @@ class Documents:
 
     @cached_property
     def _suffix(self) -> list[int]:
-        """The special tokens that the tokenizer appends to every text."""
+        """Return the special tokens that the tokenizer appends to every text."""
         (plain,) = token_ids(self._tokenizer, ["a"])
         (framed,) = token_ids(self._tokenizer, ["a"], special=True)
         appended = framed[::-1].index(plain[-1])

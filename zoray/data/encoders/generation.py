@@ -20,11 +20,14 @@ class GenerationEncoder(Encoder[GenerationTask]):
 
     @property
     def stops(self) -> list[str]:
-        """The texts that end a completion. An encoder-decoder's ends with its end token, and may have several lines."""
+        """Return the texts that end a completion.
+
+        An encoder-decoder's ends with its end token, and may have several lines.
+        """
         return [] if self.seq2seq and self.task.stop == "\n" else [self.task.stop]
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
-        """Prompts with their first answers, and all answers for the comparison."""
+        """Yield the prompts with their first answers, and all answers for the comparison."""
         task = self.task
         stop = "" if self.seq2seq else task.stop
         for chunk in chunks(rows):
@@ -38,7 +41,7 @@ class GenerationEncoder(Encoder[GenerationTask]):
 
 
 def _references(task: GenerationTask, stops: list[str], cells: Cells, place: str) -> list[str]:
-    """The reference answers of a row, without white space around them."""
+    """Return the reference answers of a row, without white space around them."""
     value = evaluate(task.answer, cells, place)
     texts = value if isinstance(value, list) else [value]
     if not texts or not all(isinstance(text, str) and text.strip() for text in texts):

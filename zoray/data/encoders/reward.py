@@ -28,7 +28,7 @@ class RewardEncoder(Encoder[RewardTask]):
     """An example is a prompt. `references` is JSON in UTF-8: the prompt, as a text or messages, and the row's cells."""
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
-        """Prompts as tokens, and what the reward function is given."""
+        """Yield the prompts as tokens, and what the reward function is given."""
         room = self.task.max_length - self.task.max_new_tokens
         templated = self.task.chat and self.has_template
         for chunk in chunks(rows):
@@ -48,7 +48,7 @@ class RewardEncoder(Encoder[RewardTask]):
                 yield {"tokens": ids, "start": [len(ids) - 1], "cut": [0], "references": list(reference)}
 
     def _prompt(self, cells: Cells, place: str) -> tuple[Any, str]:
-        """A row's prompt as the reward function gets it, and as the model reads it."""
+        """Return a row's prompt as the reward function gets it, and as the model reads it."""
         prompt = self.prompt(cells, place)
         others = self.other_cells(cells)
         if not isinstance(prompt, str):

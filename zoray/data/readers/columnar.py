@@ -20,7 +20,7 @@ _BUFFER_BYTES = 1 << 20
 
 
 def read_parquet(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]:
-    """The rows of a Parquet file."""
+    """Yield the rows of a Parquet file."""
     with stores.open_file(path) as stream:
         file = pa.parquet.ParquetFile(stream, buffer_size=_BUFFER_BYTES, pre_buffer=False)
         wanted = _columns_to_read(file.schema_arrow.names, columns)
@@ -41,7 +41,7 @@ def read_parquet(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cell
 
 
 def read_arrow(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]:
-    """The rows of an Arrow file, in the stream format or the file format (Feather)."""
+    """Yield the rows of an Arrow file, in the stream format or the file format (Feather)."""
     before = 0
     with _open_arrow(path) as (schema, batches):
         wanted = _columns_to_read(schema.names, columns)
@@ -51,7 +51,7 @@ def read_arrow(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]
 
 
 def class_names(path: str, column: str) -> list[str] | None:
-    """The names of a column's numbers, if `datasets` wrote it as a ClassLabel."""
+    """Return the names of a column's numbers, if `datasets` wrote it as a ClassLabel."""
     if suffix(path) == ".parquet":
         with stores.open_file(path) as stream:
             metadata = pa.parquet.ParquetFile(stream).schema_arrow.metadata
@@ -67,7 +67,7 @@ def class_names(path: str, column: str) -> list[str] | None:
 
 @contextmanager
 def _open_arrow(path: str) -> Iterator[tuple[Any, Iterator[Any]]]:
-    """The schema and the record batches. A local file is mapped, so a large batch takes no memory."""
+    """Yield the schema and the record batches. A local file is mapped, so a large batch takes no memory."""
     with stores.open_file(path) if stores.is_uri(path) else pa.memory_map(path) as stream:
         is_file_format = stream.read(6) == b"ARROW1"
         stream.seek(0)
@@ -80,7 +80,7 @@ def _open_arrow(path: str) -> Iterator[tuple[Any, Iterator[Any]]]:
 
 
 def _columns_to_read(names: list[str], columns: Sequence[str]) -> list[str]:
-    """The columns to read. All if one is missing, so that the message can name those there are."""
+    """Return the columns to read, or all if one is missing, so that the message can name those there are."""
     matches = [find_column(names, column) for column in columns]
     if not matches or None in matches:
         return names
@@ -88,7 +88,7 @@ def _columns_to_read(names: list[str], columns: Sequence[str]) -> list[str]:
 
 
 def _rows(batch: Any, path: str, before: int) -> Iterator[Cells]:
-    """The rows of a batch, converted a few megabytes at a time; `before` rows of the file precede it."""
+    """Yield the rows of a batch, converted a few megabytes at a time; `before` rows of the file precede it."""
     if len(batch) > _BATCH_ROWS or (len(batch) > 1 and batch.nbytes > MAX_ROW):
         half = len(batch) // 2
         yield from _rows(batch.slice(0, half), path, before)

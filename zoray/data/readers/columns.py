@@ -38,7 +38,9 @@ _COMMON_COLUMNS = (
 
 
 def find_column(names: Collection[str], wanted: str) -> str | None:
-    """The name under which a file has a column. Letter case does not count, and `_` stands for spaces and hyphens.
+    """Return the name under which a file has a column.
+
+    Letter case does not count, and `_` stands for spaces and hyphens.
 
     None if there is no such column, or if several differ only in letter case.
     """
@@ -57,12 +59,12 @@ def _normalize(name: str) -> str:
 
 
 def clean_name(name: str) -> str:
-    """The name of a column without spaces and byte-order marks around it."""
+    """Return the name of a column without spaces and byte-order marks around it."""
     return name.strip().strip("\ufeff\u200b").strip()
 
 
 def is_header(row: Sequence[str], columns: Sequence[str]) -> bool:
-    """Whether a row names all the columns; without columns, whether it has a usual name."""
+    """Return whether a row names all the columns; without columns, whether it has a usual name."""
     names = {_normalize(cell) for cell in row if len(cell) < 1000}
     if not columns and row[0].startswith("# "):
         return False
@@ -72,7 +74,7 @@ def is_header(row: Sequence[str], columns: Sequence[str]) -> bool:
 
 
 def find_header(rows: Sequence[Sequence[str]], columns: Sequence[str]) -> int | None:
-    """The index of the header among the first rows of a table.
+    """Return the index of the header among the first rows of a table.
 
     One name alone may be a cell of the data, so then only titles and comments, which have fewer cells, may precede it.
     """
@@ -93,11 +95,11 @@ def warn_of_title(title: str, path: str, warn: Warn) -> None:
 def table_rows(
     header: Sequence[str], rows: Iterable[list[str]], columns: Sequence[str], place: Callable[[], str], warn: Warn
 ) -> Iterator[Cells]:
-    """The rows under a header, without blank ones and repetitions of the header.
+    """Yield the rows under a header, without blank ones and repetitions of the header.
 
     Args:
-        header, rows: cells as text.
-        columns: those that will be read; all if empty.
+        header, rows: are cells as text.
+        columns: are those that will be read; all if empty.
         place: says where the row is that was read last.
         warn: is told of repeated headers.
 
@@ -143,6 +145,6 @@ def table_rows(
 
 
 def short(value: Any, length: int = 40) -> str:
-    """The beginning of a value, for a message."""
+    """Return the beginning of a value, for a message."""
     text = repr(value[: length + 1] if isinstance(value, str | list) else value)
     return text if len(text) <= length else text[: length - 3] + "..."

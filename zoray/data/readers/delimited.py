@@ -32,7 +32,7 @@ class _Layout(NamedTuple):
 
 
 def read_delimited(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]:
-    """The rows of a file whose header has the names of the columns."""
+    """Yield the rows of a file whose header has the names of the columns."""
     csv.field_size_limit(1 << 30)  # `_Lines` limits whole rows
     layout = _find_layout(path, columns, warn)
     by_line = layout.delimiter == "\t" and _has_a_row_per_line(path, layout.skipped)
@@ -61,9 +61,9 @@ class _Lines:
     """The lines of a file, which refuse a row that is too long.
 
     Attributes:
-        count: lines that were read.
-        done: lines that belong to earlier rows.
-        length: characters of the current row.
+        count: counts the lines that were read.
+        done: counts the lines that belong to earlier rows.
+        length: is the characters of the current row.
     """
 
     def __init__(self, text: io.TextIOWrapper, path: str) -> None:
@@ -88,7 +88,7 @@ class _Lines:
 
 
 def _records(reader: Iterator[list[str]], lines: _Lines, layout: _Layout, warn: Warn) -> Iterator[list[str]]:
-    """The cells of each row. Warns of the first one that seems to be several rows between two stray quotes."""
+    """Yield the cells of each row. Warns of the first one that seems to be several rows between two stray quotes."""
     # In prose, a space follows a comma.
     separator = re.compile(re.escape(layout.delimiter) + ("" if layout.spaced else "(?! )"))
     warned = False
@@ -144,7 +144,7 @@ def _find_layout(path: str, columns: Sequence[str], warn: Warn) -> _Layout:
 
 
 def _has_a_row_per_line(path: str, skipped: int) -> bool:
-    """Whether all lines have the same number of tabs, and at least one.
+    """Return whether all lines have the same number of tabs, and at least one.
 
     Such files often have unpaired quotation marks in their texts, which CSV's rules would read as one long cell.
     """
@@ -163,5 +163,5 @@ def _has_a_row_per_line(path: str, skipped: int) -> bool:
 
 
 def _unquoted(cell: str) -> str:
-    """The text of a cell that is quoted by CSV's rules. Any other cell stays as it is."""
+    """Return the text of a cell that is quoted by CSV's rules. Any other cell stays as it is."""
     return cell[1:-1].replace('""', '"') if _QUOTED.fullmatch(cell) else cell

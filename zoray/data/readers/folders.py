@@ -23,7 +23,7 @@ _CONVERTIBLE = (".xls", ".ods", ".numbers")
 
 
 def data_files(path: str, formats: Collection[str], held_out: bool, warn: Warn) -> list[File]:
-    """The files to read of a path, which is a file, a folder or a pattern; `formats` are the known suffixes.
+    """Return the files to read of a path, which is a file, a folder or a pattern; `formats` are the known suffixes.
 
     Raises:
         DataError: there are none, or they are of several splits.
@@ -57,7 +57,10 @@ def data_files(path: str, formats: Collection[str], held_out: bool, warn: Warn) 
 
 
 def _choose(listed: list[File], formats: Collection[str]) -> list[File]:
-    """The tables, or the texts if there is none. A workbook or Arrow file yields to its export of the same name."""
+    """Return the tables, or the texts if there is none.
+
+    A workbook or Arrow file yields to its export of the same name.
+    """
     visible = [file for file in listed if not _is_hidden(file.name) and file.name not in _METADATA_FILES]
     known = [file for file in visible if suffix(file.path) in formats]
     tables = [file for file in known if suffix(file.path) != ".txt"]
@@ -76,7 +79,7 @@ def _is_hidden(name: str) -> bool:
 
 
 def _require_one_split(files: list[File], path: str) -> None:
-    """Held-out data must not be trained on, and the hub puts all splits into one folder."""
+    """Refuse a mix of splits: held-out data must not be trained on, and the hub puts all into one folder."""
     prefixes = {}  # of a file of each split: its name up to the end of the split's
     for file in files:
         if match := _SPLIT.search(file.name.lower()):

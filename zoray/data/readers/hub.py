@@ -16,12 +16,12 @@ _HELD_OUT = ("validation", "valid", "val", "dev", "eval", "test")
 
 
 def is_hub_name(path: str) -> bool:
-    """Whether a path can only be meant as a name on the hub: it has that form, and its folder is not here."""
+    """Return whether a path can only be meant as a name on the hub: it has that form, and its folder is not here."""
     return bool(_NAME.fullmatch(path)) and not os.path.exists(path.partition("/")[0])
 
 
 def choose_split(splits: Collection[str], held_out: bool, where: str, advice: str) -> str:
-    """The split of a data set that task.train, or with `held_out` task.eval, means.
+    """Return the split of a data set that task.train, or with `held_out` task.eval, means.
 
     Raises:
         DataError: no split has a name that tells.
@@ -35,7 +35,7 @@ def choose_split(splits: Collection[str], held_out: bool, where: str, advice: st
 
 @cache
 def download(path: str, held_out: bool) -> tuple[stores.File, ...]:
-    """The files of a split in the cache of `datasets`.
+    """Return the files of a split in the cache of `datasets`.
 
     Raises:
         DataError: the library is not installed, or the hub has no such data set or split.

@@ -48,7 +48,7 @@ _CAUSES = {
 
 
 def read_json(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]:
-    """The objects of a file."""
+    """Yield the objects of a file."""
     with open_text(path, newline="") as text:
         scanner = _Scanner(text, path)
         for value in _values(scanner, columns):
@@ -95,7 +95,7 @@ def _array(scanner: _Scanner) -> Iterator[Any]:
 
 
 def _wrapped_array(scanner: _Scanner) -> Iterator[Any]:
-    """The rows of an object that is too large to be parsed at once."""
+    """Yield the rows of an object that is too large to be parsed at once."""
     keys = []
     scanner.take("{")
     while scanner.peek() != "}":
@@ -114,7 +114,7 @@ def _wrapped_array(scanner: _Scanner) -> Iterator[Any]:
 
 
 def _rows_of_only_object(value: Cells, columns: Sequence[str], path: str) -> list[Any]:
-    """The object itself, or the rows that it wraps."""
+    """Return the object itself, or the rows that it wraps."""
     by_column = value and all(isinstance(cell, dict) and "0" in cell for cell in value.values())
     if by_column or value.keys() >= {"columns", "data"}:
         advice = "Write it with `df.to_json(path, orient='records', lines=True)`."
@@ -149,7 +149,7 @@ class _Scanner:
         self._lines_before = 0
 
     def peek(self) -> str:
-        """The next character that is no white space; nothing at the end."""
+        """Return the next character that is no white space; nothing at the end."""
         while True:
             if match := _NOT_SPACE.search(self.buffer, self._next):
                 self._next = match.start()
@@ -206,11 +206,11 @@ class _Scanner:
             return value
 
     def is_full(self) -> bool:
-        """Whether the buffer holds more than a row may have."""
+        """Return whether the buffer holds more than a row may have."""
         return len(self.buffer) - self._next > MAX_ROW
 
     def place(self) -> str:
-        """Where the last value begins."""
+        """Return where the last value begins."""
         return f"{self.path}, line {self._line(self._start)}"
 
     def _brackets(self, start: int, end: int) -> int:

@@ -8,10 +8,10 @@ from typing import Any
 from zoray.errors import DataError
 
 MAX_ROW = 8_000_000
-"""Characters of a row. A tokenizer needs about 120 bytes for each."""
+"""A row has at most so many characters. A tokenizer needs about 120 bytes for each."""
 
 MAX_DEPTH = 100
-"""Levels of lists and objects in a row."""
+"""Lists and objects in a row nest at most so deep."""
 
 MAX_RATIO = 200
 """Bytes that one compressed byte may expand to, on average. Text has 3 to 10."""
@@ -21,13 +21,13 @@ RATIO_FREE_BYTES = 64_000_000
 
 
 def row_too_long(where: str) -> DataError:
-    """The error for a row beyond MAX_ROW."""
+    """Return the error for a row beyond MAX_ROW."""
     advice = "Split it into several rows. A .txt file may have any length."
     return DataError(f"The row has more than {MAX_ROW:,} characters.", where=where, advice=advice)
 
 
 def row_too_deep(where: str) -> DataError:
-    """The error for a row beyond MAX_DEPTH."""
+    """Return the error for a row beyond MAX_DEPTH."""
     advice = "Keep only the columns that the task reads."
     return DataError(f"The row is nested more than {MAX_DEPTH} levels deep.", where=where, advice=advice)
 

@@ -15,14 +15,17 @@ CONTINUED = "<continued>"
 """A cell that is True in all pieces of a long document but the last."""
 
 PIECE = 1_000_000
-"""Most characters of a piece."""
+"""A piece has at most so many characters."""
 
 _BOUNDARIES = (re.compile(r".*\S\n(?=\S)", re.DOTALL), re.compile(r".*\S(?=\s)", re.DOTALL))
 """Where a piece ends, so that no token is split: after its last line, or else after its last word."""
 
 
 def read_text(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]:
-    """The document in pieces; or the rows of a table, which Excel also saves as `.txt`, if other columns are wanted."""
+    """Yield the document in pieces.
+
+    If other columns are wanted, yield the rows of a table, which Excel also saves as `.txt`.
+    """
     if set(columns) - {"text"}:
         _require_header(path, columns)
         yield from read_delimited(path, columns, warn)

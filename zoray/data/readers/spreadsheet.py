@@ -17,7 +17,7 @@ from zoray.errors import DataError, shorten
 
 
 def read_workbook(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]:
-    """The rows of the first visible sheet that has the columns."""
+    """Yield the rows of the first visible sheet that has the columns."""
     import openpyxl  # slow to import, and rarely needed
 
     with stores.open_file(path) as file:
@@ -63,7 +63,10 @@ class _Sheet:
         self.top = list(islice(self.rows(), HEADER_ROWS))
 
     def rows(self) -> Iterator[list[str]]:
-        """Rows that are not blank, at least as wide as all before them: a file leaves out empty cells at the end."""
+        """Yield the rows that are not blank, at least as wide as all before them.
+
+        A file leaves out empty cells at the end.
+        """
         width = 0
         for number, values in enumerate(self._sheet.iter_rows(values_only=True), start=1):
             self._number = number

@@ -32,7 +32,7 @@ _NOT_TEXT = {
 
 
 def suffix(path: str) -> str:
-    """The suffix that tells the format, without that of the compression."""
+    """Return the suffix that tells the format, without that of the compression."""
     pure = PurePosixPath(path.lower())
     return PurePosixPath(pure.stem).suffix if pure.suffix in CODECS else pure.suffix
 

@@ -17,7 +17,7 @@ class CausalLM(Task[TaskSection]):
     """`kind: causal_lm`. Labels are the tokens themselves; the loss shifts them, as in `transformers`."""
 
     def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:
-        """Tokens, with labels where the loss is on them."""
+        """Return the tokens, with labels where the loss is on them."""
         # Of each example, the positions where the loss starts, ends, starts again, and so on.
         boundaries = [row.tolist() for row in examples.lists("start", ids)]
         batch = self.padded(examples.lists("tokens", ids), torch.tensor([row[0] for row in boundaries]))

@@ -51,7 +51,7 @@ class Choices(Task[LabelWordsTask | MultipleChoiceTask]):
         self.objective = Objective(score) if trainable.is_linear_probe else Candidates(multiple_choice, score)
 
     def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:
-        """A row for each choice, or for the right one alone."""
+        """Return a row for each choice, or for the right one alone."""
         lengths = examples.lists("length", ids)
         starts = examples.lists("start", ids)
         correct = examples.lists("correct", ids)
@@ -77,7 +77,7 @@ class Choices(Task[LabelWordsTask | MultipleChoiceTask]):
 
 
 def alike(task: Task) -> list[str]:
-    """Label words that start with the same token after a prompt; all words if it is not known which."""
+    """Return the label words that start with the same token after a prompt; all words if it is not known which."""
     words = list(task.settings.label_words.values())
     prompt_end = task.settings.prompt[-1:]
     rows = task.tokenizer([join(prompt_end, word) for word in words], add_special_tokens=False)["input_ids"]

@@ -34,11 +34,11 @@ class Classification(Task[ClassificationTask]):
         self.warnings.extend(self.classes.warnings)
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
-        """Tokens, their types for pairs of texts, and the number of the class."""
+        """Return the tokens, their types for pairs of texts, and the number of the class."""
         return encode_texts(self.settings, self.tokenizer, self.classes, rows)
 
     def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:
-        """Tokens with one label per row."""
+        """Return the tokens with one label per row."""
         batch = self.padded(examples.lists("tokens", ids), torch.zeros(len(ids)))
         if len(examples.column("types")):
             batch = {**batch, "token_type_ids": self.pad(examples.lists("types", ids), 0)}

@@ -37,7 +37,7 @@ class Generation(Task[GenerationTask]):
         self.objective = Text(generator, score_of(config.objective, config.task.functions_dir))
 
     def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:
-        """Tokens and labels; where text is generated, also prompts and references."""
+        """Return the tokens and labels; where text is generated, also prompts and references."""
         tokens = examples.lists("tokens", ids)
         starts = examples.integers("start", ids)
         batch = self.padded(tokens, starts)

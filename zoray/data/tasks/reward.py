@@ -60,12 +60,12 @@ class Reward(Task[RewardTask]):
         self._match_arguments()
 
     def batch(self, ids: Iterable[int], step: int = 0) -> Batch:
-        """The prompts of those indices, each `samples` times. Every step has other seeds."""
+        """Return the prompts of those indices, each `samples` times. Every step has other seeds."""
         batch = super().batch([index for index in ids for _ in range(self.settings.samples)])
         return {**batch, "draws": batch["draws"] + (step + 1) * _SEED_STRIDE * self.train_size}
 
     def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:
-        """A row for each index."""
+        """Return a row for each index."""
         tokens = examples.lists("tokens", ids)
         indices = torch.tensor(ids)
         sample = torch.arange(len(ids)) % (self.settings.samples if training else 1)
@@ -110,17 +110,17 @@ class Reward(Task[RewardTask]):
             yield self.padded(sequences[chosen], prompt_lengths[chosen]), advantages[chosen]
 
     def gradient_batches(self, model: Any, ids: npt.NDArray[np.int64], rows: int) -> list[WeightedBatch]:
-        """As many of the model's own completions as there are `ids`, weighted by their advantages."""
+        """Return as many of the model's own completions as there are `ids`, weighted by their advantages."""
         return list(self.sample_completions(model, ids[: len(ids) // COMPLETIONS_PER_PROMPT].tolist(), rows))
 
     def no_gradient(self) -> DataError:
-        """The error for advantages that are all 0."""
+        """Return the error for advantages that are all 0."""
         what = "The completions of a prompt all got the same reward, or none. They give no bases for subspace adapters."
         advice = "Reward what is partly right, or use trainable: {lora: {r: 1, target_modules: all-linear}}."
         return DataError(what, where="task.reward", advice=advice)
 
     def _columns(self) -> list[str]:
-        """The columns that the first training row and the first held-out row both have."""
+        """Return the columns that the first training row and the first held-out row both have."""
         _, cells = rows_of(self.batch([0]))[0]
         if not self.eval_batches:
             return list(cells)
@@ -160,7 +160,7 @@ class Reward(Task[RewardTask]):
 
 
 def rows_of(batch: Batch) -> list[tuple[str, Cells]]:
-    """The prompt and the columns of each row. A chat has one message per line."""
+    """Return the prompt and the columns of each row. A chat has one message per line."""
     rows: list[Any] = references(batch)
     return [(prompt if isinstance(prompt, str) else _as_lines(prompt), cells) for prompt, cells in rows]
 

@@ -25,7 +25,7 @@ ARGUMENTS = ("prompts", "answers", "completions", "completion_ids")
 """What a reward function gets besides the columns of the data."""
 
 _MAX_REASONS = 20
-"""Different failures of the reward function in one report."""
+"""One report lists at most so many different failures of the reward function."""
 
 
 class Rewarded(Objective):
@@ -36,13 +36,13 @@ class Rewarded(Objective):
 
     Args:
         generator: generates a completion for each row.
-        name: of the reward function.
-        seconds: timeout of one call of it.
-        folder: `task.functions_dir`.
+        name: names the reward function.
+        seconds: is the timeout of one call of it.
+        folder: is `task.functions_dir`.
 
     Attributes:
-        completions: of the latest batch.
-        from_data: those of `ARGUMENTS` under which the function gets the column of that name instead.
+        completions: holds the completions of the latest batch.
+        from_data: holds those of `ARGUMENTS` under which the function gets the column of that name instead.
 
     Raises:
         ConfigError: the function cannot be imported.
@@ -62,7 +62,7 @@ class Rewarded(Objective):
 
     @property
     def identity(self) -> str:
-        """The function, with a digest of its source."""
+        """Return the function, with a digest of its source."""
         return self._identity
 
     def forward(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
@@ -71,11 +71,13 @@ class Rewarded(Objective):
         return self.score_completions(texts, batch, tokens)
 
     def score_completions(self, answers: list[str], batch: Batch, tokens: list[list[int]] | None = None) -> RowLosses:
-        """The negative rewards of completions. A row without a reward has the count 0; `outputs` are the row indices.
+        """Return the negative rewards of completions.
+
+        A row without a reward has the count 0; `outputs` are the row indices.
 
         Args:
-            answers: the completion of each of the batch's prompts.
-            tokens: their token ids. Default: the texts are tokenized.
+            answers: holds the completion of each of the batch's prompts.
+            tokens: are their token ids. By default the texts are tokenized.
         """
         self.completions = answers
         if tokens is None:
@@ -91,7 +93,10 @@ class Rewarded(Objective):
         return RowLosses(-rewards.nan_to_num(), has_reward.long(), outputs=torch.arange(len(answers)))
 
     def minimized(self, losses: RowLosses, batch: Batch) -> RowLosses:
-        """The losses of one point of a pass, unchanged. The best and the worst point are noted for the report."""
+        """Return the losses of one point of a pass, unchanged.
+
+        The best and the worst point are noted for the report.
+        """
         assert losses.outputs is not None
         first_row = int(losses.outputs[0])
         report = self._report
@@ -104,11 +109,11 @@ class Rewarded(Objective):
         return losses
 
     def evaluate(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
-        """The same as `forward`, on held-out prompts."""
+        """Generate and score completions of held-out prompts, as `forward` does."""
         return self.forward(model, batch, losses)
 
     def report(self) -> CompletionReport:
-        """Statistics of the completions since the last call."""
+        """Return the statistics of the completions since the last call."""
         report = self._report
         report.tokens = self.generator.tokens
         self._report = CompletionReport(spread=report.spread)
@@ -116,7 +121,7 @@ class Rewarded(Objective):
         return report
 
     def _arguments(self, texts: list[str], tokens: list[list[int]], batch: Batch) -> dict[str, Sequence[Any]]:
-        """The keyword arguments of the reward function, each a list with an element per completion."""
+        """Return the keyword arguments of the reward function, each a list with an element per completion."""
         rows: list[Any] = references(batch)
         names = dict.fromkeys(name for _, cells in rows for name in cells)
         columns: dict[str, Sequence[Any]] = {name: [cells.get(name) for _, cells in rows] for name in names}

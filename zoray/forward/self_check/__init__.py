@@ -39,10 +39,10 @@ class SelfCheck:
     """How a replica runs its model. The ledger's header records it, without the reasons.
 
     Attributes:
-        by_row: each row of a pass has a direction and a sign of its own.
-        chunked: the head runs for labeled tokens only, a slice of the vocabulary at a time.
-        shifted: the logits at t are compared with the label at t + 1.
-        reasons: why a pass needs a forward for each direction and sign, for the user.
+        by_row: says whether each row of a pass has a direction and a sign of its own.
+        chunked: says whether the head runs for labeled tokens only, a slice of the vocabulary at a time.
+        shifted: says whether the logits at t are compared with the label at t + 1.
+        reasons: says why a pass needs a forward for each direction and sign, for the user.
     """
 
     by_row: bool
@@ -63,10 +63,11 @@ def run_self_check(
     """Find the fastest correct way to run a model.
 
     Args:
-        batch: the run's first batch.
-        loss: the user's; None for that of the batch's labels.
-        compiled: see `Replica.run_self_check`.
-        by_row: what the run has recorded. It takes the place of comparing losses, whose last bits depend on the device.
+        batch: is the run's first batch.
+        loss: is the user's loss, or None for that of the batch's labels.
+        compiled: compiles passes on GPUs (see `Replica.run_self_check`).
+        by_row: is what the run has recorded. It takes the place of comparing losses, whose last bits depend on the
+            device.
 
     Raises:
         ModelError: the model reports a loss that is none that Zoray knows.
@@ -103,7 +104,7 @@ def run_self_check(
 def evaluator(
     model: nn.Module, directions: Directions, batch: Batch, loss: LossFunction | None, objective: Objective
 ) -> Prober:
-    """A prober for evaluations only. It needs the model's loss and no other trial, so it is ready sooner."""
+    """Return a prober for evaluations only. It needs the model's loss and no other trial, so it is ready sooner."""
     losses = _losses(model, batch, loss, objective)
     prober = Prober(PerturbedModel(model, directions), losses)
     prober.objective = objective

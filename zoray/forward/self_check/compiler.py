@@ -16,11 +16,11 @@ _LOW_PRECISION_TOLERANCE = 0.25
 """Compiled code rounds in other places. Code that ignores a perturbation, or its sign, is off by half or more."""
 
 _LARGE_EPSILON = 0.1
-"""For trained weights whose effect at `EPSILON` is hidden by the rounding of 16 bits, as that of a new adapter is."""
+"""This serves weights whose effect at `EPSILON` is hidden by the rounding of 16 bits, as a new adapter's is."""
 
 
 def worth_compiling(model: nn.Module, batch: Batch) -> bool:
-    """On GPUs. A CPU gains nothing, and would compile for minutes.
+    """Return whether to compile: only resident weights on a GPU gain. A CPU would compile for minutes.
 
     Weights that are streamed or sharded come and go, which no compiled code expects.
     """
@@ -32,7 +32,7 @@ def compile_if_correct(prober: Prober, batch: Batch, count: int) -> None:
     """Run passes as compiled code from now on, if that gives the same losses on the first batch.
 
     Args:
-        count: points of a pass. Each number of them is compiled by itself.
+        count: counts the points of a pass. Each number of them is compiled by itself.
     """
     model = prober.model.model
     count = max(2, count)

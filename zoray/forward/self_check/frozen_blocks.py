@@ -12,7 +12,7 @@ from zoray.forward.frozen_blocks import selecting_forwards
 from zoray.forward.perturbed_model import replaced_forwards
 from zoray.forward.prober import Prober
 from zoray.forward.rows import FEW, MORE, Call, find_rows, recorded_calls
-from zoray.forward.self_check.trials import EPSILON, POINTS, is_the_machines, rounding_limit, tolerance
+from zoray.forward.self_check.trials import EPSILON, POINTS, is_hardware_error, rounding_limit, tolerance
 from zoray.memory.blocks import transformer_blocks
 from zoray.memory.partitioned import is_partitioned
 
@@ -20,7 +20,7 @@ _TRAINED = "a trained layer"
 
 
 def shareable_blocks(prober: Prober, batch: Batch) -> list[nn.Module]:
-    """The blocks before the first trained layer, if running them once for both signs gives the same losses."""
+    """Return the blocks before the first trained layer, if running them once for both signs gives the same losses."""
     model = prober.model.model
     # Only models of transformers have blocks. In a sharded replica, a failed trial would leave other processes waiting.
     if not hasattr(model, "config") or any(map(is_partitioned, prober.model.specs)):
@@ -36,7 +36,7 @@ def shareable_blocks(prober: Prober, batch: Batch) -> list[nn.Module]:
         blocks = [by_name[name] for name in find_rows(few, more)]
         return blocks if blocks and _gives_the_same_losses(prober, blocks, batch) else []
     except Exception as error:  # a block may hand tensors to later blocks in other ways than by its output
-        if is_the_machines(error):
+        if is_hardware_error(error):
             raise
         return []
 

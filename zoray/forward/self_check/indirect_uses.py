@@ -20,7 +20,7 @@ from zoray.forward.perturbed_model import IndirectUses, PerturbedModel
 
 
 def find_indirect_uses(model: PerturbedModel, forward: Callable[[], Any]) -> IndirectUses:
-    """Each use of a trained parameter that does not have perturbed values, by the innermost running module.
+    """Return the each use of a trained parameter that does not have perturbed values, by the innermost running module.
 
     Args:
         forward: runs the model perturbed, and the loss.
@@ -57,7 +57,7 @@ class _ParameterWatch(TorchFunctionMode):
         self._report = report
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Called in place of every torch function."""
+        """Run a torch function, and note the trained parameters among its arguments."""
         result = func(*args, **(kwargs or {}))
         # A function that returns no tensor has read a shape or a dtype.
         if func is not torch.Tensor.detach and any(isinstance(leaf, torch.Tensor) for leaf in tree_leaves(result)):

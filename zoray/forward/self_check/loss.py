@@ -10,14 +10,14 @@ from torch import nn
 from zoray.errors import ModelError
 from zoray.forward.batch import Batch
 from zoray.forward.model_loss import OWN_LOSS, ModelLoss
-from zoray.forward.self_check.trials import is_the_machines
+from zoray.forward.self_check.trials import is_hardware_error
 
 
 def find_loss(model: nn.Module, batch: Batch, needs_logits: bool = False) -> ModelLoss:
-    """The loss that a model reports, with its head in slices if that is correct.
+    """Return the loss that a model reports, with its head in slices if that is correct.
 
     Args:
-        needs_logits: all logits are wanted, and not only the loss.
+        needs_logits: says whether all logits are wanted, and not only the loss.
 
     Raises:
         ModelError: the model's loss is none that `ModelLoss` knows.
@@ -37,14 +37,14 @@ def find_loss(model: nn.Module, batch: Batch, needs_logits: bool = False) -> Mod
     try:
         sliced(batch)
     except Exception as error:  # whatever a model may do when its head returns hidden states
-        if is_the_machines(error):
+        if is_hardware_error(error):
             raise
         return whole
     return sliced
 
 
 def _linear_head(model: nn.Module) -> nn.Linear | None:
-    """The module that the model names as its output embedding, if `LinearLayer` can perturb it."""
+    """Return the module that the model names as its output embedding, if `LinearLayer` can perturb it."""
     head = getattr(model, "get_output_embeddings", lambda: None)()
     if not isinstance(head, nn.Linear) or type(head).forward is not nn.Linear.forward or "forward" in head.__dict__:
         return None
@@ -52,7 +52,7 @@ def _linear_head(model: nn.Module) -> nn.Linear | None:
 
 
 def _is_shifted(plain: ModelLoss, logits: torch.Tensor, batch: Batch) -> bool:
-    """Whether the model compares the logits at t with the label at t + 1; not if it has no loss.
+    """Return whether the model compares the logits at t with the label at t + 1; not if it has no loss.
 
     Raises:
         ModelError: it reports another loss than that of its logits.

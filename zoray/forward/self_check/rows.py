@@ -15,7 +15,7 @@ from zoray.forward.loss import RowLosses
 from zoray.forward.perturbed_model import PerturbedModel
 from zoray.forward.prober import Prober
 from zoray.forward.rows import FEW, MORE, RowsUnclear, find_rows, recorded_calls
-from zoray.forward.self_check.trials import EPSILON, POINTS, is_the_machines, rounding_limit, tolerance
+from zoray.forward.self_check.trials import EPSILON, POINTS, is_hardware_error, rounding_limit, tolerance
 from zoray.forward.slots import Point
 
 _LAYER_TOLERANCE = 2.0**-6
@@ -23,10 +23,10 @@ _LAYER_TOLERANCE = 2.0**-6
 
 
 def why_not_by_row(prober: Prober, batch: Batch, compare: bool = True) -> str | None:
-    """Tell the prober's layers where their inputs have the rows; returns what rules out a shared forward, or None.
+    """Tell the prober's layers where their inputs have the rows. Return what rules out a shared forward, or None.
 
     Args:
-        compare: also compare the losses of a shared forward with those of separate ones.
+        compare: says whether to also compare the losses of a shared forward with those of separate ones.
     """
     if prober.model.shared_by_rows:
         return prober.model.shared_by_rows
@@ -38,7 +38,7 @@ def why_not_by_row(prober: Prober, batch: Batch, compare: bool = True) -> str | 
     except RowsUnclear as fault:
         return fault.what
     except Exception as error:  # whatever a model or a loss may do with another number of rows
-        if is_the_machines(error):
+        if is_hardware_error(error):
             raise
         return f"the model refuses another number of rows ({reason(error)})"
     return None
@@ -75,7 +75,7 @@ def _compare(prober: Prober, batch: Batch) -> str | None:
 
 
 def _compare_equal_shapes(prober: Prober, batch: Batch, together: torch.Tensor) -> str | None:
-    """The loss of a row must depend neither on the points nor on the inputs of the other rows."""
+    """Check that the loss of a row depends neither on the points nor on the inputs of the other rows."""
     other = _with_inputs_of_first_row(batch)
     expected = []
     for place, point in enumerate(POINTS):
@@ -85,7 +85,7 @@ def _compare_equal_shapes(prober: Prober, batch: Batch, together: torch.Tensor) 
 
 
 def _compare_layers(prober: Prober, batch: Batch) -> str | None:
-    """Norms and embeddings have other code for several slots than for one. Run both on the same inputs."""
+    """Run norms and embeddings with one slot and with several on the same inputs, because their code differs."""
     single = PerturbedModel(prober.model.model, prober.model.directions)
     single.slots.write(POINTS[:1], EPSILON, count_rows(batch), batch_device(batch))
     wrong: list[str] = []
@@ -106,7 +106,7 @@ def _compare_layers(prober: Prober, batch: Batch) -> str | None:
 
 
 def _shared_forward(prober: Prober, points: list[Point], batches: list[Batch]) -> torch.Tensor:
-    """The summed losses (batches, rows) of one forward with a slot for each row; each batch is at its point."""
+    """Return the summed losses (batches, rows) of one forward with a slot for each row; each batch is at its point."""
     of_rows = [point for point in points for _ in range(count_rows(batches[0]))]
     losses: list[RowLosses] = prober.forward(of_rows, join_batches(batches), [1] * len(of_rows), EPSILON)
     return torch.cat([row.sums for row in losses]).view(len(batches), -1)
@@ -122,7 +122,7 @@ def _disagreement(model: nn.Module, actual: torch.Tensor, expected: torch.Tensor
 
 
 def _with_inputs_of_first_row(batch: Batch) -> Batch:
-    """Labels and masks stay, because they choose shapes and kernels."""
+    """Give all rows the inputs of the first. Labels and masks stay, because they choose shapes and kernels."""
     rows = count_rows(batch)
     inputs = {
         name: tensor[:1].expand_as(tensor)

@@ -22,12 +22,12 @@ EPSILON = 1e-2
 
 
 def is_low_precision(model: nn.Module) -> bool:
-    """Whether a model has weights of fewer than 32 bits."""
+    """Return whether a model has weights of fewer than 32 bits."""
     return any(parameter.element_size() < 4 for parameter in model.parameters())
 
 
 def tolerance(model: nn.Module) -> float:
-    """The share of a perturbation's effect by which two results may differ.
+    """Return the share of a perturbation's effect by which two results may differ.
 
     Real faults can be small: taking a position table of T5 or MPNet for rows changes slopes by 0.4 to 8 %.
     """
@@ -35,13 +35,18 @@ def tolerance(model: nn.Module) -> float:
 
 
 def rounding_limit(model: nn.Module, loss: torch.Tensor) -> torch.Tensor:
-    """How far rounding alone may move the mean loss of a row: half a nat and an eighth of it. In float32: not at all.
+    """Return how far rounding alone may move the mean loss of a row.
+
+    That is half a nat and an eighth of the loss, and 0 in float32.
 
     Logits of about 20 have a spacing of 1/8 in bfloat16.
     """
     return 0.5 + loss.abs() / 8 if is_low_precision(model) else torch.zeros_like(loss)
 
 
-def is_the_machines(error: BaseException) -> bool:
-    """Whether an error of a trial says nothing about the model. Then it must not decide how the whole run computes."""
+def is_hardware_error(error: BaseException) -> bool:
+    """Return whether an error of a trial says nothing about the model.
+
+    Then it must not decide how the whole run computes.
+    """
     return device_failed(error) or peer_failed(error)

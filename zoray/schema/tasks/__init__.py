@@ -40,7 +40,7 @@ __all__ = [
 
 
 def task_tag(value: Any) -> str | None:
-    """The entry of `TASKS` that a task asks for; None if it names no kind."""
+    """Return the entry of `TASKS` that a task asks for, or None if it names no kind."""
     if isinstance(value, BaseModel):
         return next((tag for tag, section in TASKS.items() if type(value) is section), None)
     if not isinstance(value, dict):
@@ -52,7 +52,7 @@ def task_tag(value: Any) -> str | None:
 
 
 def with_template(value: Any) -> Any:
-    """The task with the keys of its template filled in; a reward's `prompts` are its training data."""
+    """Return the task with the keys of its template filled in; a reward's `prompts` are its training data."""
     if isinstance(value, dict) and value.get("kind") == "reward" and "prompts" in value and "train" not in value:
         return {"train" if name == "prompts" else name: given for name, given in value.items()}
     name = value.get("template") if isinstance(value, dict) else None
@@ -70,7 +70,7 @@ def with_template(value: Any) -> Any:
 
 
 def section_of(value: Any) -> type[TaskSection]:
-    """The class of a task as it stands in a file; the base class if its kind is unknown."""
+    """Return the class of a task as it stands in a file; the base class if its kind is unknown."""
     tag = str(task_tag(with_template(value)))
     if tag not in TASKS and ":" not in tag:
         return TaskSection

@@ -12,12 +12,12 @@ class RunKeys(Protocol):
 
     @property
     def objective(self) -> str:
-        """The name of what the run minimizes."""
+        """Return the name of what the run minimizes."""
 
     @property
     def method(self) -> str:
-        """The name of the run's SPSA method."""
+        """Return the name of the run's SPSA method."""
 
     @property
     def method_rule(self) -> Method:
-        """The method that `method` names."""
+        """Return the method that `method` names."""

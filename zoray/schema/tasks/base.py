@@ -13,7 +13,7 @@ from zoray.schema.tasks._run_keys import RunKeys
 from zoray.schema.templates import TEMPLATES
 
 FUNCTION = r"[A-Za-z_][\w.]*:[A-Za-z_]\w*"
-"""`package.module:function`."""
+"""Matches `package.module:function`."""
 
 
 CellKind = Literal["text", "label", "value", "document"]
@@ -62,42 +62,45 @@ class TaskSection(Section):
 
     @property
     def architecture(self) -> Literal["causal", "classifier"]:
-        """A causal language model, or a classifier with a head."""
+        """Return which model the task needs: a causal language model, or a classifier with a head."""
         return "causal"
 
     @property
     def columns(self) -> dict[str, CellKind]:
-        """The columns that each row must have."""
+        """Return the columns that each row must have."""
         raise NotImplementedError
 
     @property
     def optional_columns(self) -> frozenset[str]:
-        """The columns that a prompt asks for in a condition. Where a row lacks one, it is null."""
+        """Return the columns that a prompt asks for in a condition. Where a row lacks one, it is null."""
         return frozenset()
 
     @property
     def unrecorded(self) -> frozenset[str]:
-        """Keys that a ledger leaves out, because they have the value that release 0.2.0 ran with."""
+        """Return the keys that a ledger leaves out, because they have the value that release 0.2.0 ran with."""
         return frozenset()
 
     @property
     def rows_per_example(self) -> int:
-        """Rows of a batch for one example, at most."""
+        """Return the most rows that one example takes in a batch."""
         return 1
 
     @property
     def engine_name(self) -> str:
-        """What runs the model: an entry of `zoray.registry.ENGINES`."""
+        """Return what runs the model: an entry of `zoray.registry.ENGINES`."""
         return "transformers"
 
     @property
     def functions(self) -> tuple[str, ...]:
-        """The user's functions that the section names, as `package.module:function`."""
+        """Return the user's functions that the section names, as `package.module:function`."""
         return ()
 
     @classmethod
     def defaults(cls, trainable: str) -> dict[str, Any]:
-        """Defaults of the run's keys for this task and a kind of trainable. They win over the trainable's own."""
+        """Return the defaults of the run's keys for this task and a kind of trainable.
+
+        They win over the trainable's own.
+        """
         return {}
 
     def check(self, config: RunKeys) -> None:
@@ -152,18 +155,18 @@ class PromptTask(TaskSection):
 
     @property
     def columns(self) -> dict[str, CellKind]:
-        """The columns that prompts and expressions need, in alphabetical order."""
+        """Return the columns that prompts and expressions need, in alphabetical order."""
         used = columns("".join(self.expressions)) - self.given - self.optional_columns
         return dict.fromkeys(sorted(used), "value")
 
     @property
     def optional_columns(self) -> frozenset[str]:
-        """See the base class."""
+        """Return the columns that prompts and expressions can do without."""
         return optional_columns("".join(self.expressions)) - self.given
 
     @property
     def expressions(self) -> tuple[str, ...]:
-        """Prompts, and expressions in braces."""
+        """Return the prompts, and expressions in braces."""
         return (self.prompt,)
 
 

@@ -28,18 +28,18 @@ class CausalLMTask(TaskSection):
 
     @property
     def columns(self) -> dict[str, CellKind]:
-        """The columns of the prompt, and the text."""
+        """Return the columns of the prompt, and the text."""
         cells = dict.fromkeys(sorted(columns(self.prompt or "") - self.optional_columns), "value")
         return {**cells, self.text_column: "document" if self.prompt is None else "value"}
 
     @property
     def optional_columns(self) -> frozenset[str]:
-        """See the base class."""
+        """Return the columns that the prompt can do without."""
         return optional_columns(self.prompt or "")
 
     @property
     def unrecorded(self) -> frozenset[str]:
-        """See the base class."""
+        """Return the keys that a ledger leaves out."""
         return frozenset() if self.chat else frozenset({"chat"})
 
     def check(self, config: RunKeys) -> None:

@@ -24,12 +24,12 @@ class ClassificationTask(TaskSection):
 
     @property
     def architecture(self) -> Literal["causal", "classifier"]:
-        """A classifier with a head."""
+        """Ask for a classifier with a head."""
         return "classifier"
 
     @property
     def columns(self) -> dict[str, CellKind]:
-        """The texts and the label."""
+        """Return the columns of the texts and of the label."""
         pair: dict[str, CellKind] = {self.text_pair_column: "text"} if self.text_pair_column else {}
         return {self.text_column: "text", **pair, self.label_column: "label"}
 
@@ -56,12 +56,12 @@ class LabelWordsTask(PromptTask):
 
     @property
     def columns(self) -> dict[str, CellKind]:
-        """The columns of the prompt, and the label."""
+        """Return the columns of the prompt, and the label."""
         return {**super().columns, self.label_column: "value"}
 
     @property
     def rows_per_example(self) -> int:
-        """One row per label word."""
+        """Count one row per label word."""
         return len(self.label_words)
 
     @field_validator("label_words", mode="before")

@@ -26,7 +26,7 @@ class GenerationTask(PromptTask):
 
     @property
     def expressions(self) -> tuple[str, ...]:
-        """Prompts, and expressions in braces."""
+        """Return the prompts, and expressions in braces."""
         return (self.prompt, f"{{ {self.answer} }}")
 
     @model_validator(mode="after")

@@ -33,16 +33,16 @@ class MultipleChoiceTask(PromptTask):
 
     @property
     def expressions(self) -> tuple[str, ...]:
-        """Prompts, and expressions in braces."""
+        """Return the prompts, and expressions in braces."""
         choices = [self.choices] if isinstance(self.choices, str) else self.choices
         return (self.prompt or "", self.choice_text, *(f"{{ {text} }}" for text in (*choices, self.answer)))
 
     @property
     def unrecorded(self) -> frozenset[str]:
-        """See the base class."""
+        """Return the keys that a ledger leaves out."""
         return frozenset() if self.chat else frozenset({"chat"})
 
     @property
     def rows_per_example(self) -> int:
-        """One row per choice. Two are assumed if the data decide how many there are."""
+        """Count one row per choice. Two are assumed if the data decide how many there are."""
         return 2 if isinstance(self.choices, str) else len(self.choices)

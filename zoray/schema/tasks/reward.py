@@ -63,22 +63,22 @@ class RewardTask(PromptTask):
 
     @property
     def rows_per_example(self) -> int:
-        """One row per completion."""
+        """Count one row per completion."""
         return self.samples
 
     @property
     def engine_name(self) -> str:
-        """The key `engine`."""
+        """Return the key `engine`."""
         return self.engine
 
     @property
     def functions(self) -> tuple[str, ...]:
-        """The reward function."""
+        """Return the reward function."""
         return (self.reward,)
 
     @classmethod
     def defaults(cls, trainable: str) -> dict[str, Any]:
-        """Evolution strategies, with larger perturbations than a loss needs."""
+        """Default to evolution strategies, with larger perturbations than a loss needs."""
         return {**_DEFAULTS, **_DEFAULTS_BY_TRAINABLE.get(trainable, {})}
 
     def check(self, config: RunKeys) -> None:
