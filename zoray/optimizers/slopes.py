@@ -26,6 +26,7 @@ from zoray.methods.passes import NOT_FINITE, PassResult, PassSketches
 from zoray.methods.step import StepUpdate
 from zoray.optimizers.base import Optimizer, Plan, Step
 from zoray.schema import RunConfig
+from zoray.schema.defaults import noise_factor
 from zoray.schema.section import invalid
 
 if TYPE_CHECKING:
@@ -38,10 +39,13 @@ if TYPE_CHECKING:
 
 _LORA = {"r": 2, "lora_alpha": 16, "target_modules": "all-linear"}
 
-_RATE_TIMES_WIDTH = 1.15
+_RATE_TIMES_WIDTH = 1.73
 """A step changes a layer's output in proportion to its inputs' number, so the default rate is this / hidden size."""
 
 _HIGHEST_DEFAULT_RATE = 4e-3
+
+_STEPS_AT_FULL_RATE = 300
+"""Beyond so many steps, the default rate falls with the fourth root of the run's length."""
 
 _LARGEST_COMMIT = 2**28
 
@@ -99,10 +103,12 @@ class SlopeOptimizer(Optimizer):
 
     @classmethod
     def default_rate(cls, given: Mapping[str, Any], hidden_size: int | None = None) -> float | None:
-        """Return the rate for the model's width, to two digits."""
+        """Return the rate for the model's width and the run's length, to two digits."""
         if hidden_size is None:
             return None
-        return float(f"{min(_HIGHEST_DEFAULT_RATE, _RATE_TIMES_WIDTH / hidden_size):.2g}")
+        rate = min(_HIGHEST_DEFAULT_RATE, _RATE_TIMES_WIDTH / hidden_size)
+        rate *= math.sqrt(noise_factor(given.get("max_steps"), _STEPS_AT_FULL_RATE))
+        return float(f"{rate:.2g}")
 
     @classmethod
     def check(cls, config: RunConfig) -> None:
