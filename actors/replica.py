@@ -27,7 +27,7 @@ from zoray.engines import make_engine
 from zoray.errors import EngineEnded, ResourceError, RunError
 from zoray.estimators import make_estimator
 from zoray.evaluation import CompletionReport
-from zoray.identity import Identity, identify, ledger_header
+from zoray.identity import Identity, _check_optimizer, identify, ledger_header
 from zoray.ledger._header import Header
 from zoray.protocol.messages import DigestValue, Failed, Item, Kind, Payload, Reply
 from zoray.protocol.wire import decode_request, encode_reply, missing_commits
@@ -36,6 +36,8 @@ if TYPE_CHECKING:
     from zoray.replica import Replica
     from zoray.snapshot import Agreed
     from zoray.trainables.batches import Batches
+
+_FIRST_REPLICA = "r0"
 
 _SNAPSHOTS_KEPT = 2
 """Older snapshots are deleted; replay gives the weights of any step."""
@@ -149,11 +151,14 @@ class ReplicaActor:
             if rendezvous is not None:
                 join_process_group(rendezvous, rank, shards, accelerator=self._device == "cuda")
             tokenizer = load_tokenizer(config)
-            self.task = load_task(config, tokenizer)
             self._reference = Reference(config, tokenizer, self._device)
-            model, memory = load_placed(
-                config, num_labels=self.task.num_labels, id2label=self.task.id2label, reference=self._reference
-            )
+            # One process of a machine tokenizes for all, and the others load the model meanwhile. A classifier's head
+            # depends on the data.
+            is_first = name == _FIRST_REPLICA or config.task.architecture == "classifier"
+            task = load_task(config, tokenizer) if is_first else None
+            labels: dict[str, Any] = {} if task is None else {"num_labels": task.num_labels, "id2label": task.id2label}
+            model, memory = load_placed(config, **labels, reference=self._reference)
+            self.task = load_task(config, tokenizer) if task is None else task
             check_lengths(config, model)
             check_tokens(self.task, model)
             self._model = model
@@ -213,6 +218,7 @@ class ReplicaActor:
         assert self.replica is not None
         with self._explained("its first forwards"):
             self.replica.adopt_self_check(header)
+        _check_optimizer(header, self.replica, self._who)
         self._estimator = make_estimator(self.config).for_ledger(header)
         blocks = [] if self.config.compiled else transformer_blocks(self._model)  # compiled code cannot pause halfway
         self._yielding = Yielding(genesis, blocks or [self._model], make_engine(self.config).processes())

@@ -167,6 +167,15 @@ def has_base(header: Header, replica: Replica) -> bool:
 def check_base(header: Header, replica: Replica, where: str) -> None:
     """Refuse to replay a ledger onto another base model."""
     _check_recorded(header, {"base": f"{replica.base_digest():016x}", "layout": replica.layout.identity}, where)
+    _check_optimizer(header, replica, where)
+
+
+def _check_optimizer(header: Header, replica: Replica, where: str) -> None:
+    """Refuse an optimizer that would make other weights of the ledger's gradients."""
+    if replica.optimizer_state is not None and header.get("optimizer") != replica.optimizer_state.fingerprint:
+        what = "The optimizer computes other steps here than it did when the run began."
+        advice = "if it is your own, restore its code, and use only operations that zoray.update.exact allows"
+        raise LedgerError(what, where=f"{where}, optimizer", advice=advice)
 
 
 def _check_recorded(header: Header, facts: Mapping[str, Any], where: str) -> None:

@@ -20,7 +20,9 @@ Places = Annotated[
 ]
 Run = Annotated[str, typer.Argument(help="Name of a run, or the path of its folder.")]
 Runs = Annotated[str, typer.Option("--output-dir", help="Folder of the runs.")]
-Step = Annotated[int | None, typer.Option(help="Step of the weights; by default the last one.")]
+Step = Annotated[
+    int | None, typer.Option(help="Step of the weights; by default the last, or with load_best_model_at_end the best.")
+]
 Json = Annotated[bool, typer.Option("--json", help="JSON instead of text.")]
 Address = Annotated[
     str | None, typer.Option("--address", help="Ray's job server, as http://HEAD:8265, if the run is on a cluster.")

@@ -237,6 +237,8 @@ class Backprop(Estimator):
         if self.optimizer.fast_passes:
             header["packed"] = sketcher.packed = sketcher.can_pack(batch)
         sketcher.check(batch, ranks, self.checkpointing and not self._has_room(sketcher, batch))
+        if replica.optimizer_state is not None:
+            header["optimizer"] = replica.optimizer_state.fingerprint
         return header
 
     def for_ledger(self, header: Header) -> Self:

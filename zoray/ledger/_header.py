@@ -32,6 +32,7 @@ class Header(TypedDict):
         scale: is the SHA-256 (hex) of the run's core.safetensors, if it has one.
         sketches: has the left rank, the right rank and the unit of each parameter that is trained through a sketch.
         packed: says whether backward passes run the rows of a batch as one.
+        optimizer: is a digest of a few steps of an optimizer that runs on the replicas.
     """
 
     run_seed: int
@@ -41,6 +42,7 @@ class Header(TypedDict):
     scale: NotRequired[str]
     sketches: NotRequired[list[tuple[int, int, float]]]
     packed: NotRequired[bool]
+    optimizer: NotRequired[str]
 
 
 def recorded_dtype(header: Header) -> str:

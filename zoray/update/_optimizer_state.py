@@ -64,6 +64,11 @@ class OptimizerState:
             for name in {spec.dtype for spec in layout.specs} - {"float32"}
         }
 
+    @property
+    def fingerprint(self) -> str:
+        """Return a digest (hex) of what the optimizer computes on this machine."""
+        return f"{trial_digest(self._rule, _CPU):016x}"
+
     def encode(self, step: int, gradient: torch.Tensor) -> tuple[bytes, bytes]:
         """Return the scales and slopes of a finite gradient, given flat and in the order of the layout."""
         scaled = (self._blocks.padded(gradient) / self._sizes).clamp_(-LARGEST, LARGEST)
@@ -138,8 +143,12 @@ def checked_device(rule: Rule, device: torch.device) -> torch.device:
     return _CPU
 
 
+@lru_cache
 def trial_digest(rule: Rule, device: torch.device) -> int:
-    """Return a digest of weights and moments after a few steps on made-up slopes, in every dtype."""
+    """Return a digest of weights and moments after a few steps on made-up slopes, in every dtype.
+
+    Ledgers record it, so the trial must never change.
+    """
     dtypes = (torch.float32, torch.bfloat16, torch.float16)
     weights = {str(dtype): torch.full((32, SLOPE_BLOCK), 0.01, dtype=dtype, device=device) for dtype in dtypes}
     layout = make_layout(weights)
