@@ -30,7 +30,7 @@ The package `zoray` is a library that needs no Ray. A `Replica` wraps any PyTorc
 the loss along a random direction, `commit` turns a step's slopes into an update, and `apply` makes it.
 `launch.control.Run` watches, scales and stops a run of `zoray train`.
 
-This is a whole SPSA trainer, [plain.py](plain.py):
+This is a whole trainer with each estimator, [plain.py](plain.py):
 
 ```python
 {example}```

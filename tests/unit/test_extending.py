@@ -1,4 +1,4 @@
-"""docs/extending.md, followed to the letter in a copy of the package."""
+"""docs/internals.md, followed to the letter in a copy of the package."""
 
 import json
 import os
@@ -20,7 +20,7 @@ from launch.cli import app
 from zoray.loading import load_model
 
 keys = {"method": "clipped", "learning_rate": None, "trainable": "attention", "estimator": "one_batch"}
-run = build_run(Path(sys.argv[1]), kind="ending", task={"max_length": 32}, max_steps=2, **keys)
+run = build_run(Path(sys.argv[1]), task={"max_length": 32}, max_steps=2, **keys)
 before, after = weights(load_model(run.config)), weights(run.model)
 for command in (["preview", str(run.folder.config_path)], ["verify", str(run.folder.path)]):
     app(command, standalone_mode=False)
@@ -29,7 +29,7 @@ print(json.dumps([name for name in before if not before[name].equal(after[name])
 
 
 def follow_the_page(copy: Path) -> None:
-    page = (ROOT / "docs" / "extending.md").read_text()
+    page = (ROOT / "docs" / "internals.md").read_text()
     for title, code in re.findall(r'```\w+ title="(.+?)"\n(.*?)```', page, re.DOTALL):
         if title.endswith(".py"):
             (copy / title).write_text(code)

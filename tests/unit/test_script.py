@@ -14,8 +14,9 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.slow
-def test_the_plain_script_learns(tmp_path: Path) -> None:
-    command = [sys.executable, ROOT / "docs" / "plain.py", ROOT / "tests" / "model", "11"]
+@pytest.mark.parametrize("way", ["spsa", "muon", "adamw"])
+def test_the_plain_script_learns(way: str, tmp_path: Path) -> None:
+    command = [sys.executable, ROOT / "docs" / "plain.py", ROOT / "tests" / "model", "11", way]
     done = subprocess.run(command, capture_output=True, text=True, check=True, cwd=tmp_path)
     before, after = (float(value) for value in re.findall(r"loss ([0-9.]+)", done.stdout))
     assert after < before - 0.1
