@@ -199,7 +199,7 @@ class FakeGPU(TorchDispatchMode):
             return out
         if func is aten.nonzero.default:
             self.kernels.append(Synchronization("nonzero", 0, 8))
-        outputs = args[0] if func is aten._foreach_add_.List else out
+        outputs = args[0] if func in (aten._foreach_add_.List, aten._foreach_copy_.default) else out
         written = [leaf for leaf in tree_leaves(outputs) if isinstance(leaf, torch.Tensor)]
         if func.is_view or "empty" in func.__name__ or "view" in func.__name__ or not any(t.is_cuda for t in written):
             return out

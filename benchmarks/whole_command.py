@@ -55,7 +55,9 @@ def time_trl(folder: Path, dtype: str, setting: str) -> tuple[float, str]:
     arguments = map(str, (folder, STEPS, BATCH_SIZE, RATE, json.dumps(settings)))
     environment = os.environ | {"OMP_NUM_THREADS": str(os.cpu_count())}
     started = time.perf_counter()
-    output = subprocess.check_output([sys.executable, "-m", "benchmarks.trl_sft", *arguments], cwd=ROOT, env=environment)
+    output = subprocess.check_output(
+        [sys.executable, "-m", "benchmarks.trl_sft", *arguments], cwd=ROOT, env=environment
+    )
     seconds = time.perf_counter() - started
     return seconds, f"{seconds:.0f} s {setting}, loss {float(output.split()[-1]):.2f}"
 

@@ -1,0 +1,125 @@
+"""The share of a step that `optimizer: adamw` takes: python -m benchmarks.optimizer_share DATA.
+
+That is the rounding of each pass, the coordinator's arithmetic and the replica's update. It is measured on this CPU,
+and estimated for Llama-8B on an H100 as in benchmarks.roofline. DATA is that of benchmarks.learning.
+"""
+
+from __future__ import annotations
+
+import argparse
+import time
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from statistics import median
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+import torch
+
+from benchmarks.common import Row, cpu_seconds, seconds, write_section
+from benchmarks.fake_gpu import FakeGPU
+from benchmarks.learning_tasks import LORA, configure
+from benchmarks.local_run import LocalRun
+from benchmarks.roofline import BACKWARD_PASSES, MODELS, estimate, run_backprop
+from zoray import Commit, Replica
+from zoray.directions.layout import Layout, make_layout
+from zoray.estimators.backprop import Backprop
+from zoray.ledger.commits import SLOPE_BLOCK
+from zoray.methods.passes import PassResult, PassSketches
+from zoray.optimizers.adamw import AdamW
+from zoray.update._optimizer_state import OptimizerState
+from zoray.update.reference import Shard
+
+STEPS = 2
+
+
+def measured_row(data: Path, title: str, keys: list[str]) -> Row:
+    """Time steps of 16 rows of E2E in one process, and the optimizer's calls within them."""
+    spent = []
+
+    def timed(function: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*arguments: Any) -> Any:
+            started = time.process_time()
+            result = function(*arguments)
+            spent.append(time.process_time() - started)
+            return result
+
+        return call
+
+    steps = LocalRun(configure(data, "e2e", ["optimizer=adamw", f"max_steps={1 + STEPS}", *keys])).steps()
+    next(steps)
+    with ExitStack() as patches:
+        for owner, name in ((AdamW, "encode"), (AdamW, "decide"), (Replica, "apply")):
+            patches.enter_context(patch.object(owner, name, timed(getattr(owner, name))))
+        whole = cpu_seconds(lambda: list(steps))
+    return share_row(f"SmolLM2-135M, {title}, measured", sum(spent) / STEPS, whole / STEPS, 0.02)
+
+
+def share_row(figure: str, optimizer: float, step: float, limit: float) -> Row:
+    """Return the row for two times in seconds."""
+    text = f"{optimizer / step:.1%}; {optimizer * 1e3:,.0f} ms / {step * 1e3:,.0f} ms"
+    return Row(figure, text, f"≤ {limit:.0%}", optimizer <= limit * step)
+
+
+def llama_adapter(rank: int) -> Layout:
+    """Return the layout of LoRA on all linear layers of Llama-8B, in bfloat16."""
+    shape = MODELS["Llama-8B"]
+    hidden = shape["hidden_size"]
+    keys = hidden * shape["num_key_value_heads"] // shape["num_attention_heads"]
+    widths = ([hidden] * 9 + [keys] * 2 + [shape["intermediate_size"]] * 3) * shape["num_hidden_layers"]
+    empty = partial(torch.empty, rank, dtype=torch.bfloat16, device="meta")
+    return make_layout({str(number): empty(width) for number, width in enumerate(widths)})
+
+
+def coordinator_step(layout: Layout) -> Callable[[], Commit]:
+    """Return a function that makes a commit of random passes."""
+    blocks = layout.numel // SLOPE_BLOCK
+    slopes = PassSketches(1, bytes([80]) * blocks, np.random.default_rng(0).bytes(blocks * AdamW().codec.block_bytes))
+    results = [PassResult((), 1.0, 1.0, sketches=slopes)] * BACKWARD_PASSES
+    ranks = tuple((spec.rows, spec.cols) for spec in layout.specs)
+    estimator = Backprop(BACKWARD_PASSES, 1, 0, ranks=ranks, optimizer=AdamW())
+    return lambda: estimator.decide(0, results, learning_rate=1e-4, previous=bytes(32)).commit
+
+
+def gpu_seconds(layout: Layout, commit: Commit) -> float:
+    """Estimate the optimizer's kernels and copies in a step on an H100."""
+    with FakeGPU() as gpu:
+        device = torch.device("cuda", 0)
+        state = OptimizerState(AdamW(), layout, device)
+        shards = [Shard(spec, torch.empty(spec.numel, dtype=torch.bfloat16, device=device)) for spec in layout.specs]
+        gradient = torch.empty(layout.numel, device=device)
+        of_pass = gpu.run(lambda: (float(gradient.mul_(0.5).dot(gradient)), state.encode(0, gradient)))
+        of_update = gpu.run(lambda: state.apply([commit], shards))
+    return sum(kernel.seconds("H100") for kernel in BACKWARD_PASSES * of_pass + of_update)
+
+
+def estimated_rows() -> Iterator[Row]:
+    """Yield the share on the GPU, and that with the coordinator's time on this machine."""
+    passes = estimate(run_backprop, "Llama-8B", verbose=False)["plain"]["H100"]
+    layout = llama_adapter(8)
+    decide = coordinator_step(layout)
+    on_gpu = gpu_seconds(layout, decide())
+    title = f"Llama-8B, r = 8, {BACKWARD_PASSES} checkpointed passes on an H100, estimated"
+    yield share_row(title, on_gpu, on_gpu + passes, 0.05)
+    both = on_gpu + median(seconds(decide) for _ in range(5))
+    yield share_row("the same, plus the coordinator's measured time on this CPU", both, both + passes, 0.05)
+
+
+def main() -> None:
+    """Write the section `optimizer-share` of RESULTS.md."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("data", type=Path)
+    data = parser.parse_args().data
+    torch.set_num_threads(1)
+    warnings.simplefilter("ignore")  # torch's, of fake tensors
+    rows = [measured_row(data, "the defaults", []), measured_row(data, "r = 8", [LORA]), *estimated_rows()]
+    command = "python -m benchmarks.optimizer_share DATA"
+    write_section("optimizer-share", "The share of AdamW in a step", command, rows, options=False)
+
+
+if __name__ == "__main__":
+    main()
