@@ -20,6 +20,7 @@ from torch import nn
 from torch.nn import functional
 
 from zoray.forward.batch import IGNORED, Batch
+from zoray.models.linear import ordered_product
 from zoray.models.outputs import logits_of
 from zoray.models.quiet import quiet
 from zoray.trainables.linear_probe_features import PrefixCache, head_inputs, head_of, is_classifier
@@ -115,9 +116,9 @@ def _portable_product(left: torch.Tensor, right: torch.Tensor) -> torch.Tensor:
     The order is that of MKL's matrix-vector product on AMD, which exports of stored runs have: four interleaved partial
     sums, of which the first also takes the first four terms.
     """
-    sums = left.new_zeros(4, left.shape[0], right.shape[1])
-    for index, row in enumerate(right.contiguous()):
-        sums[0 if index < 4 else index % 4] += torch.outer(left[:, index], row)
+    lanes = torch.arange(len(right), device=right.device) % 4
+    lanes[:4] = 0
+    sums = [ordered_product(left[:, lanes == lane], right[lanes == lane]) for lane in range(4)]
     return (sums[0] + sums[2]) + (sums[1] + sums[3])
 
 
