@@ -24,7 +24,7 @@ class Summary:
     Attributes:
         name, path: are those of its folder.
         reference: is what to call it by in a command.
-        state: is "starting" or "running"; how it ended: "done", "stopped", "failed", "numerics", "storage"; "lost" if
+        state: is "starting" or "running", or its end: "done", "stopped", "failed", "numerics", "storage"; "lost" if
             its job was killed; "damaged" if its folder cannot be used as it is.
         step, max_steps: count the committed steps, and the steps of the whole run, or None if unknown.
         loss: is the loss of the last step.

@@ -86,7 +86,7 @@ def list_files(path: str) -> list[File]:
 
 
 def list_names(path: str) -> list[str]:
-    """Return the names of the files and folders in a folder; none if it does not exist."""
+    """Return the names of the files and folders in a folder, or none if it does not exist."""
     with _connected(path) as (filesystem, inner), suppress(FileNotFoundError):
         # A store may have an empty object for the folder itself, as in `list_files`.
         names = [name for name in filesystem.ls(inner, detail=False) if name != f"{inner.rstrip('/')}/"]

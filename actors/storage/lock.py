@@ -42,7 +42,7 @@ class Term:
         lock_path, claim: are the lock's file, and its content during the term.
         job: is the same for all terms under one lock, and for no others.
         epoch: is 1 in the first term of a job, and higher in each later one.
-        supervised: says whether if the coordinator fails, another one takes over.
+        supervised: says whether another coordinator takes over if this one fails.
     """
 
     lock_path: Path
@@ -90,7 +90,7 @@ class RunLock:
         self._released = threading.Event()
 
     def acquire(self, break_lock: bool = False) -> RunLock:
-        """Take the run, or refuse at once. Return itself.
+        """Take the run, or refuse at once. Return this lock.
 
         Args:
             break_lock: says whether to take it from another machine even if that renewed its lock a moment ago. A

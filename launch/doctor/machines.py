@@ -42,7 +42,7 @@ class Machine:
     """A node of the cluster.
 
     Attributes:
-        node: is Ray's id.
+        node: is Ray's id of the machine.
         name: is its host name, which on Kubernetes is that of the pod.
         room: says how many processes of a replica fit on it now.
     """

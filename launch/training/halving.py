@@ -26,7 +26,7 @@ class Result(NamedTuple):
 
     @property
     def loss(self) -> float:
-        """Return the mean held-out loss; infinite if the trial diverged."""
+        """Return the mean held-out loss, or infinite if the trial diverged."""
         return fmean(self.losses) if self.losses and all(map(math.isfinite, self.losses)) else math.inf
 
 

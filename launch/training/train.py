@@ -81,7 +81,7 @@ def resume(
         overrides: are the keys of the configuration to change.
         output_dir: is the folder of the runs.
         break_lock: says whether to continue even if another machine seems to run it.
-        repair: says whether to if the ledger is damaged, keep the commits before the damage.
+        repair: says whether to keep the commits before the damage, if the ledger is damaged.
 
     Raises:
         ZorayError: the run cannot continue; the error names the key if an override would change what it computes.

@@ -108,7 +108,7 @@ def usable_cpus() -> int:
 def _in_processes(
     encode: Encode, chunks: Iterator[list[Row]], workers: int
 ) -> Iterator[tuple[list[Row], list[Example]]]:
-    """Yield the each chunk with its examples. Only two chunks for each worker exist at a time."""
+    """Yield each chunk with its examples. Only two chunks for each worker exist at a time."""
     first = next(chunks, None)
     if first is None:
         return

@@ -30,7 +30,7 @@ class Score:
 
     Attributes:
         name: is what a run file calls it.
-        function: is (outputs, batch) -> one number per example; None: whether the likeliest answer is right.
+        function: maps (outputs, batch) to a number per example. None scores whether the likeliest answer is right.
         maximum: is the best score. Training minimizes this minus the score.
         identity: tells a user's function from one of the same name with another source.
     """

@@ -58,7 +58,7 @@ def logits_of(model: nn.Module, batch: Batch) -> torch.Tensor:
 
 
 def difference(logits: torch.Tensor, expected: torch.Tensor) -> float:
-    """Return the mean absolute difference; infinite if the shapes differ.
+    """Return the mean absolute difference, or infinite if the shapes differ.
 
     A shift of all logits of a token does not count.
     """

@@ -66,7 +66,7 @@ def output_projections(model: Any, batch: Batch) -> dict[str, nn.Module]:
 def record_tokens(
     loss: ModelLoss, task: Task, layers: Mapping[str, nn.Module], examples: Sequence[WeightedBatch], *, backward: bool
 ) -> dict[str, torch.Tensor]:
-    """Return the each layer's outputs and inputs side by side, bfloat16 (tokens, out + in).
+    """Return each layer's outputs and inputs side by side, bfloat16 (tokens, out + in).
 
     With `backward`, it records the gradients of the outputs in their place. Of a long completion it then takes the
     tokens that add most to the weight's gradient.

@@ -116,7 +116,7 @@ def plain_texts(chat: Chat) -> tuple[str, str] | None:
 
 
 def _end_of_repeated_prompt(prompt: list[Turn], completion: list[Turn]) -> int:
-    """Return the number of a completion's turns up to the end of the prompt, if it repeats the prompt; else 0."""
+    """Return the number of a completion's turns up to the end of the prompt, if it repeats the prompt, or else 0."""
     messages = [turn.message for turn in prompt]
     for end in range(len(prompt), len(completion)):
         if [turn.message for turn in completion[end - len(prompt) : end]] == messages:

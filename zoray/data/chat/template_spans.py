@@ -109,7 +109,7 @@ def _locate(renderer: Renderer, special: SpecialTokens, messages: list[Message],
 
 
 def _start_of(part: str, text: str, end: int) -> int:
-    """Return where a part starts if it ends at `end` of a text; else `end`."""
+    """Return where a part starts if it ends at `end` of a text, or else `end`."""
     return end - len(part) if text.endswith(part, 0, end) else end
 
 

@@ -86,7 +86,7 @@ def _from_checkpoint_numbers(labels: list[LabelCount], trained: list[str], warni
 
 
 def _leading_numbers(names: list[str]) -> list[int]:
-    """Return the numbers of names such as "1 star" and "2 stars"; none unless every name starts with its own."""
+    """Return the numbers of names such as "1 star" and "2 stars", or none unless every name starts with its own."""
     matches = [re.match(r"\d+\b", name) for name in names]
     numbers = [int(match[0]) for match in matches if match]
     return numbers if len(set(numbers)) == len(names) else []

@@ -36,7 +36,7 @@ class Encoder(Generic[_Section]):
 
     Attributes:
         task: is the section `task` of the configuration.
-        rules: is `data_rules`.
+        rules: is the run's `data_rules`.
         seq2seq: says whether the model is an encoder-decoder. An example's tokens are then its source, and from `start`
             its target.
         prefix_length: counts the tokens of the few-shot prefix that all prompts share. Truncation keeps it.

@@ -149,7 +149,7 @@ class _Scanner:
         self._lines_before = 0
 
     def peek(self) -> str:
-        """Return the next character that is no white space; nothing at the end."""
+        """Return the next character that is no white space, or nothing at the end."""
         while True:
             if match := _NOT_SPACE.search(self.buffer, self._next):
                 self._next = match.start()

@@ -77,7 +77,7 @@ class Choices(Task[LabelWordsTask | MultipleChoiceTask]):
 
 
 def alike(task: Task) -> list[str]:
-    """Return the label words that start with the same token after a prompt; all words if it is not known which."""
+    """Return the label words that start with the same token after a prompt, or all words if it is not known which."""
     words = list(task.settings.label_words.values())
     prompt_end = task.settings.prompt[-1:]
     rows = task.tokenizer([join(prompt_end, word) for word in words], add_special_tokens=False)["input_ids"]

@@ -20,7 +20,7 @@ from zoray.forward.perturbed_model import IndirectUses, PerturbedModel
 
 
 def find_indirect_uses(model: PerturbedModel, forward: Callable[[], Any]) -> IndirectUses:
-    """Return the each use of a trained parameter that does not have perturbed values, by the innermost running module.
+    """Return each use of a trained parameter that does not have perturbed values, by the innermost running module.
 
     Args:
         forward: runs the model perturbed, and the loss.
