@@ -24,6 +24,7 @@ validation:
 nav:
   - Home: README.md
   - Tutorial: docs/tutorial.md
+  - Coming from TRL: docs/trl.md
   - Limits and security: docs/limits.md
   - Data:
       - Tasks: docs/tasks.md
@@ -32,7 +33,8 @@ nav:
       - Rewards: docs/reward.md
   - Training:
       - What is trained: docs/trainable.md
-      - Backprop: docs/backprop.md
+      - LoRA with AdamW: docs/adamw.md
+      - Sketches: docs/backprop.md
       - SPSA methods: docs/methods.md
       - How well it learns: docs/learning.md
   - Models:
@@ -59,4 +61,5 @@ nav:
       - Design: docs/design.md
       - Numerics: docs/numerics.md
       - Extending: docs/extending.md
+      - Adding to Zoray: docs/internals.md
       - Contributing: CONTRIBUTING.md

@@ -42,7 +42,9 @@ def steps_of(data: Path, task: str, trainer: str, keys: list[str], batch_size: i
         run = LocalRun(configure(data, task, [LORA, *keys]))
         run.model.gradient_checkpointing_enable({"use_reentrant": False})
         return lora_steps(run.config, run.model.train(), run.task, 3e-3, batch_size)
-    run = LocalRun(configure(data, task, ["estimator=backprop", f"batch_size={batch_size}", *keys]))
+    run = LocalRun(
+        configure(data, task, ["estimator=backprop", "gradient_checkpointing=true", f"batch_size={batch_size}", *keys])
+    )
     return run.steps() if trainer == "backprop" else inference(run)
 
 
@@ -110,7 +112,9 @@ def main() -> None:
         rows += [time_row(args.data, task) for task in args.tasks]
     if "memory" in args.parts:
         rows += memory_rows(args.data)
-    write_section("backprop", "A backward pass on a replica", "python -m benchmarks.backprop DATA", rows, add=True)
+    write_section(
+        "backprop", "Sketches on a replica, with checkpointing", "python -m benchmarks.backprop DATA", rows, add=True
+    )
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@
 - coordinator: its CPU time for a step of 256 passes, from the replies' bytes to the commit on disk.
 - network: bytes on this machine's interfaces in a step of two replicas on a real Ray, with all of Ray's own.
   Beside it, those of one gloo all-reduce of float32 gradients between two processes, as DDP makes in each step.
-- resume: `zoray resume` of a run with 100,000 steps of 64 KB, beside one with 100. It needs 7 GB of disk.
+- resume: `zoray resume` of a run with 100,000 steps of `optimizer: adamw`, beside one with 100. It needs 1 GB of disk.
 
 DATA is that of benchmarks.learning. Nothing else should use the network meanwhile.
 """
@@ -14,7 +14,6 @@ import argparse
 import json
 import time
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -136,11 +135,10 @@ def lengthen(run: Path, steps: int) -> None:
     replica = restore(folder, config, ledger)
     row = folder.last("steps")
     (commit,) = ledger.commits(ledger.next_step - 1)
-    no_update = replace(commit.sketches, etas=(0.0,) * len(commit.sketches.etas))
     previous = ledger.head
     with ledger.path.open("ab") as records, (run / "metrics" / "steps.jsonl").open("a") as table:
         for step in range(ledger.next_step, steps):
-            commit = make_commit(step, 0.0, 1.0, commit.loss, (), previous, sketches=no_update)
+            commit = make_commit(step, 0.0, 1.0, commit.loss, (), previous, [step + 1], slopes=commit.slopes)
             records.write(commit.encode())
             table.write(json.dumps({**row, "step": step}) + "\n")
             previous = commit.hash
@@ -150,7 +148,7 @@ def lengthen(run: Path, steps: int) -> None:
 
 def resume_rows(data: Path) -> Iterator[Row]:
     """From the command to the end of one more step, which a replica must join for."""
-    keys = ["estimator=backprop", "lr_scheduler_type=constant", "max_steps=1", "replicas=1"]
+    keys = ["optimizer=adamw", "lr_scheduler_type=constant", "max_steps=1", "replicas=1"]
     times = {}
     with TemporaryDirectory() as name:
         folder = Path(name)
@@ -162,7 +160,9 @@ def resume_rows(data: Path) -> Iterator[Row]:
             assert rows(run)[-1]["step"] == steps
         size = (run / "ledger" / "commits.bin").stat().st_size
     text = f"{times[LONG] / times[100]:.2f}; {times[LONG]:.0f} s / {times[100]:.0f} s"
-    figure = f"`zoray resume` and one step of a tiny model, after {LONG:,} steps ({size / 1e9:.1f} GB) / after 100"
+    figure = (
+        f"`zoray resume` and one step of `adamw`, tiny model, after {LONG:,} steps ({size / 1e9:.1f} GB) / after 100"
+    )
     yield Row(figure, text, "reported", None)
 
 

@@ -207,10 +207,10 @@ def spsa_panels() -> list[Panel]:
 
 
 def backprop_panels() -> list[Panel]:
-    """The gradient sketches of the backprop estimator."""
+    """Return the panels of the backprop estimator."""
     left_out = f"{rate('nonfinite_directions_total')} / {rate('directions_total')}"
     return [
-        graph("Backprop: sketches", ("root mean square", only("backprop", latest("projected_gradient_rms")))),
+        graph("Backprop: slopes", ("root mean square", only("backprop", latest("projected_gradient_rms")))),
         bars("Backprop: outlier passes", ("passes", only("backprop", increase("outlier_passes_total")))),
         graph("Backprop: passes that are not finite", ("share", only("backprop", left_out)), unit="percentunit"),
     ]

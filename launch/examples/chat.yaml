@@ -7,7 +7,6 @@ task:
   train: train.jsonl
   eval: eval.jsonl         # held out
   max_length: 128
-estimator: backprop
-trainable: {lora: {r: 8, target_modules: all-linear}}   # leave it out to train the model's own weights
+optimizer: adamw           # LoRA on all linear layers; `trainable: {lora: {r: 8}}` raises its rank
 batch_size: 8
 max_steps: 10

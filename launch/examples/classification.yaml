@@ -8,5 +8,5 @@ task:
   train: train.jsonl
   eval: eval.jsonl         # held out
   max_length: 64
-estimator: backprop
+optimizer: adamw           # LoRA on all linear layers, and the head
 max_steps: 40

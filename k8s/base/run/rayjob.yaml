@@ -34,7 +34,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: ray-job-submitter
-          image: zoray:0.2.0
+          image: zoray:0.3.0
           env: &home
             - name: HOME
               value: /tmp
@@ -96,7 +96,7 @@ spec:
           securityContext: *pod-security
           containers:
             - name: ray-head
-              image: zoray:0.2.0
+              image: zoray:0.3.0
               workingDir: /zoray # relative paths in run.yaml are paths on the volume
               env: &env
                 - name: HOME
@@ -203,7 +203,7 @@ spec:
             securityContext: *pod-security
             containers:
               - name: ray-worker
-                image: zoray:0.2.0
+                image: zoray:0.3.0
                 workingDir: /zoray
                 env: *env
                 envFrom: *secrets
