@@ -39,6 +39,14 @@ def test_adamw_implies_backprop_lora_and_a_rate_for_the_model(configure, tmp_pat
         assert key.startswith(name)
 
 
+@pytest.mark.parametrize(
+    ("keys", "rate"),
+    [("", 4.2e-4), ("max_steps=4800", 2.1e-4), ('task={"kind":"classification","train":"rows.csv"}', 1.3e-4)],
+)
+def test_long_runs_and_classifiers_get_a_lower_rate(keys, rate, configure):
+    assert configure(f"optimizer=adamw max_steps=9 {keys}").learning_rate == rate
+
+
 @pytest.mark.parametrize("keys", ["", "estimator=backprop", "optimizer=muon", "optimizer=null"])
 def test_other_runs_record_none_of_its_keys(keys, configure):
     assert not re.search("adam|optimizer|loss|warmup|slope|grad_norm|epochs", " ".join(fixed_keys(configure(keys))))

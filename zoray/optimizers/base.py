@@ -76,7 +76,10 @@ class Optimizer(ABC):
     @classmethod
     @abstractmethod
     def default_rate(cls, given: Mapping[str, Any], hidden_size: int | None = None) -> float | None:
-        """Return the default learning rate for unchecked keys; None if it takes the model's hidden size to tell."""
+        """Return the default learning rate for a run's keys, which are not checked yet.
+
+        If that is None, it is called again with the checked keys and the model's hidden size.
+        """
 
     @classmethod  # noqa: B027 (optional)
     def check(cls, config: RunConfig) -> None:

@@ -44,6 +44,9 @@ _RATE_TIMES_WIDTH = 1.73
 
 _HIGHEST_DEFAULT_RATE = 4e-3
 
+_WITH_A_HEAD = 0.3
+"""A classifier gets this share of the rate. At the full one, RoBERTa collapses to a single class."""
+
 _STEPS_AT_FULL_RATE = 300
 """Beyond so many steps, the default rate falls with the fourth root of the run's length."""
 
@@ -107,6 +110,8 @@ class SlopeOptimizer(Optimizer):
         if hidden_size is None:
             return None
         rate = min(_HIGHEST_DEFAULT_RATE, _RATE_TIMES_WIDTH / hidden_size)
+        if getattr(given.get("task"), "architecture", None) == "classifier":
+            rate *= _WITH_A_HEAD
         rate *= math.sqrt(noise_factor(given.get("max_steps"), _STEPS_AT_FULL_RATE))
         return float(f"{rate:.2g}")
 
