@@ -139,11 +139,13 @@ def table_rows(task: str) -> Iterator[Row]:
         text = f"{metric} **{describe(results[trainer], metric)}** at {first['rate']:g}; "
         text += f"{100 * gap:+.1f} points" if metric == "accuracy" else f"{gap:+.3f}"
         name = trainer.partition(" at ")[0]
-        yield Row(f"{task}: {name}", f"{text}; {first['bytes'] / 1000:.0f} KB a commit", *verdict(task, trainer, gap))
-        if name == RANK_8:
+        text += f"; {first['bytes'] / 1000:.0f} KB a step; commit {first['commit']}"
+        yield Row(f"{task}: {name}", text, *verdict(task, trainer, gap))
+        if name == RANK_8 or task == "e2e-300":
             gap = gap_of(task, trainer, "unrelated")
-            text = f"{describe(results[trainer], 'unrelated')}; {gap:+.3f}"
-            yield Row(f"{task}: its loss on unrelated text", text, f"≤ +{MAX_UNRELATED_GAP}", gap <= MAX_UNRELATED_GAP)
+            text = f"loss {describe(results[trainer], 'unrelated')}; {gap:+.3f}"
+            target = (f"≤ +{MAX_UNRELATED_GAP}", gap <= MAX_UNRELATED_GAP) if name == RANK_8 else ("", None)
+            yield Row(f"{task}: {name}, on unrelated text", text, *target)
 
 
 def verdict(task: str, trainer: str, gap: float) -> tuple[str, bool | None]:

@@ -1,4 +1,4 @@
-"""The share of a step that `optimizer: adamw` takes: python -m benchmarks.optimizer_share DATA.
+"""The share of a step that `optimizer: adamw` takes: OMP_NUM_THREADS=1 python -m benchmarks.optimizer_share DATA.
 
 That is the rounding of each pass, the coordinator's arithmetic and the replica's update. It is measured on this CPU,
 and estimated for Llama-8B on an H100 as in benchmarks.roofline. DATA is that of benchmarks.learning.
@@ -106,7 +106,7 @@ def estimated_rows() -> Iterator[Row]:
     title = f"Llama-8B, r = 8, {BACKWARD_PASSES} checkpointed passes on an H100, estimated"
     yield share_row(title, on_gpu, on_gpu + passes, 0.05)
     both = on_gpu + median(seconds(decide) for _ in range(5))
-    yield share_row("the same, plus the coordinator's measured time on this CPU", both, both + passes, 0.05)
+    yield share_row("the same, plus the coordinator's measured time on this machine", both, both + passes, 0.05)
 
 
 def main() -> None:
@@ -117,7 +117,7 @@ def main() -> None:
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")  # torch's, of fake tensors
     rows = [measured_row(data, "the defaults", []), measured_row(data, "r = 8", [LORA]), *estimated_rows()]
-    command = "python -m benchmarks.optimizer_share DATA"
+    command = "OMP_NUM_THREADS=1 python -m benchmarks.optimizer_share DATA"
     write_section("optimizer-share", "The share of AdamW in a step", command, rows, options=False)
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 
@@ -11,8 +13,10 @@ from zoray.methods._slope_codec import Codec, Floats, Rotation
 from zoray.methods.aggregation import Aggregation, _count_outliers, _is_robust, _robust_mean
 from zoray.methods.passes import PassSketches
 
-_CHUNK = 512
+_CHUNK = 1024
 """So many blocks are combined at a time. They stay in a CPU's cache, and memory does not grow with the adapter."""
+
+_MOST_THREADS = 8
 
 
 def mean_slopes(
@@ -24,21 +28,24 @@ def mean_slopes(
     """
     targets = sum(sketches.targets for sketches in passes)
     is_robust = _is_robust(how, len(passes))
-    squared_distances = np.zeros(len(passes))
-    chunks = []
-    for start in range(0, blocks, _CHUNK):
+
+    def combine(start: int) -> tuple[bytes, bytes, Floats]:
+        """Return a chunk's scales and slopes, and the squared distance of each pass from a robust mean."""
         stop = min(start + _CHUNK, blocks)
         if is_robust:
             values = np.stack([_decoded(sketches, start, stop, codec, 1.0) for sketches in passes])
             center = _robust_mean(values, how)
-            squared_distances += np.square(values - center).sum((1, 2))
-        else:
-            center = np.zeros((stop - start, SLOPE_BLOCK), np.float32)
-            for sketches in passes:
-                center += _decoded(sketches, start, stop, codec, sketches.targets / targets)
-        chunks.append(codec.encode(center, rotation))
-    scales, packed = map(b"".join, zip(*chunks, strict=True))
-    return RoundedSlopes(codec.bits, scales, packed), _count_outliers(squared_distances) if is_robust else 0
+            return *codec.encode(center, rotation), np.square(values - center).sum((1, 2))
+        center = np.zeros((stop - start, SLOPE_BLOCK), np.float32)
+        for sketches in passes:
+            center += _decoded(sketches, start, stop, codec, sketches.targets / targets)
+        return *codec.encode(center, rotation), np.zeros(0, np.float32)
+
+    # Chunks are independent, so the number of threads changes no bit.
+    with ThreadPoolExecutor(min(_MOST_THREADS, os.cpu_count() or 1)) as threads:
+        scales, packed, distances = zip(*threads.map(combine, range(0, blocks, _CHUNK)), strict=True)
+    outliers = _count_outliers(np.sum(distances, axis=0, dtype=np.float64)) if is_robust else 0
+    return RoundedSlopes(codec.bits, b"".join(scales), b"".join(packed)), outliers
 
 
 def _decoded(sketches: PassSketches, start: int, stop: int, codec: Codec, weight: float) -> Floats:
