@@ -24,12 +24,13 @@ class FusedLayers:
     """Finds the layers of a model that have a faster forward.
 
     Attributes:
-        inside: are the modules whose weights those forwards read.
+        inside: are the adapters' modules, which only those forwards read.
     """
 
     def __init__(self, model: nn.Module) -> None:
         self._adapted = [module for module in model.modules() if _is_plain_lora(module)]
         self.inside = {module for layer in self._adapted for module in layer.modules()}
+        self.inside -= {layer.base_layer for layer in self._adapted}
         head = getattr(model, "get_output_embeddings", lambda: None)()
         self._head = head if head is not None and _is_frozen_linear(head) else None
 
