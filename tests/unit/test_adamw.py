@@ -16,6 +16,7 @@ from safetensors.torch import load_file, save_file
 
 from actors.settings import tolerance
 from benchmarks.local_run import LocalRun
+from launch.doctor.timing import time_step
 from launch.results.export import export
 from launch.results.stored import base_replica, open_run
 from launch.results.verify import verify
@@ -253,6 +254,11 @@ def test_robust_aggregation_withstands_a_huge_pass(how, tmp_path, monkeypatch):
     monkeypatch.setattr(_slope_mean, "_CHUNK", 3)
     update = run.estimator.decide(0, [honest, wrong, honest, honest], **keys)
     assert update.commit == expected and update.outliers == 1
+
+
+def test_the_doctor_times_a_step(tmp_path):
+    run = local_run(tmp_path)
+    assert float(time_step(run.replica, run.estimator, run.batches, 1e-3).split()[0]) > 0
 
 
 def test_the_bits_of_a_step_never_change():

@@ -74,6 +74,8 @@ def test_epochs_become_steps(keys, steps, configure):
     ("keys", "advised"),
     [
         ("optimizer=adamw_torch", "optimizer=adamw"),
+        ('optimizer={"name":"adamw"}', "optimizer=adamw"),
+        ("optimizer=''", "optimizer=adamw"),
         ("estimator=backprop adam_beta1=0.8", "optimizer=adamw"),
         ("max_grad_norm=0.5", "estimator=backprop optimizer=adamw"),
         ("warmup_ratio=0.1", "estimator=backprop"),

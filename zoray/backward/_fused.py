@@ -81,7 +81,7 @@ class _Adapted(torch.autograd.Function):
         down, up = (factor.detach() for factor in factors)
         weight = _weight(layer.base_layer)
         ctx.scaling = layer.scaling["default"]
-        ctx.taps = [] if taps is None else [taps[factor] for factor in factors]
+        ctx.taps = [] if taps is None else [taps.get(factor) for factor in factors]
         # With the rank as the outer dimension, these thin products are several times faster on a CPU.
         up = up.t().contiguous()
         narrow = torch.mm(down, x.t()).mul_(ctx.scaling)  # (rank, tokens)
@@ -93,8 +93,10 @@ class _Adapted(torch.autograd.Function):
         x, narrow, weight, down, up = ctx.saved_tensors
         narrow_delta = torch.mm(up, delta.t()).mul_(ctx.scaling)
         down_tap, up_tap = ctx.taps
-        down_tap.add_gradient(_sum_over_tokens(narrow_delta, x))
-        up_tap.add_gradient(_sum_over_tokens(narrow, delta).t())
+        if down_tap is not None:
+            down_tap.add_gradient(_sum_over_tokens(narrow_delta, x))
+        if up_tap is not None:
+            up_tap.add_gradient(_sum_over_tokens(narrow, delta).t())
         if not ctx.needs_input_grad[0]:
             return None, None, None, None
         return _linear(delta, weight.t()).addmm_(narrow_delta.t(), down), None, None, None

@@ -325,7 +325,7 @@ def _dealt(passes: Sequence[range]) -> list[list[int]]:
 
 
 def _optimizer_class(given: Mapping[str, Any]) -> type[Optimizer]:
-    name = given.get("optimizer") or "muon"
+    name = "muon" if given.get("optimizer") is None else given["optimizer"]
     optimizer: type[Optimizer] = find_part(OPTIMIZERS, name, "optimizer", Optimizer, given.get("task"))
     return optimizer
 

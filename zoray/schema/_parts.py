@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Mapping
 from difflib import get_close_matches
 from typing import Any
@@ -23,7 +24,7 @@ def find_part(registry: Registry, name: object, key: str, base: type, task: Any)
     name = str(name)
     if name in registry:
         return registry[name]
-    if ":" not in name:
+    if not re.fullmatch(r"[\w.]+:\w+", name):
         close = [known for known in registry if known in name.lower()] or get_close_matches(name.lower(), registry, 1)
         advice = f"Use {', '.join(registry)}, or a class of your own: package.module:Class."
         raise invalid(key, f"There is no {key} {name!r}.", f"Did you mean {close[0]}?" if close else advice)

@@ -96,7 +96,7 @@ def _does_not_apply(key: str, given: Mapping[str, Any]) -> PydanticCustomError:
     elif given.get("optimizer") and "optimizer" not in ESTIMATORS[owner].keys:
         change += " and leave optimizer out"
     what = f"{key} is a key of estimator {owner}, and this run's estimator is {estimator}."
-    advice = f"Did you mean {nearest}? Or" if nearest else "Leave it out, or"
+    advice = f"Did you mean {nearest}? Or" if nearest and nearest not in unused_keys(given) else "Leave it out, or"
     return invalid(key, what, f"{advice} {change}. {removal}")
 
 
