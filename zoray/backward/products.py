@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 
 _PENDING_BYTES = 64 << 20
-"""Most bytes of factors that wait for their batch."""
+"""Flush once the queued factors exceed this many bytes."""
 
 
 class _Term(NamedTuple):
@@ -21,8 +21,8 @@ class Products:
     """Adds such products to sketches, in float32.
 
     Args:
-        batched: collect products of equal shape, and compute them together. Each is so small that a GPU takes longer
-            to launch its kernels than to run them.
+        batched: says whether to collect products of equal shape, and compute them together. Each is so small that a GPU
+            takes longer to launch its kernels than to run them.
     """
 
     def __init__(self, batched: bool) -> None:

@@ -23,7 +23,7 @@ def freeze_all_but_matrices(model: nn.Module, new: Sequence[str]) -> None:
 
 
 def lower_parameters(model: nn.Module, top_blocks: int | None) -> dict[str, nn.Parameter]:
-    """The trained parameters that come before the top blocks, by name; none if `top_blocks` is None.
+    """Return the trained parameters that come before the top blocks, by name, or none if `top_blocks` is None.
 
     Raises:
         ConfigError: no trained block lies below so many.

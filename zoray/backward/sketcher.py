@@ -87,11 +87,11 @@ class Sketcher:
     def run(
         self, step: int, batch: Batch, ranks: Sequence[Ranks], checkpointing: bool = True
     ) -> tuple[float, PassSketches]:
-        """The mean loss of a batch, and the sketches of its summed loss in bytes.
+        """Return the mean loss of a batch, and the sketches of its summed loss in bytes.
 
         Args:
-            ranks: of each trained parameter, in the order of the layout; (0, 0): it has no sketch.
-            checkpointing: without it the result has the same bits, but needs resident weights and more memory.
+            ranks: gives each trained parameter's ranks, in the order of the layout. (0, 0) means no sketch.
+            checkpointing: saves memory. Without it the result has the same bits, but needs resident weights.
         """
         losses, taps = self.backward(step, batch, ranks, checkpointing)
         loss = losses.mean()
@@ -101,7 +101,7 @@ class Sketcher:
     def backward(
         self, step: int, batch: Batch, ranks: Sequence[Ranks], checkpointing: bool = True
     ) -> tuple[RowLosses, Taps]:
-        """The losses of a batch, and the tap of each parameter that has a sketch. See `run`."""
+        """Return the losses of a batch, and the tap of each parameter that has a sketch. See `run`."""
         with self.recording(step, batch_device(batch), ranks, checkpointing) as (forward, taps):
             losses = forward(batch)
             taps.backward(losses.sums.sum())
@@ -177,7 +177,7 @@ class Sketcher:
         return [module for module in modules if module not in self._fused_layers.inside] if self.fused else modules
 
     def _new_taps(self, step: int, ranks: Sequence[Ranks], device: torch.device) -> Taps:
-        """Empty sketches. The bases are unpacked once for all passes of a step."""
+        """Return empty sketches. The bases are unpacked once for all passes of a step."""
         directions = self._memory.directions
         layout = SketchLayout(directions, ranks)
         if self._signs_of != (step, tuple(ranks)):
@@ -188,7 +188,7 @@ class Sketcher:
         return Taps(layout, self._memory.parameters, self._signs)
 
     def _forwards(self, taps: Taps | None, checkpointing: bool) -> dict[nn.Module, Callable[..., Any]]:
-        """What linear layers and blocks run in place of their own forward."""
+        """Return what linear layers and blocks run in place of their own forward."""
         forwards = self._fused_layers.forwards(taps) if self.fused else {}
         for module in self._unfused(self._modules):
             weight = module._parameters.get("weight")
@@ -217,7 +217,7 @@ class Sketcher:
 
 
 def _parts(model: nn.Module) -> tuple[dict[nn.Module, _Part], _Part]:
-    """The model's blocks, and the rest: embeddings, the head, and the parameters that blocks share with others."""
+    """Return the model's blocks and the rest: embeddings, the head, and parameters that blocks share."""
     blocks = list(dict.fromkeys(listed_modules(model)))
     inside = {module for block in blocks for module in block.modules()}
     outside = [module for module in model.modules() if module not in inside]

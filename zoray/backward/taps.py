@@ -26,7 +26,7 @@ Basis = torch.Tensor | None
 
 
 def unpack_on_device(packed: Bytes, device: torch.device, dtype: torch.dtype) -> torch.Tensor:
-    """The signs of packed bytes, (bytes, 8). Only the bytes cross the bus."""
+    """Return the signs of packed bytes, (bytes, 8). Only the bytes cross the bus."""
     signs_of_byte = torch.from_numpy(unpack_signs(np.arange(256, dtype=np.uint8)[:, None], 8)).to(device, dtype)
     return signs_of_byte.index_select(0, torch.from_numpy(packed).to(device).int())
 
@@ -35,13 +35,13 @@ class Tap:
     """The sketch of one parameter in one pass.
 
     Args:
-        signs: of all bases of the step (see `unpack_on_device`).
-        sketches: the entries of all sketches, flat.
+        signs: holds all bases of the step (see `unpack_on_device`).
+        sketches: are the entries of all sketches, flat.
 
     Attributes:
-        left, right: A^T and B^T.
-        sketch: float32 (p, q): the sum of all that was added.
-        reached: whether anything was added.
+        left, right: are A^T and B^T.
+        sketch: is the sum of all that was added, float32 (p, q).
+        reached: says whether anything was added.
     """
 
     def __init__(self, spec: SketchSpec, signs: torch.Tensor, sketches: torch.Tensor) -> None:
@@ -62,14 +62,15 @@ class Taps(dict[nn.Parameter, Tap]):
     """The tap of each parameter that has a sketch, for one pass.
 
     Args:
-        parameters: the trained ones, by name.
-        signs: see `Tap`.
+        parameters: are the trained ones, by name.
+        signs: holds all bases of the step (see `unpack_on_device`).
 
     Attributes:
-        sketches: the entries of all sketches in one tensor, so that they leave a GPU in one copy.
-        products: the terms of linear layers. The sketches are complete when it is flushed.
-        anchor: a scalar that requires a gradient. Every tap depends on it, which makes autograd visit the tap.
-        will_recompute: the running forward is repeated in the backward pass, so nothing that it saves is read.
+        sketches: are the entries of all sketches in one tensor, so that they leave a GPU in one copy.
+        products: are the terms of linear layers. The sketches are complete when it is flushed.
+        anchor: is a scalar that requires a gradient. Every tap depends on it, which makes autograd visit the tap.
+        will_recompute: says whether the running forward is repeated in the backward pass, so nothing that it saves is
+            read.
     """
 
     def __init__(self, layout: SketchLayout, parameters: Mapping[str, nn.Parameter], signs: torch.Tensor) -> None:
@@ -86,7 +87,7 @@ class Taps(dict[nn.Parameter, Tap]):
 
     @contextmanager
     def before_recomputation(self) -> Iterator[None]:
-        """The context of a checkpoint's first forward."""
+        """Mark the block as the first forward of an activation checkpoint."""
         self.will_recompute = True
         try:
             yield
@@ -95,7 +96,7 @@ class Taps(dict[nn.Parameter, Tap]):
 
 
 def project(values: torch.Tensor, basis: Basis) -> torch.Tensor:
-    """(n, length) -> (n, rank)."""
+    """Project values of shape (n, length) onto a basis, which gives (n, rank)."""
     if basis is None:
         return values
     dtype = _projection_dtype(values)
@@ -103,7 +104,7 @@ def project(values: torch.Tensor, basis: Basis) -> torch.Tensor:
 
 
 def is_linear(module: nn.Module) -> bool:
-    """Whether a module computes x W^T + bias and nothing else."""
+    """Return whether a module computes x W^T + bias and nothing else."""
     return "forward" not in module.__dict__ and (type(module).forward is nn.Linear.forward or is_conv1d(module))
 
 
@@ -114,19 +115,20 @@ class TappedLinear:
         self._module = module
         self._tap = tap
         self._taps = taps
-        # The layout sees a single column as a row, and GPT-2 stores (in, out).
-        self._outputs_are_rows = is_conv1d(module) == (tap.spec.shape != (tap.spec.rows, tap.spec.cols))
+        weight_is_transposed = is_conv1d(module)  # GPT-2 stores (in, out)
+        layout_is_transposed = tap.spec.shape != (tap.spec.rows, tap.spec.cols)  # it sees a single column as a row
+        self._outputs_are_rows = weight_is_transposed == layout_is_transposed
         self._output_basis = tap.left if self._outputs_are_rows else tap.right
         self._input_basis = tap.right if self._outputs_are_rows else tap.left
 
     def __call__(self, *args: Any, **kwargs: Any) -> torch.Tensor:
-        """The output, shape (..., out), for an input of shape (..., in)."""
+        """Return the output, shape (..., out), for an input of shape (..., in)."""
         (x,) = (*args, *kwargs.values())
         outputs = self.of_tokens(x.reshape(-1, x.shape[-1]))(slice(None))
         return outputs.view(*x.shape[:-1], outputs.shape[1])
 
     def of_tokens(self, x: torch.Tensor, row: torch.Tensor | None = None) -> Callable[[slice], torch.Tensor]:
-        """The output for inputs (tokens, in), a range of features at a time."""
+        """Return the output for inputs (tokens, in), a range of features at a time."""
         weight: Any = self._module._parameters["weight"]
         matrix = weight.detach() if is_conv1d(self._module) else weight.detach().t()
         bias = getattr(self._module, "bias", None)
@@ -144,7 +146,7 @@ class TappedLinear:
         return outputs
 
     def _project_inputs(self, x: torch.Tensor) -> torch.Tensor:
-        """x B; only its shape if nothing will read it."""
+        """Return x B, or only a tensor of its shape if nothing will read it."""
         if self._taps.will_recompute and self._input_basis is not None:
             return x.new_empty(len(x), len(self._input_basis), dtype=_projection_dtype(x))
         return project(x, self._input_basis)
@@ -207,7 +209,7 @@ class _Tapped(torch.autograd.Function):
 
 @contextmanager
 def tapped_parameters(modules: Sequence[nn.Module], taps: Taps) -> Iterator[None]:
-    """During the block, whoever reads a trained parameter of these modules gets values whose gradient is sketched.
+    """Sketch the gradient of every read of these modules' trained parameters during the block.
 
     The other parameters are detached. Autograd would save the parameter itself, which a weight store empties.
     """
@@ -237,5 +239,5 @@ def _basis(signs: torch.Tensor, span: slice, rank: int, length: int) -> Basis:
 
 
 def _projection_dtype(values: torch.Tensor) -> torch.dtype:
-    """A sum of thousands of terms may be beyond the range of float16."""
+    """Choose the dtype of projections. A sum of thousands of terms may be beyond the range of float16."""
     return torch.float32 if values.dtype == torch.float16 else values.dtype

@@ -19,5 +19,5 @@ from zoray.schema import RunConfig
 
 
 def make_estimator(config: RunConfig) -> Estimator:
-    """The estimator of a run."""
+    """Return the estimator of a run."""
     return cast(Estimator, config.estimator_rule)

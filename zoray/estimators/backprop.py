@@ -99,7 +99,7 @@ class Backprop(Estimator):
 
     @classmethod
     def from_config(cls, config: RunConfig) -> Backprop:
-        """This class, or the hybrid with `lower_blocks: spsa`."""
+        """Return this class, or the hybrid with `lower_blocks: spsa`."""
         optimizer = _optimizer_class(vars(config)).from_config(config)
         settings: dict[str, Any] = {
             "batch_size": config.batch_size,
@@ -164,23 +164,23 @@ class Backprop(Estimator):
 
     @property
     def passes(self) -> list[range]:
-        """The examples of each pass, as places in the step's batch."""
+        """Return the examples of each pass, as places in the step's batch."""
         places = range(self.batch_size)
         return [places[first : first + self.pass_size] for first in places[:: self.pass_size]]
 
     @property
     def examples(self) -> int:
-        """The step's batch."""
+        """Return the size of the step's batch."""
         return self.batch_size
 
     @property
     def rows(self) -> int:
-        """The examples of a pass."""
+        """Return the number of examples in a pass."""
         return min(self.batch_size, self.pass_size)
 
     @property
     def pass_sizes(self) -> dict[str, int]:
-        """A pass has nothing but examples."""
+        """Return the one key that makes a pass smaller, with its value."""
         return {"per_pass_batch_size": self.rows}
 
     @property
@@ -226,7 +226,10 @@ class Backprop(Estimator):
         return [task.batch(examples[places[part]], step)]
 
     def first_batch(self, task: Task) -> Batch:
-        """One short example: finding the model's loss takes all logits of a batch, which no pass needs room for."""
+        """Return one short example.
+
+        Finding the model's loss takes all logits of a batch, which no pass needs room for.
+        """
         return task.batch(task.longest_first(task.of_step(self.seed, 0, self.batch_size))[-1:])
 
     def prepare(self, replica: Replica, batch: Batch) -> dict[str, Any]:
@@ -309,7 +312,7 @@ class Backprop(Estimator):
         return self.optimizer.encode(replica, step, Plan(self.ranks, self.units), taps, reported, loss.targets)
 
     def _without_sketch(self, replica: Replica) -> set[str]:
-        """Names of the trained parameters that the backward pass does not reach."""
+        """Return the names of the trained parameters that the backward pass does not reach."""
         return set()
 
 

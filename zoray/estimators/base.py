@@ -28,7 +28,7 @@ class Estimator(EstimatorRules[RunConfig]):
     """Everything about a step that depends on how slopes are measured. It is immutable."""
 
     def runs_alone(self, part: int) -> bool:
-        """Whether a pass takes another number of forwards than the others.
+        """Return whether a pass takes another number of forwards than the others.
 
         The processes of a sharded replica gather weights from each other, so they cannot run it beside another pass.
         """
@@ -49,20 +49,20 @@ class Estimator(EstimatorRules[RunConfig]):
         """Freeze what `trainable` has selected and this estimator does not train.
 
         Args:
-            new: names of the parameters that the checkpoint did not have.
+            new: holds the names of the parameters that the checkpoint did not have.
         """
 
     @abstractmethod
     def batches(self, task: Task, step: int, part: int) -> list[Batch]:
-        """The batches of a pass. A batch that is used several times is the same object."""
+        """Return the batches of a pass. A batch that is used several times is the same object."""
 
     def first_batch(self, task: Task) -> Batch:
-        """The batch for `prepare`."""
+        """Return the batch for `prepare`."""
         return self.batches(task, 0, 0)[0]
 
     @abstractmethod
     def prepare(self, replica: Replica, batch: Batch) -> dict[str, Any]:
-        """Make a replica at step 0 ready for passes; returns what the ledger's header must record for `for_ledger`.
+        """Make a replica at step 0 ready for passes. Return what the ledger's header must record for `for_ledger`.
 
         Raises:
             ModelError, ConfigError: the estimator cannot train this model.
@@ -79,7 +79,10 @@ class Estimator(EstimatorRules[RunConfig]):
     # On the coordinator
 
     def for_ledger(self, header: Header) -> Self:
-        """The estimator with what `prepare` has recorded in a ledger's header. `measure` and `decide` need it."""
+        """Return the estimator with what `prepare` has recorded in a ledger's header.
+
+        `measure` and `decide` need it.
+        """
         return self
 
     @abstractmethod
@@ -93,7 +96,9 @@ class Estimator(EstimatorRules[RunConfig]):
         weight_decay: float = 0.0,
         state: State = (),
     ) -> StepUpdate:
-        """The commit of a step, from the results of its passes in their order. See `zoray.methods.step.decide_commit`.
+        """Return the commit of a step, from the results of its passes in their order.
+
+        See `zoray.methods.step.decide_commit`.
 
         Raises:
             NumericsError: the update is too large for float32.

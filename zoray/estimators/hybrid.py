@@ -31,8 +31,8 @@ class Hybrid(Backprop):
     """`Backprop` in the top blocks, and `TwoSided` with the method `curvature` below them.
 
     Attributes:
-        epsilon: of the lower blocks' probes.
-        first_rate: the learning rate of step 0. The lower blocks have their method's default, on the same schedule.
+        epsilon: is the size of the lower blocks' perturbations.
+        first_rate: is the learning rate of step 0. The lower blocks have their method's default, on the same schedule.
     """
 
     epsilon: float = 1e-3
@@ -43,19 +43,19 @@ class Hybrid(Backprop):
         return TwoSided(len(self.passes), method=Curvature(), epsilon=self.epsilon, curvature=True)
 
     def describe(self) -> str:
-        """Both parts."""
+        """Describe the backward pass and the SPSA part of a step."""
         return f"{super().describe()}, {len(self.passes)} directions below the top {self.blocks} blocks"
 
     def runs_alone(self, part: int) -> bool:
-        """As for SPSA."""
+        """Return whether the SPSA part of this pass takes another number of forwards than the others."""
         return self._lower.runs_alone(part)
 
     def narrow(self, model: nn.Module, new: Sequence[str]) -> None:
-        """The lower blocks are trained too."""
+        """Freeze what is not trained. The lower blocks are."""
         Backprop.narrow(replace(self, blocks=None), model, new)
 
     def first_batch(self, task: Task) -> Batch:
-        """A whole pass: the self-check of perturbed forwards compares rows."""
+        """Return a whole pass: the self-check of perturbed forwards compares rows."""
         return self.batches(task, 0, 0)[0]
 
     def prepare(self, replica: Replica, batch: Batch) -> dict[str, Any]:
@@ -64,7 +64,7 @@ class Hybrid(Backprop):
         return super().prepare(replica, batch)
 
     def measure(self, replica: Replica, step: int, part: int, batches: Sequence[Batch]) -> PassResult:
-        """The sketches of the top blocks, and the slope of direction number `part`."""
+        """Return the sketches of the top blocks, and the slope of direction number `part`."""
         upper = super().measure(replica, step, part, batches)
         return replace(self._lower.measure(replica, step, part, batches), loss=upper.loss, sketches=upper.sketches)
 
@@ -78,7 +78,7 @@ class Hybrid(Backprop):
         weight_decay: float = 0.0,
         state: State = (),
     ) -> StepUpdate:
-        """One commit with both updates."""
+        """Return one commit with both updates."""
         upper = super().decide(step, results, learning_rate=learning_rate, previous=previous, weight_decay=weight_decay)
         rate = Curvature.default_learning_rate * learning_rate / self.first_rate if self.first_rate else 0.0
         lower = self._lower.decide(step, results, learning_rate=rate, previous=previous, state=state)

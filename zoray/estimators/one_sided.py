@@ -21,15 +21,15 @@ class OneSided(Spsa):
 
     @property
     def distinct_examples(self) -> int:
-        """The step's one batch."""
+        """Return the size of the step's one batch."""
         return self.batch_size
 
     def batches(self, task: Task, step: int, part: int) -> list[Batch]:
-        """The step's one batch, for each direction."""
+        """Return the step's one batch, for each direction."""
         return [task.batch(task.of_step(self.seed, step, self.batch_size), step)] * len(self.passes[part])
 
     def probes(
         self, replica: Replica, step: int, directions: Sequence[int], batches: Sequence[Batch]
     ) -> list[ProbeResult]:
-        """The slope along each direction."""
+        """Return the slope along each direction."""
         return replica.run_pass(step, directions, batches, self.epsilon, one_sided=True)

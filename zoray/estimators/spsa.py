@@ -30,11 +30,11 @@ class Spsa(Estimator):
 
     Attributes:
         method: turns the slopes of a step into coefficients.
-        directions_per_pass: the last pass of a step has what is left.
-        batch_size: examples for each direction.
-        epsilon: distance between the weights and where losses are taken.
-        seed: of the order of the examples.
-        compiled: see `Replica.run_self_check`.
+        directions_per_pass: sets the size of a pass. The last pass of a step has what is left.
+        batch_size: counts the examples for each direction.
+        epsilon: is the distance between the weights and where losses are taken.
+        seed: seeds the shuffle.
+        compiled: compiles passes on GPUs (see `Replica.run_self_check`).
     """
 
     directions: int
@@ -56,7 +56,7 @@ class Spsa(Estimator):
 
     @classmethod
     def from_config(cls, config: RunConfig) -> Spsa:
-        """This subclass; for `Spsa` itself, the variant that the run's method goes with."""
+        """Return this subclass; for `Spsa` itself, the variant that the run's method goes with."""
         variant: type[Spsa] = ESTIMATOR_VARIANTS[config.method_rule.estimator] if cls is Spsa else cls
         return variant(
             method=config.method_rule,
@@ -90,27 +90,27 @@ class Spsa(Estimator):
     def probes(
         self, replica: Replica, step: int, directions: Sequence[int], batches: Sequence[Batch]
     ) -> list[ProbeResult]:
-        """The slope along each direction, on its batch."""
+        """Return the slope along each direction, on its batch."""
 
     @property
     def passes(self) -> list[range]:
-        """The directions of each pass."""
+        """Return the directions of each pass."""
         directions, size = range(self.directions), self.directions_per_pass
         return [directions[first : first + size] for first in directions[::size]]
 
     @property
     def examples(self) -> int:
-        """A batch for each direction."""
+        """Return the number of examples in a step, which has a batch for each direction."""
         return self.directions * self.batch_size
 
     @property
     def rows(self) -> int:
-        """The examples of one direction."""
+        """Return the number of examples for one direction."""
         return self.batch_size
 
     @property
     def pass_sizes(self) -> dict[str, int]:
-        """Fewer directions in a pass leave the step as it is, so they come first."""
+        """Return the keys that make a pass smaller. Fewer directions leave the step as it is, so they come first."""
         return {
             "directions_per_pass": min(self.directions, self.directions_per_pass),
             "per_direction_batch_size": self.batch_size,
@@ -118,15 +118,15 @@ class Spsa(Estimator):
 
     @property
     def commit_bytes(self) -> int:
-        """One byte for each direction."""
+        """Return the size of a commit, which has one byte for each direction."""
         return _RECORD_BYTES + self.directions
 
     def describe(self) -> str:
-        """Directions and examples."""
+        """Say how many directions and examples a step has."""
         return f"{self.directions} directions × {self.batch_size} examples per step"
 
     def runs_alone(self, part: int) -> bool:
-        """A last pass with fewer directions may take fewer forwards."""
+        """Return whether this is a last pass with fewer directions, which may take fewer forwards."""
         return (part + 1) * self.directions_per_pass > self.directions
 
     def prepare(self, replica: Replica, batch: Batch) -> dict[str, Any]:
@@ -135,7 +135,7 @@ class Spsa(Estimator):
         return {}
 
     def measure(self, replica: Replica, step: int, part: int, batches: Sequence[Batch]) -> PassResult:
-        """The slopes of the pass's directions, one byte each."""
+        """Return the slopes of the pass's directions, one byte each."""
         return PassResult.of(self.probes(replica, step, self.passes[part], batches))
 
     def decide(
@@ -148,7 +148,7 @@ class Spsa(Estimator):
         weight_decay: float = 0.0,
         state: State = (),
     ) -> StepUpdate:
-        """The method's commit."""
+        """Let the method turn the step's slopes into a commit."""
         probes = [
             probe
             for part, result in enumerate(results)

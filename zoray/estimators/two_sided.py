@@ -20,17 +20,17 @@ class TwoSided(Spsa):
     """Two losses for each direction.
 
     Attributes:
-        curvature: also measure z'Hz along the first direction of a step, which takes one more loss.
+        curvature: says whether to also measure z'Hz along the first direction of a step, which takes one more loss.
     """
 
     curvature: bool = False
 
     def runs_alone(self, part: int) -> bool:
-        """The pass that measures the curvature takes one more forward."""
+        """Return whether a pass must run alone. The one that measures the curvature takes one more forward."""
         return (self.curvature and part == 0) or super().runs_alone(part)
 
     def batches(self, task: Task, step: int, part: int) -> list[Batch]:
-        """A batch for each direction.
+        """Return a batch for each direction.
 
         Examples of equal length share a batch, so that little of it is padding. The longest come first: passes that
         begin last are short, and replicas end a step together. Only the first pass, which may measure the curvature,
@@ -45,7 +45,7 @@ class TwoSided(Spsa):
     def probes(
         self, replica: Replica, step: int, directions: Sequence[int], batches: Sequence[Batch]
     ) -> list[ProbeResult]:
-        """The slope along each direction, and the curvature along direction 0."""
+        """Return the slope along each direction, and the curvature along direction 0."""
         curvature = self.curvature and directions[0] == 0
         return replica.run_pass(step, directions, batches, self.epsilon, curvature=curvature)
 

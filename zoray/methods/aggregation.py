@@ -42,7 +42,10 @@ class Aggregate(NamedTuple):
 
 
 def aggregate(passes: Sequence[PassSketches], ranks: Sequence[Ranks], how: Aggregation = "mean") -> Aggregate:
-    """The sum of the passes' sketches; or a robust mean per target, times the targets. Two passes have only a sum."""
+    """Return the sum of the passes' sketches; or a robust mean per target, times the targets.
+
+    Two passes have only a sum.
+    """
     if not _is_robust(how, len(passes)):
         return Aggregate(add_sketches(passes, ranks))
     targets = np.array([sketches.targets for sketches in passes])
@@ -73,7 +76,7 @@ def _count_outliers(squared_distances: Floats) -> int:
 
 
 def add_sketches(passes: Sequence[PassSketches], ranks: Sequence[Ranks]) -> Floats:
-    """The sum of the passes' sketches.
+    """Return the sum of the passes' sketches.
 
     A parameter's scales are rounded to integers, the largest of a group of passes to 4096. A product of these with the
     slopes is exact in float32, whatever the order of its sum.
@@ -95,11 +98,11 @@ def add_sketches(passes: Sequence[PassSketches], ranks: Sequence[Ranks]) -> Floa
 
 
 def _scales(passes: Sequence[PassSketches], ranks: Sequence[Ranks]) -> Floats:
-    """(passes, parameters)."""
+    """Return the scales of all sketches, with shape (passes, parameters)."""
     scales = np.frombuffer(b"".join(sketches.scales for sketches in passes), "<f4")
     return scales.reshape(len(passes), len(ranks)).astype(np.float64)
 
 
 def _slopes(passes: Sequence[PassSketches]) -> npt.NDArray[np.int8]:
-    """(passes, slopes of all parameters)."""
+    """Return the slopes of all sketches, with shape (passes, slopes of all parameters)."""
     return np.frombuffer(b"".join(sketches.slopes for sketches in passes), np.int8).reshape(len(passes), -1)

@@ -17,11 +17,11 @@ class Slopes:
     """The measurements of a step.
 
     Attributes:
-        values: slope of the loss along each direction. Directions without a finite loss are left out.
-        directions: number K of directions in the step, with those left out.
-        loss: mean loss of the step.
-        noise_share: share of the slopes' mean square that comes from the choice of examples; NaN if unknown.
-        curvature: z'Hz along the first direction z, where H is the loss's Hessian; None if it was not measured.
+        values: has the slope of the loss along each direction. Directions without a finite loss are left out.
+        directions: is the number K of directions in the step, with those left out.
+        loss: is the mean loss of the step.
+        noise_share: is the share of the slopes' mean square that comes from the choice of examples, or NaN if unknown.
+        curvature: is z'Hz along the first direction z, where H is the loss's Hessian, or None if it was not measured.
     """
 
     values: tuple[float, ...]
@@ -37,10 +37,10 @@ class Method(ABC):
     The update is theta <- theta - learning_rate / K * sum_k c_k z_k.
 
     Attributes:
-        estimator: the one that the recipe goes with, by its name in `zoray.registry.ESTIMATOR_VARIANTS`.
+        estimator: is the one that the recipe goes with, by its name in `zoray.registry.ESTIMATOR_VARIANTS`.
         repeats_batches: compares the losses of steps, which must all have the same examples.
-        min_directions: the minimum number of directions in a step.
-        default_learning_rate: None if the user must choose one.
+        min_directions: is the minimum number of directions in a step.
+        default_learning_rate: is None if the user must choose one.
     """
 
     estimator: ClassVar[str] = "two_sided"
@@ -50,10 +50,10 @@ class Method(ABC):
 
     @abstractmethod
     def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
-        """The coefficient of each direction in `slopes.values`, and the state after this step."""
+        """Return the coefficient of each direction in `slopes.values`, and the state after this step."""
 
     def step_factor(self, state: State) -> float:
-        """Factor by which the method shortens its steps because the loss has risen; 1 if it has not."""
+        """Return the factor by which the method shortens its steps because the loss has risen, or 1 if it has not."""
         return 1.0
 
     def check(self, step: int, slopes: Slopes) -> None:  # noqa: B027 (most methods take any slopes)
@@ -69,12 +69,12 @@ def total(values: Sequence[float]) -> float:
 
 
 def mean(values: Sequence[float]) -> float:
-    """Mean, added up from first to last."""
+    """Return the mean, added up from first to last."""
     return total(values) / len(values)
 
 
 def mean_square(values: Sequence[float]) -> float:
-    """Mean of the squares; 0 if there is no value."""
+    """Return the mean of the squares, or 0 if there is no value."""
     return mean([value * value for value in values]) if values else 0.0
 
 

@@ -57,9 +57,9 @@ class _Averages(NamedTuple):
     """Running statistics, as float32 values. The method's state is these, followed by a `LossHistory`.
 
     Attributes:
-        curvature, squared_curvature: exponential moving averages, without bias correction.
-        samples: how many curvatures they have seen.
-        power, signal: decaying sums of the slopes' mean square, and of the part of it that is not noise.
+        curvature, squared_curvature: are the exponential moving averages, without bias correction.
+        samples: says how many curvatures they have seen.
+        power, signal: are the decaying sums of the slopes' mean square, and of the part of it that is not noise.
     """
 
     curvature: float = 0.0
@@ -77,13 +77,13 @@ class Curvature(Method):
     default_learning_rate: ClassVar[float] = 0.1
 
     def check(self, step: int, slopes: Slopes) -> None:
-        """The curvature must have been measured."""
+        """Refuse a step whose curvature was not measured."""
         if slopes.curvature is None:
             what = f"the method needs the curvature, and the first probe of step {step} has not measured it"
             raise ZorayError(what, advice="give curvature=True to replica.probe for direction 0")
 
     def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
-        """Slopes over the curvature; zeros before the first finite curvature."""
+        """Divide the slopes by the curvature. The result is zeros before the first finite curvature."""
         averages, history = _unpack(state)
         history = add_loss(history, slopes.loss)
         averages = _add_curvature(averages, slopes.curvature)
@@ -95,13 +95,13 @@ class Curvature(Method):
         return [slope / divisor if divisor else 0.0 for slope in slopes.values], (*averages, *history)
 
     def step_factor(self, state: State) -> float:
-        """Halved each time the loss has risen."""
+        """Return the factor of the steps, which is halved each time the loss has risen."""
         _, history = _unpack(state)
         return history.factor
 
 
 def _unpack(state: State) -> tuple[_Averages, LossHistory]:
-    """The two parts of a state; their defaults if it is empty."""
+    """Return the two parts of a state; their defaults if it is empty."""
     border = len(_Averages._fields)
     return _Averages(*state[:border]), LossHistory(*state[border:])
 
@@ -121,7 +121,7 @@ def _add_curvature(averages: _Averages, sample: float | None) -> _Averages:
 
 
 def _cautious_curvature(averages: _Averages, slopes: Slopes) -> float:
-    """The mean plus its standard error, or the floor, times the warmup factor; 0 until a sample is nonzero."""
+    """Return the mean plus its standard error, or the floor, times the warmup factor; 0 until a sample is nonzero."""
     if not averages.squared_curvature:
         return 0.0
     bias_correction: float = 1 - _BETA**averages.samples
@@ -132,7 +132,7 @@ def _cautious_curvature(averages: _Averages, slopes: Slopes) -> float:
 
 
 def _curvature_floor(slopes: Slopes) -> float:
-    """g^2 / loss: twice the least curvature of a parabola that has this slope and stays above 0.
+    """Return g^2 / loss: twice the least curvature of a parabola that has this slope and stays above 0.
 
     Samples can be near 0 by chance, or because the softmax is saturated.
     """
@@ -140,7 +140,7 @@ def _curvature_floor(slopes: Slopes) -> float:
 
 
 def _share_within_budget(slopes: Slopes, curvature: float, samples: float) -> float:
-    """The largest share s whose noise, s^2 sum g_k^2 / (2 curvature), fits the budget; inf without a budget."""
+    """Return the largest share s whose noise, s^2 sum g_k^2 / (2 curvature), fits the budget; inf without a budget."""
     budget = _NOISE_BUDGET * slopes.loss / (samples + _WARMUP_SAMPLES)
     squares = len(slopes.values) * mean_square(slopes.values)
     if budget > 0 and curvature and squares:

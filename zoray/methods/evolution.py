@@ -17,6 +17,6 @@ class Evolution(Method):
     default_learning_rate = 2e-3
 
     def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
-        """Slopes over their root mean square; zeros if no direction makes a difference."""
+        """Divide the slopes by their root mean square. The result is zeros if no direction makes a difference."""
         size = math.sqrt(mean_square(slopes.values))
         return [slope / size if size else 0.0 for slope in slopes.values], ()

@@ -18,7 +18,7 @@ class Fzoo(Method):
     min_directions = 2
 
     def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
-        """Slopes over their standard deviation; zeros if all are equal."""
+        """Divide the slopes by their standard deviation. The result is zeros if all are equal."""
         center = mean(slopes.values)
         squares = total([(slope - center) ** 2 for slope in slopes.values])
         deviation = math.sqrt(squares / max(1, len(slopes.values) - 1))

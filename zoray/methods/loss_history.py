@@ -36,13 +36,13 @@ class LossHistory(NamedTuple):
     """What is known of the loss, float32 values.
 
     Attributes:
-        recent: running mean of the loss.
-        lowest: lowest running mean so far.
-        last: loss of the last step.
-        spread: running mean of half the squared change from step to step: the variance within a step.
-        steps: since the start or the last halving.
-        changes: changes counted in `spread`.
-        factor: what steps are multiplied with.
+        recent: is the running mean of the loss.
+        lowest: is the lowest running mean so far.
+        last: is the loss of the last step.
+        spread: is the running mean of half the squared change from step to step: the variance within a step.
+        steps: counts the steps since the start or the last halving.
+        changes: counts the changes counted in `spread`.
+        factor: is what steps are multiplied with.
     """
 
     recent: float = 0.0
@@ -55,7 +55,7 @@ class LossHistory(NamedTuple):
 
 
 def add_loss(history: LossHistory, loss: float) -> LossHistory:
-    """The state after a step with this mean loss; one that is too large for float32 is ignored."""
+    """Return the state after a step with this mean loss; one that is too large for float32 is ignored."""
     loss = float32(loss)
     if not math.isfinite(float32(loss * loss)):
         return history

@@ -9,5 +9,5 @@ class Mezo(Method):
     """c_k = g_k. The learning rate depends on the model: MeZO's own are 1e-7 to 1e-6."""
 
     def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
-        """The slopes themselves."""
+        """Return the slopes themselves."""
         return list(slopes.values), ()

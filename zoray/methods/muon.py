@@ -1,4 +1,4 @@
-"""From the sketches of a step to its update: each is orthogonalized, as Muon does (Jordan 2024).
+"""Turns the sketches of a step into its update: each is orthogonalized, as Muon does (Jordan 2024).
 
 The result has the same bits on any machine and with any number of threads: matrices are multiplied only in fixed
 point, where every partial sum is exact.
@@ -26,7 +26,7 @@ _ONE = 2.0**16
 
 
 def orthogonal_update(summed: Floats, ranks: Sequence[Ranks], rates: Sequence[float]) -> SketchUpdate:
-    """The update whose eta C has, for each parameter, the singular vectors of its sketch and an RMS of its rate."""
+    """Return the update whose eta C has the singular vectors of each parameter's sketch, and an RMS of its rate."""
     spans = spans_of(ranks)
     coefficients = np.zeros(len(summed), np.int8)
     etas = [0.0] * len(ranks)
@@ -45,7 +45,7 @@ def orthogonal_update(summed: Floats, ranks: Sequence[Ranks], rates: Sequence[fl
 
 
 def orthogonalize(matrices: Floats) -> Floats:
-    """About U V^T for each U S V^T of (matrices, p, q). Singular values that are 0 stay small."""
+    """Approximate U V^T for each U S V^T of (matrices, p, q). Singular values that are 0 stay small."""
     if matrices.shape[1] > matrices.shape[2]:
         return orthogonalize(matrices.transpose(0, 2, 1)).transpose(0, 2, 1)
     x = np.rint(_max_normalized(matrices) * _ONE, order="C")
@@ -64,19 +64,19 @@ def orthogonalize(matrices: Floats) -> Floats:
 
 
 def _product(left: Floats, right: Floats, factor: float = 1.0) -> Floats:
-    """factor * left @ right in fixed point: all three hold integers, in units of 1 / `_ONE`."""
+    """Return factor * left @ right in fixed point: all three hold integers, in units of 1 / `_ONE`."""
     product = left @ right
     product *= factor / _ONE
     return np.rint(product, out=product)
 
 
 def _max_normalized(matrices: Floats) -> Floats:
-    """Each matrix divided by its largest absolute entry."""
+    """Return each matrix divided by its largest absolute entry."""
     largest = np.abs(matrices).max((1, 2), keepdims=True)
     return np.divide(matrices, np.where(largest > 0, largest, 1))
 
 
 def spans_of(ranks: Sequence[Ranks]) -> list[slice]:
-    """The slice of each parameter's sketch in the concatenation of all."""
+    """Return the slice of each parameter's sketch in the concatenation of all."""
     borders = accumulate((left * right for left, right in ranks), initial=0)
     return [slice(start, stop) for start, stop in pairwise(borders)]

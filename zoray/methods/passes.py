@@ -20,9 +20,9 @@ class PassSketches:
     """The sketches of the gradient of a batch's summed loss.
 
     Attributes:
-        targets: how many losses were summed. 0 if the loss or the gradient is not finite; the rest is then empty.
-        scales: a float32 for each trained parameter.
-        slopes: int8, in units of their parameter's scale, one sketch after the other.
+        targets: says how many losses were summed. 0 if the loss or the gradient is not finite; the rest is then empty.
+        scales: has a float32 for each trained parameter.
+        slopes: are int8, in units of their parameter's scale, one sketch after the other.
 
     With an optimizer on the replicas, `scales` and `slopes` are those of `RoundedSlopes`, for the mean loss.
     """
@@ -37,13 +37,13 @@ class PassResult:
     """Result of a pass; numbers that are unknown are NaN.
 
     Attributes:
-        slopes: of each direction, one byte, in units of `scale`; `NO_SLOPE` if its loss is not finite.
+        slopes: has a byte for each direction, in units of `scale`, or `NO_SLOPE` if its loss is not finite.
         scale: is the RMS of the gradient in a pass that sends rounded slopes.
-        noise: root of the mean square of the directions' noise (see `ProbeResult`).
-        loss: mean of the directions' finite losses.
-        curvature: along the first direction.
-        apply_seconds, probe_seconds: time that applying commits and the pass itself took.
-        sketches: of a backward pass.
+        noise: is the root of the mean square of the directions' noise (see `ProbeResult`).
+        loss: is the mean of the directions' finite losses.
+        curvature: is measured along the first direction.
+        apply_seconds, probe_seconds: say how long applying commits and the pass itself took.
+        sketches: holds the result of a backward pass.
     """
 
     slopes: tuple[int, ...]
@@ -57,7 +57,7 @@ class PassResult:
 
     @staticmethod
     def of(results: Sequence[ProbeResult], apply_seconds: float = 0.0, probe_seconds: float = 0.0) -> PassResult:
-        """What a replica sends of the results of a pass."""
+        """Return what a replica sends of the results of a pass."""
         is_finite = [math.isfinite(probe.slope) and math.isfinite(probe.loss) for probe in results]
         finite = list(compress(results, is_finite))
         factors, scale = quantize([probe.slope for probe in finite])
@@ -70,7 +70,7 @@ class PassResult:
         return PassResult(slopes, float32(scale), loss, noise, curvature, apply_seconds, probe_seconds)
 
     def probes(self, step: int, first: int) -> list[ProbeResult]:
-        """The results of directions `first`, `first` + 1, ... of `step`, as far as the coordinator knows them."""
+        """Return what the coordinator knows of the results of directions `first`, `first` + 1, ... of `step`."""
         slopes = [math.nan if factor == NO_SLOPE else float32(factor * self.scale) for factor in self.slopes]
         return [
             ProbeResult(step, first + k, slope, self.loss, self.noise, self.curvature) for k, slope in enumerate(slopes)

@@ -1,4 +1,4 @@
-"""From the losses of a step to its commit.
+"""Turns the losses of a step into its commit.
 
 With SPSA, only this module combines results of several replicas. It runs in one process, in float64 and in a fixed
 order. So the commit does not depend on which replica ran which probe, or on which result came first.
@@ -30,7 +30,7 @@ class MeanLoss(NamedTuple):
     """Mean loss of a batch, and its sampling noise.
 
     Attributes:
-        noise: a random number with mean 0 and the variance of `loss` over batches, computed from the difference
+        noise: is a random number with mean 0 and the variance of `loss` over batches, computed from the difference
             between the two halves of the batch (`RowLosses.noise`); None for fewer than two rows.
     """
 
@@ -43,11 +43,11 @@ class ProbeResult:
     """The result of one probe: the loss of a batch at two points along a direction z. Float32 values.
 
     Attributes:
-        step, direction: number of the step, and of the direction in it.
-        slope: derivative of the loss along z, estimated from the two losses.
-        loss: mean of the two losses; for one-sided probes, the loss at the weights themselves.
-        noise: the same for the slope as `MeanLoss.noise` for a loss.
-        curvature: second derivative of the loss along z; None if it was not measured.
+        step, direction: are the number of the step, and of the direction in it.
+        slope: is the derivative of the loss along z, estimated from the two losses.
+        loss: is the mean of the two losses; for one-sided probes, the loss at the weights themselves.
+        noise: is the same for the slope as `MeanLoss.noise` for a loss.
+        curvature: is the second derivative of the loss along z, or None if it was not measured.
     """
 
     step: int
@@ -59,19 +59,19 @@ class ProbeResult:
 
 
 def two_sided_probe(step: int, direction: int, plus: MeanLoss, minus: MeanLoss, epsilon: float) -> ProbeResult:
-    """The result for the losses at theta + epsilon z and theta - epsilon z (Spall 1992)."""
+    """Return the result for the losses at theta + epsilon z and theta - epsilon z (Spall 1992)."""
     slope, noise = _difference(plus, minus, 2 * epsilon)
     return ProbeResult(step, direction, slope, float32((plus.loss + minus.loss) / 2), noise)
 
 
 def one_sided_probe(step: int, direction: int, plus: MeanLoss, center: MeanLoss, epsilon: float) -> ProbeResult:
-    """The result for the losses at theta + epsilon z and at theta (FZOO, arXiv 2506.09034)."""
+    """Return the result for the losses at theta + epsilon z and at theta (FZOO, arXiv 2506.09034)."""
     slope, noise = _difference(plus, center, epsilon)
     return ProbeResult(step, direction, slope, float32(center.loss), noise)
 
 
 def _difference(one: MeanLoss, other: MeanLoss, distance: float) -> tuple[float, float | None]:
-    """The slope between two points, and its noise."""
+    """Return the slope between two points, and its noise."""
     noise = None
     if one.noise is not None and other.noise is not None:
         noise = float32((one.noise - other.noise) / distance)
@@ -83,11 +83,11 @@ class StepUpdate:
     """A commit, with the figures for logs and metrics.
 
     Attributes:
-        commit: the record for the ledger.
-        slopes: of each direction; NaN if a loss was not finite.
-        noise_share, step_factor: see `Slopes` and `Method`.
-        share_left_out: of the backward passes, those whose loss or gradient was not finite.
-        outliers: backward passes that lie far from the others, if they are aggregated robustly.
+        commit: is the record for the ledger.
+        slopes: has the slope of each direction, or NaN if a loss was not finite.
+        noise_share, step_factor: are explained in `Slopes` and `Method`.
+        share_left_out: is the share of backward passes whose loss or gradient was not finite.
+        outliers: are the backward passes that lie far from the others, if they are aggregated robustly.
         directions: is their number if there are too many to list. `slopes` then has only their RMS.
     """
 
@@ -111,13 +111,13 @@ def decide_commit(
     method: Method = _MEZO,
     state: State = (),
 ) -> StepUpdate:
-    """The commit of `step`, from the results of all its probes in any order.
+    """Make the commit of `step`, from the results of all its probes in any order.
 
     Args:
-        previous: hash of the commit before (32 bytes).
-        weight_decay: the weights are multiplied by 1 - learning_rate * weight_decay.
+        previous: is the hash of the commit before (32 bytes).
+        weight_decay: multiplies the weights by 1 - learning_rate * weight_decay.
         method: turns slopes into coefficients.
-        state: the `method_state` of the commit before.
+        state: is the `method_state` of the commit before.
 
     Raises:
         ZorayError: a result is missing, given twice, or belongs to another step.
@@ -156,15 +156,15 @@ def commit(
     method: Method = _MEZO,
     after: Commit | None = None,
 ) -> Commit:
-    """The commit of `step`, for scripts without a ledger.
+    """Make the commit of `step` from the results of its probes, for scripts without a ledger.
 
     Args:
-        step: number of the step, from 0.
-        probes: one result for each of the directions 0, 1, ..., in any order.
-        learning_rate: the weights move by learning_rate / K * sum_k c_k z_k, for K directions.
-        weight_decay: the weights are multiplied by 1 - learning_rate * weight_decay.
+        step: is the number of the step, from 0.
+        probes: has one result for each of the directions 0, 1, ..., in any order.
+        learning_rate: moves the weights by learning_rate / K * sum_k c_k z_k, for K directions.
+        weight_decay: multiplies the weights by 1 - learning_rate * weight_decay.
         method: turns the slopes into the coefficients c_k. The default is MeZO's SGD.
-        after: the last commit. Methods with a state, such as `curvature`, need it.
+        after: is the last commit. Methods with a state, such as `curvature`, need it.
 
     Raises:
         ZorayError: there is no probe, or a direction is missing.
@@ -183,14 +183,14 @@ def commit(
 
 
 def noise_share(probes: Sequence[ProbeResult]) -> float:
-    """See `Slopes.noise_share`. An estimate, which can be above 1; NaN if a probe has no noise sample."""
+    """Estimate `Slopes.noise_share`. The result can be above 1, and is NaN if a probe has no noise sample."""
     samples = [probe.noise for probe in probes if probe.noise is not None and math.isfinite(probe.noise)]
     power = mean_square([probe.slope for probe in probes])
     return mean_square(samples) / power if power and len(samples) == len(probes) else math.nan
 
 
 def _sorted(step: int, results: Iterable[ProbeResult], directions: int) -> list[ProbeResult]:
-    """The results in the order of their directions. There must be exactly one for each."""
+    """Return the results in the order of their directions. There must be exactly one for each."""
     if not 0 < directions <= MAX_DIRECTIONS:
         advice = f"use 1 to {MAX_DIRECTIONS}: the update is exact up to there"
         raise ZorayError(f"step {step} has {directions} directions", advice=advice)
@@ -202,7 +202,7 @@ def _sorted(step: int, results: Iterable[ProbeResult], directions: int) -> list[
 
 
 def quantize(values: Sequence[float]) -> tuple[list[int], float]:
-    """Round finite values to multiples of a scale; returns the factors, -127 to 127, and the scale."""
+    """Round finite values to multiples of a scale. Return the factors, -127 to 127, and the scale."""
     scale = max(map(abs, values), default=0.0) / COEFFICIENT_LIMIT
     # As a denormal float32 the scale would be inexact, and a factor could exceed 127.
     if scale < _MIN_SCALE:

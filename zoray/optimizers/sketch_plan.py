@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from zoray.replica import Replica
 
 _RECORD_BYTES = 256
-"""Of a commit, for what is not a sketch: header, hash, and the coefficients and state of a hybrid's lower blocks."""
+"""A commit needs these bytes besides its sketches: header, hash, and a hybrid's coefficients and state."""
 
 _USUAL_MAGNITUDE = 0.02
 """Stands in for the magnitude of a parameter that is all zeros. Transformers are initialized with it."""
@@ -33,19 +33,19 @@ _LORA_A_FACTOR = 10.0
 """A acts through B, which starts at 0 and stays small. So it needs longer steps than its own size suggests."""
 
 _SAMPLED_FROM = 1 << 18
-"""Of a parameter with so many weights, a sample gives the magnitude."""
+"""From so many weights on, a sample gives a parameter's magnitude."""
 
 _STRIDE = 61
-"""Of that sample. A prime, so that it visits all columns."""
+"""The sample's stride is a prime, so that it visits all columns."""
 
 
 def plan_sketches(
     replica: Replica, bytes_per_step: int, without_sketch: Collection[str] = ()
 ) -> tuple[list[Ranks], list[float]]:
-    """For each trained parameter: the ranks of its sketch, and the RMS of eta C at a learning rate of 1.
+    """Return for each trained parameter the ranks of its sketch, and the RMS of eta C at a learning rate of 1.
 
     Args:
-        without_sketch: names of parameters that get ranks of 0.
+        without_sketch: holds the names of parameters that get ranks of 0.
 
     Raises:
         ConfigError: the bytes are too few for this model.
@@ -66,7 +66,10 @@ def plan_sketches(
 
 
 def share_slopes(specs: Collection[ParamSpec], slopes: int) -> dict[str, Ranks]:
-    """Equal shares, each as square as possible. What a small parameter cannot use goes to the larger ones."""
+    """Divide the slopes into equal shares, each as square as possible.
+
+    What a small parameter cannot use goes to the larger ones.
+    """
     ranks = {}
     for done, spec in enumerate(sorted(specs, key=lambda spec: spec.numel)):
         share = min(slopes // (len(specs) - done), MAX_SKETCH)
@@ -78,12 +81,12 @@ def share_slopes(specs: Collection[ParamSpec], slopes: int) -> dict[str, Ranks]:
 
 
 def _gain(spec: ParamSpec, ranks: Ranks) -> float:
-    """RMS of A C B^T over that of C. A side whose rank is its length has the identity for a basis."""
+    """Return the RMS of A C B^T over that of C. A side whose rank is its length has the identity for a basis."""
     return math.sqrt(math.prod(rank for rank, side in zip(ranks, (spec.rows, spec.cols), strict=True) if rank < side))
 
 
 def _magnitudes(replica: Replica) -> Mapping[str, float]:
-    """What each trained parameter's steps are relative to.
+    """Return what each trained parameter's steps are relative to.
 
     A step of LoRA's B changes the adapted matrix by as much as a step of that matrix itself would.
     """
@@ -102,7 +105,7 @@ def _magnitudes(replica: Replica) -> Mapping[str, float]:
 
 
 def _adapted_weight(adapted: Any, dtype: torch.dtype) -> torch.Tensor:
-    """The weight that a LoRA layer of `peft` adapts; of a quantized one, a sample of its columns."""
+    """Return the weight that a LoRA layer of `peft` adapts; of a quantized one, a sample of its columns."""
     layer = adapted.get_base_layer()
     weight = adapted.get_param() if hasattr(adapted, "get_param") else getattr(layer, "weight", None)
     if isinstance(weight, torch.Tensor) and weight.is_floating_point() and weight.element_size() > 1:
@@ -116,7 +119,10 @@ def _adapted_weight(adapted: Any, dtype: torch.dtype) -> torch.Tensor:
 
 
 def _magnitude(memory: WeightStore, tensor: torch.Tensor) -> float:
-    """Mean absolute value. It is added up in integers, so it does not depend on how the tensor is sharded."""
+    """Return the mean absolute value.
+
+    It is added up in integers, so it does not depend on how the tensor is sharded.
+    """
     count = math.prod(shape_of(tensor))
     stride = _STRIDE if count >= _SAMPLED_FROM else 1
     values, start = own_part(tensor)
