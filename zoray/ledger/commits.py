@@ -38,10 +38,10 @@ COEFFICIENT_LIMIT = 127
 """A coefficient is one byte. That learns as much as a float32 (loss within 0.0001); its sign alone learns less."""
 
 MAX_DIRECTIONS = (1 << 24) // COEFFICIENT_LIMIT - 1
-"""Most directions of a step for which the update is exact: 127 * directions < 2^24."""
+"""The update is exact for up to so many directions in a step: 127 * directions < 2^24."""
 
 MAX_SKETCH = 1 << 15
-"""Most numbers in the sketch of one parameter. The update is exact, also with TF32, while 127 times that is < 2^22."""
+"""A sketch has at most so many numbers. The update is exact, also with TF32, while 127 times that is < 2^22."""
 
 BYTES_PER_SKETCH = 8
 """What a commit with sketches stores for a parameter besides its C: two ranks and an eta."""
@@ -64,8 +64,8 @@ class SketchUpdate:
     """The part of a commit that comes from backward passes.
 
     Attributes:
-        ranks, etas: of each trained parameter, in the order of the layout. An eta is a float32 value.
-        coefficients: the int8 entries of all C, one matrix after the other.
+        ranks, etas: have an entry for each trained parameter, in the order of the layout. An eta is a float32 value.
+        coefficients: are the int8 entries of all C, one matrix after the other.
     """
 
     ranks: tuple[Ranks, ...]
@@ -73,14 +73,14 @@ class SketchUpdate:
     coefficients: bytes = field(repr=False)
 
     def encode(self) -> bytes:
-        """This part of the record."""
+        """Encode this part of the record."""
         count = len(self.ranks)
         sides = (side for pair in self.ranks for side in pair)
         return struct.pack(f"<I{2 * count}H{count}f", count, *sides, *self.etas) + self.coefficients
 
     @staticmethod
     def decode(data: bytes) -> tuple[SketchUpdate, bytes]:
-        """The update at the start of `data`, and the bytes behind it.
+        """Return the update at the start of `data`, and the bytes behind it.
 
         Raises:
             struct.error: `data` is too short.
@@ -140,15 +140,15 @@ class Commit:
     """One step of a run. Make it with `make_commit` or `decode`, which compute the hash.
 
     Attributes:
-        step: number of the step, from 0.
-        eta: factor of the sum of directions, a float32 value.
-        decay: factor of the weights, a float32 value.
-        loss: mean loss of the step, a float32 value; NaN if no loss was finite.
-        coefficients: one int8 value per direction of the step.
-        previous: hash of the commit before, or of the ledger's header (32 bytes).
-        hash: sha256 over `previous` and the record (32 bytes).
-        method_state: float32 values from which the method continues (see `zoray.methods`).
-        sketches: the update from backward passes; None with SPSA.
+        step: is the number of the step, from 0.
+        eta: is the factor of the sum of directions, a float32 value.
+        decay: is the factor of the weights, a float32 value.
+        loss: is the mean loss of the step, a float32 value, or NaN if no loss was finite.
+        coefficients: has one int8 value per direction of the step.
+        previous: is the hash of the commit before, or of the ledger's header (32 bytes).
+        hash: is the sha256 over `previous` and the record (32 bytes).
+        method_state: holds the float32 values from which the method continues (see `zoray.methods`).
+        sketches: holds the update from backward passes; None with SPSA.
         slopes: holds the gradient if the optimizer runs on the replicas, and is None otherwise.
     """
 
@@ -165,11 +165,11 @@ class Commit:
 
     @property
     def applied(self) -> bool:
-        """False for a null commit: the record of a step without a finite loss, which changes no weight."""
+        """Return whether the commit changes weights. That of a step without a finite loss, a null commit, does not."""
         return self.eta != 0 or self.decay != 1 or not math.isnan(self.loss) or any(self.coefficients)
 
     def encode(self) -> bytes:
-        """The record. `previous` is left out: the position in the ledger implies it."""
+        """Return the commit as a record. `previous` is left out: the position in the ledger implies it."""
         part = self.sketches or self.slopes
         return _body(self.step, self.eta, self.decay, self.loss, self.coefficients, self.method_state, part) + self.hash
 
@@ -255,7 +255,10 @@ def _require_float32(name: str, value: float, step: int, *, allow_nan: bool = Fa
 
 
 def float32(value: float) -> float:
-    """The float32 nearest to `value` (ties to even), as a float: infinite if too large, one NaN for every NaN."""
+    """Round `value` to the nearest float32, with ties to even.
+
+    The result is infinite if it is too large, and every NaN becomes the same one.
+    """
     if math.isnan(value):
         return math.nan
     try:
@@ -266,7 +269,7 @@ def float32(value: float) -> float:
 
 
 def read_header(data: bytes) -> tuple[int, int]:
-    """Length in bytes and step of the record at the start of `data`.
+    """Return the length in bytes and step of the record at the start of `data`.
 
     The header has its own checksum, so a damaged length is not mistaken for a record that was cut short.
 
@@ -285,7 +288,7 @@ def read_header(data: bytes) -> tuple[int, int]:
 
 
 def check_hash(data: bytes, previous: bytes) -> bytes:
-    """Check one whole record that follows the hash `previous`, without decoding it; returns its hash.
+    """Check one whole record that follows the hash `previous`, without decoding it. Return its hash.
 
     Raises:
         LedgerError: the record is damaged, cut short, or follows another commit.

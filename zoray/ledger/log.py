@@ -63,11 +63,11 @@ class Ledger(AbstractContextManager["Ledger"]):
     All methods raise a `LedgerError` if they fail, with the byte offset if a record is damaged.
 
     Attributes:
-        path: the file of commits.
-        header: the JSON object that `create` was given.
-        genesis: hash of the header (32 bytes). It stands in for the commit before step 0.
-        head: hash of the last commit, or `genesis` (32 bytes).
-        warnings: one sentence for each incomplete or damaged record that was left out.
+        path: is the file of commits.
+        header: is the JSON object that `create` was given.
+        genesis: is the hash of the header (32 bytes). It stands in for the commit before step 0.
+        head: is the hash of the last commit, or `genesis` (32 bytes).
+        warnings: has one sentence for each incomplete or damaged record that was left out.
     """
 
     def __init__(self, folder: Path, writable: bool, repair: bool, files: Files, quick: bool = False) -> None:
@@ -117,16 +117,16 @@ class Ledger(AbstractContextManager["Ledger"]):
         A crash in the middle of an append leaves an incomplete last record. It is left out, with a warning.
 
         Args:
-            writable: open for appending, and remove an incomplete last record from the file.
-            repair: as `writable`; also remove a damaged record and all after it, and keep a copy of the old file.
-            quick: check the hashes of the last 64 MiB only, so that a ledger of gigabytes opens at once. An earlier
-                record is checked when it is read.
+            writable: says whether to open for appending, and remove an incomplete last record from the file.
+            repair: implies `writable`. It removes a damaged record and all after it, and keeps a copy of the old file.
+            quick: says whether to check the hashes of the last 64 MiB only, so that a ledger of gigabytes opens at
+                once. An earlier record is checked when it is read.
         """
         return cls(Path(folder), writable or repair, repair, files, quick)
 
     @property
     def next_step(self) -> int:
-        """The first step without a commit; also the number of commits."""
+        """Return the first step without a commit, which is also the number of commits."""
         return len(self._offsets) - 1
 
     def append(self, commit: Commit) -> None:
@@ -160,7 +160,7 @@ class Ledger(AbstractContextManager["Ledger"]):
         del self._offsets[step + 1 :]
 
     def commits(self, start: int = 0, stop: int | None = None) -> Iterator[Commit]:
-        """The commits of steps `start` to `stop - 1` (None: the last one), read from the file and checked again."""
+        """Read and check the commits of steps `start` to `stop - 1`. Without `stop`, read to the end."""
         stop = self.next_step if stop is None else stop
         self._span(start, stop)
         for step in range(start, stop):
@@ -172,7 +172,7 @@ class Ledger(AbstractContextManager["Ledger"]):
             yield commit
 
     def chunks(self, start: int = 0, stop: int | None = None) -> Iterator[list[Commit]]:
-        """The same as `commits`, in lists that fit into memory."""
+        """Yield what `commits` does, in lists that fit into memory."""
         stop = self.next_step if stop is None else stop
         while start < stop:
             end = min(stop, self.end_of_chunk(start))
@@ -180,16 +180,16 @@ class Ledger(AbstractContextManager["Ledger"]):
             start = end
 
     def end_of_chunk(self, start: int) -> int:
-        """The step after the commits from `start` on that have 16 MiB together; there is at least one."""
+        """Return the step after the commits from `start` on that have 16 MiB together; there is at least one."""
         first, _ = self._span(start, start + 1)
         return max(start + 1, bisect_right(self._offsets, first + _CHUNK) - 1)
 
     def records(self, start: int, stop: int) -> bytes:
-        """The encoded records of steps `start` to `stop - 1`, unchecked: the receiver checks them."""
+        """Return the encoded records of steps `start` to `stop - 1`, unchecked: the receiver checks them."""
         return self._read(*self._span(start, stop))
 
     def hash_before(self, step: int) -> bytes:
-        """Hash of the last commit before `step`; of the header for step 0."""
+        """Return the hash of the last commit before `step`, or that of the header for step 0."""
         end, _ = self._span(step, step)
         return self._read(end - HASH_SIZE, end)
 
@@ -214,7 +214,7 @@ class Ledger(AbstractContextManager["Ledger"]):
             yield
 
     def _span(self, start: int, stop: int) -> tuple[int, int]:
-        """The byte range of the records of steps `start` to `stop - 1`."""
+        """Return the byte range of the records of steps `start` to `stop - 1`."""
         if not 0 <= start <= stop <= self.next_step:
             raise LedgerError(f"no commits {start} to {stop}: there are {self.next_step}", where=str(self.path))
         return self._offsets[start], self._offsets[stop]
@@ -226,7 +226,7 @@ class Ledger(AbstractContextManager["Ledger"]):
         return data
 
     def _read_header(self) -> tuple[Header, bytes, int]:
-        """The header, its hash, and the byte offset of the first record."""
+        """Return the header, its hash, and the byte offset of the first record."""
         size = self._files.size(self._fd)
         magic, length = _START.unpack(self._read(0, min(_START.size, size)).ljust(_START.size))
         if magic == b"ZORAYLG1":

@@ -72,7 +72,7 @@ def give(state: State, name: str, items: tuple[Item, ...], now: float, actions: 
 
 
 def end_items(state: State, name: str, items: Collection[Item], actions: list[Action]) -> None:
-    """A replica does not run these items any more. Those without a result are assigned again."""
+    """Take these items away from a replica. Those without a result are assigned again."""
     member = state.members[name]
     left = tuple(item for item in member.items if item not in items)
     state.members[name] = replace(member, items=left)
@@ -99,7 +99,7 @@ def discard_results(state: State, names: Collection[str]) -> None:
 
 
 def remove(state: State, name: str) -> bool:
-    """Forget a replica and assign its items to others; returns whether there was such a replica."""
+    """Forget a replica and assign its items to others. Return whether there was such a replica."""
     member = state.members.pop(name, None)
     state.idle.pop(name, None)
     queue_again(state, member.items if member else ())
@@ -115,30 +115,30 @@ def release(state: State, name: str, reason: str, actions: list[Action], *, faul
 
 
 def is_open(state: State, item: Item) -> bool:
-    """Whether the step has this item and no result of it."""
+    """Return whether the step has this item and no result of it."""
     return item in state.work and item not in state.results
 
 
 def deadline(state: State, kind: Kind) -> float:
-    """Seconds after which an item of this kind is late."""
+    """Return the seconds after which an item of this kind is late."""
     known = kind in state.durations
     usual = max(_LATE_FACTOR * _median_time(state, kind), _EARLIEST_DEADLINE) if known else _FIRST_DEADLINE
     return max(usual, state.settings.snapshot_timeout) if kind is Kind.SNAPSHOT else usual
 
 
 def timeout(state: State, member: Member) -> float:
-    """Seconds after which the items of a busy replica are late."""
+    """Return the seconds after which the items of a busy replica are late."""
     assert member.kind is not None
     return max(deadline(state, member.kind), member.timeout)
 
 
 def is_late(state: State, member: Member, now: float) -> bool:
-    """Whether a replica should have replied by now."""
+    """Return whether a replica should have replied by now."""
     return bool(member.items) and now - member.since > timeout(state, member)
 
 
 def _expected_end(state: State, member: Member, now: float) -> float:
-    """When a busy replica will reply, judged by its last pass: never if it is late, and 0 if that is not known."""
+    """Estimate from its last pass when a busy replica will reply: never if it is late, and 0 if that is unknown."""
     if is_late(state, member, now):
         return math.inf
     # An idle replica would first have to read a batch that this one keeps.
@@ -162,12 +162,12 @@ def note_reader(state: State, name: str, item: Item) -> None:
 
 
 def _keeps_batch(state: State, item: Item) -> bool:
-    """Whether replicas keep a batch for this item."""
+    """Return whether replicas keep a batch for this item."""
     return state.settings.keeps_batches and item.kind in (Kind.PASS, Kind.EVAL)
 
 
 def _next_items(state: State, name: str, now: float) -> tuple[Item, ...]:
-    """What an idle replica runs next: first what it has read, then what nobody has, or whose reader is late."""
+    """Return what an idle replica runs next: first what it has read, then what nobody has, or whose reader is late."""
     if not state.queue:
         return ()
     if not state.settings.keeps_batches:
@@ -181,7 +181,7 @@ def _next_items(state: State, name: str, now: float) -> tuple[Item, ...]:
 
 
 def _front_items(state: State, width: int) -> tuple[Item, ...]:
-    """The next items that the processes of a replica can run at the same time, one in each of them.
+    """Return the next items that the processes of a replica can run at the same time, one in each of them.
 
     The processes gather weights from each other, so they must take the same number of forwards: passes with passes,
     and evaluations with evaluations. The estimator knows which passes differ from the others.
@@ -197,7 +197,10 @@ def _front_items(state: State, width: int) -> tuple[Item, ...]:
 
 
 def _must_give_digest(state: State, name: str) -> bool:
-    """Whether an idle replica has to give its digest now. To prove a newcomer, two proven replicas are enough."""
+    """Return whether an idle replica has to give its digest now.
+
+    To prove a newcomer, two proven replicas are enough.
+    """
     if name in state.digests:
         return False
     if state.comparing_all or not state.members[name].proven:

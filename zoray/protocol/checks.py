@@ -36,7 +36,7 @@ _KEPT_DEPARTED = 1024
 
 
 def check_passes(state: State, now: float, actions: list[Action]) -> bool:
-    """All results of the step are in: check some if it is time. Returns whether the step can be committed."""
+    """Check some of a complete step's results if it is time, and return whether the step can be committed."""
     if not state.checked:
         state.checked = True
         if _is_due(state):
@@ -55,7 +55,7 @@ def check_passes(state: State, now: float, actions: list[Action]) -> bool:
 
 
 def take_vote(state: State, event: Reply) -> bool:
-    """Note the result of a repeated pass; returns whether the event is one."""
+    """Note the result of a repeated pass. Return whether the event is one."""
     if state.repeating.get(event.replica) != event.item or event.item not in state.votes:
         return False
     del state.repeating[event.replica]
@@ -64,7 +64,7 @@ def take_vote(state: State, event: Reply) -> bool:
 
 
 def note_unchecked(state: State) -> None:
-    """The step is committed: remember who took part in it, and come nearer to the next check."""
+    """Remember who took part in a committed step, and come nearer to the next check."""
     if state.settings.check_share:
         for name in {result.replica for item, result in state.results.items() if item.kind is Kind.PASS}:
             state.unchecked.setdefault(name, Unchecked(state.step, state.machines.get(name, ())))
@@ -77,7 +77,10 @@ def note_unchecked(state: State) -> None:
 
 
 def _is_due(state: State) -> bool:
-    """Checks are 1 / share rounds of passes apart on average, and half as many again at most. The last step has one."""
+    """Return whether it is time for a check.
+
+    Checks are 1 / share rounds of passes apart on average, and half as many again at most. The last step has one.
+    """
     share = state.settings.check_share
     if not share or len(state.members) < 2:
         return False
@@ -122,7 +125,7 @@ def _ask(state: State, name: str, item: Item, now: float, actions: list[Action])
 
 
 def _is_repeating(state: State, name: str, item: Item) -> bool:
-    """Whether a result may still come. The state machine takes an item away from a replica that is overdue."""
+    """Return whether a result may still come. The state machine takes an item away from a replica that is overdue."""
     member = state.members.get(name)
     return member is not None and item in member.items
 
@@ -157,7 +160,7 @@ def _settle(state: State, item: Item, now: float, actions: list[Action]) -> None
 
 
 def _ask_another(state: State, item: Item, now: float, actions: list[Action]) -> bool:
-    """Returns whether a further result can be expected. A machine that has not voted is asked first."""
+    """Ask for a further result, first on a machine that has not voted. Return whether one can be expected."""
     voters = _voters(state.votes[item])
     asked = {*voters, *state.asked[item]}
     others = [
@@ -185,7 +188,7 @@ def _agree(tolerance: Tolerance, one: Result, other: Result) -> bool:
 
 
 def _independence(state: State) -> Callable[[str, str], bool]:
-    """Tells whether two replicas share no machine. If one machine has all replicas, they must only be two."""
+    """Return a test of whether two replicas share no machine. If one machine has all replicas, any two pass it."""
     machines = [set(state.machines[name]) for name in state.members]
     on_one = bool(machines and set.intersection(*machines))
 
@@ -196,7 +199,7 @@ def _independence(state: State) -> Callable[[str, str], bool]:
 
 
 def _clear(state: State, name: str) -> None:
-    """A good check speaks for a replica, and for those that its machines had before."""
+    """Credit a good check to a replica, and to those that its machines had before."""
     nodes = set(state.machines.get(name, ()))
     state.unchecked = {
         other: entry

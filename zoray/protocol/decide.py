@@ -17,7 +17,7 @@ MAX_SKIPPED_STEPS = 5
 
 
 def decide(state: State, now: float, actions: list[Action]) -> None:
-    """All results are in: make the commit, unless a replica that gave some of them turns out to be wrong."""
+    """Make the commit from all results, unless a replica that gave some of them turns out to be wrong."""
     if state.comparing and not compare_digests(state, now, actions):
         return
     if not check_passes(state, now, actions):
@@ -44,7 +44,7 @@ def decide(state: State, now: float, actions: list[Action]) -> None:
 
 
 def committed(state: State, step: int, now: float, actions: list[Action]) -> None:
-    """The commit is on disk: report the step and open the next one."""
+    """Report a step whose commit is on disk, and open the next one."""
     assert state.phase is Phase.COMMITTING and state.update is not None and step == state.step
     commit = state.update.commit
     record = _record(state, now)
@@ -114,7 +114,7 @@ def give_up(state: State, actions: list[Action]) -> None:
 
 
 def _record(state: State, now: float) -> StepRecord:
-    """What happened in the step."""
+    """Return what happened in the step."""
     payloads = [result.payload for _, result in sorted(state.results.items())]
     passes = [payload for payload in payloads if isinstance(payload, PassResult)]
     evaluations = [payload for payload in payloads if isinstance(payload, Evaluation)]

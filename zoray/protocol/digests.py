@@ -23,7 +23,7 @@ _MAX_DISAGREEMENTS = 3
 
 
 def compare_digests(state: State, now: float, actions: list[Action]) -> bool:
-    """Find replicas with wrong weights; returns whether the step can go on as it is."""
+    """Find replicas with wrong weights. Return whether the step can go on as it is."""
     if _snapshot_needs_digests(state, now):
         return False
     if not state.digests:
@@ -45,7 +45,7 @@ def compare_digests(state: State, now: float, actions: list[Action]) -> bool:
 
 
 def compare_late_digests(state: State, step: int, actions: list[Action]) -> None:
-    """A digest of an earlier step has come: it still proves a replica right or wrong."""
+    """Compare a digest of an earlier step, which still proves a replica right or wrong."""
     digests = state.late_digests[step]
     right = _majority(state, step, digests)
     wrong = [name for name in digests if name not in right and name in state.members]
@@ -54,7 +54,7 @@ def compare_late_digests(state: State, step: int, actions: list[Action]) -> None
 
 
 def awaits_digest(state: State, name: str) -> bool:
-    """Whether a live replica will still give its digest in this step, if all are asked."""
+    """Return whether a live replica will still give its digest in this step, if all are asked."""
     return name not in state.digests and not state.members[name].draining
 
 
@@ -67,14 +67,17 @@ def keep_digests(state: State) -> None:
 
 
 def _snapshot_needs_digests(state: State, now: float) -> bool:
-    """New replicas start from a snapshot only if two replicas agree on its digest. Nobody waits for a late one."""
+    """Return whether a snapshot still needs digests.
+
+    New replicas start from it only if two replicas agree on its digest. Nobody waits for a late one.
+    """
     saving = state.phase is Phase.PROBING and any(item.kind is Kind.SNAPSHOT for item in state.work)
     expected = sum(not (member.draining or is_late(state, member, now)) for member in state.members.values())
     return saving and len(state.digests) < min(2, expected)
 
 
 def _majority(state: State, step: int, digests: dict[str, int]) -> list[str]:
-    """The replicas whose digest more than half of the given ones equal. Two or more of them prove each other."""
+    """Return the replicas whose digest more than half of the given ones equal. Two or more of them prove each other."""
     winner, count = Counter(digests.values()).most_common(1)[0]
     if count * 2 <= len(digests):
         return []

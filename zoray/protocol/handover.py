@@ -14,13 +14,13 @@ class Handover:
     """The replicas, and what is known of them. It may be one commit behind the ledger.
 
     Attributes:
-        target, launched, avoided: see `Membership`.
-        replicas: the machine of each process, by replica.
-        joining, leaving: replicas that have not worked yet, and those that were asked to end.
-        proven: replicas whose digest has agreed with another's.
-        unproven, unchecked, rounds_unchecked, counters: see `State`.
-        step, disputed: the step in progress, and its digests if they differ.
-        stopping: the user has asked to stop.
+        target, launched, avoided: are copied from `Membership`.
+        replicas: holds the machine of each process, by replica.
+        joining, leaving: are the replicas that have not worked yet, and those that were asked to end.
+        proven: holds the replicas whose digest has agreed with another's.
+        unproven, unchecked, rounds_unchecked, counters: are copied from `State`.
+        step, disputed: are the step in progress, and its digests if they differ.
+        stopping: says whether the user has asked to stop.
     """
 
     target: int
@@ -39,7 +39,10 @@ class Handover:
     stopping: bool = False
 
     def with_members(self, members: Membership) -> Handover:
-        """With the replicas as they are now. One that is being adopted counts as starting, and is not joining."""
+        """Return a copy with the replicas as they are now.
+
+        One that is being adopted counts as starting, and is not joining.
+        """
         starting = [name for name, place in members.replicas.items() if place.phase is ReplicaPhase.STARTING]
         return replace(
             self,
@@ -52,7 +55,7 @@ class Handover:
         )
 
     def with_state(self, state: State) -> Handover:
-        """With what the state machine knows now."""
+        """Return a copy with what the state machine knows now."""
         awaited = (name for name in self.proven if name in state.expected)
         released = (name for name in self.replicas if name in state.machines and name not in state.members)
         return replace(
@@ -68,7 +71,7 @@ class Handover:
         )
 
     def members(self, shards: int, now: float) -> Membership:
-        """The successor's membership. The replicas count as starting until they are adopted."""
+        """Return the successor's membership. The replicas count as starting until they are adopted."""
         places = {
             name: Placement(nodes[0], ReplicaPhase.STARTING, now, now, nodes[1:])
             for name, nodes in self.replicas.items()
@@ -77,7 +80,7 @@ class Handover:
         return Membership(self.target, places, launched=self.launched, shards=shards, avoided=frozenset(self.avoided))
 
     def continued(self, state: State) -> State:
-        """The successor's first state, from the one that the ledger gives."""
+        """Return the successor's first state, from the one that the ledger gives."""
         state = state.copy()
         # Any replica may have taken part in the last commit, and the ledger may have been cut since.
         last = max(0, state.step - 1)

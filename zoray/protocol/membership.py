@@ -44,8 +44,8 @@ class Placement:
     """Where a replica is, and in which phase.
 
     Attributes:
-        node, others: the machine of its first process, and those of its other processes.
-        started, since: when its processes were started, and when its phase began.
+        node, others: are the machine of its first process, and those of its other processes.
+        started, since: say when its processes were started, and when its phase began.
     """
 
     node: str
@@ -56,7 +56,7 @@ class Placement:
 
     @property
     def nodes(self) -> tuple[str, ...]:
-        """The machine of each process."""
+        """Return the machine of each process."""
         return (self.node, *self.others)
 
 
@@ -73,10 +73,10 @@ class NodeView:
     """A live machine.
 
     Attributes:
-        node: Ray's id of it.
-        room: how many more processes of replicas fit on it.
-        draining: it is about to be taken away.
-        host: its host name, which on Kubernetes is the name of its pod.
+        node: is Ray's id of the machine.
+        room: says how many more processes of replicas fit on it.
+        draining: says whether it is about to be taken away.
+        host: is its host name, which on Kubernetes is the name of its pod.
     """
 
     node: str
@@ -179,16 +179,16 @@ class Membership:
     """What is known of the replicas and their machines. `rebalance` never changes the one it is given.
 
     Attributes:
-        target: how many replicas the run should have.
-        replicas: by name, in the order in which they were started.
-        nodes, seen: the live machines, and when they were seen.
-        failing: machines on which the last replica failed.
-        launched: replicas started so far. They are named r0, r1, ...; no name is used twice.
-        failures, trying_since: how often the oldest replica has failed since the last step, and when it first did.
-        over: the run was given up.
-        shards: processes of a new replica.
-        avoided: machines that have sent wrong slopes.
-        hosts: names of the live machines, and of dead ones that still have a replica.
+        target: says how many replicas the run should have.
+        replicas: holds the replicas by name, in the order in which they were started.
+        nodes, seen: are the live machines, and when they were seen.
+        failing: holds the machines on which the last replica failed.
+        launched: counts the replicas started so far. They are named r0, r1, ...; no name is used twice.
+        failures, trying_since: say how often the oldest replica has failed since the last step, and when it first did.
+        over: says whether the run was given up.
+        shards: counts the processes of a new replica.
+        avoided: holds the machines that have sent wrong slopes.
+        hosts: are the names of the live machines, and of dead ones that still have a replica.
     """
 
     target: int
@@ -205,19 +205,22 @@ class Membership:
     hosts: dict[str, str] = field(default_factory=dict)
 
     def host(self, node: str) -> str:
-        """The name of a machine for the user; the start of Ray's id if its host name is not known."""
+        """Return the name of a machine for the user; the start of Ray's id if its host name is not known."""
         return self.hosts.get(node) or node[:8]
 
     def hosts_of(self, name: str) -> str:
-        """The names of a replica's machines, for the user."""
+        """Return the names of a replica's machines, for the user."""
         return ", ".join(dict.fromkeys(map(self.host, self.replicas[name].nodes)))
 
     def staying(self) -> dict[str, Placement]:
-        """The replicas that start or work, oldest first."""
+        """Return the replicas that start or work, oldest first."""
         return {name: place for name, place in self.replicas.items() if place.phase is not ReplicaPhase.LEAVING}
 
     def may_work_elsewhere(self, name: str) -> bool:
-        """Whether a failed replica's machine may be the cause: replicas failed on no other, and there is another."""
+        """Return whether a failed replica's machine may be the cause.
+
+        It may if replicas failed on no other, and there is another.
+        """
         here = set(self.replicas[name].nodes)
         used = {node for place in self.replicas.values() for node in place.nodes}
         usable = used | {view.node for view in self.nodes if view.room > 0}
@@ -225,19 +228,19 @@ class Membership:
 
 
 def check_target(target: int) -> None:
-    """Raises ConfigError unless a run can have this number of replicas."""
+    """Raise ConfigError unless a run can have this number of replicas."""
     if target < 1:
         what = f"A run cannot have {target} replicas."
         raise ConfigError(what, where="replicas", advice="Ask for 1 or more, or stop the run.")
 
 
 def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Membership, tuple[MembershipAction, ...]]:
-    """Which replicas to start and to end after an event.
+    """Decide which replicas to start and to end after an event.
 
     Args:
-        state: the state before; it is not changed.
-        event: names that are not known, or not any more, are ignored.
-        now: the coordinator's clock in seconds; it must not go backwards.
+        state: is the state before; it is not changed.
+        event: says what has happened. Names that are not known, or not any more, are ignored.
+        now: is the coordinator's clock in seconds; it must not go backwards.
     """
     if state.over:
         return state, ()
@@ -285,7 +288,7 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
 
 
 def _is_still_failing(state: Membership, node: str, now: float) -> bool:
-    """Whether no replica that was started on a machine after its last failure has worked for a while."""
+    """Return whether no replica that was started on a machine after its last failure has worked for a while."""
     worked = any(
         place.started >= state.failing[node].retry_at and now - place.since >= _HEALTHY_AFTER
         for place in state.replicas.values()
@@ -327,7 +330,7 @@ def _record_failure(
 
 
 def _backoff(failures: int) -> float:
-    """Seconds before the next replica starts on a machine on which so many have failed in a row."""
+    """Return the seconds before the next replica starts on a machine on which so many have failed in a row."""
     if failures == 1:
         return 0.0
     doublings = min(failures - 2, 30)  # no overflow
@@ -352,7 +355,7 @@ def _approach_target(state: Membership, now: float, actions: list[MembershipActi
 
 
 def _choose_machines(state: Membership, now: float) -> tuple[str, ...]:
-    """A machine for each process of a new replica, as few as possible; none if there is no room for all.
+    """Return a machine for each process of a new replica, as few as possible, or none if there is no room for all.
 
     The best machine has the fewest failures, the most room and the fewest replicas of this run.
     """

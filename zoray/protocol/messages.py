@@ -56,10 +56,10 @@ class ReplicaReady:
     """A replica passed the handshake, holds the weights at `step` and is idle.
 
     Attributes:
-        replica: no name is used twice.
-        width: the number of items it runs at the same time, one in each of its processes.
-        nodes: its machines.
-        proven: its digest has agreed with another's, under an earlier coordinator.
+        replica: names the replica. No name is used twice.
+        width: is the number of items it runs at the same time, one in each of its processes.
+        nodes: are its machines.
+        proven: says whether its digest has agreed with another's, under an earlier coordinator.
     """
 
     replica: str
@@ -91,9 +91,9 @@ class Failed:
     """Running `item` raised an error; the replica itself is fine.
 
     Attributes:
-        reason: what went wrong, for the user.
-        advice: what to do about it, if that is known.
-        fatal: the configuration is at fault, so every replica would fail alike.
+        reason: is what went wrong, for the user.
+        advice: is what to do about it, if that is known.
+        fatal: says whether the configuration is at fault, so every replica would fail alike.
     """
 
     replica: str
@@ -104,7 +104,7 @@ class Failed:
 
     @staticmethod
     def of(replica: str, item: Item, error: Exception) -> Failed:
-        """The failure that an exception stands for."""
+        """Return the failure that an exception stands for."""
         if not isinstance(error, ZorayError):
             return Failed(replica, item, f"{type(error).__name__}: {error}")
         reason = f"{error.what.rstrip('.')} ({error.where})" if error.where else error.what
@@ -123,9 +123,9 @@ class Rewound:
     """The ledger was cut and now ends before `step`.
 
     Attributes:
-        previous: hash of its last commit.
-        skipped: null commits in a row at its end.
-        method_state: of its last commit.
+        previous: is the hash of its last commit.
+        skipped: counts the null commits in a row at its end.
+        method_state: is the method's state in its last commit.
     """
 
     step: int
@@ -185,18 +185,18 @@ class Counters:
     """Faults since the run was started or resumed.
 
     Attributes:
-        lost: replicas that died.
-        late: items given to a second replica because the first took too long.
-        overdue: assignments without any reply.
-        duplicates: second replies to one item.
-        stale: replies that came after their step, or from a replica that had been released.
-        failed: items that raised an error.
-        diverged: replicas released because their weights were wrong.
-        rewinds: times that steps were computed again because of that, or because of wrong slopes.
-        takeovers: times that another coordinator took over.
-        checks: passes that were repeated to check them. These are no faults.
-        wrong_slopes: replicas released because their result differed from that of two others.
-        undecided: checks in which no two results agreed.
+        lost: counts the replicas that died.
+        late: counts the items given to a second replica because the first took too long.
+        overdue: counts the assignments without any reply.
+        duplicates: counts the second replies to one item.
+        stale: counts the replies that came after their step, or from a replica that had been released.
+        failed: counts the items that raised an error.
+        diverged: counts the replicas released because their weights were wrong.
+        rewinds: counts the times that steps were computed again because of that, or because of wrong slopes.
+        takeovers: counts the times that another coordinator took over.
+        checks: counts the passes that were repeated to check them. These are no faults.
+        wrong_slopes: counts the replicas released because their result differed from that of two others.
+        undecided: counts the checks in which no two results agreed.
     """
 
     lost: int = 0
@@ -218,13 +218,13 @@ class StepRecord:
     """What happened in one step, in seconds of the coordinator's clock.
 
     Attributes:
-        update: the commit and how it came about; None for the step after the last commit.
-        evaluation: of the weights at the step, if there was one.
-        digest: on which replicas agreed, if they were compared.
-        replicas, processes: alive at the end of the step.
-        opened: when the step began; if there was an evaluation, when that was done.
-        decided, durable: when all results were in, and when the commit was on disk.
-        probe_seconds, apply_seconds: sums over all passes.
+        update: is the commit and how it came about, or None for the step after the last commit.
+        evaluation: scores the weights at the step, if they were evaluated.
+        digest: is the digest on which replicas agreed, if they were compared.
+        replicas, processes: count those that are alive at the end of the step.
+        opened: says when the step began; if there was an evaluation, when that was done.
+        decided, durable: say when all results were in, and when the commit was on disk.
+        probe_seconds, apply_seconds: are the sums over all passes.
     """
 
     step: int

@@ -28,13 +28,14 @@ class Settings:
 
     Attributes:
         estimator: divides a step into passes, and makes its commit.
-        learning_rate: of a step.
-        eval_batches: pieces of one evaluation; 0: there is no evaluation.
-        snapshot_timeout: a snapshot is not late before this time. Object stores can be slow.
-        keeps_batches: every step has the same batches, and a replica that has read one runs it again in no time.
-        metric: what the loss stands for, in messages.
-        compiles: replicas compile passes, once for each shape. That takes minutes.
-        check_share, tolerance: of the time that goes into repeating passes, and how far their results may differ.
+        learning_rate: returns the learning rate of a step.
+        eval_batches: counts the pieces of one evaluation; 0: there is no evaluation.
+        snapshot_timeout: is the time before which no snapshot is late. Object stores can be slow.
+        keeps_batches: says whether every step has the same batches, and a replica that has read one runs it again in no
+            time.
+        metric: is what the loss stands for, in messages.
+        compiles: says whether replicas compile passes, once for each shape. That takes minutes.
+        check_share, tolerance: set the share of time for repeating passes, and how far their results may differ.
     """
 
     max_steps: int
@@ -52,7 +53,7 @@ class Settings:
     tolerance: Tolerance = field(default_factory=Tolerance)
 
     def evaluates(self, step: int) -> bool:
-        """Whether the weights at `step` are evaluated: at the start, at the end, and every `eval_steps`."""
+        """Return whether the weights at `step` are evaluated: at the start, at the end, and every `eval_steps`."""
         if self.eval_batches == 0:
             return False
         return step in (0, self.max_steps) or (self.eval_steps is not None and step % self.eval_steps == 0)
@@ -73,14 +74,14 @@ class Member:
     """A live replica.
 
     Attributes:
-        held: the step that its weights are at, as far as is known.
-        items, since: what it runs, and since when. All items are of one step and one kind.
-        misses: assignments in a row without a result.
-        draining: it was asked to leave.
-        proven: its digest has agreed with another replica's since it joined.
-        width: how many items it can run at the same time.
-        timeout: its items are not late before this time.
-        pass_seconds: how long its last pass took; 0 before the first.
+        held: is the step that its weights are at, as far as is known.
+        items, since: say what it runs, and since when. All items are of one step and one kind.
+        misses: counts the assignments in a row without a result.
+        draining: says whether it was asked to leave.
+        proven: says whether its digest has agreed with another replica's since it joined.
+        width: says how many items it can run at the same time.
+        timeout: is the time before which its items are not late.
+        pass_seconds: says how long its last pass took, or 0 before the first.
     """
 
     held: int
@@ -95,7 +96,7 @@ class Member:
 
     @property
     def kind(self) -> Kind | None:
-        """Kind of the items it runs; None if it is idle."""
+        """Return the kind of the items it runs, or None if it is idle."""
         return self.items[0].kind if self.items else None
 
 
@@ -119,39 +120,40 @@ class State:
     """Everything the coordinator knows. `transition` never changes the state it is given.
 
     Attributes:
-        step: the step in progress.
-        started: the first step of this coordinator.
-        previous, method_state: hash and method's state of the last commit.
-        skipped: null commits in a row.
-        stopping: the user asked to stop.
-        opened, decided: when the step began, or its evaluation was done, and when all results were in.
-        update: the commit that is being written.
-        work: all items of the step.
-        queue: those that wait to be assigned.
-        results: those that are done.
-        failures: replicas on which an item raised an error.
-        members: live replicas.
-        readers: which replica keeps the batch of an item, by the item's kind and part.
-        idle: those without an item (an ordered set).
-        durations: recent times of each kind of item.
-        comparing: digests are compared in this step, of all replicas if `comparing_all`, else of newcomers.
-        digests: at this step, by replica.
-        agreed: the digest that at least two replicas have, or the only one.
-        late_digests: digests of recent steps, for replicas that are still computing theirs.
-        unproven: the first step each replica took part in since its digest last agreed with another's.
-        compared: when all digests were last compared.
-        replay_seconds: time to apply the commits since the last snapshot.
-        disagreements: about the weights, since replicas last agreed.
-        expected: replicas of an earlier coordinator that have not been adopted yet.
+        step: is the step in progress.
+        started: is the first step of this coordinator.
+        previous, method_state: are the hash and method's state of the last commit.
+        skipped: counts the null commits in a row.
+        stopping: says whether the user asked to stop.
+        opened, decided: say when the step began, or its evaluation was done, and when all results were in.
+        update: is the commit that is being written.
+        work: holds all items of the step.
+        queue: holds those that wait to be assigned.
+        results: are those that are done.
+        failures: are the replicas on which an item raised an error.
+        members: are the live replicas.
+        readers: says which replica keeps the batch of an item, by the item's kind and part.
+        idle: holds those without an item (an ordered set).
+        durations: has the recent times of each kind of item.
+        comparing: says whether digests are compared in this step, of all replicas if `comparing_all`, else of
+            newcomers.
+        digests: holds the digests at this step, by replica.
+        agreed: is the digest that at least two replicas have, or the only one.
+        late_digests: are the digests of recent steps, for replicas that are still computing theirs.
+        unproven: is the first step each replica took part in since its digest last agreed with another's.
+        compared: says when all digests were last compared.
+        replay_seconds: is the time to apply the commits since the last snapshot.
+        disagreements: counts the disputes about the weights since replicas last agreed.
+        expected: holds the replicas of an earlier coordinator that have not been adopted yet.
         secret: decides which passes are checked. No replica knows it.
-        machines: of the live replicas, and of those that were lost in this step.
-        unchecked: by replica, also by some that have ended.
-        rounds_unchecked: passes that a process has run, one after the other, since the last check.
-        checked: whether to check this step was decided.
-        due: replicas that are to be checked in this step, and are in no pair yet.
-        votes, asked: the results of the passes that are being checked, and the replicas that were to repeat them.
-        repeating: the pass that a replica repeats.
-        convictions: times in a row that wrong slopes were found, and their machine could not be avoided.
+        machines: has the machines of the live replicas, and of those that were lost in this step.
+        unchecked: tracks unchecked work by replica, also for some that have ended.
+        rounds_unchecked: counts the passes that a process has run, one after the other, since the last check.
+        checked: is set once it is decided whether to check this step.
+        due: holds the replicas that are to be checked in this step, and are in no pair yet.
+        votes, asked: are the results of the passes that are being checked, and the replicas that were to repeat them.
+        repeating: is the pass that a replica repeats.
+        convictions: counts the times in a row that wrong slopes were found, and their machine could not be avoided.
     """
 
     settings: Settings
@@ -196,7 +198,7 @@ class State:
     convictions: int = 0
 
     def copy(self) -> State:
-        """A state that can be changed without changing this one."""
+        """Return a state that can be changed without changing this one."""
         # `dataclasses.replace` takes five times as long, and every event needs a copy.
         values: list[Any] = [value.copy() if type(value) is dict else value for value in _values_of(self)]
         return State(*values)
@@ -207,13 +209,13 @@ class State:
 
     @property
     def missing(self) -> int:
-        """Number of results that the step still waits for. Only the end of a run waits for a snapshot."""
+        """Return the number of results that the step still waits for. Only the end of a run waits for a snapshot."""
         snapshot = Item(Kind.SNAPSHOT, self.step)
         optional = self.phase is not Phase.CLOSING and snapshot in self.work and snapshot not in self.results
         return len(self.work) - len(self.results) - int(optional)
 
     def progress_of(self, kind: Kind) -> tuple[int, int]:
-        """Items of this step and this kind that are done, and all of them."""
+        """Count the items of this step and kind: those that are done, and all of them."""
         return sum(item.kind is kind for item in self.results), sum(item.kind is kind for item in self.work)
 
 
@@ -230,14 +232,14 @@ def initial_state(
     now: float = 0.0,
     secret: str = "",
 ) -> State:
-    """The state of a coordinator that starts or resumes.
+    """Return the state of a coordinator that starts or resumes.
 
     Args:
-        next_step: the first step that is not in the ledger.
-        previous: hash of the last commit, or of the ledger's header.
-        skipped: null commits in a row at the end of the ledger.
-        method_state: of the last commit.
-        secret: see `State`.
+        next_step: is the first step that is not in the ledger.
+        previous: is the hash of the last commit, or of the ledger's header.
+        skipped: counts the null commits in a row at the end of the ledger.
+        method_state: is the method's state in the last commit.
+        secret: decides which passes are checked.
     """
     state = State(settings, next_step, previous, skipped, method_state, started=next_step, secret=secret)
     open_step(state, now)
@@ -283,7 +285,7 @@ def open_step(state: State, now: float) -> None:
 
 
 def has_newcomers(state: State) -> bool:
-    """Whether there is a replica whose weights have not been compared with another's since it joined."""
+    """Return whether there is a replica whose weights have not been compared with another's since it joined."""
     unproven = (not member.proven and member.kind is not Kind.DIGEST for member in state.members.values())
     return len(state.members) > 1 and any(unproven)
 

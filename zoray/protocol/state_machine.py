@@ -69,12 +69,12 @@ _MAX_FAILURES = 3
 
 
 def transition(state: State, event: Event, now: float) -> tuple[State, tuple[Action, ...]]:
-    """What the coordinator does about one event.
+    """Decide what the coordinator does about one event.
 
     Args:
-        state: the state before; it is not changed.
-        event: after `Finish`, events have no effect.
-        now: the coordinator's clock in seconds; it must not go backwards.
+        state: is the state before; it is not changed.
+        event: says what has happened. After `Finish`, events have no effect.
+        now: is the coordinator's clock in seconds; it must not go backwards.
     """
     if state.phase is Phase.FINISHED:
         return state, ()
@@ -235,7 +235,7 @@ def _tick(state: State, now: float, actions: list[Action]) -> None:
 
 
 def _overdue_after(state: State, member: Member, ending: bool) -> float:
-    """Seconds after which a busy replica's request or reply counts as lost."""
+    """Return the seconds after which a busy replica's request or reply counts as lost."""
     seconds = _OVERDUE_FACTOR * timeout(state, member)
     is_known = member.kind in state.durations
     if ending and is_known and member.kind is not Kind.SNAPSHOT:

@@ -26,9 +26,9 @@ class Tolerance:
     """How far honest results may differ.
 
     Attributes:
-        bits: of the numbers that the model computes with: 32, or 16 for all that have fewer.
-        epsilon: of SPSA, whose slopes are differences of losses divided by it.
-        sketch_sizes: slopes of each trained parameter in a backward pass.
+        bits: is the width of the numbers that the model computes with: 32, or 16 for all that have fewer.
+        epsilon: is SPSA's epsilon, by which differences of losses are divided.
+        sketch_sizes: counts the slopes of each trained parameter in a backward pass.
         slope_bits: is the size of a slope if backward passes send them in blocks, and not as sketches.
     """
 
@@ -38,7 +38,7 @@ class Tolerance:
     slope_bits: int | None = None
 
     def agree(self, one: PassResult, other: PassResult) -> bool:
-        """Whether both can be honest."""
+        """Return whether two results of a pass are so close that both can be honest."""
         share = _SLOPE_ERROR[self.bits]
         rounding = max(self._rounding(one), self._rounding(other))
         if not _close(np.array([one.loss]), np.array([other.loss]), 0.0, 10 * rounding):
@@ -58,7 +58,10 @@ class Tolerance:
         return _close(self._values(one.sketches), self._values(other.sketches), share, 0.0)
 
     def is_telling(self, result: PassResult) -> bool:
-        """Whether slopes that are negated or zero would not agree with this result. They would with tiny ones."""
+        """Return whether slopes that are negated or zero would not agree with this result.
+
+        They would with tiny ones.
+        """
         if result.sketches is not None:
             return result.sketches.targets > 0 and self._share(result) < 0.5
         rounding = self._slope_rounding(result, self._rounding(result))
@@ -72,7 +75,10 @@ class Tolerance:
         return math.sqrt(len(result.slopes)) * rounding / self.epsilon
 
     def _share(self, result: PassResult) -> float:
-        """Near a loss of 0, a gradient is proportional to the loss, and has its relative error."""
+        """Return the allowed relative error.
+
+        Near a loss of 0, a gradient is proportional to the loss, and has its relative error.
+        """
         if not result.loss:
             return 2.0
         return _SLOPE_ERROR[self.bits] + min(2.0, _LOSS_ERROR[self.bits] / abs(result.loss))
@@ -92,7 +98,7 @@ def _slopes(result: PassResult) -> npt.NDArray[np.float64]:
 
 
 def _close(one: npt.NDArray[np.float64], other: npt.NDArray[np.float64], share: float, amount: float) -> bool:
-    """Whether the same numbers are finite, and their distance is at most a share of their norm and an amount."""
+    """Return whether the same numbers are finite, and their distance is at most a share of their norm and an amount."""
     finite = np.isfinite(one)
     if not np.array_equal(finite, np.isfinite(other)):
         return False

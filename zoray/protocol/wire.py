@@ -34,23 +34,23 @@ _LONGEST_REASON = 4096
 
 
 def encode_request(item: Item, records: bytes = b"") -> bytes:
-    """A request for `item`; `records` are encoded commits, one after the other."""
+    """Encode a request for `item`; `records` are encoded commits, one after the other."""
     return _ITEM.pack(*item) + records
 
 
 def decode_request(data: bytes) -> tuple[Item, bytes]:
-    """The item and the records of a request."""
+    """Return the item and the records of a request."""
     kind, step, part = _ITEM.unpack_from(data)
     return Item(Kind(kind), step, part), data[_ITEM.size :]
 
 
 def missing_commits(records: bytes, held: int, head: bytes) -> Iterator[Commit]:
-    """The commits among `records` that a replica at step `held` has to apply next, each checked against the chain.
+    """Yield the commits among `records` that a replica at step `held` lacks, each checked against the chain.
 
     Args:
-        records: what came with a request. Commits that the replica has are skipped; at a gap the iteration ends.
-        held: step of the replica's weights.
-        head: hash of the last commit that the replica applied; at step 0, of the ledger's header.
+        records: holds what came with a request. Commits that the replica has are skipped; at a gap the iteration ends.
+        held: is the step of the replica's weights.
+        head: is the hash of the last commit that the replica applied; at step 0, of the ledger's header.
 
     Raises:
         LedgerError: a record is damaged, cut short, or belongs to another ledger.
@@ -69,7 +69,10 @@ def missing_commits(records: bytes, held: int, head: bytes) -> Iterator[Commit]:
 
 
 def encode_reply(reply: Reply | Failed) -> bytes:
-    """What a replica sends back. Its name and the item are not sent: the coordinator knows whom it asked for what."""
+    """Encode what a replica sends back.
+
+    Its name and the item are not sent: the coordinator knows whom it asked for what.
+    """
     if isinstance(reply, Failed):
         texts = (text.replace("\0", " ").encode(errors="replace") for text in (reply.reason, reply.advice or ""))
         return bytes((1, reply.fatal)) + b"\0".join(text[:_LONGEST_REASON] for text in texts)
@@ -89,7 +92,7 @@ def encode_reply(reply: Reply | Failed) -> bytes:
 
 
 def decode_reply(replica: str, item: Item, data: bytes) -> Reply | Failed:
-    """The event for the bytes that `replica` has sent when it was asked for `item`.
+    """Return the event for the bytes that `replica` has sent when it was asked for `item`.
 
     Raises:
         RunError: these bytes are not a reply.
