@@ -48,12 +48,12 @@ class HandshakeReply:
     """What a replica tells the coordinator of itself when it has loaded the model.
 
     Attributes:
-        identity: compared with that of the other replicas and of the ledger.
-        header: of the ledger, if this is a new run.
-        weights, trainable: number of weights of the model, and of those that are trained.
-        eval_batches, tokens_per_example: of the task.
-        warnings: what the user should know about the model and the data.
-        host, pids: of the replica's processes.
+        identity: is compared with that of the other replicas and of the ledger.
+        header: becomes the ledger's header, if this is a new run.
+        weights, trainable: count the model's weights, and those that are trained.
+        eval_batches, tokens_per_example: are copied from the task.
+        warnings: holds what the user should know about the model and the data.
+        host, pids: locate the replica's processes.
     """
 
     identity: Identity
@@ -84,22 +84,22 @@ class ReplicaActor:
         logging.getLogger("zoray").addHandler(self._warnings)
 
     def gpus(self) -> list[str]:
-        """See `actors.worker.gpus.own_gpus`."""
+        """Return the ids of the GPUs that Ray has given this process."""
         return own_gpus()
 
     def share_gpus(self, gpus: list[str]) -> None:
-        """See `actors.worker.gpus.make_visible`. It comes before all that imports torch."""
+        """Make these GPUs visible to this process. Call it before anything imports torch."""
         self._gpu_index = make_visible(gpus)
 
     def choose_dtype(self, config: RunConfig) -> str:
-        """See `zoray.loading.choose_dtype`."""
+        """Return what `dtype: auto` means on this process's device."""
         _import_libraries()
         from zoray.loading import choose_dtype
 
         return choose_dtype(config)
 
     def open_rendezvous(self) -> str:
-        """Open the rendezvous of a sharded replica's processes, in rank 0; returns its address."""
+        """Open the rendezvous of a sharded replica's processes, in rank 0. Return its address."""
         _import_libraries()
         import ray
 
@@ -112,10 +112,10 @@ class ReplicaActor:
         """Load the model and the data. A process that did so before goes back to the base weights, in any run.
 
         Args:
-            name: of the replica, for messages.
-            snapshots: folder or URI where the run keeps its snapshots.
-            rank: of this process among those of the replica.
-            rendezvous: the address from `open_rendezvous`, if the replica is sharded.
+            name: names the replica in messages.
+            snapshots: is the folder or URI where the run keeps its snapshots.
+            rank: numbers this process among those of the replica.
+            rendezvous: is the address from `open_rendezvous`, if the replica is sharded.
 
         Raises:
             ZorayError: the model, the data or the configuration do not fit each other, or there is too little memory.
@@ -165,7 +165,7 @@ class ReplicaActor:
             self._make_memory = memory
 
     def make_trainable_file(self) -> bytes:
-        """See `zoray.loading.make_trainable_file`."""
+        """Compute the run's core.safetensors, which is empty if its trainable has none."""
         from zoray.loading import make_trainable_file
 
         with self._explained("preparing the trained parameters"):
@@ -206,11 +206,11 @@ class ReplicaActor:
         )
 
     def join(self, header: Header, genesis: bytes, agreed: Agreed) -> tuple[int, tuple[str, ...]]:
-        """Load the newest snapshot that is right, if there is one; returns the step of the weights and warnings.
+        """Load the newest snapshot that is right, if there is one. Return the step of the weights and warnings.
 
         Args:
-            header, genesis: the ledger's header, and its hash of 32 bytes.
-            agreed: digests of the run's steps, which tell the snapshots that are right.
+            header, genesis: are the ledger's header, and its hash of 32 bytes.
+            agreed: holds the digests of the run's steps, which tell the snapshots that are right.
         """
         from zoray.memory.blocks import transformer_blocks
         from zoray.snapshot import load_newest
@@ -226,7 +226,7 @@ class ReplicaActor:
         return self.replica.step, self._warnings.take()
 
     def catch_up(self, commits: bytes) -> int:
-        """Apply the commits that the weights lack, each checked against the chain; returns the step of the weights.
+        """Apply the commits that the weights lack, each checked against the chain. Return the step of the weights.
 
         Raises:
             LedgerError: a commit is damaged, or does not follow the one before.
@@ -268,12 +268,12 @@ class ReplicaActor:
             return encode_reply(Failed.of(self.name, item, error))
 
     def report(self) -> tuple[dict[str, int], CompletionReport | None, tuple[str, ...]]:
-        """Bytes of memory by kind; of a reward task, its completions since the last call; warnings."""
+        """Return the bytes of memory by kind, and a reward's completions and the warnings since the last call."""
         completions = self.task.objective.report() if self.replica is not None else None
         return self._memory(), completions, self._warnings.take()
 
     def _memory(self) -> dict[str, int]:
-        """Bytes this process uses: `resident` now, `peak` so far, and `reserved` on a GPU."""
+        """Return the bytes this process uses: `resident` now, `peak` so far, and `reserved` on a GPU."""
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
         sizes = {"resident": psutil.Process().memory_info().rss, "peak": peak}
         if self._device == "cuda":
@@ -341,7 +341,7 @@ class _Warnings(logging.Handler):
         self._texts.append(record.getMessage())
 
     def take(self) -> tuple[str, ...]:
-        """The warnings since the last call."""
+        """Return the warnings since the last call."""
         texts = tuple(self._texts)
         self._texts = []
         return texts

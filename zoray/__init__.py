@@ -1,4 +1,4 @@
-"""Zoray: fine-tuning of language models by exchanging seeds and scalars, on machines that come and go.
+"""Zoray fine-tunes language models by exchanging seeds and scalars, on machines that come and go.
 
 This package is the deterministic core. It does not import Ray, and a plain script can use it: see `zoray.replica`.
 """

@@ -47,9 +47,9 @@ class Export:
     """One export: made at step 0, then `write` with the trained model, then `check`.
 
     Args:
-        base: the run's model before the first commit.
-        adapter: export the adapter alone.
-        labels: the arguments `num_labels` and `id2label` of `load_model`.
+        base: is the run's model before the first commit.
+        adapter: says whether to export the adapter alone.
+        labels: are the arguments `num_labels` and `id2label` of `load_model`.
     """
 
     def __init__(
@@ -120,7 +120,7 @@ class Export:
         return Comparison(difference(logits.actual, trained.actual), effect)
 
     def _load(self, folder: Path) -> tuple[nn.Module | None, Mapping[str, torch.Tensor]]:
-        """The exported model as a user loads it, and the weights that came from the folder."""
+        """Return the exported model as a user loads it, and the weights that came from the folder."""
         import peft
 
         if not self._adapter:
@@ -162,7 +162,7 @@ def _digests(weights: Mapping[str, torch.Tensor]) -> dict[str, int]:
 
 
 def _restore_cache(model: Any, config: RunConfig) -> None:
-    """Training turns the KV cache off. Give the exported model its base model's `use_cache`."""
+    """Give the exported model its base model's `use_cache`, which training has turned off."""
     from transformers import AutoConfig
 
     base = AutoConfig.from_pretrained(**find(config))

@@ -37,7 +37,7 @@ _log = logging.getLogger(__name__)
 
 
 def choose_dtype(config: RunConfig) -> Dtype:
-    """What `dtype: auto` means in this process. In a run the first replica chooses, for all others too.
+    """Return what `dtype: auto` means in this process. In a run the first replica chooses, for all others too.
 
     Raises:
         ResourceError: the run has GPUs, and this process cannot use one.
@@ -49,14 +49,14 @@ def choose_dtype(config: RunConfig) -> Dtype:
 def load_model(
     config: RunConfig, *, num_labels: int | None = None, id2label: Mapping[int, str] | None = None
 ) -> nn.Module:
-    """The model for the configuration's task, on the CPU, in evaluation mode, with `trainable` applied.
+    """Load the model for the configuration's task, on the CPU, in evaluation mode, with `trainable` applied.
 
     New weights (a classification head, adapters) depend on `seed` alone.
 
     Args:
-        config: `model`, `dtype`, `task`, `trainable` and `seed` decide.
-        num_labels: number of classes, for a classification.
-        id2label: names of the classes, if they have any.
+        config: decides the model by its keys `model`, `dtype`, `task`, `trainable` and `seed`.
+        num_labels: is the number of classes, for a classification.
+        id2label: holds the names of the classes, if they have any.
 
     Raises:
         ModelError: the model is missing, damaged, or not of the kind the task needs.
@@ -78,8 +78,8 @@ def load_placed(
     connected them. Weights that are left out or newly made are named in warnings.
 
     Args:
-        config: of the run.
-        num_labels, id2label: see `load_model`.
+        config: is the run's configuration.
+        num_labels, id2label: describe the classes, as for `load_model`.
         reference: records the plain model.
 
     Returns:
@@ -121,7 +121,7 @@ def load_placed(
 
 
 def make_trainable_file(config: RunConfig, model: nn.Module, task: Task) -> bytes:
-    """The run's core.safetensors; empty if its trainable has none.
+    """Return the run's core.safetensors, or empty if its trainable has none.
 
     Raises:
         ZorayError: the model or the data do not suit the trainable.
@@ -136,7 +136,7 @@ def make_trainable_file(config: RunConfig, model: nn.Module, task: Task) -> byte
 
 
 def attach_trainable(config: RunConfig, model: nn.Module, file: bytes) -> nn.Module:
-    """The loaded model with the parameters that the run's core.safetensors describes."""
+    """Return the loaded model with the parameters that the run's core.safetensors describes."""
     return make_trainable(config).attach(model, file)
 
 
@@ -147,7 +147,7 @@ def make_replica(
     objective: Objective | None = None,
     memory: MakeMemory = Resident,
 ) -> Replica:
-    """A replica at step 0, from the loaded model and the run's core.safetensors."""
+    """Return a replica at step 0, from the loaded model and the run's core.safetensors."""
     model = attach_trainable(config, model, file)
     return Replica(
         model,
@@ -160,17 +160,17 @@ def make_replica(
 
 
 def make_batches(config: RunConfig, task: Task, model: nn.Module, device: str = "cpu") -> Batches:
-    """The batches of a run, for the model of its replica."""
+    """Return the batches of a run, for the model of its replica."""
     return make_trainable(config).batches(task, model, device)
 
 
 def _with_own_dtype(config: RunConfig) -> RunConfig:
-    """For programs that load a model outside of a run."""
+    """Settle `dtype: auto` in this process, for programs that load a model outside of a run."""
     return config.with_dtype(choose_dtype(config)) if config.dtype == "auto" else config
 
 
 def _load(config: RunConfig, labels: Mapping[str, Any], on_loaded: Callable[[Checkpoint], None]) -> nn.Module:
-    """See `load_model`. `on_loaded` sees the model before anything is done to it."""
+    """Load as `load_model` does. `on_loaded` sees the model before anything is done to it."""
     engine = make_engine(config)
     with torch.random.fork_rng(devices=[]), quiet():
         torch.manual_seed(config.seed)

@@ -28,22 +28,22 @@ PROCESS = 380 * _MIB
 """Interpreter, libraries and tokenizer of a replica's process: 372 MiB in a Ray actor with SmolLM2's tokenizer."""
 
 CUDA = 512 * _MIB
-"""On the GPU: the CUDA context and the libraries' kernels."""
+"""The CUDA context and the libraries' kernels take so many bytes on the GPU."""
 
 _CUDA_ON_HOST = 3 * _GIB
-"""On the host, for each process that uses a GPU: the driver, cuBLAS, NCCL and Triton."""
+"""The driver, cuBLAS, NCCL and Triton take so many bytes on the host, in each process that uses a GPU."""
 
 _COMPILER = 2 * _GIB
-"""torch.compile in the replica's process."""
+"""torch.compile takes so many bytes in the replica's process."""
 
 _COMPILER_WORKER = 512 * _MIB
-"""Each of its workers. There is one for each of the replica's threads (`zoray.forward.compiled`)."""
+"""Each of its workers takes so many. There is one for each of the replica's threads (`zoray.forward.compiled`)."""
 
 _VLLM_SERVER = 2 * _GIB
-"""vLLM's API server."""
+"""vLLM's API server takes so many bytes."""
 
 _VLLM_WORKER = 5 * _GIB
-"""Each process in which vLLM computes: one for each GPU. Its users report up to 4.6 GiB."""
+"""vLLM computes in one process for each GPU, which takes so many bytes. Its users report up to 4.6 GiB."""
 
 _VLLM_CPU_CACHE = 2 * _GIB
 """The KV cache that `zoray.engines.vllm_server` gives a server without GPUs."""
@@ -59,9 +59,9 @@ class Needs:
     """Peak bytes of one process of a replica, by what they are for.
 
     Attributes:
-        host: in the machine's memory.
-        device: on its GPU; empty without one.
-        disk: under `memory.nvme_path`.
+        host: is what it needs of the machine's memory.
+        device: is what it needs on its GPU, and is empty without one.
+        disk: is what it needs under `memory.nvme_path`.
     """
 
     host: dict[str, int] = field(default_factory=dict)
@@ -70,7 +70,7 @@ class Needs:
 
 
 def host_bytes(config: RunConfig) -> int:
-    """Bytes that one replica, with all its processes, needs of its machine's memory.
+    """Return the bytes that one replica, with all its processes, needs of its machine's memory.
 
     Raises:
         ModelError: see `shapes_of`.
@@ -79,7 +79,7 @@ def host_bytes(config: RunConfig) -> int:
 
 
 def needs(config: RunConfig, shapes: Shapes) -> Needs:
-    """What each process of a replica needs. `dtype: auto` counts as bfloat16."""
+    """Return what each process of a replica needs. `dtype: auto` counts as bfloat16."""
     need = Needs(host=_libraries(config))
     on_gpu = config.gpus_per_replica > 0
     computing = need.device if on_gpu else need.host
@@ -156,7 +156,7 @@ def _matches(pattern: str, name: str) -> bool:
 
 
 def shapes_of(config: RunConfig) -> Shapes:
-    """Shapes of the model's parameters: from its safetensors files, or else from its config.json, which takes seconds.
+    """Read the parameters' shapes from the safetensors files, or else from config.json, which takes seconds.
 
     Raises:
         ModelError: see `zoray.models.checkpoint.meta_model`.
@@ -170,7 +170,7 @@ def shapes_of(config: RunConfig) -> Shapes:
 
 
 def stored_shapes(folder: Path) -> Shapes:
-    """Shapes in the headers of a folder's safetensors files; empty if there is none, or a damaged one."""
+    """Return the shapes in the headers of a folder's safetensors files, or empty if there is none, or a damaged one."""
     shapes: dict[str, tuple[int, ...]] = {}
     try:
         for path in folder.glob("model*.safetensors"):  # some have the same weights again, in consolidated.safetensors
@@ -183,7 +183,7 @@ def stored_shapes(folder: Path) -> Shapes:
 
 
 def _libraries(config: RunConfig) -> dict[str, int]:
-    """Host memory that does not depend on the model."""
+    """Return the host memory that does not depend on the model."""
     sizes = {"libraries": PROCESS}
     if config.gpus_per_replica > 0:
         sizes["CUDA's libraries"] = _CUDA_ON_HOST
@@ -201,7 +201,7 @@ def _vllm_workers(config: RunConfig) -> int:
 
 
 def _weight_bytes(config: RunConfig, shapes: Shapes, width: int) -> int:
-    """Bytes of one shard of the weights, with `width` bytes for each that is not quantized."""
+    """Return the bytes of one shard of the weights, with `width` bytes for each that is not quantized."""
     total = 0.0
     for name, shape in shapes.items():
         is_linear = len(shape) == 2 and not re.search("embed|head|wte|wpe", name)
@@ -211,7 +211,7 @@ def _weight_bytes(config: RunConfig, shapes: Shapes, width: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class _Widths:
-    """Of a transformer: its vocabulary, its widest layer, and its hidden states."""
+    """The sizes of a transformer's vocabulary, of its widest layer, and of its hidden states."""
 
     vocabulary: int
     widest: int
@@ -230,7 +230,7 @@ def _tokens_of_batch(config: RunConfig) -> int:
 
 
 def _pass_bytes(config: RunConfig, shapes: Shapes) -> int:
-    """Bytes of the activations of a pass with all its rows."""
+    """Return the bytes of the activations of a pass with all its rows."""
     widths = _Widths.of(shapes)
     number_bytes = _BYTES_PER_NUMBER[config.dtype]
     if config.estimator == "backprop":
@@ -245,7 +245,7 @@ def _pass_bytes(config: RunConfig, shapes: Shapes) -> int:
 
 
 def _first_logits_bytes(config: RunConfig, shapes: Shapes) -> int:
-    """Bytes of the self-check's three float32 copies of the first batch's logits."""
+    """Return the bytes of the self-check's three float32 copies of the first batch's logits."""
     if config.task.architecture == "classifier" or config.trainable_rule.is_linear_probe:
         return 0
     tokens = _tokens_of_batch(config)
@@ -255,7 +255,7 @@ def _first_logits_bytes(config: RunConfig, shapes: Shapes) -> int:
 
 
 def _kept_for_backward(config: RunConfig, shapes: Shapes, widths: _Widths) -> int:
-    """Numbers that a backward pass holds for each token: the input of each block, and all of one block twice."""
+    """Count the numbers that a backward pass holds for a token: each block's input, and all of one block twice."""
     blocks = len(_block_sizes(shapes))
     blocks = min(blocks, config.backprop_blocks or blocks)
     whole_block = 8 * widths.hidden + 3 * widths.widest
@@ -263,13 +263,13 @@ def _kept_for_backward(config: RunConfig, shapes: Shapes, widths: _Widths) -> in
 
 
 def _block_sizes(shapes: Shapes) -> Collection[int]:
-    """The number of weights in each transformer block."""
+    """Return the number of weights in each transformer block."""
     in_blocks = {name: shape for name, shape in shapes.items() if _block_of(name) != _module_of(name)}
     return _group_sizes(in_blocks, _block_of)
 
 
 def _group_sizes(shapes: Shapes, group_of: Callable[[str], str]) -> Collection[int]:
-    """The number of weights in each group of parameters."""
+    """Return the number of weights in each group of parameters."""
     sizes: Counter[str] = Counter()
     for name, shape in shapes.items():
         sizes[group_of(name)] += prod(shape)
@@ -281,6 +281,6 @@ def _module_of(name: str) -> str:
 
 
 def _block_of(name: str) -> str:
-    """The transformer block that a parameter belongs to, or else its module."""
+    """Return the transformer block that a parameter belongs to, or else its module."""
     block = re.match(r".*?\.\d+\.", name)
     return block[0] if block else _module_of(name)

@@ -48,11 +48,11 @@ class Replica:
     """One copy of a model that is trained along seeded directions.
 
     Args:
-        model: any module. Its parameters that require a gradient are trained; they must be float32,
-            bfloat16 or float16. The model is put in eval mode.
-        run_seed: seed of the directions and of stochastic rounding, 0 <= run_seed < 2^64.
-        loss: a loss of your own, (model, batch) -> `RowLosses`; default: that of the labels.
-        objective: what is minimized and evaluated (`zoray.forward.objective`); default: the loss.
+        model: is any module. Its parameters that require a gradient are trained; they must be float32, bfloat16 or
+            float16. The model is put in eval mode.
+        run_seed: is the seed of the directions and of stochastic rounding, 0 <= run_seed < 2^64.
+        loss: is a loss of your own, (model, batch) -> `RowLosses`; default: that of the labels.
+        objective: is what is minimized and evaluated (`zoray.forward.objective`); default: the loss.
         memory: makes the object that holds the weights, from the model and the run's directions:
             `Resident`, `Streamed` (`zoray.memory.streamed`) or `Zero3` (`zoray.memory.zero3`). With
             `Zero3`, all processes of the replica must call the same methods in the same order; only
@@ -61,11 +61,11 @@ class Replica:
         optimizer: makes the moments of an optimizer that runs on the replicas: `AdamW().make_state`.
 
     Attributes:
-        step: step of the weights: the number of commits applied.
+        step: is the step of the weights: the number of commits applied.
         optimizer_state: holds those moments; None without such an optimizer.
-        self_check: how the model is run; None before the first probe.
-        incomplete_update: an update or the loading of a snapshot failed halfway, so the weights are
-            those of no step.
+        self_check: says how the model is run, or None before the first probe.
+        incomplete_update: says whether an update or the loading of a snapshot failed halfway, so the weights are those
+            of no step.
 
     Raises:
         ModelError: the model has nothing to train, or a parameter that cannot be trained.
@@ -107,8 +107,8 @@ class Replica:
         The first probe calls this. In a run, every replica calls it with the run's first batch.
 
         Args:
-            compiled: compile passes on GPUs. It takes minutes, and is worth it for thousands of steps.
-            perturbed: names of the trained parameters that directions perturb; default: all.
+            compiled: says whether to compile passes on GPUs. It takes minutes, and is worth it for thousands of steps.
+            perturbed: holds the names of the trained parameters that directions perturb; default: all.
         """
         specs = tuple(spec for spec in self.layout.specs if perturbed is None or spec.name in perturbed)
         directions = Directions(replace(self.layout, specs=specs), self.directions.run_seed)
@@ -153,7 +153,7 @@ class Replica:
         one_sided: bool = False,
         curvature: bool = False,
     ) -> ProbeResult:
-        """The slope of the loss along one direction: `run_pass` with this direction alone."""
+        """Measure the slope of the loss along one direction, as `run_pass` does for several."""
         return self.run_pass(step, [direction], [batch], epsilon, one_sided=one_sided, curvature=curvature)[0]
 
     def run_pass(
@@ -166,51 +166,52 @@ class Replica:
         one_sided: bool = False,
         curvature: bool = False,
     ) -> list[ProbeResult]:
-        """The slopes of the loss along some directions, at the current weights, which are only read.
+        """Measure the slopes of the loss along some directions, at the current weights, which are only read.
 
         Args:
-            step, directions: addresses of the directions.
-            batches: one for each direction: inputs of the model with `labels`. With `one_sided`, all of them are equal.
-            epsilon: distance between the weights and where the losses are taken.
-            one_sided: take the losses at theta + epsilon z and theta, the second one once for all
+            step, directions: are the addresses of the directions.
+            batches: has one for each direction: inputs of the model with `labels`. With `one_sided`, all of them are
+                equal.
+            epsilon: is the distance between the weights and where the losses are taken.
+            one_sided: says whether to take the losses at theta + epsilon z and theta, the second one once for all
                 directions on a batch. Default: at theta + epsilon z and theta - epsilon z.
-            curvature: measure the curvature along the first direction too.
+            curvature: says whether to measure the curvature along the first direction too.
         """
         if one_sided:
             return one_sided_probes(self, step, directions, batches, epsilon)
         return two_sided_probes(self, step, directions, batches, epsilon, curvature)
 
     def losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
-        """The loss at each point theta + sign epsilon z, on its own batch."""
+        """Return the loss at each point theta + sign epsilon z, on its own batch."""
         prober = self._ready(batches[0])
         with self.memory.forwards():
             return prober.losses(points, batches, epsilon)
 
     def center_loss(self, batch: Batch) -> MeanLoss:
-        """L(theta) as `losses` computes it, once for all directions on one batch."""
+        """Return L(theta) as `losses` computes it, once for all directions on one batch."""
         if self._center is None or not _same_batch(self._center[0], batch):
             self._center = dict(batch), self.losses([((self.step, 0), 0)], [batch], 0.0)[0]
         return self._center[1]
 
     def sketcher(self, batch: Batch) -> Sketcher:
-        """What runs backward passes. The first call finds the model's loss on the batch."""
+        """Return the object that runs backward passes. The first call finds the model's loss on the batch."""
         plain = self._unperturbed(batch)
         if self._sketcher is None:
             self._sketcher = Sketcher(self.model, self.memory, plain.run, self.objective)
         return self._sketcher
 
     def loss_function(self, batch: Batch) -> Losses:
-        """How passes compute the losses of rows. It must be called under `memory.forwards`."""
+        """Return the function that computes the losses of rows in passes. Call it under `memory.forwards`."""
         return self._unperturbed(batch).run
 
     def evaluate(self, batch: Batch) -> RowLosses:
-        """Losses of each row at the current weights."""
+        """Return the losses of each row at the current weights."""
         prober = self._unperturbed(batch)
         with self.memory.forwards():
             return prober.evaluate(batch)
 
     def apply(self, commits: Commit | Sequence[Commit]) -> None:
-        """theta <- decay theta - eta sum_k c_k z_k for each commit, but those applied before.
+        """Apply each commit that is new to this replica: theta <- decay theta - eta sum_k c_k z_k.
 
         Raises:
             NumericsError: a commit is missing, or an earlier update failed halfway.
@@ -257,7 +258,7 @@ class Replica:
         return (self.memory.total(of_shards + own - of_first_rank) + of_first_rank) % 2**64
 
     def base_digest(self) -> int:
-        """Digest of everything the model computes with now, trained or not."""
+        """Return the digest of everything the model computes with now, trained or not."""
         self.memory.free_copies()
         return self.memory.total(base_digest(self.model))
 
@@ -272,7 +273,7 @@ class Replica:
         self.incomplete_update = False
 
     def _unperturbed(self, batch: Batch) -> Prober:
-        """What runs the model at its weights: the prober if there is one, else one that is ready sooner."""
+        """Return what runs the model at its weights: the prober if there is one, else one that is ready sooner."""
         self._require_complete()
         if self._prober is None and self._evaluator is None and self._engine is None:
             with self.memory.forwards(first=True):
@@ -299,7 +300,7 @@ def _same_batch(one: Batch, other: Batch) -> bool:
 
 
 def base_digest(model: nn.Module) -> int:
-    """Digest of a model's parameters and persistent buffers.
+    """Return the digest of a model's parameters and persistent buffers.
 
     If the model is partitioned, this is the part of this process; the parts add up modulo 2^64.
     """

@@ -36,16 +36,16 @@ _SPARE_BYTES = 64 << 20
 """Room that a snapshot leaves for commits."""
 
 Agreed = Mapping[int, tuple[str, bytes]]
-"""By step: the digest (hex) the replicas agreed on, and the hash of the last commit before the step."""
+"""Maps a step to the digest (hex) that replicas agreed on, and the hash of the last commit before it."""
 
 
 def save(folder: str, replica: Replica, keep: int | None = None) -> int:
     """Write the weights to folder/step-N and return their digest. Each process of the replica writes its own part.
 
     Args:
-        folder: path or URI of the run's snapshots.
-        replica: at step N.
-        keep: delete all but the newest so many snapshots; None keeps all.
+        folder: is the path or URI of the run's snapshots.
+        replica: is at step N.
+        keep: deletes all but the newest so many snapshots. None keeps all.
 
     Raises:
         OSError: the storage is full or gone.
@@ -133,10 +133,10 @@ def replay(
     """Bring a replica of the base model to a step of a run: from the newest usable snapshot, then commit by commit.
 
     Args:
-        replica: at step 0.
-        snapshots: path or URI of the run's snapshots.
-        agreed: which of them can be used; by default none.
-        step: by default the last one.
+        replica: is at step 0.
+        snapshots: is the path or URI of the run's snapshots.
+        agreed: says which of them can be used; by default none.
+        step: is the step to reach, by default the last one.
 
     Raises:
         LedgerError: the ledger belongs to another model.
@@ -169,7 +169,7 @@ class _Weights:
                 self._parts[name].append((start, file.get_tensor(name)))
 
     def __call__(self, spec: ParamSpec, start: int, stop: int) -> torch.Tensor:
-        """Elements [start, stop) of a parameter."""
+        """Read elements [start, stop) of a parameter."""
         parts = self._parts[spec.name]
         return torch.cat([values[max(start - first, 0) : max(stop - first, 0)] for first, values in parts])
 
@@ -202,7 +202,7 @@ def _load(place: str, replica: Replica, step: int, digest: str) -> None:
 
 
 def _newest(folder: str, steps: Iterable[int]) -> int:
-    """The latest of `steps` that has a complete snapshot; 0 if there is none."""
+    """Return the latest of `steps` that has a complete snapshot, or 0 if there is none."""
     try:
         newest_first = [step for step in reversed(_steps(folder)) if step in steps]
         return next((step for step in newest_first if _is_complete(folder, step)), 0)
@@ -216,7 +216,7 @@ def _is_complete(folder: str, step: int) -> bool:
 
 
 def _steps(folder: str) -> list[int]:
-    """The steps that have a snapshot, complete or not, in ascending order."""
+    """Return the steps that have a snapshot, complete or not, in ascending order."""
     names = (name.removeprefix("step-") for name in stores.list_names(folder) if name.startswith("step-"))
     return sorted(int(name) for name in names if name.isdecimal())
 

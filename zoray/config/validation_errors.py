@@ -39,7 +39,7 @@ Problem = tuple[str, str, str | None]
 
 
 def to_config_error(error: ValidationError, document: Document) -> ConfigError:
-    """One ConfigError for all the errors that pydantic found."""
+    """Return one ConfigError for all the errors that pydantic found."""
     # One problem per key: a value that fits no member of a union has an error for each member.
     problems = {error_keys(item["loc"], document.data): _problem(item, document) for item in error.errors()}
     # An error in the keys that others depend on ends pydantic's check, so unknown keys would take another attempt.
@@ -90,7 +90,7 @@ def _missing_advice(name: str, task: Any) -> str:
 
 
 def error_keys(location: tuple[int | str, ...], data: Any) -> Keys:
-    """The keys of an error's location, without the tags of unions."""
+    """Return the keys of an error's location, without the tags of unions."""
     keys: list[str] = []
     for element in location:
         present = isinstance(data, dict) and element in data
@@ -122,7 +122,7 @@ def _type_advice(kind: str, value: Any) -> str | None:
 
 
 def _number_advice(text: str, kind: str) -> str | None:
-    """How to write a number that has a decimal comma, groups of digits, or a unit."""
+    """Say how to write a number that has a decimal comma, groups of digits, or a unit."""
     plain = re.sub(r"[\s'’]", "", text).replace("−", "-").replace("–", "-")
     if re.fullmatch(r"-?[1-9]\d{0,2}(,\d{3})+", plain):
         fraction = f", or {plain.replace(',', '.')}" if kind == "float_type" and plain.count(",") == 1 else ""
@@ -136,7 +136,7 @@ def _number_advice(text: str, kind: str) -> str | None:
 
 
 def _keys_by_section(data: dict[str, Any]) -> dict[str, list[str]]:
-    """The valid keys of each section, for the kind of task in `data`. The top level has no name."""
+    """Return the valid keys of each section, for the kind of task in `data`. The top level has no name."""
     task = TASKS.get(str(task_tag(data.get("task"))), TASKS["causal_lm"])
     if ":" in str(task_tag(data.get("task"))):
         with suppress(ValueError):  # the error of that name is reported too

@@ -219,6 +219,6 @@ def _free_port() -> int:
 
 
 def _shared_memory_folder() -> str | None:
-    """Return the /dev/shm, if it has room for adapters. In Docker it has only 64 MB."""
+    """Return /dev/shm, if it has room for adapters. In Docker it has only 64 MB."""
     has_room = os.access("/dev/shm", os.W_OK) and shutil.disk_usage("/dev/shm").free > 2**31
     return "/dev/shm" if has_room else None

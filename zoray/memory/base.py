@@ -24,7 +24,7 @@ ELSEWHERE = "another of the replica's processes failed at it"
 """The error of a process that had none of its own."""
 
 ALIGNMENT = 64
-"""Bytes. torch's own allocations begin at a multiple of this."""
+"""torch's own allocations begin at a multiple of so many bytes."""
 
 _T = TypeVar("_T")
 
@@ -33,10 +33,10 @@ class WeightStore:
     """The trained weights of one replica, as far as this process holds them.
 
     Args:
-        model: the parameters that require a gradient are trained.
+        model: has the weights. The parameters that require a gradient are trained.
 
     Attributes:
-        rank, size: number of this process in the replica, and how many processes the replica has.
+        rank, size: are the number of this process in the replica, and how many processes the replica has.
     """
 
     rank = 0
@@ -50,7 +50,7 @@ class WeightStore:
         """Free all copies of weights, so that `shards` are all there is. Needed before weights are read or written."""
 
     def shards(self) -> Iterator[Shard]:
-        """The weights this process holds: views of a part of each parameter, in the order of the layout.
+        """Yield the weights this process holds: views of a part of each parameter, in the order of the layout.
 
         The parts of all of the replica's processes are disjoint and make up the parameters.
         """
@@ -59,10 +59,11 @@ class WeightStore:
             yield Shard(spec, *own_part(self.parameters[spec.name]))
 
     def forwards(self, first: bool = False) -> AbstractContextManager[None]:
-        """Forwards of the model must run in this context.
+        """Return the context in which forwards of the model must run.
 
         Args:
-            first: these are the model's first forwards. A store may learn from them which parameters modules use.
+            first: says whether these are the model's first forwards. A store may learn from them which parameters
+                modules use.
         """
         return nullcontext()
 
@@ -79,11 +80,14 @@ class WeightStore:
         apply_commits(self.directions, list(self.shards()), commits)
 
     def take_deferred_seconds(self) -> float:
-        """Time that updates have taken outside of `apply` since the last call. It tells when a snapshot pays."""
+        """Return the time that updates have taken outside of `apply` since the last call.
+
+        It tells when a snapshot pays.
+        """
         return 0.0
 
     def digest(self) -> int:
-        """Digest of what this process holds; the replica's digest is the `total` of all."""
+        """Return the digest of what this process holds; the replica's digest is the `total` of all."""
         return sum(tensor_digest(shard.spec.name, shard.values, shard.start) for shard in self.shards())
 
     def load(self, read: Reader) -> None:
@@ -92,7 +96,7 @@ class WeightStore:
             shard.values.copy_(read(shard.spec, shard.start, shard.stop))
 
     def total(self, part: int) -> int:
-        """Sum of all processes' parts modulo 2^64. Each of the replica's processes must call it."""
+        """Return the sum of all processes' parts modulo 2^64. Each of the replica's processes must call it."""
         return part % 2**64
 
     def together(self, work: Callable[[], _T]) -> _T:
@@ -125,7 +129,7 @@ class Resident(WeightStore):
 
 
 def _aligned(tensor: torch.Tensor) -> torch.Tensor:
-    """The tensor itself if it is contiguous and aligned, else a copy."""
+    """Return the tensor itself if it is contiguous and aligned, else a copy."""
     if tensor.device.type == "cpu" and (tensor.data_ptr() % ALIGNMENT or not tensor.is_contiguous()):
         return tensor.clone(memory_format=torch.contiguous_format)
     return tensor.contiguous()

@@ -8,7 +8,7 @@ from torch import nn
 
 
 def listed_modules(module: nn.Module) -> Iterator[nn.Module]:
-    """The outermost members of ModuleLists that can be called, in the model's order."""
+    """Yield the outermost members of ModuleLists that can be called, in the model's order."""
     for child in module.children():
         if isinstance(module, nn.ModuleList) and type(child).forward is not nn.Module.forward:
             yield child
@@ -17,7 +17,7 @@ def listed_modules(module: nn.Module) -> Iterator[nn.Module]:
 
 
 def transformer_blocks(model: nn.Module) -> list[nn.Module]:
-    """The modules that `transformers` marks as a model's blocks."""
+    """Return the modules that `transformers` marks as a model's blocks."""
     from transformers.modeling_layers import GradientCheckpointingLayer
 
     return [module for module in model.modules() if isinstance(module, GradientCheckpointingLayer)]

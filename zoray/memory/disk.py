@@ -20,7 +20,7 @@ from zoray.errors import ConfigError, ResourceError
 
 
 def is_on_disk(parameter: torch.Tensor) -> bool:
-    """Whether a parameter lies in a file. It is aligned there."""
+    """Return whether a parameter lies in a file. It is aligned there."""
     return hasattr(parameter, "zoray_on_disk")
 
 
@@ -31,7 +31,7 @@ def loading_to_disk(folder: str) -> Iterator[None]:
     The file has no name, and is gone with the process, however it ends.
 
     Args:
-        folder: on a fast disk; it is made if it does not exist.
+        folder: is on a fast disk; it is made if it does not exist.
 
     Raises:
         ConfigError: there can be no file.
@@ -78,7 +78,7 @@ class _ToDisk:
         parameter.data = on_disk
 
     def _map(self, size: int) -> mmap.mmap:
-        """That many bytes at the end of the file. The mapping keeps the file when it is closed."""
+        """Map that many bytes at the end of the file. The mapping keeps the file when it is closed."""
         try:
             os.posix_fallocate(self._file, self._end, size)
         except OSError as error:

@@ -25,12 +25,12 @@ class Part(NamedTuple):
 
 
 def is_partitioned(tensor: torch.Tensor | None) -> bool:
-    """Whether this process holds only a part of the tensor."""
+    """Return whether this process holds only a part of the tensor."""
     return hasattr(tensor, "ds_tensor")
 
 
 def own_part(tensor: Any) -> Part:
-    """A view of the part of a tensor that this process holds; all of it if it is not partitioned.
+    """Return a view of the part of a tensor that this process holds, or all of it if it is not partitioned.
 
     The parts of all processes are disjoint and make up the tensor.
     """
@@ -44,7 +44,7 @@ def own_part(tensor: Any) -> Part:
 
 
 def holds_buffers(tensors: Iterable[torch.Tensor]) -> bool:
-    """Whether this process reports the buffers: process 0 does, because every process has a copy of them."""
+    """Return whether this process reports the buffers: process 0 does, because every process has a copy of them."""
     return all(tensor.ds_zero_partition_rank == 0 for tensor in tensors if hasattr(tensor, "ds_zero_partition_rank"))
 
 

@@ -22,10 +22,10 @@ class Rendezvous:
     """The TCP store through which processes find each other. Rank 0 keeps it open.
 
     Args:
-        host: name or address of this machine.
+        host: is the name or address of this machine.
 
     Attributes:
-        address: of the store, for `join_process_group`.
+        address: locates the store, for `join_process_group`.
     """
 
     def __init__(self, host: str) -> None:
@@ -36,14 +36,14 @@ class Rendezvous:
 
 
 def join_process_group(address: str, rank: int, size: int, accelerator: bool) -> None:
-    """Initialize torch.distributed as process `rank` of `size`; returns once all processes are connected.
+    """Initialize torch.distributed as process `rank` of `size`. Return once all processes are connected.
 
     If a process dies, gloo raises an error in the others at once. With NCCL the others hang until the timeout, unless
     they are killed (`actors.cluster.fleet` does this).
 
     Args:
-        address: of rank 0's `Rendezvous`.
-        accelerator: whether each process computes on a GPU, its current one.
+        address: locates rank 0's `Rendezvous`.
+        accelerator: says whether each process computes on a GPU, its current one.
 
     Raises:
         RuntimeError: a process is missing.
@@ -60,7 +60,7 @@ def join_process_group(address: str, rank: int, size: int, accelerator: bool) ->
 
 
 def peer_failed(error: BaseException) -> bool:
-    """Whether an error means that another process of the group has died."""
+    """Return whether an error means that another process of the group has died."""
     if isinstance(error, distributed.DistError):
         return True
     text = str(error)

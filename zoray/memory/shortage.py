@@ -15,11 +15,11 @@ _GIB = 2**30
 
 
 def shortage_error(error: BaseException, config: RunConfig, who: str, loading: bool = False) -> ResourceError:
-    """An error with the sizes and with advice, for one that `zoray.devices.out_of_memory` has recognized.
+    """Return an error with the sizes and with advice, for one that `zoray.devices.out_of_memory` has recognized.
 
     Args:
-        who: which process of which replica, doing what.
-        loading: the model was being loaded, so activations are not the cause.
+        who: says which process of which replica, doing what.
+        loading: says whether the model was being loaded, so activations are not the cause.
     """
     remedies = ["fewer replicas on a machine", "another `memory`"]
     if not loading:

@@ -36,8 +36,8 @@ class Streamed(Resident):
     Outside of its call, a layer's parameters are NaN.
 
     Args:
-        model: on the CPU. Its layers are the members of its ModuleLists; they get permanent hooks.
-        device: where the model computes.
+        model: is on the CPU. Its layers are the members of its ModuleLists; they get permanent hooks.
+        device: says where the model computes.
     """
 
     def __init__(self, model: nn.Module, directions: Directions, device: str | torch.device = "cpu") -> None:
@@ -82,13 +82,13 @@ class Streamed(Resident):
                 group.apply(Shard(spec, self.parameters[spec.name].detach().view(-1)) for spec in self._on_device)
 
     def take_deferred_seconds(self) -> float:
-        """See `WeightStore`."""
+        """Return the time that updates have taken outside of `apply` since the last call."""
         seconds = self._deferred_seconds
         self._deferred_seconds -= seconds  # not set to 0: the copying thread may have added to it meanwhile
         return seconds
 
     def digest(self) -> int:
-        """Digest of the weights, computed on the device."""
+        """Return the digest of the weights, computed on the device."""
         total = sum(tensor_digest(spec.name, self.parameters[spec.name]) for spec in self._on_device)
         for layer in self._layers:
             if any(layer.specs):
@@ -99,7 +99,10 @@ class Streamed(Resident):
 
     @contextmanager
     def held(self, parameters: Sequence[nn.Parameter]) -> Iterator[None]:
-        """See `WeightStore`. A backward pass calls the layers in reverse, so the one before is prefetched."""
+        """Hold weights on the device during the block.
+
+        A backward pass calls the layers in reverse, so the one before is prefetched.
+        """
         layers = dict.fromkeys(self._layer_of[parameter] for parameter in parameters if parameter in self._layer_of)
         hidden = [layer for layer in layers if layer.values is None]
         try:
@@ -135,7 +138,7 @@ class Streamed(Resident):
         self._prefetched = layer, self._start_copying(layer)
 
     def _fetch(self, layer: _Layer) -> list[torch.Tensor]:
-        """Copy a layer to the device, unless it was prefetched; returns the values of its parameters."""
+        """Copy a layer to the device, unless it was prefetched. Return the values of its parameters."""
         prefetched = self._prefetched
         self._prefetched = None
         copying = prefetched[1] if prefetched is not None and prefetched[0] is layer else self._start_copying(layer)
@@ -188,10 +191,10 @@ class _Layer:
     """A module whose parameters are in the host's memory.
 
     Attributes:
-        host: the parameters' values in the host's memory.
-        specs: one for each parameter; None if it is not trained.
-        pending: commits that are not applied yet.
-        values: the parameters' values on the device, during the module's call.
+        host: holds the parameters' values in the host's memory.
+        specs: has one for each parameter, or None if it is not trained.
+        pending: holds the commits that are not applied yet.
+        values: are the parameters' values on the device, during the module's call.
     """
 
     def __init__(
@@ -229,7 +232,7 @@ class _Layer:
 
 
 def _pin_exact_sizes() -> None:
-    """Otherwise each pinned tensor takes the next power of two bytes: up to twice the model's memory."""
+    """Turn off the rounding of pinned tensors to a power of two bytes, which takes up to twice the memory."""
     given = os.environ.get("PYTORCH_ALLOC_CONF") or os.environ.get("PYTORCH_CUDA_ALLOC_CONF")
     settings = ",".join(filter(None, (given, "pinned_max_round_threshold_mb:1")))
     with suppress(AttributeError, RuntimeError, ValueError):  # the function and the setting are private
@@ -237,7 +240,7 @@ def _pin_exact_sizes() -> None:
 
 
 def _streamed_parameters(model: nn.Module) -> Iterator[tuple[nn.Module, list[nn.Parameter]]]:
-    """The outermost modules in ModuleLists, each with the parameters that no other module uses."""
+    """Yield the outermost modules in ModuleLists, each with the parameters that no other module uses."""
     uses = Counter(
         parameter.data_ptr()
         for module in model.modules()

@@ -42,12 +42,12 @@ _STAGE3 = {
 
 @contextmanager
 def partitioned_loading(dtype: torch.dtype, offload: bool = False) -> Iterator[None]:
-    """In this block, `from_pretrained` partitions a model while it loads.
+    """Let `from_pretrained` partition a model while it loads, during the block.
 
     A process never holds more than its parts and one module. All processes must load the same model.
 
     Args:
-        offload: see `Zero3`.
+        offload: keeps the parts in the host's memory, not on the device.
 
     Raises:
         ResourceError, ConfigError: see `Zero3`.
@@ -78,8 +78,8 @@ class Zero3(WeightStore):
     yet (adapters, or a model that was not loaded under `partitioned_loading`) get the values of process 0.
 
     Args:
-        model: it gets permanent hooks.
-        offload: keep the parts in the host's memory, not on the device.
+        model: gets permanent hooks.
+        offload: says whether to keep the parts in the host's memory, not on the device.
 
     Raises:
         ResourceError: torch.distributed is not initialized.
@@ -136,14 +136,17 @@ class Zero3(WeightStore):
         self._deepspeed.partition_all_parameters()
 
     def total(self, part: int) -> int:
-        """Sum of all processes' parts modulo 2^64: one all-reduce of eight bytes."""
+        """Return the sum of all processes' parts modulo 2^64: one all-reduce of eight bytes."""
         total = torch.tensor(ctypes.c_int64(part).value, dtype=torch.int64, device=self._device)
         distributed.all_reduce(total)
         return int(total) % 2**64
 
     @contextmanager
     def forwards(self, first: bool = False) -> Iterator[None]:
-        """See `WeightStore`. In the first forwards, DeepSpeed records which modules use parameters of other modules."""
+        """Let forwards run during the block.
+
+        In the first ones, DeepSpeed records which modules use parameters of other modules.
+        """
         self._recording = first
         for module in self._model.modules() if first else ():
             module._parameters._in_forward = True  # type: ignore[attr-defined]
@@ -161,7 +164,10 @@ class Zero3(WeightStore):
 
     @contextmanager
     def held(self, parameters: Sequence[nn.Parameter]) -> Iterator[None]:
-        """See `WeightStore`. DeepSpeed's hooks are off meanwhile, so processes need not call the same modules."""
+        """Gather weights for the block.
+
+        DeepSpeed's hooks are off meanwhile, so processes need not call the same modules.
+        """
         depth = len(self._running)
         self._holding += 1
         try:
@@ -217,7 +223,7 @@ class Zero3(WeightStore):
 
 
 def _settings(dtype: torch.dtype, offload: bool) -> dict[str, Any]:
-    """DeepSpeed's configuration."""
+    """Return DeepSpeed's configuration."""
     offloading = {"offload_param": {"device": "cpu", "pin_memory": torch.cuda.is_available()}} if offload else {}
     return {
         "train_micro_batch_size_per_gpu": 1,
@@ -229,7 +235,7 @@ def _settings(dtype: torch.dtype, offload: bool) -> dict[str, Any]:
 
 @contextmanager
 def _initialized_on_the_cpu() -> Iterator[None]:
-    """In this block, transformers initializes new weights and buffers on the CPU, as for a resident replica.
+    """Let transformers initialize new weights and buffers on the CPU during the block, as for a resident replica.
 
     DeepSpeed would do it on a GPU, with other random numbers and other rounding, and in bfloat16 where buffers must be
     float32. Then the base model would differ from that of other replicas.

@@ -259,88 +259,91 @@ class RunConfig(Section):
 
     @property
     def method_rule(self) -> Method:
-        """The method that `method` names."""
+        """Return the method that `method` names."""
         method: Method = METHODS[self.method]
         return method
 
     @property
     def estimator_rule(self) -> EstimatorRules[RunConfig]:
-        """The estimator that `estimator` and its keys describe."""
+        """Return the estimator that `estimator` and its keys describe."""
         rules: EstimatorRules = ESTIMATORS[self.estimator].from_config(self)
         return rules
 
     @property
     def trainable_name(self) -> str:
-        """The kind of trainable: an entry of `zoray.registry.TRAINABLES`."""
+        """Return the kind of trainable: an entry of `zoray.registry.TRAINABLES`."""
         return trainable_name(self.trainable, classifies=self.task.classifies, model_rules=self.model_rules)
 
     @property
     def trainable_rule(self) -> TrainableRules[RunConfig]:
-        """The trainable that `trainable` describes."""
+        """Return the trainable that `trainable` describes."""
         rules: TrainableRules = TRAINABLES[self.trainable_name](self)
         return rules
 
     @property
     def engine_rule(self) -> EngineRules[RunConfig]:
-        """The engine that runs the model."""
+        """Return the engine that runs the model."""
         rules: EngineRules = ENGINES[self.task.engine_name](self)
         return rules
 
     @property
     def unused_keys(self) -> frozenset[str]:
-        """The keys that are neither written to config.yaml nor recorded in the ledger."""
+        """Return the keys that are neither written to config.yaml nor recorded in the ledger."""
         at_default = {name for name in _ONLY_IF_SET if getattr(self, name) == RunConfig.model_fields[name].default}
         return unused_keys(vars(self)) | at_default
 
     @property
     def passes(self) -> list[range]:
-        """The directions or the examples of each pass of a step; the last pass may have fewer than the others."""
+        """Return the directions or the examples of each pass of a step.
+
+        The last pass may have fewer than the others.
+        """
         return self.estimator_rule.passes
 
     @property
     def rows_read(self) -> int:
-        """Examples that run together where nothing is perturbed: in evaluations, and for a linear probe."""
+        """Return how many examples run together where nothing is perturbed: in evaluations, and for a linear probe."""
         # Generation goes token by token, which takes little longer for many rows at a time.
         wide = self.trainable_rule.is_linear_probe or self.task.generates
         return 16 if wide else 2 * self.estimator_rule.rows
 
     @property
     def needs(self) -> dict[str, float]:
-        """CPUs and GPUs of one replica, all of its processes together."""
+        """Return the CPUs and GPUs of one replica, all of its processes together."""
         shards = self.memory.shards
         return {"CPU": float(self.threads_per_replica * shards), "GPU": self.gpus_per_replica * shards}
 
     @property
     def files(self) -> list[str]:
-        """What replicas read: the model, the data, and the trainable's files."""
+        """Return what replicas read: the model, the data, and the trainable's files."""
         paths = (self.model, self.task.train, self.task.eval, *self.trainable_rule.files)
         return [path for path in paths if path]
 
     @property
     def functions(self) -> tuple[str, ...]:
-        """The user's functions that the run calls, as `package.module:function`."""
+        """Return the user's functions that the run calls, as `package.module:function`."""
         names = (self.objective, self.optimizer, self.loss, self.task.kind)
         return (*(name for name in names if ":" in name), *self.task.functions)
 
     @property
     def has_adapter(self) -> bool:
-        """Whether the base weights are frozen."""
+        """Return whether the base weights are frozen."""
         return self.trainable_rule.is_adapter
 
     @property
     def minimizes_loss(self) -> bool:
-        """Whether passes measure a differentiable loss, and not a count or a score of generated text."""
+        """Return whether passes measure a differentiable loss, and not a count or a score of generated text."""
         return self.objective == "loss" and self.task.has_targets
 
     @property
     def compiled(self) -> bool:
-        """Whether passes are compiled. It takes minutes, which only long runs on GPUs make up for."""
+        """Return whether passes are compiled. It takes minutes, which only long runs on GPUs make up for."""
         gains = self.max_steps >= _COMPILED_FROM and self.trainable_rule.compiles and self.task.has_targets
         return self.gpus_per_replica > 0 and self.estimator == "spsa" and gains
 
     @property
     def checked_share(self) -> float:
-        """`check_share`, or its default. Generated text and counts differ between honest machines."""
+        """Return `check_share`, or its default. Generated text and counts differ between honest machines."""
         if self.check_share is not None:
             return self.check_share
         # A linear probe's pass takes no time on the replica that has read its examples, and long on any other.
@@ -374,7 +377,7 @@ class RunConfig(Section):
         )
 
     def with_dtype(self, dtype: str) -> RunConfig:
-        """The configuration with this dtype in place of `auto`, and with the defaults that depend on it."""
+        """Return the configuration with this dtype in place of `auto`, and with the defaults that depend on it."""
         return RunConfig.model_validate({**self.model_dump(), "dtype": dtype}) if self.dtype == "auto" else self
 
     @model_validator(mode="before")

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from zoray.update.gpu import CommitsOnGpu
 
 _GROUP_DIRECTIONS = 1024
-"""Most directions in a group of commits, unless a single commit has more."""
+"""A group of commits has at most so many directions, unless a single commit has more."""
 
 _GROUP_BYTES = 64 << 20
 """The same for the bytes of its directions, bases and sketches."""
@@ -35,8 +35,8 @@ def apply_commits(directions: Directions, shards: Iterable[Shard], commits: Sequ
     """Apply consecutive commits to the weights, in place.
 
     Args:
-        shards: the weights this process holds. They are iterated once for each group of commits.
-        commits: the first one is the commit of the step that the weights are at.
+        shards: are the weights this process holds. They are iterated once for each group of commits.
+        commits: begin with the commit of the step that the weights are at.
     """
     with torch.no_grad():
         for group in commit_groups(commits, directions):
@@ -102,7 +102,10 @@ class CommitGroup:
 
 @lru_cache
 def has_kernel(device: torch.device, dtype: torch.dtype, sketched: bool = False) -> bool:
-    """Whether the kernel for directions, or for sketches, works on this device and dtype. If not, it warns once."""
+    """Return whether the kernel for directions, or for sketches, works on this device and dtype.
+
+    If not, it warns once.
+    """
     if device.type != "cuda":
         return False
     fault = kernel_fault(device, dtype, sketched)
@@ -113,7 +116,7 @@ def has_kernel(device: torch.device, dtype: torch.dtype, sketched: bool = False)
 
 
 def kernel_fault(device: torch.device, dtype: torch.dtype, sketched: bool) -> str | None:
-    """Why a kernel cannot be used on this GPU; None if it gives the CPU's bits."""
+    """Return why a kernel cannot be used on this GPU, or None if it gives the CPU's bits."""
     try:
         from zoray.update.kernel_check import gives_the_same_bits
 

@@ -24,11 +24,11 @@ _INTEGER_VIEW = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 def tensor_digest(name: str, values: torch.Tensor, start: int = 0) -> int:
-    """Digest (0 <= d < 2^64) of the elements start, start+1, ... of the parameter `name`.
+    """Return the digest (0 <= d < 2^64) of the elements start, start+1, ... of the parameter `name`.
 
     Args:
-        values: any dtype and shape of elements of 1, 2, 4 or 8 bytes, taken in row-major order.
-        start: flat index of the first element within the whole parameter.
+        values: has any dtype and shape of elements of 1, 2, 4 or 8 bytes, taken in row-major order.
+        start: is the flat index of the first element within the whole parameter.
     """
     key = int.from_bytes(hashlib.blake2s(name.encode(), digest_size=8).digest(), "little")
     flat = values.detach().reshape(-1).view(_INTEGER_VIEW[values.element_size()])

@@ -31,7 +31,7 @@ class CommitsOnGpu(ABC):
     """Consecutive commits in a GPU's memory, ready to be applied to shards there.
 
     Args:
-        tables: the kernel's tensor arguments besides the weights and the rounding keys, by name.
+        tables: are the kernel's tensor arguments besides the weights and the rounding keys, by name.
     """
 
     def __init__(
@@ -56,11 +56,11 @@ class CommitsOnGpu(ABC):
 
     @abstractmethod
     def _offsets(self, spec: ParamSpec) -> tuple[int, int]:
-        """Where a parameter's signs and its coefficients begin in the tables."""
+        """Return where a parameter's signs and its coefficients begin in the tables."""
 
     @abstractmethod
     def _scalars(self, spec: ParamSpec) -> dict[str, int]:
-        """The kernel's own arguments for a parameter. Only parameters with equal ones share a launch."""
+        """Return the kernel's own arguments for a parameter. Only parameters with equal ones share a launch."""
 
     def apply(self, shards: Iterable[Shard]) -> None:
         """Apply the commits to shards in place: one launch for all that differ in nothing but their place."""
@@ -79,7 +79,7 @@ class CommitsOnGpu(ABC):
             done += len(group)
 
     def _member(self, shard: Shard, first: Shard) -> tuple[int, ...]:
-        """What tells a shard from the first one of its launch: a row of the kernels' `members`."""
+        """Return what tells a shard from the first one of its launch: a row of the kernels' `members`."""
         distance = (shard.values.data_ptr() - first.values.data_ptr()) // first.values.element_size()
         return distance, self._indices[shard.spec.name] * self._commits, *self._offsets(shard.spec)
 
@@ -165,5 +165,5 @@ class SketchesOnGpu(CommitsOnGpu):
 
 
 def has_int8_dot(device: torch.device) -> bool:
-    """Whether Triton compiles int8 products for this device: not for GPUs before Ampere, such as the T4."""
+    """Return whether Triton compiles int8 products for this device: not for GPUs before Ampere, such as the T4."""
     return device.type != "cuda" or torch.cuda.get_device_capability(device) >= (8, 0)

@@ -26,7 +26,7 @@ _RANKS = ((80, 16), (16, 40))
 
 
 def gives_the_same_bits(device: torch.device, dtype: torch.dtype, sketched: bool = False) -> bool:
-    """Whether the kernel for directions, or that for sketches, agrees with the CPU."""
+    """Return whether the kernel for directions, or that for sketches, agrees with the CPU."""
     directions = Directions(make_layout({"weight": torch.zeros(_SHAPE, dtype=dtype)}), 0)
     (spec,) = directions.layout.specs
     check = _sketches_agree if sketched else _directions_agree
@@ -52,7 +52,10 @@ def _sketches_agree(directions: Directions, spec: ParamSpec, eta: float, device:
 
 
 def _agree(spec: ParamSpec, on_cpu: Callable[[Shard], None], on_gpu: CommitsOnGpu, device: torch.device) -> bool:
-    """The weights start as nearly eta * S, so a product that is not rounded by itself shows in the difference."""
+    """Return whether the kernel agrees with the CPU.
+
+    The weights start as nearly eta * S, so a product that is not rounded by itself shows in the difference.
+    """
     expected = torch.zeros(spec.numel, dtype=getattr(torch, spec.dtype))
     on_cpu(Shard(spec, expected))
     actual = expected.neg_().to(device, copy=True)

@@ -28,7 +28,7 @@ _CPU_BLOCK = 1 << 19
 _GPU_BLOCK = 1 << 24
 
 _SIGN_BYTES = 64 << 20
-"""Most bytes of unpacked signs for a block of a vector."""
+"""The unpacked signs for a block of a vector take at most so many bytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class Shard:
 
     @property
     def stop(self) -> int:
-        """Index after the last element."""
+        """Return the index after the last element."""
         return self.start + self.values.numel()
 
 
@@ -49,11 +49,11 @@ class Terms:
     """The terms c_k z_k of consecutive commits, in host memory.
 
     Attributes:
-        commits: those that change weights; null commits are left out.
-        ranges: which terms belong to each commit.
-        coefficients: int8 (terms,); none is 0.
-        packed: bits of the terms' directions, uint8 (terms, layout.total_bytes).
-        one_each: every commit has exactly one term.
+        commits: are those that change weights; null commits are left out.
+        ranges: says which terms belong to each commit.
+        coefficients: is int8 (terms,); none is 0.
+        packed: holds the bits of the terms' directions, uint8 (terms, layout.total_bytes).
+        one_each: says whether every commit has exactly one term.
     """
 
     def __init__(self, directions: Directions, commits: Sequence[Commit]) -> None:
@@ -72,11 +72,11 @@ class Terms:
         self.one_each = all(span.stop - span.start == 1 for span in self.ranges)
 
     def rounding_keys(self, spec: ParamSpec) -> list[int]:
-        """The key of each commit for the random bits of a parameter."""
+        """Return the key of each commit for the random bits of a parameter."""
         return [rounding_key(self.directions.run_seed, commit.step, spec.name) for commit in self.commits]
 
     def signs(self, offset: int, first: int, count: int) -> torch.Tensor:
-        """Signs first..first+count-1 of the factor at byte `offset`, int8 (terms, count)."""
+        """Return signs first..first+count-1 of the factor at byte `offset`, int8 (terms, count)."""
         skipped, begin = divmod(first, 8)
         packed = self.packed[:, offset + skipped : offset + (first + count + 7) // 8]
         return torch.from_numpy(unpack_signs(packed, begin + count)[:, begin:])
@@ -120,12 +120,12 @@ def apply_with_torch(terms: Terms, shard: Shard) -> None:
 
 
 def block_size(device: torch.device) -> int:
-    """How many weights are updated at a time."""
+    """Return how many weights are updated at a time."""
     return _CPU_BLOCK if device.type == "cpu" else _GPU_BLOCK
 
 
 def blocks(shard: Shard, size: int) -> Iterator[tuple[torch.Tensor, int, int]]:
-    """Rectangles that tile a flat shard, and the (row, column) in the parameter where each begins.
+    """Yield the rectangles that tile a flat shard, and the (row, column) in the parameter where each begins.
 
     They are a first partial row, blocks of whole rows, and a last partial row.
     """
@@ -144,16 +144,16 @@ def blocks(shard: Shard, size: int) -> Iterator[tuple[torch.Tensor, int, int]]:
 
 
 def factor_dtype(device: torch.device) -> torch.dtype:
-    """Dtype of the factors for the faster exact product on this device: int8 or float32."""
+    """Return the dtype of the factors for the faster exact product on this device: int8 or float32."""
     return torch.int8 if device.type == "cpu" and _int8_product_is_better() else torch.float32
 
 
 def integer_product(left: torch.Tensor, right: torch.Tensor) -> torch.Tensor:
-    """left @ right without rounding.
+    """Return left @ right without rounding.
 
     Args:
-        left: (rows, directions) of integers in [-127, 127], int8 or float32.
-        right: (directions, cols) of +-1, of the same dtype.
+        left: has shape (rows, directions), and integers in [-127, 127], int8 or float32.
+        right: has shape (directions, cols), and entries +-1 of the same dtype.
 
     Returns:
         (rows, cols) of integers, int32 or float32.
@@ -166,7 +166,10 @@ def integer_product(left: torch.Tensor, right: torch.Tensor) -> torch.Tensor:
 
 @lru_cache(maxsize=1)
 def _int8_product_is_better() -> bool:
-    """Timed, because without int8 instructions (AVX2) the product is exact but 100 times as slow as in float32."""
+    """Return whether the int8 product is the one to use.
+
+    It is timed, because without int8 instructions (AVX2) it is exact but 100 times as slow as in float32.
+    """
     if not int8_product_is_exact():
         return False
     left = torch.ones((256, 64), dtype=torch.int8)
@@ -175,7 +178,7 @@ def _int8_product_is_better() -> bool:
 
 
 def int8_product_is_exact() -> bool:
-    """Whether this CPU's int8 product is exact, also where all products have one sign.
+    """Return whether this CPU's int8 product is exact, also where all products have one sign.
 
     Before VNNI, x86 kernels add pairs of products in saturating 16-bit arithmetic.
     """
@@ -190,5 +193,5 @@ def int8_product_is_exact() -> bool:
 
 
 def _seconds(work: Callable[[], object]) -> float:
-    """The fastest of four calls: other processes can only make a call slower."""
+    """Time the fastest of four calls: other processes can only make a call slower."""
     return min(timeit.repeat(work, number=1, repeat=4))

@@ -14,17 +14,17 @@ from ctypes import c_int32
 import torch
 
 MULTIPLIERS = (0x9E3779B1, 0x7FEB352D, 0x846CA68B)
-"""Of the three rounds of the hash."""
+"""The three rounds of the hash multiply by these."""
 
 
 def rounding_key(run_seed: int, step: int, name: str) -> int:
-    """32-bit key of one parameter at one step."""
+    """Return the 32-bit key of one parameter at one step."""
     text = struct.pack("<QQ", run_seed, step) + name.encode()
     return int.from_bytes(hashlib.blake2s(text, digest_size=4).digest(), "little")
 
 
 def random_words(key: int, start: int, count: int, device: torch.device | str = "cpu") -> torch.Tensor:
-    """int32 tensor (count,): a hash of `key` and each flat index start..start+count-1.
+    """Return a hash of `key` and each flat index start..start+count-1, as an int32 tensor (count,).
 
     A multiply-xorshift mixer in wrapping 32-bit arithmetic, which every device computes alike.
     """

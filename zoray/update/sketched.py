@@ -23,7 +23,7 @@ _TF32_STEP = 2.0**11
 
 
 def sketch_layout(directions: Directions, commit: Commit) -> SketchLayout:
-    """The layout of a commit's sketches, which is empty if it has none.
+    """Return the layout of a commit's sketches, which is empty if it has none.
 
     Raises:
         LedgerError: the commit belongs to another set of parameters.
@@ -40,7 +40,7 @@ class SketchedCommits:
     """Consecutive commits whose sketches have the same ranks.
 
     Attributes:
-        updates: each commit that has sketches, with them.
+        updates: pairs each commit that has sketches with them.
 
     Raises:
         LedgerError: they belong to another set of parameters.
@@ -52,7 +52,7 @@ class SketchedCommits:
         self.updates = [(commit, commit.sketches) for commit in commits if commit.sketches]
 
     def covers(self, spec: ParamSpec) -> bool:
-        """Whether the parameter has a sketch. The others follow the commits' directions."""
+        """Return whether the parameter has a sketch. The others follow the commits' directions."""
         return spec.name in self.layout.specs
 
     def apply(self, shard: Shard) -> None:
@@ -85,6 +85,6 @@ class SketchedCommits:
 
 
 def split_for_tf32(integers: torch.Tensor, signs: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Factors with the same product whose entries have 11 bits, so that it stays exact where a GPU uses TF32."""
+    """Return factors with the same product whose entries have 11 bits, so that it stays exact in a GPU's TF32."""
     high = (integers / _TF32_STEP).trunc_().mul_(_TF32_STEP)
     return torch.cat([high, integers - high], 1), torch.cat([signs, signs])

@@ -23,7 +23,7 @@ from zoray.update.rounding import MULTIPLIERS
 _FIRST, _SECOND, _THIRD = (tl.constexpr(c_int32(multiplier).value) for multiplier in MULTIPLIERS)
 
 _DEPTH = tl.constexpr(32)
-"""Terms of a product at a time."""
+"""A product takes so many terms at a time."""
 
 _HALF_LIMIT = tl.constexpr(2048.0)
 """float16 holds every integer up to here."""
@@ -49,15 +49,15 @@ def update_tile(
     INT8: tl.constexpr,
     TILE: tl.constexpr,
 ):
-    """W <- decay W - eta sum_k c_k a_k b_k^T.
+    """Update one tile: W <- decay W - eta sum_k c_k a_k b_k^T.
 
     Args:
-        signs: packed directions of the terms, `stride` bytes each.
-        row_bytes: length of the left factor; 0 if all its signs are +1.
-        borders: where the terms of each commit begin and end.
-        scales: eta and decay of each commit.
-        ONE_EACH: every commit has one term, so the sum is an outer product of two vectors.
-        INT8: multiply in int8, and not in float16.
+        signs: are the packed directions of the terms, `stride` bytes each.
+        row_bytes: is the length of the left factor, or 0 if all its signs are +1.
+        borders: says where the terms of each commit begin and end.
+        scales: are the eta and decay of each commit.
+        ONE_EACH: says whether every commit has one term, so the sum is an outer product of two vectors.
+        INT8: says whether to multiply in int8, and not in float16.
     """
     member = members + 4 * tl.program_id(1)
     keys += tl.load(member + 1)
@@ -117,15 +117,15 @@ def update_tile_by_sketches(
     ONE_DIGIT: tl.constexpr,
     TILE: tl.constexpr,
 ):
-    """W <- decay W - eta A C B^T.
+    """Update one tile: W <- decay W - eta A C B^T.
 
     Args:
-        bases: packed A^T and then B^T of each parameter, `bases_stride` bytes for each commit.
-        sketches: C of each parameter, int8, `sketches_stride` entries for each commit.
-        scales: eta and decay, (parameters, commits, 2).
-        left_bytes, right_bytes: of one vector of A and of B.
-        LEFT_DEPTH, RIGHT_DEPTH: vectors of A and of B at a time.
-        ONE_DIGIT: float16 holds every entry of A C.
+        bases: has the packed A^T and then B^T of each parameter, `bases_stride` bytes for each commit.
+        sketches: has the C of each parameter, int8, `sketches_stride` entries for each commit.
+        scales: are the eta and decay, (parameters, commits, 2).
+        left_bytes, right_bytes: are the sizes of one vector of A and of B.
+        LEFT_DEPTH, RIGHT_DEPTH: count the vectors of A and of B at a time.
+        ONE_DIGIT: says whether float16 holds every entry of A C.
     """
     member = members + 4 * tl.program_id(1)
     keys += tl.load(member + 1)
@@ -164,7 +164,7 @@ def update_tile_by_sketches(
 
 @triton.jit
 def locate_tile(values, member, begin, end, top, cols, TILE: tl.constexpr):
-    """This program's tile: addresses, which of them the shard has, hashed indices, first row and column."""
+    """Return this program's tile: addresses, which of them the shard has, hashed indices, first row and column."""
     tiles_across = tl.cdiv(cols, TILE)
     first_row = tl.program_id(0) // tiles_across * TILE
     first_col = tl.program_id(0) % tiles_across * TILE
@@ -179,7 +179,10 @@ def locate_tile(values, member, begin, end, top, cols, TILE: tl.constexpr):
 
 @triton.jit
 def with_signs(numbers, signs, term, last, stride, first, stop, SIZE: tl.constexpr):
-    """(SIZE, terms): each term's number with SIZE signs, from sign `first` on. Signs from byte `stop` on are +1."""
+    """Return each term's number with SIZE signs from sign `first` on, as (SIZE, terms).
+
+    Signs from byte `stop` on are +1.
+    """
     byte = first // 8 + tl.arange(0, SIZE // 8)
     inside = (byte < stop)[:, None] & (term < last)[None, :]
     packed = tl.load(signs + byte[:, None] + term.to(tl.int64)[None, :] * stride, mask=inside, other=0).to(tl.int32)
@@ -189,7 +192,7 @@ def with_signs(numbers, signs, term, last, stride, first, stop, SIZE: tl.constex
 
 @triton.jit
 def basis_tile(signs, vectors, rank, vector_bytes, first, IDENTITY: tl.constexpr, SIZE: tl.constexpr):
-    """(SIZE, vectors), float16: some vectors of a basis, from element `first` on."""
+    """Return some vectors of a basis from element `first` on, as float16 (SIZE, vectors)."""
     if IDENTITY:
         tile = tl.where((first + tl.arange(0, SIZE))[:, None] == vectors[None, :], 1.0, 0.0).to(tl.float16)
     else:
@@ -200,7 +203,7 @@ def basis_tile(signs, vectors, rank, vector_bytes, first, IDENTITY: tl.constexpr
 
 @triton.jit
 def widened(stored):
-    """Stored weights as float32."""
+    """Return the stored weights as float32."""
     return (
         (stored.to(tl.int32) << 16).to(tl.float32, bitcast=True) if stored.dtype == tl.int16 else stored.to(tl.float32)
     )
@@ -208,7 +211,7 @@ def widened(stored):
 
 @triton.jit
 def narrowed(weights, stored):
-    """The inverse of `widened`, for weights that are rounded already."""
+    """Undo `widened`, for weights that are rounded already."""
     if stored.dtype == tl.int16:
         weights = weights.to(tl.int32, bitcast=True) >> 16
     return weights.to(stored.dtype)
@@ -216,7 +219,7 @@ def narrowed(weights, stored):
 
 @triton.jit
 def rounded_like(stored, exact, indices, key):
-    """`zoray.update.rounding.stochastic_round` to the dtype of the stored weights; the result is float32."""
+    """Round to the stored dtype as `zoray.update.rounding.stochastic_round` does, and return float32."""
     if stored.dtype != tl.float32:
         # The hash overflows on purpose. In 64 bits it does so in Triton's debug mode too.
         words = (indices.to(tl.int64) + key).to(tl.int32)
