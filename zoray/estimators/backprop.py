@@ -10,7 +10,7 @@ import itertools
 import math
 import os
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from zoray.devices import out_of_memory
@@ -71,6 +71,7 @@ class Backprop(Estimator):
     ranks: tuple[Ranks, ...] = ()
     units: tuple[float, ...] = ()
     aggregation: Aggregation = "mean"
+    _: KW_ONLY  # the fields of `Hybrid` follow here in positional calls
     optimizer: Optimizer = field(default_factory=Muon)
     loss: Loss = field(default_factory=Likelihood)
     memory_share: float = 0.0
