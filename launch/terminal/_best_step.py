@@ -29,7 +29,8 @@ def step_to_load(folder: RunFolder, config: RunConfig, end: int, asked: int | No
 def _losses(folder: RunFolder, end: int) -> dict[int, float]:
     """Return the losses of the evaluations on as many batches as the last. As in TRL, the base model is left out."""
     rows = [row for row in folder.rows("evaluations") if 0 < row["step"] <= end]
-    return {int(row["step"]): row["loss"] for row in rows if len(row["part_losses"]) == len(rows[-1]["part_losses"])}
+    comparable = [row for row in rows if len(row["part_losses"]) == len(rows[-1]["part_losses"])]
+    return {int(row["step"]): row["loss_sum"] / row["count"] if row["count"] else math.nan for row in comparable}
 
 
 def _best(losses: dict[int, float]) -> int | None:

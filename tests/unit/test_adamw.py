@@ -271,6 +271,7 @@ def test_a_device_with_other_bits_leaves_the_optimizer_to_the_cpu(monkeypatch, c
 
 
 @pytest.mark.gpu
+@pytest.mark.skipif(not torch.cuda.is_available(), reason="there is no GPU on this machine")
 def test_a_gpu_gives_the_bits_of_the_cpu():
     assert trial_digest(AdamW(), torch.device("cuda")) == TRIAL_DIGEST
 

@@ -102,7 +102,7 @@ def test_overrides_win_and_reach_inside_sections(file: Path) -> None:
         ("trust_remote_code=no", ["Write false"]),
         ("dtype=FLOAT32", ["float32?"]),
         ("dtype=bf16", ["dtype is 'bf16'", "bfloat16?"]),
-        ("lr_scheduler_type=cosine", ["'linear' or 'constant'"]),
+        ("lr_scheduler_type=polynomial", ["'linear'", "'cosine'"]),
         ("report_to=tensorbord", ["tensorboard?"]),
         ("task.kind=causal", ["task.kind is 'causal'", "causal_lm?"]),
         ("task={train: x}", ["task.kind is missing", "'causal_lm', 'classification'"]),
