@@ -1,4 +1,4 @@
-"""The ledger: an append-only, hash-chained file of commits. Base weights and ledger give the weights of any step.
+"""The ledger: a hash-chained file of commits. Base weights and ledger give the weights of any step.
 
 The file `commits.bin` has a header, then the records of steps 0, 1, 2, ... (`zoray.ledger.commits`):
 
