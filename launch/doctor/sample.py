@@ -24,7 +24,12 @@ def sample_config(overrides: Sequence[str]) -> RunConfig:
     Raises:
         ConfigError: an override is wrong.
     """
-    keys = {"model": _MODEL, "max_steps": 2, "task": {"kind": "causal_lm", "train": _TEXTS, "max_length": 64}}
+    keys = {
+        "model": _MODEL,
+        "max_steps": 2,
+        "learning_rate": 1e-3,
+        "task": {"kind": "causal_lm", "train": _TEXTS, "max_length": 64},
+    }
     return from_document(Document("the sample run", keys), Path.cwd(), overrides, complete=True)
 
 
@@ -54,6 +59,7 @@ def _write_model(folder: Path) -> None:
     """Write a Llama over bytes. Its weights are made of integers, so they have the same bits on every machine."""
     import numpy as np
     import torch
+    from safetensors.torch import save_file
     from tokenizers import Tokenizer, models, pre_tokenizers
     from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedTokenizerFast
 
@@ -70,5 +76,8 @@ def _write_model(folder: Path) -> None:
         for matrix in (parameter for parameter in model.parameters() if parameter.dim() == 2):
             integers = (bits.random_raw(matrix.numel()) % 255).astype(np.float32) - 127
             matrix.copy_(torch.from_numpy(integers / 2048).view_as(matrix))
-        model.save_pretrained(folder)
+        # The model's own `save_pretrained` writes nothing in any shard but the first, and each machine needs the files.
+        save_file(model.state_dict(), folder / "model.safetensors", {"format": "pt"})
+        settings.architectures = [type(model).__name__]
+        settings.save_pretrained(folder)
         PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="</s>").save_pretrained(folder)  # type: ignore[no-untyped-call]

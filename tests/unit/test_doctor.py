@@ -12,10 +12,11 @@ from launch.doctor.machines import Inspector, Machine, _require_equal, _trial_pl
 from launch.doctor.process import TrialProcess
 from launch.doctor.replicas import place_replicas
 from launch.doctor.report import Report
-from launch.doctor.sample import sample_config
+from launch.doctor.sample import sample_config, with_local_sample
 from launch.jobs.job_client import JobServer
 from zoray.config import load
 from zoray.errors import NumericsError, ResourceError, ZorayError
+from zoray.loading import load_model
 
 
 def test_the_report_has_no_secrets(monkeypatch, tmp_path, capsys):
@@ -121,3 +122,11 @@ def test_with_an_address_the_configuration_travels_to_the_head_and_the_status_co
     command = server.submit.call_args.args[0].replace("zoray doctor", "cat")
     (tmp_path / "sent.yaml").write_bytes(subprocess.check_output(["sh", "-c", command]))
     assert load(tmp_path / "sent.yaml") == load(path, ["gpus_per_replica=1"])
+
+
+def test_any_shard_can_write_the_sample(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("torch.distributed.is_initialized", lambda: True)
+        patch.setattr("torch.distributed.get_rank", lambda: 1)
+        config = with_local_sample(sample_config(["optimizer=adamw"]))
+    assert config.peak_rate > 0 and load_model(config).config.hidden_size == 128
