@@ -53,7 +53,7 @@ def time_trl(folder: Path, dtype: str, setting: str) -> tuple[float, str]:
     """Return the seconds of TRL's script, and a description of them."""
     settings = {"bf16": dtype == "bfloat16", "model_init_kwargs": {"dtype": dtype}, **TRL_SETTINGS[setting]}
     arguments = map(str, (folder, STEPS, BATCH_SIZE, RATE, json.dumps(settings)))
-    environment = os.environ | {"OMP_NUM_THREADS": str(os.cpu_count())}
+    environment = os.environ | {"OMP_NUM_THREADS": str(os.cpu_count()), "HF_HUB_DISABLE_TELEMETRY": "1"}
     started = time.perf_counter()
     output = subprocess.check_output(
         [sys.executable, "-m", "benchmarks.trl_sft", *arguments], cwd=ROOT, env=environment
