@@ -127,7 +127,7 @@ def ddp_rank(data: Path, rank: int) -> None:
     """Train as one of two processes, and print the seconds of each step."""
     run = LocalRun(configure(data, "e2e", [LORA, "task.eval=null"]))
     distributed.init_process_group("gloo", f"tcp://{address(WORKERS[0])}:29500", rank=rank, world_size=2)
-    model = torch.nn.parallel.DistributedDataParallel(run.model, init_sync=False, broadcast_buffers=False)
+    model = torch.nn.parallel.DistributedDataParallel(run.model, init_sync=False, forward_sync_buffers=False)
     optimizer = torch.optim.AdamW([weight for weight in model.parameters() if weight.requires_grad], 2e-3)
     for step in range(DDP_STEPS):
         started = time.perf_counter()
