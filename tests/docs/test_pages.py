@@ -17,11 +17,11 @@ README = ROOT / "README.md"
 
 # For each row of the README's table "Measured": the rows of RESULTS.md that its two cells quote.
 HEADLINES = {
-    "`backprop`: accuracy on TREC": ("trec: backprop, 64 KB", "trec: LoRA with AdamW"),
-    "`backprop`: CPU time of a step, relative to LoRA's": ("trec: CPU time of a step / LoRA's", None),
-    "`backprop`: network traffic of a step, two replicas": (
-        "bytes on the interface per step, 2 replicas, 4 passes",
-        "the same for DDP's all-reduce, LoRA, r = 8",
+    "`adamw`: held-out loss on E2E after 1,000 steps": ("e2e-1000: adamw", "e2e-1000: peft, r = 8"),
+    "`adamw`: a whole short run in bfloat16": ("`zoray train` / TRL's fastest, both in bfloat16",) * 2,
+    "`adamw`: time of a step at 10 Mbit/s, relative to no limit": (
+        "a step of `adamw`, at 10 Mbit/s / without a limit",
+        "a step of DDP with LoRA, r = 8, at 10 Mbit/s / without a limit",
     ),
     "`spsa`: CPU time of a step, relative to its forward passes": (
         "CPU time of a step of 1 direction / its two forward passes",
