@@ -16,7 +16,7 @@ from zoray.config import RunConfig
 from zoray.data.load import check_tokens, load_task
 from zoray.errors import ConfigError, ModelError, ZorayError
 from zoray.loading import load_model
-from zoray.models.checkpoint import meta_model
+from zoray.models.checkpoint import align, meta_model
 from zoray.models.checks import check_lengths, max_positions
 from zoray.models.source import load_tokenizer, needs_download
 from zoray.replica import Replica
@@ -80,6 +80,18 @@ def test_a_new_head_follows_from_the_seed_alone(tmp_path: Path, tiny_model: Any,
     drawn = [name for name in one if name.endswith(("classifier.weight", "score.weight", "lora_A.default.weight"))]
     assert drawn and not any(torch.equal(one[name], other[name]) for name in drawn)
     assert logits(models[0]).shape == (2, 3) and models[0].config.id2label == names
+
+
+def test_aligning_copies_views_and_mapped_files_and_nothing_else(tmp_path):
+    file = tmp_path / "weights"
+    file.write_bytes(bytes(256))
+    own = torch.randn(8, 8)
+    mapped = torch.from_file(str(file), size=64)
+    tensors = {"own": own, "tied": own, "flat": own.view(-1), "part": torch.randn(128)[:64], "mapped": mapped}
+    model = torch.nn.ParameterDict(tensors.items())
+    align(model)
+    assert all(torch.equal(model[name], tensor) for name, tensor in tensors.items())
+    assert [name for name, tensor in tensors.items() if model[name].data_ptr() == tensor.data_ptr()] == ["own", "tied"]
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])

@@ -186,19 +186,31 @@ def _keep_4_bit_weights_as_loaded(model: nn.Module) -> None:
 
 
 def align(model: nn.Module) -> None:
-    """Copy every parameter and buffer to contiguous memory, at an address divisible by 64.
+    """Give every parameter and buffer contiguous memory of its own, at an address divisible by 64.
 
     safetensors reads weights to any address, and the last bits of a matrix product depend on the alignment (MKL).
     """
     copies: dict[tuple[Any, ...], torch.Tensor] = {}
+    kept: set[int] = set()
     for tensor in (*model.parameters(), *model.buffers()):
         if tensor.device.type != "cpu" or is_on_disk(tensor):
             continue
         # Parameters that share memory must share it afterwards.
         key = (tensor.data_ptr(), tensor.dtype, tuple(tensor.shape), tensor.stride())
-        if tensor.numel() == 0 or key not in copies:
+        if _is_like_a_copy(tensor) and tensor.data_ptr() not in kept:
+            kept.add(tensor.data_ptr())
+            copies[key] = tensor.detach()
+        elif tensor.numel() == 0 or key not in copies:
             copies[key] = tensor.detach().clone(memory_format=torch.contiguous_format)
         tensor.data = copies[key]
+
+
+def _is_like_a_copy(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor fills aligned memory that torch has allocated, as after a change of its dtype."""
+    storage = tensor.untyped_storage()
+    is_mapped = not storage.resizable()
+    has_plain_strides = tensor.stride() == torch.empty(tensor.shape, device="meta").stride()
+    return not is_mapped and has_plain_strides and storage.nbytes() == tensor.nbytes and tensor.data_ptr() % 64 == 0
 
 
 def meta_model(config: RunConfig) -> nn.Module:
