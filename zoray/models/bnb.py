@@ -23,6 +23,9 @@ _HEADS = [*_PLAIN_HEADS, "head", r"(.*\.)?(classification_head|pooler|sequence_s
 _CHECKPOINT_DIGEST = "zoray_checkpoint_digest"
 """Name of the model's attribute that `identify_by_checkpoint` sets, and of its entry in `portable_state`."""
 
+# peft imports bitsandbytes in any run, which then asks for a package with a kernel that Zoray turns off.
+logging.getLogger("bitsandbytes.backends.cpu.ops").addFilter(lambda record: "gemm_4bit" not in record.getMessage())
+
 
 def quantization_arguments(config: RunConfig, device: str) -> dict[str, Any]:
     """Return the arguments with which `from_pretrained` quantizes a model as the run asks."""
