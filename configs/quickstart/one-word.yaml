@@ -10,6 +10,6 @@ task:
   max_new_tokens: 8
   max_length: 128
 optimizer: adamw
-max_steps: 32
+max_steps: 40
 max_eval_samples: 64
 replicas: 1                         # `make quickstart` adds a second one while it runs

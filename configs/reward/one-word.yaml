@@ -10,5 +10,5 @@ task:
   max_new_tokens: 10
   max_length: 128
 optimizer: adamw
-max_steps: 96
+max_steps: 200
 replicas: 2

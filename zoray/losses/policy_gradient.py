@@ -43,7 +43,7 @@ class PolicyGradient(Loss):
     mask_truncated_completions: bool = False
 
     keys = ("beta", "scale_rewards", "mask_truncated_completions")
-    rate_factor = 1 / 6
+    rate_factor = 1 / 10
     shares_prompts = True
 
     @classmethod
