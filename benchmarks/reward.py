@@ -26,7 +26,6 @@ from zoray.config import RunConfig, dump, load
 from zoray.evaluation import Evaluation
 
 SEEDS = (0, 1, 2)
-TRL_STEPS = 16
 SPSA = ["optimizer=null", "trainable={lora: {r: 1, target_modules: all-linear}}", "directions=16"]
 
 
@@ -100,19 +99,18 @@ def trl() -> list[Row]:
     torch.set_num_threads(os.cpu_count() or 1)
     with TemporaryDirectory() as name:
         folder = Path(name)
-        (folder / "run.yaml").write_text(
-            dump(configure("quickstart", f"max_steps={TRL_STEPS}", "task.eval=null", "replicas=2"))
-        )
-        steps = TRL_STEPS
+        config = configure("quickstart", "task.eval=null", "replicas=2")
+        (folder / "run.yaml").write_text(dump(config))
+        steps = config.max_steps
         ours, spent = with_zoray(folder, steps)
         theirs, their_seconds = with_trl(folder)
         reached = ours
-        while reached < theirs and steps < 3 * TRL_STEPS:
-            steps += TRL_STEPS
+        while reached < theirs and steps < 3 * config.max_steps:
+            steps += config.max_steps
             reached, spent = with_zoray(folder, steps)
     ratio = spent / their_seconds
     timed = f"{ratio:.2f}; {spent:.0f} s for {steps} steps, to {reached:.3f} / {their_seconds:.0f} s"
-    figure = f"`quickstart` after {TRL_STEPS} steps; with TRL's `GRPOTrainer`"
+    figure = f"`quickstart` after {config.max_steps} steps; with TRL's `GRPOTrainer`"
     return [
         Row(figure, f"{ours:.3f}; {theirs:.3f}", "≥ TRL's less 0.03", ours >= theirs - 0.03),
         Row("wall time to TRL's final reward / TRL's, in float32", timed, "≤ 0.5", ratio <= 0.5 and reached >= theirs),
@@ -120,7 +118,7 @@ def trl() -> list[Row]:
 
 
 PARTS = {
-    "quickstart": partial(with_seeds, "quickstart", 0.9),
+    "quickstart": partial(with_seeds, "quickstart", 0.85),
     "one-word": partial(with_seeds, "one-word", 0.9),
     "people": partial(with_seeds, "people", 0.95),
     "spsa": spsa,

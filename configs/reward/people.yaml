@@ -10,6 +10,6 @@ task:
   max_new_tokens: 32
   max_length: 128
 optimizer: adamw
-max_steps: 24
+max_steps: 20
 max_eval_samples: 64
 replicas: 2
