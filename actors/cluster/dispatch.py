@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from itertools import count
 
 from ray.exceptions import ActorUnavailableError, RayError, RayTaskError
 
@@ -19,30 +18,37 @@ _RETRY_INTERVAL = 2.0
 
 
 async def run_items(
-    replica: ReplicaProcesses, items: tuple[Item, ...], commits: bytes, journal: Journal, wanted: Callable[[], bool]
+    replica: ReplicaProcesses,
+    items: tuple[Item, ...],
+    commits: bytes,
+    journal: Journal,
+    wanted: Callable[[], bool],
+    on_contact: Callable[[bool], None] = lambda _: None,
 ) -> list[Outcome]:
     """Let a replica apply commits and run items. While it cannot be reached and is `wanted`, it is asked again.
+
+    Args:
+        on_contact: is told after each attempt whether the replica has replied.
 
     Raises:
         ProcessFailed, RayError: the replica cannot go on.
     """
     requests = [(item, encode_request(item, commits)) for item in items]
     journal.exchanged(sent=len(requests[0][1]) * len(replica.actors))
-    for attempt in count():
+    while True:
         try:
             outcomes, received = await replica.work(replica.name, requests)
             journal.exchanged(received=received)
+            on_contact(True)
             return outcomes
         except ActorUnavailableError:
             # The request or its reply was lost, or the machine is dead. Ray reports that after 30 seconds.
             if len(replica.actors) > 1:
                 raise
-            if not attempt:
-                journal.say(f"replica {replica.name} cannot be reached for the moment")
+            on_contact(False)
             await asyncio.sleep(_RETRY_INTERVAL)
             if not wanted():
-                break
-    return []
+                return []
 
 
 async def collect_report(replica: ReplicaProcesses, journal: Journal) -> None:

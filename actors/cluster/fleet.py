@@ -45,6 +45,7 @@ from zoray.protocol.membership import (
     ReplicaJoined,
     ScaleRequested,
     StepCommitted,
+    _Contact,
     check_target,
     rebalance,
 )
@@ -296,8 +297,15 @@ class Fleet:
     async def _work(self, replica: ReplicaProcesses, items: tuple[Item, ...], commits: bytes) -> None:
         """Let a replica run items, and report the results, unless it was ended meanwhile."""
         name = replica.name
+
+        def on_contact(is_reachable: bool) -> None:
+            if name in self._replicas and self.members.replicas[name].is_reachable != is_reachable:
+                self._rebalance(_Contact(name, is_reachable))
+
         try:
-            outcomes = await run_items(replica, items, commits, self._journal, lambda: name in self._replicas)
+            outcomes = await run_items(
+                replica, items, commits, self._journal, lambda: name in self._replicas, on_contact
+            )
         except ProcessFailed as error:
             self._events.put_nowait(error.outcome)
             self.end(name, str(error), fault=True)
@@ -331,7 +339,9 @@ class Fleet:
                     self._give_up(text)
 
     def _count_processes(self) -> None:
-        self._journal.count_processes(sum(len(place.nodes) for place in self.members.replicas.values()))
+        replaced = self.members._replaced()
+        places = (place for name, place in self.members.replicas.items() if name not in replaced)
+        self._journal.count_processes(sum(len(place.nodes) for place in places))
 
     def _launch(self, name: str, nodes: tuple[str, ...]) -> None:
         self._term.check()

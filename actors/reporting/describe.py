@@ -51,7 +51,8 @@ def describe_progress(progress: Progress, members: Membership, state: State | No
     activity = _activity(state, progress) if state is not None and state.members else joining
     if state is not None and state.away:
         progress = replace(progress, sites_away=tuple(sorted(state.away)))
-    return replace(progress, activity=activity, replicas=len(members.staying()), remaining=remaining)
+    replicas = len(members.staying()) - len(members._replaced())
+    return replace(progress, activity=activity, replicas=replicas, remaining=remaining)
 
 
 def first_estimate(state: State, progress: Progress) -> float | None:

@@ -60,6 +60,21 @@ def test_machines_of_coordinators_and_replicas_come_and_go(cluster: Cluster, und
     assert undisturbed["commits.bin"].startswith(cluster.ledger("a")["commits.bin"])
 
 
+def test_a_run_goes_on_before_ray_reports_a_dead_machine(cluster, undisturbed):
+    cluster.env["RAY_health_check_failure_threshold"] = "10000"
+    cluster.start_head(**{"num-cpus": "0"})
+    cluster.slow.touch()
+    first = cluster.add(**{"num-cpus": "4"})
+    run = cluster.start("train", "run.yaml", "run_name=a")
+    cluster.reach("a", 1, run)
+    cluster.add()
+    cluster.kill(first)
+    until(lambda: [replica.name for replica in cluster.status("a").replicas] == ["r0", "r1"], "a successor")
+    cluster.slow.unlink()
+    assert run.wait(TIMEOUT) == 0, cluster.output("train")
+    assert cluster.ledger("a") == undisturbed
+
+
 def test_shards_on_two_machines_outlive_a_coordinator_and_end_with_a_machine_or_the_job(
     cluster: Cluster, undisturbed: Ledger
 ) -> None:

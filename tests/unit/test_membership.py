@@ -24,6 +24,7 @@ from zoray.protocol.membership import (
     ReplicaPhase,
     ScaleRequested,
     StepCommitted,
+    _Contact,
     check_target,
     rebalance,
 )
@@ -64,6 +65,29 @@ def test_replicas_start_where_the_most_room_is_and_never_where_there_is_none() -
     run.now = 1.0
     assert run.feed(NodesSeen((NodeView("a", 1), NodeView("b", 3)), at=0.0)) == []
     assert run.see(2, a=0, b=0, c=2) == [Launch("r4", "c")]
+
+
+def cut_off():
+    """A run whose replica r0 cannot be reached, and has the successor r1."""
+    run = Run(Membership(1))
+    run.see(0, a=4)
+    run.join("r0")
+    assert run.feed(_Contact("r0", False)) == [] and run.state._replaced() == []
+    assert run.see(1, a=3, b=1) == [Launch("r1", "b")] and run.state._replaced() == ["r0"]
+    return run
+
+
+def test_a_replica_that_cannot_be_reached_gets_one_successor_on_another_machine():
+    run = cut_off()
+    assert run.join("r1") == run.fail("r0") == run.see(2, b=1) == run.feed(_Contact("r0", True)) == []
+    assert list(run.state.replicas) == ["r1"]
+
+
+def test_the_successor_ends_if_the_replica_replies_again():
+    assert cut_off().feed(_Contact("r0", True)) == [Cancel("r1")]
+    run = cut_off()
+    run.join("r1")
+    assert run.feed(_Contact("r0", True)) == [Leave("r1")]
 
 
 def test_scaling_down_ends_starting_replicas_first_then_the_newest() -> None:

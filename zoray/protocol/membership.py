@@ -4,6 +4,9 @@ A replica that fails is replaced at once. If the next one on that machine fails 
 gets another one after a delay that doubles each time, and one at a time until one has worked for a
 while. The run ends if its replicas die faster than they can work: its oldest replica has failed
 again and again for three minutes, without a step in between.
+
+Ray takes up to half a minute to report a dead machine. So the successor of a replica that cannot be
+reached is started before that, if another machine has room. It ends again if the replica replies.
 """
 
 from __future__ import annotations
@@ -47,6 +50,7 @@ class Placement:
     Attributes:
         node, others: are the machine of its first process, and those of its other processes.
         started, since: say when its processes were started, and when its phase began.
+        is_reachable: is false from a call that did not get through until the next reply.
     """
 
     node: str
@@ -54,6 +58,7 @@ class Placement:
     started: float
     since: float
     others: tuple[str, ...] = ()
+    is_reachable: bool = True
 
     @property
     def nodes(self) -> tuple[str, ...]:
@@ -134,7 +139,15 @@ class ScaleRequested:
     shards: int | None = None
 
 
-MembershipEvent = NodesSeen | ReplicaJoined | ReplicaGone | StepCommitted | ScaleRequested | Avoid
+@dataclass(frozen=True, slots=True)
+class _Contact:
+    """A replica cannot be reached, or has replied again."""
+
+    name: str
+    is_reachable: bool
+
+
+MembershipEvent = NodesSeen | ReplicaJoined | ReplicaGone | StepCommitted | ScaleRequested | Avoid | _Contact
 
 
 # Actions
@@ -222,6 +235,12 @@ class Membership:
         staying = Counter(map(site_of, self.staying()))
         return {site: self.target - staying[site] for site in self.sites or ("",) if staying[site] < self.target}
 
+    def _replaced(self) -> list[str]:
+        """Return the replicas that cannot be reached, as far as they have successors."""
+        staying = self.staying()
+        unreachable = [name for name, place in staying.items() if not place.is_reachable]
+        return unreachable[: max(0, len(staying) - self._wanted)]
+
     def host(self, node: str) -> str:
         """Return the name of a machine for the user; the start of Ray's id if its host name is not known."""
         return self.hosts.get(node) or node[:8]
@@ -286,6 +305,9 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
             # One that was leaving has been replaced already, and may have been killed on purpose.
             if place is not None and place.phase is not ReplicaPhase.LEAVING and fault:
                 _record_failure(state, place, reason, now, actions)
+        case _Contact(name, is_reachable) if name in state.replicas:
+            state.replicas[name] = replace(state.replicas[name], is_reachable=is_reachable)
+            actions.append(Note(f"replica {name} {'replies again' if is_reachable else 'cannot be reached'}"))
         case StepCommitted():
             state.failures = 0
         case ScaleRequested(target, shards):
@@ -359,7 +381,7 @@ def _backoff(failures: int) -> float:
 
 def _approach_target(state: Membership, site: str, now: float, actions: list[MembershipAction]) -> None:
     """End replicas beyond the target, and start missing ones as far as machines have room."""
-    staying = {name: place for name, place in state.staying().items() if site_of(name) == site}
+    staying = {name: place for name, place in state.staying().items() if site_of(name) == site and place.is_reachable}
     # Active replicas stay rather than starting ones, and old ones rather than new ones.
     order = sorted(staying, key=lambda name: (staying[name].phase is ReplicaPhase.STARTING, staying[name].since))
     for name in reversed(order[state.target :]):
@@ -383,13 +405,14 @@ def _choose_machines(state: Membership, site: str, now: float) -> tuple[str, ...
     ours = Counter(node for place in places for node in place.nodes)
     unseen = Counter(node for place in places if place.started >= state.seen for node in place.nodes)
     starting = {node for place in places if place.phase is ReplicaPhase.STARTING for node in place.nodes}
+    unusable = state.avoided | {place.node for place in places if not place.is_reachable}
     ranks: dict[str, tuple[int, int, int, str]] = {}
     rooms: dict[str, int] = {}
     for view in (view for view in state.nodes if view._serves(site)):
         machine = state.failing.get(view.node, FailingMachine(0, now))
         must_wait = machine.failures > 1 and (now < machine.retry_at or view.node in starting)
         room = view.room - unseen[view.node]
-        if room > 0 and not view.draining and not must_wait and view.node not in state.avoided:
+        if room > 0 and not view.draining and not must_wait and view.node not in unusable:
             ranks[view.node] = machine.failures, -room, ours[view.node], view.node
             rooms[view.node] = min(room, state.shards)
     best = sorted(ranks, key=lambda node: (-rooms[node], ranks[node]))
