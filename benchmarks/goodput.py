@@ -5,7 +5,7 @@
 Two replicas run benchmarks/elastic.yaml on a raylet each, at full speed. A third raylet stands by for the one that is
 killed, so a missing replica always counts. It needs an idle machine.
 
-A kill costs a fixed time, so the result depends on the length of a step. `directions=48` makes that 12 times as long.
+A kill costs a fixed time, so the result depends on the length of a step. `directions=32` has 8 times the passes.
 """
 
 from __future__ import annotations

@@ -23,10 +23,7 @@ HEADLINES = {
         "a step of `adamw`, at 10 Mbit/s / without a limit",
         "a step of DDP with LoRA, r = 8, at 10 Mbit/s / without a limit",
     ),
-    "`spsa`: CPU time of a step, relative to its forward passes": (
-        "CPU time of a step of 1 direction / its two forward passes",
-        "MeZO's step / the same",
-    ),
+    "a reward for one-word answers: time to TRL's result": ("wall time to TRL's final reward / TRL's, in float32",) * 2,
     "`spsa`: peak memory with all weights trained": ("all weights / inference", "all weights / inference"),
     "pause when the coordinator is killed": ("coordinator killed: time to the next commit, beyond a step", None),
 }
