@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from zoray.errors import ConfigError
+from zoray.protocol.handover import Handover
 from zoray.protocol.membership import (
     Cancel,
     GiveUp,
@@ -88,6 +89,14 @@ def test_the_successor_ends_if_the_replica_replies_again():
     run = cut_off()
     run.join("r1")
     assert run.feed(_Contact("r0", True)) == [Leave("r1")]
+
+
+def test_a_takeover_keeps_the_successor_unless_the_replica_has_replied():
+    run = cut_off()
+    handover = Handover(1).with_members(run.state)
+    assert list(handover.members(1, run.now).replicas) == ["r1"]
+    run.feed(_Contact("r0", True))
+    assert list(handover.with_members(run.state).members(1, run.now).replicas) == ["r0"]
 
 
 def test_scaling_down_ends_starting_replicas_first_then_the_newest() -> None:

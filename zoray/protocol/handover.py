@@ -16,7 +16,7 @@ class Handover:
     Attributes:
         target, launched, avoided: are copied from `Membership`.
         replicas: holds the machine of each process, by replica.
-        joining, leaving: are the replicas that have not worked yet, and those that were asked to end.
+        joining, leaving: are the replicas that have not worked yet, and those that were asked to end or replaced.
         proven: holds the replicas whose digest has agreed with another's.
         unproven, unchecked, rounds_unchecked, counters: are copied from `State`.
         step, disputed: are the step in progress, and its digests if they differ.
@@ -44,6 +44,7 @@ class Handover:
         One that is being adopted counts as starting, and is not joining.
         """
         starting = [name for name, place in members.replicas.items() if place.phase is ReplicaPhase.STARTING]
+        leaving = [name for name, place in members.replicas.items() if place.phase is ReplicaPhase.LEAVING]
         return replace(
             self,
             target=members.target,
@@ -51,7 +52,7 @@ class Handover:
             avoided=tuple(sorted(members.avoided)),
             replicas={name: place.nodes for name, place in members.replicas.items()},
             joining=tuple(name for name in starting if name in self.joining or name not in self.replicas),
-            leaving=tuple(name for name, place in members.replicas.items() if place.phase is ReplicaPhase.LEAVING),
+            leaving=(*leaving, *members._replaced()),
         )
 
     def with_state(self, state: State) -> Handover:
