@@ -8,7 +8,7 @@ import logging
 
 from ray.dashboard.utils import DashboardAgentModule, get_all_modules
 
-logging.disable(logging.INFO)
+logging.disable(logging.WARNING)
 for name in ("launch.cli", "actors.coordinator", "peft", "ray.dashboard.agent", "ray.scripts.scripts"):
     importlib.import_module(name)
 get_all_modules(DashboardAgentModule)
