@@ -10,4 +10,4 @@ task:
   max_new_tokens: 6
   max_length: 128
 optimizer: adamw
-max_steps: 20
+max_steps: 12
