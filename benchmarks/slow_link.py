@@ -2,7 +2,8 @@
 
 It needs root and iproute2, and DATA is that of benchmarks.learning. A head and two workers each get a network
 namespace, with no route to anywhere else. Each worker's link is limited in both directions. A step has 16 rows of E2E:
-with the defaults of `optimizer: adamw`, and with DistributedDataParallel on LoRA of rank 8.
+with the defaults of `optimizer: adamw`, and with DistributedDataParallel on the same adapter. DDP sends float32, as by
+default, or float16 through torch's hook.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import argparse
 import os
 import secrets
+import statistics
 import subprocess
 import sys
 import time
@@ -21,19 +23,20 @@ from tempfile import TemporaryDirectory
 import psutil
 import torch
 from torch import distributed
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 
 from benchmarks.commands import rows
 from benchmarks.common import ROOT, Ratio, Row, write_section
-from benchmarks.learning_tasks import LORA, configure
+from benchmarks.learning_tasks import configure
 from benchmarks.local_run import LocalRun
 from zoray.config import dump
 
 HEAD = 1
 WORKERS = (2, 3)
-STEPS = 8
-DDP_STEPS = 3
+STEPS = 7
 UNTIMED = 2
 """The first steps wait for the second replica, and for kernels."""
+KEYS = ["optimizer=adamw", f"max_steps={STEPS}", "task.eval=null"]
 
 
 def address(host: int) -> str:
@@ -105,10 +108,15 @@ def zoray_steps(folder: Path, name: str) -> list[dict[str, float]]:
     return steps
 
 
+def described(ratio: Ratio) -> str:
+    """Return the ratio, and the seconds that the limit adds, which do not depend on the speed of a side's passes."""
+    added = statistics.median(slow - fast for slow, fast in zip(ratio.a, ratio.b, strict=True))
+    return f"{ratio}; {added:.1f} s added"
+
+
 def zoray_rows(data: Path, folder: Path) -> Iterator[Row]:
     """Make the same run with the limit and without it."""
-    keys = ["optimizer=adamw", f"max_steps={STEPS}", "task.eval=null"]
-    (folder / "run.yaml").write_text(dump(configure(data, "e2e", keys)))
+    (folder / "run.yaml").write_text(dump(configure(data, "e2e", KEYS)))
     with ExitStack() as nodes:
         nodes.enter_context(ray_node(HEAD, "--head", "--num-cpus=0", "--include-dashboard=false"))
         for worker in WORKERS:
@@ -117,19 +125,21 @@ def zoray_rows(data: Path, folder: Path) -> Iterator[Row]:
         with limited():
             slow = zoray_steps(folder, "slow")
     ratio = Ratio([row["seconds"] for row in slow], [row["seconds"] for row in fast])
-    yield Row("a step of `adamw`, at 10 Mbit/s / without a limit", str(ratio), "≤ 1.1", ratio.median <= 1.1)
+    yield Row("a step of `adamw`, at 10 Mbit/s / without a limit", described(ratio), "≤ 1.1", ratio.median <= 1.1)
     first, *_, last = (row["sent"] + row["received"] for row in fast)
     size = (last - first) / (len(fast) - 1)
     yield Row("its messages: 4 passes, and the commit twice", f"{size / 1e6:.2f} MB", "reported", None)
 
 
-def ddp_rank(data: Path, rank: int) -> None:
+def ddp_rank(data: Path, rank: int, sent: str) -> None:
     """Train as one of two processes, and print the seconds of each step."""
-    run = LocalRun(configure(data, "e2e", [LORA, "task.eval=null"]))
+    run = LocalRun(configure(data, "e2e", KEYS))
     distributed.init_process_group("gloo", f"tcp://{address(WORKERS[0])}:29500", rank=rank, world_size=2)
     model = torch.nn.parallel.DistributedDataParallel(run.model, init_sync=False, forward_sync_buffers=False)
+    if sent == "float16":
+        model.register_comm_hook(None, fp16_compress_hook)
     optimizer = torch.optim.AdamW([weight for weight in model.parameters() if weight.requires_grad], 2e-3)
-    for step in range(DDP_STEPS):
+    for step in range(STEPS):
         started = time.perf_counter()
         model(**run.task.batch(run.task.of_step(0, step, 16)[rank::2])).loss.backward()
         optimizer.step()
@@ -137,12 +147,12 @@ def ddp_rank(data: Path, rank: int) -> None:
         print(time.perf_counter() - started)
 
 
-def ddp_seconds(data: Path) -> list[float]:
-    """Return the seconds of DDP's steps after the first."""
-    script = [sys.executable, "-m", "benchmarks.slow_link", str(data)]
+def ddp_seconds(data: Path, sent: str) -> list[float]:
+    """Return the seconds of DDP's timed steps, with gradients sent in this dtype."""
+    script = [sys.executable, "-m", "benchmarks.slow_link", str(data), f"--ddp-sends={sent}"]
     commands = [on(worker, *script, f"--ddp-rank={rank}") for rank, worker in enumerate(WORKERS)]
     with subprocess.Popen(commands[1], stdout=subprocess.DEVNULL):
-        return [float(word) for word in subprocess.check_output(commands[0]).split()[1 - DDP_STEPS :]]
+        return [float(word) for word in subprocess.check_output(commands[0]).split()[UNTIMED - STEPS :]]
 
 
 def main() -> None:
@@ -150,9 +160,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
     parser.add_argument("--ddp-rank", type=int, help=argparse.SUPPRESS)
+    parser.add_argument("--ddp-sends", help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.ddp_rank is not None:
-        ddp_rank(args.data, args.ddp_rank)
+        ddp_rank(args.data, args.ddp_rank, args.ddp_sends)
         return
     LocalRun(configure(args.data, "e2e"))  # the hosts cannot download the model
     with TemporaryDirectory() as name, hosts():
@@ -160,10 +171,12 @@ def main() -> None:
         os.environ.update(RAY_AUTH_MODE="token", RAY_AUTH_TOKEN=secrets.token_hex(16), RAY_TMPDIR=name)
         os.environ.update(RAY_USAGE_STATS_ENABLED="0")
         measured = list(zoray_rows(args.data, Path(name)))
-        fast = ddp_seconds(args.data)
-        with limited():
-            ratio = Ratio(ddp_seconds(args.data), fast)
-    measured.append(Row("a step of DDP with LoRA, r = 8, at 10 Mbit/s / without a limit", str(ratio), "reported", None))
+        fast = ddp_seconds(args.data, "float32")
+        for sent in ("float32", "float16"):
+            with limited():
+                ratio = Ratio(ddp_seconds(args.data, sent), fast)
+            figure = f"a step of DDP on the same adapter, sending {sent}, at 10 Mbit/s / without a limit"
+            measured.append(Row(figure, described(ratio), "reported", None))
     write_section("slow-link", "A slow link", "python -m benchmarks.slow_link DATA", measured, options=False)
 
 
