@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from zoray.replica import Replica
 
 __all__ = ["Commit", "Ledger", "ProbeResult", "Replica", "RowLosses", "ZorayError", "__version__", "commit"]
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 aliases.install()
 

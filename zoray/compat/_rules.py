@@ -1,4 +1,4 @@
-"""The one place that chooses between today's code and the frozen code of `rules_1` and `rules_2`.
+"""The one place that chooses between today's code and the frozen code of `rules_1` to `rules_3`.
 
 A run keeps the `data_rules` and `model_rules` that it began with. Today's code implements the newest rules alone, and
 marks what an older run needs in another form. That form is imported on first use.
@@ -15,18 +15,22 @@ from typing import Any, TypeVar, cast
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
-def versioned(by: str, rules_1: str | None = None, rules_2: str | None = None) -> Callable[[_Function], _Function]:
+def versioned(
+    by: str, rules_1: str | None = None, rules_2: str | None = None, rules_3: str | None = None
+) -> Callable[[_Function], _Function]:
     """Return a decorator that sends the calls of older runs to a frozen function with the same parameters.
 
     Args:
-        by: names the parameter that holds the version, or its attribute, as in `config.model_rules` or `self.rules`.
-        rules_1: names the frozen function, as `module:function` within `zoray.compat.rules_1`.
-        rules_2: names one within `zoray.compat.rules_2`. Without `rules_1`, it serves both versions.
+        by: The parameter that holds the version, or its attribute, as in `config.model_rules` or `self.rules`.
+        rules_1: The frozen function, as `module:function` within `zoray.compat.rules_1`.
+        rules_2: One within `zoray.compat.rules_2`. It also serves older versions that have none of their own.
+        rules_3: One within `zoray.compat.rules_3`, likewise.
     """
     parameter, _, attribute = by.partition(".")
-    frozen = dict.fromkeys((1, 2), f"rules_2.{rules_2}") if rules_2 else {}
-    if rules_1:
-        frozen[1] = f"rules_1.{rules_1}"
+    frozen: dict[int, str] = {}
+    for last, function in ((3, rules_3), (2, rules_2), (1, rules_1)):
+        if function:
+            frozen |= dict.fromkeys(range(1, last + 1), f"rules_{last}.{function}")
 
     def decorate(current: _Function) -> _Function:
         position = list(inspect.signature(current).parameters).index(parameter)

@@ -75,7 +75,7 @@ spec:
               type: RuntimeDefault
           containers:
             - name: ray-head
-              image: zoray:0.3.0
+              image: zoray:0.4.0
               workingDir: /zoray # relative paths in run.yaml are paths on the volume
               env: &env
                 - name: HOME
@@ -182,7 +182,7 @@ spec:
             securityContext: *pod-security
             containers:
               - name: ray-worker
-                image: zoray:0.3.0
+                image: zoray:0.4.0
                 workingDir: /zoray
                 env: *env
                 envFrom: *secrets
