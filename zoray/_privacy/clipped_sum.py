@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 
 import torch
 
@@ -34,3 +35,16 @@ def with_noise(total: torch.Tensor, clip: float, multiplier: float, secret: Secr
     """Return a `clipped_sum` plus noise of `multiplier` clips, as float32 in the vectors' own units."""
     noise = torch.from_numpy(secret.gaussian(len(total), multiplier * RADIUS))
     return (total + noise).float() * (clip / RADIUS)
+
+
+def noised_sum(
+    vectors: Iterable[torch.Tensor], size: int, clip: float, multiplier: float, secret: Secret
+) -> torch.Tensor:
+    """Return a `clipped_sum` plus noise of `multiplier` clips, as float32 in the vectors' own units.
+
+    A thread draws the noise while the vectors are computed: for millions of weights it takes seconds.
+    """
+    with ThreadPoolExecutor(1, "noise") as thread:
+        noise = thread.submit(secret.gaussian, size, multiplier * RADIUS)
+        total = clipped_sum(vectors, size, clip)
+    return (total + torch.from_numpy(noise.result())).float() * (clip / RADIUS)
