@@ -152,6 +152,11 @@ class TrainableRules(Generic[_Config]):
         self.config = config
 
     @classmethod
+    def _for_run(cls, config: _Config) -> TrainableRules[_Config]:
+        """Return the trainable, in the form that the run's other keys need."""
+        return cls(config)
+
+    @classmethod
     def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
         """Return the defaults that depend on the keys of the run file, which are not checked yet."""
         return {}
