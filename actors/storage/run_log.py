@@ -9,12 +9,13 @@ from zoray._run_stores.base import LOG
 from zoray.runs import RunFolder
 
 
-def file_logger(folder: RunFolder, writer: str = "coordinator") -> logging.Logger:
-    """Return a logger that appends to the run's log."""
+def file_logger(folder: RunFolder, writer: str = "coordinator", private: bool = False) -> logging.Logger:
+    """Return a logger that appends to the run's log. The lines of a private run have no time of day."""
     logger = logging.Logger(f"zoray.run.{folder.name}.{writer}")
     logger.setLevel(logging.INFO)
     handler = folder.store.log_handler()
-    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)-7s %(message)s"))
+    date_format = "%Y-%m-%d --:--:--" if private else None
+    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)-7s %(message)s", date_format))
     logger.addHandler(handler)
     return logger
 

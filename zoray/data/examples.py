@@ -77,20 +77,24 @@ class Examples:
         return torch.cat(self.lists(name, examples)).long()
 
 
-def open_examples(fingerprint: str, make: Callable[[], Iterable[Example]], warnings: Sequence[str] = ()) -> Examples:
+def open_examples(
+    fingerprint: str, make: Callable[[], Iterable[Example]], warnings: Sequence[str] = (), private: bool = False
+) -> Examples:
     """Return the examples of that fingerprint. They are made if this machine does not have them yet.
 
-    `warnings` may grow while they are made, and is stored with them.
+    `warnings` may grow while they are made, and is stored with them. With `private`, no other user can read them.
 
     Raises:
         DataError: the cache folder cannot be written, or whatever `make` raises.
     """
-    path = cache_root() / "tokenized" / f"{fingerprint}.safetensors"
+    # Each user has a private folder, because several may share the cache.
+    folder = cache_root() / (f"tokenized-{os.getuid()}" if private else "tokenized")
+    path = folder / f"{fingerprint}.safetensors"
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
+        folder.mkdir(mode=0o700 if private else 0o777, parents=True, exist_ok=True)
         with FileLock(path.with_suffix(".lock")):
             if not path.exists():
-                _write(path, make(), warnings)
+                _write(path, make(), warnings, 0o600 if private else 0o666)
             return Examples(path)
     except OSError as error:
         raise DataError(
@@ -136,7 +140,7 @@ class _ColumnWriter:
         del self._offsets[:]
 
 
-def _write(path: Path, examples: Iterable[Example], warnings: Sequence[str]) -> None:
+def _write(path: Path, examples: Iterable[Example], warnings: Sequence[str], mode: int) -> None:
     """Write a safetensors file in a stream: the library would need all of it in memory."""
     with ExitStack() as stack:
 
@@ -175,6 +179,7 @@ def _write(path: Path, examples: Iterable[Example], warnings: Sequence[str]) -> 
         text += b" " * (-len(text) % 8)
         # Renamed when it is complete, so that a process that is killed leaves no file that looks like one.
         temporary = path.with_suffix(".tmp")
+        temporary.touch(mode)
         with temporary.open("wb") as output:
             output.write(len(text).to_bytes(8, "little") + text)
             for _, file, _ in parts:
