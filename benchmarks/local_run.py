@@ -21,13 +21,17 @@ from zoray.models.source import load_tokenizer
 class LocalRun:
     """The task, the model and the replica of a configuration. What is not given is loaded."""
 
-    def __init__(self, config: RunConfig, task: Task | None = None, model: nn.Module | None = None) -> None:
+    def __init__(
+        self, config: RunConfig, task: Task | None = None, model: nn.Module | None = None, device: str = "cpu"
+    ) -> None:
         self.config = config
         self.task = task or load_task(config, load_tokenizer(config))
         model = model or load_model(config, num_labels=self.task.num_labels, id2label=self.task.id2label)
+        if device != "cpu":
+            model.to(device)
         self.replica = make_replica(config, model, make_trainable_file(config, model, self.task), self.task.objective)
         self.model = self.replica.model
-        self.batches = make_batches(config, self.task, self.model)
+        self.batches = make_batches(config, self.task, self.model, device)
 
     @cached_property
     def estimator(self) -> Estimator:
