@@ -3,7 +3,7 @@
 config.yaml      the configuration as resolved
 ledger/          the commits: the run itself
 core.safetensors the scale of a linear probe, or the bases of subspace adapters
-metrics/         steps.jsonl, evaluations.jsonl, digests.jsonl: one JSON object a line
+metrics/         steps.jsonl, evaluations.jsonl, digests.jsonl, scaling.jsonl: one JSON object a line
 snapshots/       step-N/: weights at a step, to shorten replay; `snapshot_dir` puts them elsewhere
 log.txt          what happened, in words
 state.json       who runs it and where, or how it ended
@@ -49,7 +49,7 @@ _LAST_ROWS = 1 << 14
 _DRAWS = 20
 """Names that are tried for a new run: an earlier one may have drawn the same digits."""
 
-Table = Literal["steps", "evaluations", "digests"]
+Table = Literal["steps", "evaluations", "digests", "scaling"]
 
 
 class RunFolder:
