@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import re
 from typing import Annotated, Any, Literal
 
 from pydantic import (
     Discriminator,
     Tag,
+    ValidationInfo,
     field_validator,
 )
 
@@ -87,7 +89,8 @@ class TopLevelKeys(Section):
         "`subspace` adapters, also with settings: `{lora: {r: 8}}`; or `head`, which in a classification is a linear "
         "probe. `core` means `head` in a classification, and `subspace` otherwise. With `muon`, `full` leaves "
         "embeddings, norms and biases as they are, and `'.*'` trains them too. With `adamw` the default is "
-        "`{lora: {r: 2, lora_alpha: 16, target_modules: all-linear}}`, key by key.",
+        "`{lora: {r: 2, lora_alpha: 16, target_modules: all-linear}}`, key by key. With `privacy` it is `head` in a "
+        "classification without a prompt (docs/private-learning.md).",
         fixed=True,
     )
     trainable_tokens: list[str] | None = key(
@@ -204,7 +207,8 @@ class TopLevelKeys(Section):
     seed: int = key(0, "Fixes directions, order of the data, and new weights.", fixed=True, ge=0, le=2**63 - 1)
     max_steps: int = key(
         ...,
-        "Steps of the run. Default: one epoch, at most 1,000 steps; 100 with `head` and `subspace`.",
+        "Steps of the run; -1 is the same as leaving it out. Default: one epoch, at most 1,000 steps; 100 with `head` "
+        "and `subspace`.",
         fixed=True,
         ge=1,
         lt=2**32,
@@ -233,7 +237,8 @@ class TopLevelKeys(Section):
     )
     batch_size: int = key(
         16,
-        "For `backprop`: examples per step, whatever the number of replicas. With rewards: prompts, by default 4.",
+        "For `backprop`: examples per step, whatever the number of replicas. With rewards: prompts, by default 4. "
+        "With `privacy`: 1,024.",
         fixed=True,
         ge=1,
     )
@@ -290,7 +295,11 @@ class TopLevelKeys(Section):
         ge=0,
         le=1,
     )
-    eval_steps: int | None = key(None, "Evaluate every so many steps. Default: only at the start and the end.", ge=1)
+    eval_steps: int | None = key(
+        None,
+        "Steps between evaluations; below 1, a share of `max_steps`. Default: only at the start and the end.",
+        ge=1,
+    )
     max_eval_samples: int | None = key(
         200, "Held-out examples per evaluation, a fixed random sample; `null`: all. `zoray eval` uses all.", ge=1
     )
@@ -299,7 +308,9 @@ class TopLevelKeys(Section):
         "`zoray export` and `eval`, and `serve` of a finished run, take the evaluated step with the best held-out "
         "loss or reward, and not the last one. Needs `eval_steps`.",
     )
-    save_steps: int | None = key(None, "Save a snapshot every so many steps. Default: when it saves replay time.", ge=1)
+    save_steps: int | None = key(
+        None, "Steps between snapshots; below 1, a share of `max_steps`. Default: when one saves replay time.", ge=1
+    )
     snapshot_dir: str | None = key(
         None, "Folder or object store (`s3://...`) for snapshots. Default: the run's own folder.", min_length=1
     )
@@ -312,6 +323,14 @@ class TopLevelKeys(Section):
         Annotated[Literal["none", "all"] | TrackerName, Tag("name")] | Annotated[list[TrackerName], Tag("list")],
         Discriminator(lambda value: "list" if isinstance(value, list) else "name"),
     ] = key("none", "Experiment trackers: one, a list, or `all` that are installed.")
+
+    @field_validator("eval_steps", "save_steps", mode="before")
+    @classmethod
+    def _share_in_steps(cls, value: object, info: ValidationInfo) -> object:
+        if not isinstance(value, float) or not 0 < value < 1:
+            return value
+        steps = info.data.get("max_steps", 1)  # if it is wrong, it has an error of its own
+        return max(1, math.ceil(round(value * steps, 6)))  # in floats, 0.07 * 100 is above 7
 
     @field_validator("sites")
     @classmethod

@@ -58,7 +58,7 @@ class RunConfig(TopLevelKeys):
     @property
     def trainable_rule(self) -> TrainableRules[RunConfig]:
         """Return the trainable that `trainable` describes."""
-        rules: TrainableRules = TRAINABLES[self.trainable_name](self)
+        rules: TrainableRules = TRAINABLES[self.trainable_name]._for_run(self)
         return rules
 
     @property
