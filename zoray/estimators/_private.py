@@ -44,12 +44,13 @@ class PrivateBackprop(Backprop):
     def prepare(self, replica: Replica, batch: Batch) -> dict[str, Any]:
         """Find out too whether examples can share a backward pass on this machine."""
         from zoray.backward._per_example import PerExample
+        from zoray.models.checks import max_positions
 
         replica._first_digest = replica.base_digest()
         header = super().prepare(replica, batch) | {"packed": False}
         if self.rows > 1 and type(self.loss) is Likelihood:
-            together = PerExample(replica.model, replica.memory)
-            alone = self.for_ledger(cast(Header, header))._alone(replica, batch)[0]
+            together = PerExample(replica.model, replica.memory, max_positions(replica.model))
+            alone = partial(self.for_ledger(cast(Header, header))._alone, replica)
             if together.keeps_rows_apart(replica.sketcher(batch), batch, alone):
                 replica._per_example = together
             else:
