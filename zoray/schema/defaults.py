@@ -97,17 +97,20 @@ def _does_not_apply(key: str, given: Mapping[str, Any]) -> PydanticCustomError:
     if losses:
         what = f"{key} is a key of loss {' and '.join(losses)}, which this run does not have."
         needs = "rewards or preference pairs" if len(losses) > 1 else "rewards"
-        return invalid(key, what, f"Leave it out, or train on {needs} with optimizer: adamw. {removal}")
+        if estimator == "backprop":
+            return invalid(key, what, f"It is for {needs}. Without them, leave it out. {removal}")
+        return invalid(key, what, f"With {needs}, set optimizer to adamw. Or leave it out. {removal}")
     owner = next(name for name in ESTIMATORS if key in ESTIMATORS[name].keys)
-    nearest = ESTIMATORS[owner].keys[key]
     change = f"set estimator to {owner}"
     if optimizer:
         change += f" and optimizer to {optimizer}"
-    elif given.get("optimizer") and "optimizer" not in ESTIMATORS[owner].keys:
-        change += " and leave optimizer out"
+    elif owner == "spsa":
+        change += "".join(f" and leave {name} out" for name in _IMPLY_BACKPROP if given.get(name))
     what = f"{key} is a key of estimator {owner}, and this run's estimator is {estimator}."
-    advice = f"Did you mean {nearest}? Or" if nearest and nearest not in unused_keys(given) else "Leave it out, or"
-    return invalid(key, what, f"{advice} {change}. {removal}")
+    nearest = ESTIMATORS[owner].keys[key]
+    if nearest and nearest not in unused_keys(given):
+        what += f" Its nearest key is {nearest}, whose values mean something else."
+    return invalid(key, what, f"Leave it out, or {change}. {removal}")
 
 
 def _estimator_name(given: Mapping[str, Any]) -> str:
