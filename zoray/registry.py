@@ -54,6 +54,7 @@ ESTIMATOR_VARIANTS = Registry(
     one_sided="zoray.estimators.one_sided:OneSided",
     hybrid="zoray.estimators.hybrid:Hybrid",
     private_backprop="zoray.estimators._private:PrivateBackprop",
+    private_probe="zoray.estimators._private:PrivateProbe",
     private_spsa="zoray.estimators._private:PrivateSpsa",
 )
 """Other keys choose these: `Method.estimator` for SPSA, `lower_blocks` for backprop, and `privacy`."""

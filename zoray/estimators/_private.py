@@ -86,6 +86,22 @@ class PrivateBackprop(Backprop):
 
 
 @dataclass(frozen=True)
+class PrivateProbe(PrivateBackprop):
+    """The same for a linear probe. Its examples are features, and it computes their gradients itself."""
+
+    def prepare(self, replica: Replica, batch: Batch) -> dict[str, Any]:
+        replica._first_digest = replica.base_digest()
+        return Backprop.prepare(self, replica, batch)
+
+    def gradients(self, replica: Replica, examples: Sequence[Batch]) -> Iterator[torch.Tensor]:
+        from zoray.forward.batch import join_batches
+
+        probe: Any = replica.model
+        for first in range(0, len(examples), self.rows):
+            yield probe._row_gradients(join_batches(examples[first : first + self.rows]))
+
+
+@dataclass(frozen=True)
 class PrivateSpsa(TwoSided):
     """Measures all directions on one sample, and clips the RMS of each example's slopes (Zhang et al. 2024)."""
 

@@ -20,7 +20,7 @@ from torch import nn
 from torch.nn import functional
 
 from zoray.forward.batch import IGNORED, Batch
-from zoray.forward.model_loss import _is_multi_label
+from zoray.forward.model_loss import ModelLoss, _is_multi_label
 from zoray.models.linear import ordered_product
 from zoray.models.outputs import logits_of
 from zoray.models.quiet import quiet
@@ -82,6 +82,16 @@ class LinearProbe(nn.Module):
             logits += head.bias[self.words]
         # With label words, `labels` holds tokens and `right` holds the class.
         return {"hidden": self.scaled(hidden), "logits": logits, "labels": batch.get("right", batch["labels"])}
+
+    def _row_gradients(self, features: Batch) -> torch.Tensor:
+        """Return the gradient of each row's loss with respect to R, (rows, weights)."""
+        hidden = features["hidden"]
+        with torch.enable_grad():
+            logits = self(hidden, features["logits"]).detach().requires_grad_()
+            losses = ModelLoss(self).from_logits(logits, features)
+            (delta,) = torch.autograd.grad(losses.sums.sum(), logits)
+        gradients: torch.Tensor = (delta @ self.contrasts)[:, :, None] * hidden[:, None, :]
+        return gradients.flatten(1)
 
     def scaled(self, hidden: torch.Tensor) -> torch.Tensor:
         """Return V h, for rows of h."""
