@@ -50,6 +50,7 @@ from actors.reporting.status import Progress, RunStatus
 from actors.reporting.trackers import Trackers, require
 from actors.settings import settings
 from actors.storage._access import begin_writing, end_writing, lock_of, off_loop, shows_job
+from actors.storage._scaling import record_scaling
 from actors.storage.handover import HandoverFile, remove_handover
 from actors.storage.lock import Term
 from actors.storage.run_ledger import continue_ledger, create_ledger, read_end
@@ -270,6 +271,7 @@ class Coordinator:
         if memory and self._handover_file is not None:
             self._handover_file.memory = memory
         self.fleet.scale(target, config)
+        record_scaling(self.folder, before.progress.step, target, memory)
         self._warn_of_idle_replicas(target)
         return before
 
