@@ -126,7 +126,8 @@ class Backprop(Estimator):
             "memory_share": _memory_share(config),
         }
         if config.privacy:
-            private: Backprop = ESTIMATOR_VARIANTS["private_backprop"](**settings)
+            variant = "private_probe" if config.trainable_rule.is_linear_probe else "private_backprop"
+            private: Backprop = ESTIMATOR_VARIANTS[variant](**settings)
             return private
         if config.lower_blocks == "frozen":
             return cls(**settings)
