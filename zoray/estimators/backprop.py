@@ -20,6 +20,7 @@ from zoray.ledger._header import Header
 from zoray.ledger.commits import Ranks, float32
 from zoray.losses.base import Loss, PassLoss
 from zoray.losses.likelihood import Likelihood
+from zoray.losses.policy_gradient import PolicyGradient
 from zoray.methods.aggregation import Aggregation
 from zoray.methods.base import State, total
 from zoray.methods.passes import NOT_FINITE, PassResult, PassSketches
@@ -294,8 +295,8 @@ class Backprop(Estimator):
         return self._backward(replica, step, batch, self.checkpointing)
 
     def evaluate(self, replica: Replica, batch: Batch) -> RowLosses:
-        """Take the shortcuts that passes take."""
-        if not self._is_fast:
+        """Let the loss evaluate, with the shortcuts that passes take."""
+        if not (self._is_fast or self._has_own_evaluation):
             return replica.evaluate(batch)
         self._sketcher(replica, batch)
         return self.loss.evaluate(replica, batch)
@@ -334,6 +335,11 @@ class Backprop(Estimator):
     @property
     def _is_fast(self) -> bool:
         return self.optimizer.fast_passes or self.loss.shares_prompts
+
+    @property
+    def _has_own_evaluation(self) -> bool:
+        """Return whether the loss measures something else on held-out examples than `Replica.evaluate` does."""
+        return type(self.loss).evaluate not in (Loss.evaluate, PolicyGradient.evaluate)
 
     def _sketcher(self, replica: Replica, batch: Batch) -> Sketcher:
         sketcher = replica.sketcher(batch)
