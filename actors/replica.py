@@ -21,6 +21,7 @@ import psutil
 
 from actors.worker._data_facts import data_facts
 from actors.worker._inputs import check_training_data, is_here
+from actors.worker._pass_time import hide_duration
 from actors.worker._redaction import Redaction
 from actors.worker.gpus import make_visible, own_gpus
 from actors.worker.yielding import Yielding
@@ -239,7 +240,7 @@ class ReplicaActor:
             trainable=self.replica.layout.numel,
             eval_batches=self.task.eval_batches,
             tokens_per_example=facts.tokens_per_example,
-            warnings=(*estimator.warnings(self.config), *of_data, *self._warnings.take()),
+            warnings=(*estimator.warnings(self.config), *_unprotected(self.config), *of_data, *self._warnings.take()),
             host=os.uname().nodename,
             pids=(os.getpid(),),
             eval_digest=facts.eval_digest,
@@ -321,6 +322,8 @@ class ReplicaActor:
 
     def _memory(self) -> dict[str, int]:
         """Return the bytes this process uses: `resident` now, `peak` so far, and `reserved` on a GPU."""
+        if self.config.privacy:  # they grow with the longest row that was sampled
+            return {}
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
         sizes = {"resident": psutil.Process().memory_info().rss, "peak": peak}
         if self._device == "cuda":
@@ -339,6 +342,8 @@ class ReplicaActor:
             result = self._estimator.measure(self.replica, item.step, part, batches)
             of_completions = self._redaction.statistics(self.task.objective._take_statistics())
             result = replace(result, statistics=result.statistics or of_completions)
+            if self.config.privacy:
+                hide_duration(self.config.privacy, item.step, time.perf_counter() - started)
             seconds = time.perf_counter() - started
             deferred = min(seconds, self.replica.memory.take_deferred_seconds())
             return replace(result, apply_seconds=apply_seconds + deferred, probe_seconds=seconds - deferred)
@@ -380,6 +385,17 @@ class ReplicaActor:
                 advice = "the log of the one that died says why"
                 raise ResourceError(what, where="memory", advice=advice) from cause
             raise
+
+
+def _unprotected(config: RunConfig) -> list[str]:
+    """Return a warning for each input of a private run that comes from data, and that its epsilon does not cover."""
+    if not config.privacy:
+        return []
+    return [
+        f"epsilon does not cover {file}: its bases come from exact gradients and show in the model, so the data that "
+        "they were computed from must be public"
+        for file in config.trainable_rule.files
+    ]
 
 
 @functools.cache

@@ -46,7 +46,7 @@ def describe_progress(progress: Progress, members: Membership, state: State | No
         joining: is what the replica that is nearest to joining does.
     """
     remaining = progress.remaining
-    if remaining is None and state is not None:
+    if remaining is None and state is not None and not progress.hides_times:
         remaining = first_estimate(state, progress)
     activity = _activity(state, progress) if state is not None and state.members else joining
     if state is not None and state.away:

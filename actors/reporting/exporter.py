@@ -32,6 +32,9 @@ _SAMPLE_INTERVAL = 60.0
 
 _SAMPLE_LENGTH = 200
 
+_PRIVATE_RESOLUTION = 600
+"""Seconds to which a private run rounds down the time of its last commit. The alert on stalls needs no more."""
+
 _OF_COMPLETIONS = {
     "completion_length": "completion_tokens",
     "cut_share": "cut_completions_ratio",
@@ -208,24 +211,26 @@ class Exporter:
     ) -> None:
         """Record a committed step. `row` is its row of `metrics/steps.jsonl`."""
         assert record.update is not None
+        is_private = "epsilon" in row
+        now = time.time()
         self._set(
             committed_steps=record.step + 1,
-            last_commit_timestamp_seconds=time.time(),
+            last_commit_timestamp_seconds=now - now % _PRIVATE_RESOLUTION if is_private else now,
             learning_rate=row["learning_rate"],
             projected_gradient_rms=row["gradient_rms"],
             gradient_noise_ratio=row["gradient_noise"],
             step_factor=row["step_factor"],
         )
-        if "epsilon" in row:
+        if is_private:
             self._set(privacy_epsilon=row["epsilon"])
         else:
             self._set_metric("", metric, row["loss"])
+            self._step_seconds.observe(split.total)
+            for phase in ("probe", "commit", "wait"):
+                self._phase_seconds.labels(self._run, phase).inc(getattr(split, phase))
         if "goodput" in row:
             self._set(goodput_ratio=row["goodput"])
-        self._step_seconds.observe(split.total)
         self._append_seconds.observe(split.commit)
-        for phase in ("probe", "commit", "wait"):
-            self._phase_seconds.labels(self._run, phase).inc(getattr(split, phase))
         self._totals["tokens_total"].inc(row["tokens"])
         self._totals["directions_total"].inc(row["directions"])
         self._totals["nonfinite_directions_total"].inc(row["nonfinite"])

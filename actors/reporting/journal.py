@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, fields, replace
 from typing import Any
 
@@ -34,6 +34,9 @@ _MOST_WARNINGS = 10
 _SAMPLE_LENGTH = 1000
 """The table of steps keeps so many characters of a completion."""
 
+_PRIVATE_COLUMNS = ("loss", "seconds", "probe_seconds", "wait_seconds", "time")
+"""NaN in a private run's table. A step's time tells whether it has sampled a long row."""
+
 _EVALUATION_KEYS = tuple(field.name for field in fields(Evaluation))
 
 
@@ -43,7 +46,7 @@ class Journal:
     Args:
         metric: is what the loss stands for.
         functions: names the reward functions.
-        private: says that passes report the epsilon that is spent, and no loss.
+        private: Whether passes report the epsilon that is spent. Then no loss and no time of a step is recorded.
 
     Attributes:
         progress: says where the run is.
@@ -61,7 +64,7 @@ class Journal:
     ) -> None:
         self.folder = folder
         self.exporter = exporter
-        self.progress = Progress(0, max_steps, metric=metric)
+        self.progress = Progress(0, max_steps, metric=metric, hides_times=private)
         self._trackers = trackers
         self._curve = Curve()
         self._is_private = private
@@ -77,7 +80,7 @@ class Journal:
         self._step_factor = 0.0
         self._sent = 0
         self._received = 0
-        self._log = file_logger(folder)
+        self._log = file_logger(folder, private=private)
         self._ledger: Ledger | None = None
 
     def write_during(self, term: Term) -> None:
@@ -108,6 +111,8 @@ class Journal:
         self.rewind(step)
         self._first_step = step
         self._goodput.begin(self.folder.last("steps") or {}, self._is_takeover)
+        if self._is_private:
+            self.warn(*self._trackers.privacy_warnings())
         is_comparable = True
         for row in self.folder.rows("evaluations"):
             is_comparable = row.get("data", eval_digest) == eval_digest
@@ -239,17 +244,30 @@ class Journal:
         commit = record.durable - record.decided
         probe = (record.probe_seconds + record.apply_seconds) / max(record.processes, 1)
         split = Split(total, probe, commit, max(0.0, total - probe - commit))
-        self._step_times.add(split, record.processes)
         self._count_bytes()
         self._warn_of_update(record.step, record.update)
         row = self._step_row(record, split)
-        row |= self._privacy_columns(record) if self._is_private else self._completion_columns(record)
-        row |= self._goodput.committed(record.probe_seconds + record.apply_seconds)
+        if self._is_private:
+            row |= self._privacy_columns(record)
+        else:
+            row |= self._completion_columns(record)
+            row |= self._goodput.committed(record.probe_seconds + record.apply_seconds)
+            self._note_speed(record, split, row)
         self.folder.append("steps", row | {name: text[:_SAMPLE_LENGTH] for name, text in self._samples.items()})
         self._samples = {}
         self.exporter.committed(record, split, row, self.progress.trainable, self.progress.metric)
         self._trackers.step(row, record.counters)
         self._curve.add(record.step, row["loss"])
+        self.progress = replace(
+            self.progress,
+            step=record.step + 1,
+            loss=row["loss"],
+            replica_steps=self.progress.replica_steps + record.replicas,
+            curve=self._curve.points,
+        )
+
+    def _note_speed(self, record: StepRecord, split: Split, row: Mapping[str, float]) -> None:
+        self._step_times.add(split, record.processes)
         mean = self._step_times.usual()
         remaining = None
         if record.step > self._first_step:  # the first step is slower than the others
@@ -257,12 +275,8 @@ class Journal:
             self.exporter.estimated(remaining)
         self.progress = replace(
             self.progress,
-            step=record.step + 1,
-            loss=row["loss"],
             tokens_per_second=row["tokens"] / mean.total if mean.total else 0.0,
             split=mean,
-            replica_steps=self.progress.replica_steps + record.replicas,
-            curve=self._curve.points,
             remaining=remaining,
             goodput=row["goodput"],
         )
@@ -272,7 +286,7 @@ class Journal:
         earlier = self.progress.epsilon or (self.folder.last("steps") or {}).get("epsilon", 0.0)
         epsilon = max([earlier, *(math.ceil(1000 * spent) / 1000 for (spent,) in record.statistics)])
         self.progress = replace(self.progress, epsilon=epsilon)
-        return {"loss": math.nan, "epsilon": epsilon}
+        return {**dict.fromkeys(_PRIVATE_COLUMNS, math.nan), "epsilon": epsilon}
 
     def _completion_columns(self, record: StepRecord) -> dict[str, float]:
         if not record.statistics:

@@ -36,6 +36,7 @@ class Progress:
         epsilon: is the privacy budget that is spent, or None without privacy or before a step.
         completions: holds the last step's statistics of completions, by their columns in the table of steps.
         sites_away, site_evaluations: name the sites without a replica that replies, and divide `last` by site.
+        hides_times: Whether the run is private, so that `split`, `remaining`, `goodput` and the speed stay unset.
     """
 
     step: int
@@ -64,6 +65,7 @@ class Progress:
     completions: dict[str, float] = field(default_factory=dict)
     sites_away: tuple[str, ...] = ()
     site_evaluations: dict[str, Evaluation] = field(default_factory=dict)
+    hides_times: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -103,6 +103,15 @@ class Trackers:
         self._faults = {}
         return [f"{name} gets no more values of this run: {fault}" for name, fault in faults.items()]
 
+    def privacy_warnings(self) -> list[str]:
+        """Return a warning for each tracker that would learn more of a private run than the values that it gets."""
+        return [
+            f"{name} records when each value arrives, and perhaps its machine's load and memory. These depend on the "
+            "private rows, and epsilon does not cover them: keep its records private, or use report_to: tensorboard"
+            for name in chosen(self._config)
+            if name != "tensorboard"
+        ]
+
     def _log_rows(self) -> None:
         """Log the means of the steps since the last time."""
         if self._rows:
@@ -130,11 +139,13 @@ class Trackers:
     def _run(self, name: TrackerName, queue: SimpleQueue[Any]) -> None:
         """Pass the messages on to one tracker. Runs in its thread."""
         tracker: Any = None
+        # The times of events would give those of a private run's steps.
+        options = {"walltime": 0.0} if name == "tensorboard" and self._config.privacy else {}
         try:
             while message := queue.get():
                 step, values = message
                 if values is not None:
-                    tracker.log(values, step=step)
+                    tracker.log(values, step=step, **options)
                     if name == "tensorboard":
                         self._files.upload_events(at_once=False)
                     continue

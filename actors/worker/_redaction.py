@@ -9,7 +9,7 @@ import os
 import sys
 import traceback
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -64,7 +64,7 @@ class Redaction:
         """Write an error to this machine's log, and return one of its kind that says where to look."""
         if not self._is_on or (isinstance(error, ZorayError) and error._is_free_of_data):
             return error
-        _keep("".join(traceback.format_exception(error)))
+        keep_here("".join(traceback.format_exception(error)))
         kind = next((kind for kind in _CAUSES if isinstance(error, kind)), RunError)
         what = f"{_CAUSES[kind]}. The details may quote the data, so they stay on {os.uname().nodename}."
         if kind is DataError and (missing := [path for path in self._paths if not is_uri(path) and not is_here(path)]):
@@ -77,21 +77,21 @@ class Redaction:
         """Return warnings about the data. If these are hidden, even whether there are any is not told."""
         if not self._is_on:
             return texts
-        _keep(*texts)
+        keep_here(*texts)
         return [f"warnings about the data, if there are any, stay on each replica's machine, in {_log_path()}"]
 
     def lets_out(self, logger: str, text: str) -> bool:
         """Return whether a logged warning may leave the machine. If not, write it to the log here."""
         if not self._is_on or logger.startswith(_LOGGERS_WITHOUT_DATA):
             return True
-        _keep(text)
+        keep_here(text)
         return False
 
     def completions(self, report: CompletionReport | None) -> CompletionReport | None:
         """Return a report without its samples, and without the words of the reward functions."""
         if not self._is_on or report is None:
             return report
-        _keep(*report.reasons)
+        keep_here(*report.reasons)
         reasons = [f"{_log_path()} on {os.uname().nodename} says why"] if report.reasons else []
         return CompletionReport(report.answers, report.tokens, report.failed, report.spread, reasons)
 
@@ -100,6 +100,11 @@ class Redaction:
         if not self._is_on or not numbers:
             return numbers
         return replace(CompletionSums.of(numbers), commonest=0, repeats=0).numbers()
+
+
+def redacted_unless_terminal(config: RunConfig) -> AbstractContextManager[None]:
+    """Return `Redaction.errors` for a command that reads a run's data. Without a terminal, it may be a job's log."""
+    return Redaction(None if sys.stderr.isatty() else config).errors()
 
 
 def keep_output_here() -> None:
@@ -120,7 +125,8 @@ def keep_output_here() -> None:
     sys.stdout = sys.stderr = log
 
 
-def _keep(*texts: str) -> None:
+def keep_here(*texts: str) -> None:
+    """Write texts to this machine's log, which only this user can read."""
     # An error of a full disk would carry the withheld one along, as its context.
     with suppress(OSError), _open_log() as log:
         log.writelines(f"{datetime.now(UTC):%F %T} process {os.getpid()}: {text}\n" for text in texts)

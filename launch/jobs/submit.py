@@ -8,19 +8,25 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import sys
+from collections.abc import Sequence
 from pathlib import Path, PurePath
 from typing import Any
 
 from launch._bucket_inputs import with_inputs_in_bucket
+from launch._private_files import hidden_data, private_paths
 from launch.jobs.job_client import ENDED, FOLDER_KEY, JobServer
 from launch.jobs.remote import print_output
 from launch.local_files import paths_relative_to
 from zoray.config import RunConfig, RunFile
-from zoray.errors import RunError
+from zoray.errors import ConfigError, RunError, shorten
 from zoray.runs import new_name
 from zoray.stores import exists, is_uri
+
+_HIDDEN_KEY = "zoray_hidden_data"
+"""In a job's metadata: the paths of the data that its upload has left out, as JSON. `resume` leaves them out too."""
 
 
 def submit(
@@ -32,7 +38,8 @@ def submit(
         config_path, overrides: mean what they do in `zoray train`.
         address: names the job server (see `JobServer`).
         follow: says whether to print the run's output until it ends; otherwise until it starts.
-        working_dir: is the folder with the user's own code. Every process of the run can import it.
+        working_dir: is the folder with the user's own code. Every process of the run can import it. Privacy keys
+            in it are left out, and so are the data of a private run or of sites.
 
     Raises:
         ConfigError: the configuration or the folder cannot be used.
@@ -48,14 +55,42 @@ def submit(
         raise RunError(f"The cluster has a run {name} already.", where=server.address, advice="choose another run_name")
     config = config.model_copy(update={"run_name": name})
     config = with_inputs_in_bucket(config, config.output_dir)
+    hidden: list[Path] = []
     if working_dir is not None:
-        config = paths_relative_to(working_dir.resolve(), config)
+        config, hidden = _for_upload(config, working_dir.resolve())
     for path in config.files:
         if os.path.isabs(path) and exists(path):
-            advice = "; `--working-dir` uploads a folder with small files" if working_dir is None else ""
+            could_upload = working_dir is None and not config.privacy
+            advice = "; `--working-dir` uploads a folder with small files" if could_upload else ""
             print(f"note: {path} is not uploaded. The cluster must have it at this path{advice}", file=sys.stderr)
     command = train_command(config, "" if working_dir is None else "$ZORAY_START")
-    _start(server, os.path.join(config.output_dir, name), command, _runtime_env(working_dir), follow)
+    _start(server, os.path.join(config.output_dir, name), command, working_dir, hidden, follow)
+
+
+def _for_upload(config: RunConfig, folder: Path) -> tuple[RunConfig, list[Path]]:
+    """Return the configuration for a job that starts in an upload of the folder, and the data to leave out of that."""
+    moved = paths_relative_to(folder, config)
+    hidden = hidden_data(config, folder)
+    if config.sites or not hidden:
+        return moved, hidden
+    assert config.privacy is not None
+    key = os.path.expanduser(config.privacy.key or "")
+    has_no_other_way = key and not all(_on_one_volume(key, path) for path in hidden)
+    if has_no_other_way and moved.task.train != config.task.train:
+        print(
+            "warning: the private data are uploaded, and whoever can use Ray's dashboard can read them. Better put "
+            "them beside privacy.key, and name them by their path on the cluster",
+            file=sys.stderr,
+        )
+        return moved, []
+    # The cluster must have the key at its path here, and so has the other files of that volume.
+    kept = ("train",) if config.privacy.public_eval else ("train", "eval")
+    task = moved.task.model_copy(update={name: getattr(config.task, name) for name in kept})
+    return moved.model_copy(update={"task": task}), hidden
+
+
+def _on_one_volume(key: str, data: Path) -> bool:
+    return os.path.isdir(key) and os.stat(key).st_dev == data.stat().st_dev
 
 
 def train_command(config: RunConfig, start: str = "") -> str:
@@ -104,19 +139,39 @@ def resume(
     place = shlex.quote(folder)
     if working_dir is not None and _is_relative(folder):
         place = f'"$ZORAY_START"/{place}'
-    _start(server, folder, f"zoray resume {place} {shlex.join(arguments)}", _runtime_env(working_dir), follow)
+    hidden = [Path(path) for path in json.loads(job["metadata"].get(_HIDDEN_KEY, "[]"))] if job else []
+    _start(server, folder, f"zoray resume {place} {shlex.join(arguments)}", working_dir, hidden, follow)
 
 
-def _runtime_env(working_dir: Path | None) -> dict[str, Any]:
+def _runtime_env(working_dir: Path | None, hidden: Sequence[Path] = ()) -> dict[str, Any]:
     # `ray job stop` gives a run an hour to finish its step, not three seconds.
     variables = {"RAY_JOB_STOP_WAIT_TIME_S": "3600"}
     if working_dir is None:
         return {"env_vars": variables}
     # The job starts in the uploaded folder, which Ray deletes after the run.
-    return {"env_vars": {**variables, "ZORAY_START": "${PWD}"}, "working_dir": str(working_dir)}
+    runtime_env = {"env_vars": {**variables, "ZORAY_START": "${PWD}"}, "working_dir": str(working_dir)}
+    excludes = _excludes(working_dir.resolve(), hidden)
+    return {**runtime_env, "excludes": excludes} if excludes else runtime_env
 
 
-def _start(server: JobServer, folder: str, command: str, runtime_env: dict[str, Any], follow: bool) -> None:
+def _excludes(folder: Path, hidden: Sequence[Path]) -> list[str]:
+    """Name the keys and the hidden data in a folder, and return them as patterns of .gitignore, which Ray takes."""
+    names = [str(path.relative_to(folder)) for path in private_paths(folder, set(hidden))]
+    if "." in names:
+        what = f"{folder} is the folder of a privacy key, which is never uploaded."
+        raise ConfigError(what, where="--working-dir", advice="name the folder with your code")
+    if names:
+        print(f"note: keys and hidden data stay on this machine: {shorten(names)}", file=sys.stderr)
+    return ["/" + re.sub(r"([\\*?\[\] ])", r"\\\1", name) for name in names]
+
+
+def _start(
+    server: JobServer, folder: str, command: str, working_dir: Path | None, hidden: Sequence[Path], follow: bool
+) -> None:
     name = PurePath(folder).name
+    runtime_env = _runtime_env(working_dir, hidden)
+    metadata = {FOLDER_KEY: folder}
+    if hidden:
+        metadata[_HIDDEN_KEY] = json.dumps([str(path) for path in hidden])
     print(f"run {name}", flush=True)
-    print_output(server, server.submit(command, {FOLDER_KEY: folder}, runtime_env), name, follow)
+    print_output(server, server.submit(command, metadata, runtime_env), name, follow)

@@ -11,12 +11,14 @@ from pathlib import Path
 
 import psutil
 
+from actors.worker._redaction import redacted_unless_terminal
 from zoray import stores
 from zoray.config import CausalLMTask, GenerationTask, LabelWordsTask, RunConfig
 from zoray.errors import ConfigError, ResourceError, RunError
 from zoray.functions import import_function
 from zoray.planning import needs, stored_shapes
 from zoray.runs import RunFolder, require_writable
+from zoray.schema._paths import Paths
 from zoray.schema.prompt import columns
 from zoray.schema.tasks import PromptTask
 
@@ -38,9 +40,6 @@ def check_inputs(config: RunConfig) -> None:
     Raises:
         ModelError, DataError, ConfigError: one of them is missing or does not fit the task.
     """
-    from zoray.data._forms import files_by_form
-    from zoray.data.labels import number_of_label
-    from zoray.data.source import find_files, read_rows
     from zoray.models.seq2seq import check_seq2seq, is_seq2seq
     from zoray.models.source import find
 
@@ -54,18 +53,28 @@ def check_inputs(config: RunConfig) -> None:
     if isinstance(config.task, PromptTask | CausalLMTask):
         _check_prompt(config.task.prompt or "", isinstance(config.task, LabelWordsTask | GenerationTask))
     task = config.task
-    rules = config.data_rules
     for path, held_out in ((task.train, False), (task.eval, True)):
         if path is None or config.sites:
             continue
-        files = find_files(path, rules=rules, held_out=held_out)
-        for form, of_form in files_by_form(task, files):
-            for cells, place in islice(read_rows(of_form, form.columns, rules=rules), _ROWS):
-                if isinstance(form, LabelWordsTask):
-                    number_of_label(form, cells, place, rules)
+        _check_rows(config, path, held_out)
     task.try_functions()
     if ":" in config.objective:
         import_function(config.objective, "objective", task.functions_dir)
+
+
+def _check_rows(config: RunConfig, path: Paths, held_out: bool) -> None:
+    """Read the first rows of a data set, and raise DataError if they do not fit the task."""
+    from zoray.data._forms import files_by_form
+    from zoray.data.labels import number_of_label
+    from zoray.data.source import find_files, read_rows
+
+    rules = config.data_rules
+    files = find_files(path, rules=rules, held_out=held_out)
+    with redacted_unless_terminal(config):
+        for form, of_form in files_by_form(config.task, files):
+            for cells, place in islice(read_rows(of_form, form.columns, rules=rules), _ROWS):
+                if isinstance(form, LabelWordsTask):
+                    number_of_label(form, cells, place, rules)
 
 
 def _check_prompt(prompt: str, needs_columns: bool) -> None:

@@ -38,7 +38,8 @@ def line(progress: Progress) -> str:
     where = f"step {progress.step}/{progress.max_steps}"
     figure = " ".join(_main_figure(progress, progress.loss))
     details = "".join(f"  {text}" for _, text in _completions(progress))
-    return f"{where}  {figure}{details}  {progress.split.total:.3g} s per step{left}"
+    speed = "" if progress.hides_times else f"  {progress.split.total:.3g} s per step"
+    return f"{where}  {figure}{details}{speed}{left}"
 
 
 def view(status: RunStatus, width: int) -> RenderableType:
@@ -78,12 +79,10 @@ def facts(progress: Progress) -> list[tuple[str, str]]:
         split = progress.split
         speed = progress.tokens_per_second
         parts = ", ".join(f"{part} {getattr(split, part):.3f}" for part in ("probe", "commit", "wait"))
-        rows += [
-            _main_figure(progress, progress.loss),
-            *_completions(progress),
-            ("step", f"{split.total:.3f} s: {parts}" + (f"; {speed:,.0f} tokens/s" if speed else "")),
-            ("exchanged", exchanged(progress)),
-        ]
+        rows += [_main_figure(progress, progress.loss), *_completions(progress)]
+        if not progress.hides_times:
+            rows.append(("step", f"{split.total:.3f} s: {parts}" + (f"; {speed:,.0f} tokens/s" if speed else "")))
+        rows.append(("exchanged", exchanged(progress)))
     if progress.goodput is not None:
         rows.append(("goodput", f"{progress.goodput:.1%}"))
     for label, (reward, text) in zip(("best answer", "worst answer"), progress.answers, strict=False):

@@ -46,7 +46,10 @@ def plot(run: str, to: Path | None, output_dir: str) -> None:
     _draw_functions(axes[0, 0], steps)
     _draw_evaluations(axes[0, 1], evaluations, metric.name)
     _draw_curve(axes[1, 0], steps, "gradient_rms", "projected gradient, root mean square", "#b279a2")
-    _draw_time(axes[1, 1], steps)
+    if "epsilon" in steps[-1]:  # a private run has no times
+        _draw_epsilon(axes[1, 1], steps)
+    else:
+        _draw_time(axes[1, 1], steps)
     figure.suptitle(f"{folder.name}: {steps[-1]['step'] + 1} steps", fontweight="bold")
     path = to or (Path(f"{folder.name}.png") if folder.store.is_remote else folder.path / "plot.png")
     try:
@@ -109,6 +112,13 @@ def _draw_evaluations(axis: Any, rows: list[dict[str, Any]], metric: str) -> Non
         twin.plot(x, share, color="#f58518", linestyle="--", marker="s", markersize=3)
         twin.set_ylabel("accuracy, % (dashed)", color="#f58518")
         twin.tick_params(axis="y", colors="#f58518")
+
+
+def _draw_epsilon(axis: Any, rows: list[dict[str, Any]]) -> None:
+    x = [row["step"] for row in rows]
+    axis.plot(x, [row["epsilon"] for row in rows], color="#4c78a8", marker="o" if len(rows) == 1 else None)
+    axis.set(title="epsilon spent", xlabel="step", ylim=(0, None))
+    axis.grid(alpha=0.3)
 
 
 def _draw_time(axis: Any, rows: list[dict[str, Any]]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -44,7 +45,7 @@ def count_labels(files: list[stores.File], task: ClassificationTask, rules: int)
     """
     forms = [(form.columns, form.label_separator) for form in task.forms]
     key = hashlib.sha256(json.dumps([_CACHE_VERSION, files, forms, rules]).encode()).hexdigest()[:32]
-    cached = stores.cache_root() / "labels" / f"{key}.json"
+    cached = stores.cache_root() / f"labels-{os.getuid()}" / f"{key}.json"
     if cached.exists():
         return [LabelCount(**label) for label in json.loads(cached.read_text())]
     counts: dict[str, LabelCount] = {}
@@ -105,6 +106,7 @@ def _too_many(labels: int, rules: int) -> bool:
 
 def _write_cache(path: Path, text: str) -> None:
     try:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # the labels may be those of private rows
         with stores.new_files(str(path.parent)) as folder:
             (folder / path.name).write_text(text)
     except OSError as error:
