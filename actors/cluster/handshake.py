@@ -109,6 +109,7 @@ class Handshake:
         check_newcomer(reply.identity, config, who)
         if config._site:
             self._site_replies.add(config, reply, who)
+            self._journal.warn(*self._site_replies.warnings)
             self._journal._site_digests[config._site] = reply.eval_digest
             if not self.first.done() and not self._site_replies.missing:
                 self.first.set_result(self._site_replies.of_run())

@@ -5,18 +5,26 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from zoray.config import RunConfig
+from zoray.ledger._header import RecordedPrivacy
 
 if TYPE_CHECKING:
     from zoray.data.base import Task
 
 
 class DataFacts(NamedTuple):
-    """The number of training examples, their digest and mean length, and the digest of the held-out ones."""
+    """The number of training examples, their digest and mean length, and the digest of the held-out ones.
+
+    Attributes:
+        header: What a private run adds to the ledger's header.
+        warnings: Warnings that have no exact fact of the data.
+    """
 
     rows: int
     digest: str
     tokens_per_example: float
     eval_digest: str
+    header: dict[str, RecordedPrivacy]
+    warnings: list[str]
 
 
 def data_facts(config: RunConfig, task: Task) -> DataFacts:
@@ -24,7 +32,9 @@ def data_facts(config: RunConfig, task: Task) -> DataFacts:
     if config.privacy:
         from zoray.estimators._curator import Curator
 
-        # The count has noise. The digest goes through the key, so nobody can test a guess of the data against it.
-        budget = Curator(config, task).budget
-        return DataFacts(budget.terms.rows, budget.secret.name(), 0.0, task._eval_digest)
-    return DataFacts(task.train_size, task.digest, task.tokens_per_example, task._eval_digest)
+        curator = Curator(config, task)
+        record = curator.record
+        return DataFacts(
+            record["count"], curator.data_name, 0.0, task._eval_digest, {"privacy": record}, curator.warnings
+        )
+    return DataFacts(task.train_size, task.digest, task.tokens_per_example, task._eval_digest, {}, [])

@@ -9,6 +9,7 @@ from functools import cache
 from typing import Any
 
 from zoray.errors import ConfigError
+from zoray.ledger._header import Mechanisms
 
 _LEAST_NOISE = 0.35
 """Below this multiplier the accountant is slow and imprecise. A budget that allows less is not used up."""
@@ -24,6 +25,7 @@ class Terms:
         batch_size: is the expected size of a sample.
         rows: is the noised count.
         multiplier: is the standard deviation of a sum's noise, in clips.
+        unit: The column whose values are counted, sampled and protected in place of rows.
     """
 
     epsilon: float
@@ -32,6 +34,11 @@ class Terms:
     steps: int
     rows: int = 0
     multiplier: float = 0.0
+    unit: str | None = None
+
+    def __str__(self) -> str:
+        sampled = f"units of {self.unit!r}" if self.unit else "rows"
+        return f"{self.steps} steps of {self.batch_size} {sampled} at epsilon {self.epsilon:g} and delta {self.delta:g}"
 
     @property
     def count_deviation(self) -> float:
@@ -42,6 +49,33 @@ class Terms:
     def rate(self) -> float:
         """Return the probability that a step samples a row."""
         return min(1.0, self.batch_size / self.rows)
+
+    @property
+    def published(self) -> Mechanisms:
+        """Return all that an accountant needs."""
+        return Mechanisms(
+            noise_multiplier=self.multiplier,
+            sampling_rate=self.rate,
+            sums=self.steps,
+            count=self.rows,
+            count_deviation=self.count_deviation,
+        )
+
+    @property
+    def safe_delta(self) -> str:
+        """Return a delta below a tenth of 1 / rows, as YAML."""
+        return f"1.0e-{max(5, len(str(self.rows)) + 1)}"
+
+    @property
+    def warnings(self) -> list[str]:
+        """Return a warning if the guarantee holds, but says little."""
+        if self.delta * self.rows <= 0.1:
+            return []
+        return [
+            f"privacy.delta {self.delta:g} is above a tenth of 1 / {self.rows:,}, the noised count. Such a guarantee "
+            f"would allow one {'unit' if self.unit else 'row'} to be published in {self.delta * self.rows:.0%} of all "
+            f"runs. With a new key, use {self.safe_delta}"
+        ]
 
 
 def refusal(what: str, *, advice: str, where: str = "privacy.key") -> ConfigError:
@@ -60,10 +94,17 @@ def accountant() -> Any:
 
 
 @cache
-def spent(terms: Terms, sums: int) -> float:
-    """Return an upper bound on the epsilon of the count and so many sums."""
+def spent(terms: Terms, sums: int, *others: tuple[Terms, int]) -> float:
+    """Return an upper bound on the epsilon of the count and a number of sums.
+
+    Args:
+        others: Further terms with their numbers of sums, which were released of the same rows.
+    """
     history = accountant()
-    history.history = [(terms.count_deviation, 1.0, 1), (terms.multiplier, terms.rate, sums)]
+    for part, count in ((terms, sums), *others):
+        history.history.append((part.count_deviation, 1.0, 1))
+        if count:
+            history.history.append((part.multiplier, part.rate, count))
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # of log(0) at a rate of 1, and of the RDP bound that sizes its grid
         return float(history.get_epsilon(terms.delta))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from copy import deepcopy
 
+from zoray.data._private_rows import unit_of
 from zoray.data.encoders.base import Encoder
 from zoray.data.source import Row
 from zoray.data.tokens import Example
@@ -12,9 +13,13 @@ from zoray.errors import DataError
 
 
 def encode_each_alone(
-    encode: Callable[[Iterator[Row]], Iterator[Example]], encoder: Encoder, rows: Iterator[Row]
+    encode: Callable[[Iterator[Row]], Iterator[Example]], encoder: Encoder, unit: str | None, rows: Iterator[Row]
 ) -> Iterator[Example]:
-    """Yield at most one example for each row, or raise a `DataError`."""
+    """Yield at most one example for each row, or raise a `DataError`.
+
+    Args:
+        unit: The column of `privacy.unit`. Examples then have the column `unit`.
+    """
     for row in rows:
         examples = list(encode(iter([row])))
         if len(examples) > 1:
@@ -25,4 +30,5 @@ def encode_each_alone(
             what = "Packed text cannot be private, because one row would shift all the sequences after it."
             advice = "Give a task.prompt, such as 'Text:', so that each row is an example."
             raise DataError(what, where="privacy", advice=advice)._free_of_data()
-        yield from examples
+        for example in examples:
+            yield {**example, "unit": unit_of(row, unit)} if unit else example

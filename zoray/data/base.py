@@ -8,7 +8,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Generic, Self
 
 import numpy as np
@@ -19,6 +19,7 @@ from typing_extensions import TypeVar
 
 from zoray.data._forms import files_by_form
 from zoray.data._one_each import encode_each_alone
+from zoray.data._private_rows import PrivateRows, whole_rows
 from zoray.data._prompting import template_inputs
 from zoray.data.encoders import make_encoder
 from zoray.data.encoders.base import Encoder
@@ -28,7 +29,7 @@ from zoray.data.sampling import fixed_sample, permutation, sample_ids
 from zoray.data.seq2seq import split_batch
 from zoray.data.source import Row, find_files
 from zoray.data.tokens import Example
-from zoray.errors import DataError
+from zoray.errors import DataError, ModelError
 from zoray.forward._splitting import Divisible
 from zoray.forward.batch import IGNORED, Batch
 from zoray.forward.objective import Objective
@@ -80,7 +81,7 @@ class Task(ABC, Generic[_Section]):
         self.objective = Objective(score_of(config.objective, config.task.functions_dir))
         self.warnings: list[str] = []
         train_limit = eval_limit = None
-        if config.trainable_rule.is_linear_probe:
+        if config.trainable_rule.is_linear_probe and config.privacy is None:
             # It reads few examples, and each only once. So the others are not tokenized.
             train_limit = len(config.passes) * config.per_direction_batch_size
             eval_limit = config.max_eval_samples
@@ -123,6 +124,15 @@ class Task(ABC, Generic[_Section]):
     def _prompting(self) -> Prompting | None:
         """Return how the training data went through the chat template, if they did."""
         variables = self._train._variables
+        if self._config.privacy and hasattr(self.settings, "chat_template_kwargs") and self.encoder.has_template:
+            # Whether any row is a chat is a fact of the data, so the header is the same in both cases.
+            try:
+                return {
+                    "stop_tokens": self.encoder.template.stop_tokens,
+                    "chat_template_kwargs": getattr(self.settings, "chat_template_kwargs", None) or {},
+                }
+            except (DataError, ModelError):  # no chat can go through this template
+                return None
         if variables is None:
             return None
         if self._config._hides_data:
@@ -136,6 +146,20 @@ class Task(ABC, Generic[_Section]):
             return ""
         measured = f"{self._held_out.digest} {self.eval_size} {self.objective.identity}"
         return hashlib.sha256(measured.encode()).hexdigest()[:16]
+
+    @cached_property
+    def _private_rows(self) -> PrivateRows:
+        """Return what a private run's key must know of the rows, and add its warnings to the task's."""
+        rows = PrivateRows(self._config)
+        self.warnings += rows.warnings
+        return rows
+
+    @cached_property
+    def _units(self) -> list[npt.NDArray[np.int64]]:
+        """Return the indices of the training examples of each `privacy.unit`."""
+        hashes = self._train.column("unit").numpy().reshape(-1, 2)
+        _, numbers, sizes = np.unique(hashes, axis=0, return_inverse=True, return_counts=True)
+        return np.split(np.argsort(numbers.ravel(), kind="stable"), np.cumsum(sizes)[:-1])
 
     @property
     def largest_token(self) -> int:
@@ -228,11 +252,15 @@ class Task(ABC, Generic[_Section]):
         """Return the examples of all rows, or of at most `count`, taken at random because files are often sorted."""
         encoder = self.encoder
         files = find_files(path, rules=encoder.rules, held_out=held_out, warn=self._warn)
-        is_private = self._config.privacy is not None and not held_out
+        privacy = None if held_out else self._config.privacy
+        is_private = privacy is not None
+        unit = privacy.unit if privacy else None
         warnings: list[str] = []
 
         def rows(reader: Self, files: list[File]) -> Iterator[Row]:
-            return reader.encoder.read(files, warnings.append, held_out)
+            read = reader.encoder.read(files, warnings.append, held_out)
+            has_prompt = getattr(reader.settings, "prompt", None) is not None  # or else text is packed, and refused
+            return whole_rows(read) if is_private and has_prompt and encoder.rules >= 4 else read
 
         def make() -> Iterator[Example]:
             parts = [(self._for_form(form), of_form) for form, of_form in files_by_form(self.settings, files)]
@@ -243,17 +271,23 @@ class Task(ABC, Generic[_Section]):
             numbers = itertools.count()
             for reader, of_form in parts:
                 chosen = (row for row in rows(reader, of_form) if ids is None or next(numbers) in ids)
-                encode = partial(encode_each_alone, reader.encode, reader.encoder) if is_private else reader.encode
+                encode = (
+                    partial(encode_each_alone, reader.encode, reader.encoder, unit) if is_private else reader.encode
+                )
                 yield from reader.encoder.finish(encode_all(encode, chosen, named(path)))
 
         settings = self.settings.model_dump(exclude={"template", "train", "eval", "functions_dir"})
         settings |= {"beginning": self.prefix_length, "classes": self.id2label, "count": self.num_labels}
         settings |= {"rows": count, "seed": seed if count else None}
         settings |= {"data_rules": encoder.rules, "seq2seq": encoder.seq2seq, "private": is_private}
+        if unit:
+            settings["unit"] = unit
         settings["eos_tokens"] = template_inputs(encoder._config, self.tokenizer)
         for source in _sources({"task.kind": self.settings.kind}, self.settings.functions_dir):
             settings["kind"] = source  # an edit of the user's task makes its cached tokens stale
-        examples = open_examples(fingerprint(files, self.tokenizer, settings), make, warnings)
+        examples = open_examples(
+            fingerprint(files, self.tokenizer, settings), make, warnings, private=self._config._hides_data
+        )
         for warning in examples.warnings:
             self._warn(warning)
         if cut := int(examples.column("cut").sum()):

@@ -28,12 +28,29 @@ class Prompting(TypedDict):
     chat_template_kwargs: dict[str, Any]
 
 
+class Mechanisms(TypedDict):
+    """What a privacy budget pays for: one Gaussian count of the rows or units, and Poisson-subsampled Gaussian sums."""
+
+    noise_multiplier: float
+    sampling_rate: float
+    sums: int
+    count: int
+    count_deviation: float
+
+
+class RecordedPrivacy(Mechanisms):
+    """The mechanisms of a private run, and a public name of its key."""
+
+    key: str
+
+
 class RecordedSite(TypedDict):
-    """The number of a site's training examples, their digest, and their mean length."""
+    """The number of a site's training examples, their digest and mean length, and its privacy."""
 
     rows: int
     data: str
     tokens_per_example: float
+    privacy: NotRequired[RecordedPrivacy]
 
 
 class Header(TypedDict):
@@ -50,6 +67,7 @@ class Header(TypedDict):
         packed: says whether backward passes run the rows of a batch as one.
         optimizer: is a digest of a few steps of an optimizer that runs on the replicas.
         sites: describes the data of each site. `identity.data` is then a digest of their digests.
+        privacy: The noise of a private run. With sites, each of them has its own.
     """
 
     run_seed: int
@@ -62,6 +80,7 @@ class Header(TypedDict):
     packed: NotRequired[bool]
     optimizer: NotRequired[str]
     sites: NotRequired[dict[str, RecordedSite]]
+    privacy: NotRequired[RecordedPrivacy]
 
 
 def recorded_dtype(header: Header) -> str:

@@ -23,15 +23,29 @@ PRIVATE_DEFAULTS = {
 
 
 class PrivacyConfig(Section):
-    """Differential privacy for each row of the training data (docs/privacy.md)."""
+    """Differential privacy for each row of the training data, or each `unit` (docs/privacy.md)."""
 
     epsilon: float = section.key(..., "The budget of the whole run. Lower is more private.", fixed=True, ge=0.1, le=50)
     delta: float = section.key(1e-5, "Must be well below 1 / the number of rows.", fixed=True, ge=1e-10, lt=1)
     clip: float = section.key(1.0, "Limit of the norm of each example's gradient.", fixed=True, ge=1e-6, le=1e6)
+    unit: str | None = section.key(
+        None,
+        "Column that names a row's owner, such as a patient. Epsilon holds for all its rows.",
+        fixed=True,
+        min_length=1,
+    )
     key: str | None = section.key(
         None, "Folder or bucket with the secret key and its spent budget, from `zoray keygen`.", min_length=1
     )
     public_eval: bool = section.key(False, "The held-out data need no protection, so exact scores may be reported.")
+    pass_seconds: float | None = section.key(
+        None, "Each pass waits for a multiple of this time, so that its duration hides the sample.", gt=0, le=1500
+    )
+
+    @property
+    def unrecorded(self) -> frozenset[str]:
+        """Return the keys that a ledger leaves out."""
+        return frozenset() if self.unit else frozenset({"unit"})
 
     @field_validator("key")
     @classmethod
@@ -46,7 +60,12 @@ def check_privacy(config: Any) -> None:
         raise invalid("privacy", what, "Leave privacy out, or train on labels or preferences.")
     if config.task.eval is not None and not config.privacy.public_eval:
         what = "Scores of held-out data are exact, and so not private."
-        raise invalid("privacy", what, "Leave the held-out data out, or set privacy.public_eval if they are public.")
+        override = "site=NAME sites.NAME.eval=PATH" if config.sites else "task.eval=PATH"
+        advice = (
+            f"Leave the held-out data out, and score them on your machine with `zoray eval RUN {override}`. Set "
+            "privacy.public_eval only if they are public."
+        )
+        raise invalid("privacy", what, advice)
     if config.task.eval == config.task.train and (config.site or not config.sites):
         what = "The held-out data are the training data, whose exact loss is not private."
         raise invalid("privacy.public_eval", what, "Name other held-out data, or none.")

@@ -22,6 +22,8 @@ MAX_SITES = 256
 _NAME = re.compile(r"[a-z]([a-z0-9-]{0,18}[a-z0-9])?")
 """A site's name is a part of the names of Kubernetes objects."""
 
+NAME_ADVICE = "Use up to 20 lowercase letters, digits and hyphens, and begin with a letter."
+
 
 class SiteConfig(Section):
     """The data of one site, which only its own machines open (docs/sites.md)."""
@@ -44,12 +46,16 @@ class SiteConfig(Section):
         return value
 
 
+def is_site_name(name: str) -> bool:
+    """Return whether a site may have this name."""
+    return _NAME.fullmatch(name) is not None
+
+
 def checked_sites(sites: dict[str, SiteConfig]) -> dict[str, SiteConfig]:
     """Return the sites in the order of their names, which is that of their passes."""
     for name in sites:
-        if not _NAME.fullmatch(name):
-            advice = "Use up to 20 lowercase letters, digits and hyphens, and begin with a letter."
-            raise invalid("sites", f"{name!r} cannot be the name of a site.", advice)
+        if not is_site_name(name):
+            raise invalid("sites", f"{name!r} cannot be the name of a site.", NAME_ADVICE)
     without = [name for name, site in sites.items() if site.weight is None]
     if 0 < len(without) < len(sites):
         what = f"Some sites have a weight, and these have none: {shorten(without)}."
