@@ -75,6 +75,11 @@ def plan(
     replicas = machine.holds(config, need)
     machines = machine.needed(config, need)
     changes = [] if machines else list(_changes_that_fit(config, shapes, machine))
+    privacy: dict[str, Any] = {}
+    if config.privacy:
+        from launch.preparing._privacy_plan import privacy_facts, privacy_lines  # the accountant needs torch
+
+        privacy = privacy_facts(config)
     if as_json:
         facts = {
             "model": config.model,
@@ -86,9 +91,11 @@ def plan(
             "replicas_per_machine": replicas,
             "changes": changes,
         }
-        print(json.dumps(facts))
+        print(json.dumps(facts | {"privacy": privacy} if privacy else facts))
     else:
         _print(config, shapes, need, machine, replicas)
+        if privacy:
+            print(*privacy_lines(privacy), sep="\n")
     if not machines:
         advice = f"add one of: {'; '.join(changes)}" if changes else "use larger machines or a smaller model"
         raise ResourceError("Not one replica fits on such a machine.", where="memory", advice=advice)

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
 import torch
 from rich.console import Console
 from rich.progress import track
 
-from launch.results.stored import open_run, open_task, place_of, restore
+from launch.results.stored import open_for_held_out, open_task, place_of, restore
 from launch.terminal._best_step import step_to_load
 from launch.terminal.console import plain_console
 from zoray.errors import ConfigError
+from zoray.estimators import make_estimator
+from zoray.estimators.backprop import Backprop
 from zoray.evaluation import Evaluation
 from zoray.forward._splitting import evaluate_in_parts
+from zoray.forward.batch import Batch
+from zoray.forward.loss import RowLosses
 from zoray.loading import make_batches
 from zoray.models.source import load_tokenizer
 
@@ -25,20 +30,25 @@ def evaluate(run: str, step: int | None, as_json: bool, output_dir: str, overrid
     Raises:
         ConfigError: the run has no held-out data.
     """
-    folder, config, ledger = open_run(run, output_dir, overrides=overrides)
+    folder, config, ledger = open_for_held_out(run, output_dir, overrides)
     step = step_to_load(folder, config, ledger.next_step, step)
     replica = restore(folder, config, ledger, step)
     unlimited = config.model_copy(update={"max_eval_samples": None})
     task = open_task(unlimited, ledger, load_tokenizer(config))
     if not task.eval_batches:
         where = f"{folder.address}/config.yaml, task.eval"
-        raise ConfigError("The run has no held-out data.", where=where, advice="name some there")
+        key = f"sites.{config.site}.eval" if config.site else "task.eval"
+        raise ConfigError("The run has no held-out data.", where=where, advice=f"add {key}=PATH to the command")
     if not config.gpus_per_replica:
         torch.set_num_threads(config.threads_per_replica)
     replica.objective = task.objective
     batches = make_batches(config, task, replica.model, place_of(replica))
     numbers = track(range(task.eval_batches), "evaluating", console=Console(stderr=True), transient=True)
-    result = Evaluation.total(evaluate_in_parts(batches.of_evaluation(number), replica.evaluate) for number in numbers)
+    estimator = make_estimator(config)
+    losses_of: Callable[[Batch], RowLosses] = replica.evaluate
+    if isinstance(estimator, Backprop) and estimator._has_own_evaluation:
+        losses_of = partial(estimator.for_ledger(ledger.header).evaluate, replica)
+    result = Evaluation.total(evaluate_in_parts(batches.of_evaluation(number), losses_of) for number in numbers)
     report = task.objective.report()
     for reason in report.reasons if report else ():
         plain_console(stderr=True).print(f"warning: a completion has no {config.task.metric.name}: {reason}")

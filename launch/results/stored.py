@@ -9,6 +9,8 @@ from typing import Any
 
 import torch
 
+from actors.worker._redaction import redacted_unless_terminal
+from launch.terminal.console import plain_console
 from launch.watching.log import open_ledger
 from zoray.compat._rules import versioned
 from zoray.config import LabelWordsTask, RunConfig, changed, fixed_keys
@@ -53,6 +55,16 @@ def open_run(
             text = f"config.yaml says {key} = {keys.get(key)!r}, the ledger was made with {recorded!r}."
             raise LedgerError(text, where=folder.store.locate("config.yaml"), advice="put the old value back")
     return folder, config, ledger
+
+
+def open_for_held_out(run: str, output_dir: str, overrides: Sequence[str]) -> tuple[RunFolder, RunConfig, Ledger]:
+    """Open a run as `open_run` does, for a command that only prints. So its held-out data may be private."""
+    privacy = RunFolder.find(run, output_dir).config().privacy
+    if privacy is None:
+        return open_run(run, output_dir, overrides=overrides)
+    if not privacy.public_eval:
+        plain_console(stderr=True).print("note: epsilon does not cover this output. Keep it as secret as the data.")
+    return open_run(run, output_dir, overrides=[*overrides, "privacy.public_eval=true"])
 
 
 def require_model(config: RunConfig) -> None:
@@ -128,7 +140,8 @@ def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any) -> Task:
         LedgerError: the training data have changed, and prompts or classes are made of them.
     """
     try:
-        task = load_task(config, tokenizer)
+        with redacted_unless_terminal(config):
+            task = load_task(config, tokenizer)
     except DataError as error:
         section = f"sites.{config.site}" if config.site else "task"
         paths = {f"{section}.train": config.task.train, f"{section}.eval": config.task.eval}
