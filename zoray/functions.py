@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import inspect
+import multiprocessing
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -55,10 +56,25 @@ class _UserModuleFinder:
             self._names.clear()
         if self not in sys.meta_path:
             sys.meta_path.append(self)
+        if _PACKAGE not in sys.modules:
+            spec = ModuleSpec(_PACKAGE, None, is_package=True)
+            spec.submodule_search_locations = [folder]
+            sys.modules[_PACKAGE] = module_from_spec(spec)
         invalidate_caches()
+        # A process that `spawn` or `forkserver` starts has no finders of ours, and must import the user's module to
+        # unpickle its work. multiprocessing sends it this mapping first, and has no public hook for that.
+        vars(multiprocessing.current_process())["_config"][__name__] = self
+
+    def __reduce__(self) -> tuple[Callable[[str], _UserModuleFinder], tuple[str]]:
+        return _finder_of, (self.folder,)
 
 
 _finder = _UserModuleFinder()
+
+
+def _finder_of(folder: str) -> _UserModuleFinder:
+    _finder.use(folder)
+    return _finder
 
 
 def has_module(folder: str | Path, name: str) -> bool:
@@ -129,10 +145,6 @@ def import_module_of(name: str, folder: str | None = None) -> ModuleType:
     _finder.use(os.path.abspath(folder))
     if _is_in(_finder.folder, module.partition(".")[0]):
         return import_module(module)
-    if _PACKAGE not in sys.modules:
-        spec = ModuleSpec(_PACKAGE, None, is_package=True)
-        spec.submodule_search_locations = [_finder.folder]
-        sys.modules[_PACKAGE] = module_from_spec(spec)
     return import_module(f"{_PACKAGE}.{module}")
 
 

@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from multiprocessing.connection import Connection
+from tempfile import TemporaryFile
 from typing import Any
 
 from zoray.errors import ConfigError, RunError, reason
@@ -34,6 +35,12 @@ _IMPORT_TIMEOUT = 900.0
 
 _NONE = "it returned None"
 """The result for a completion to which a function does not apply."""
+
+_QUOTED_BYTES = 500
+"""The end of the output that a failure quotes."""
+
+_MAX_OUTPUT_BYTES = 16 << 20
+"""Output beyond which its file is emptied during a call."""
 
 _runner = asyncio.Runner()
 """One event loop for all calls: a client that a module keeps cannot go on in another loop."""
@@ -59,6 +66,7 @@ class RewardProcess:
         self.name = name
         self.seconds = seconds
         self._folder = folder
+        self._output = TemporaryFile()  # noqa: SIM115 (it outlasts each process)
         with suppress(EOFError, OSError):  # if the import fails, `_identity` says why
             self._start()  # before the import in this process, which nothing could end if it hangs
         self.identity = self._identity()
@@ -66,10 +74,22 @@ class RewardProcess:
     def __call__(self, arguments: Arguments) -> list[float | str]:
         """Return a reward for each completion, or the reason why it has none.
 
+        A reason quotes the end of the call's error output, and of all that the function's own processes have printed.
+
         Raises:
             ConfigError: the function does not return one number for each completion.
             RunError: it has to be loaded, and its source is not that of the other replicas any more.
         """
+        results = self._call(arguments)
+        output = self._take_output()
+        if not output:
+            return results
+        return [
+            f"{result}; its output ends: {output}" if isinstance(result, str) and result != _NONE else result
+            for result in results
+        ]
+
+    def _call(self, arguments: Arguments) -> list[float | str]:
         try:
             if self._process is None:
                 self._require_same_source()
@@ -99,6 +119,15 @@ class RewardProcess:
     def __del__(self) -> None:
         """End the process with its last user."""
         self.close()
+        self._output.close()
+
+    def _take_output(self) -> str:
+        """Return the end of what was printed since the last call, as one line."""
+        descriptor = self._output.fileno()
+        start = max(0, os.fstat(descriptor).st_size - _QUOTED_BYTES)
+        text = os.pread(descriptor, _QUOTED_BYTES, start).decode(errors="replace")
+        _empty(descriptor)
+        return " ".join("".join(character if character.isprintable() else " " for character in text).split())
 
     def _is_alive(self) -> bool:
         return self._process is not None
@@ -124,8 +153,8 @@ class RewardProcess:
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,
                 stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
+                stdout=self._output,
+                stderr=self._output,
             )
         self._pipe = Connection(ours.detach())
         if not self._pipe.poll(_IMPORT_TIMEOUT):
@@ -134,6 +163,7 @@ class RewardProcess:
             advice = "see what it waits for; load large models in the first call, with a higher task.reward_timeout"
             raise ConfigError(what, where="task.reward", advice=advice)
         self._pipe.recv()
+        _empty(self._output.fileno())
 
 
 def rate(function: Callable[..., Any], arguments: Arguments, seconds: float) -> list[float | str]:
@@ -203,17 +233,29 @@ def _failure(error: Exception) -> str:
     return f"{type(error).__name__}: {reason(error)}"
 
 
-def _exit_with_parent(parent: int) -> None:
-    """End this process when the one that has started it is gone, whatever the function does."""
+def _empty(descriptor: int) -> None:
+    """Empty the file of the output. All processes that write to it share its position."""
+    os.lseek(descriptor, 0, os.SEEK_SET)
+    os.ftruncate(descriptor, 0)
+
+
+def _watch(parent: int) -> None:
+    """Keep the output small, and end this process with those of the function when its parent is gone."""
     while os.getppid() == parent:
+        with suppress(OSError):
+            if os.fstat(2).st_size > _MAX_OUTPUT_BYTES:
+                _empty(2)
         time.sleep(1.0)
+    with suppress(ProcessLookupError):  # it leads no group
+        os.killpg(os.getpid(), signal.SIGKILL)
     os._exit(1)
 
 
 def main() -> None:
     """Serve calls until the pipe is closed."""
     name, descriptor, folder = sys.argv[1:]
-    threading.Thread(target=_exit_with_parent, args=[os.getppid()], daemon=True).start()
+    sys.stdout = open(os.devnull, "w", errors="replace")  # noqa: SIM115 (what the function itself prints is dropped)
+    threading.Thread(target=_watch, args=[os.getppid()], daemon=True).start()
     pipe = Connection(int(descriptor))
     function = getattr(import_module_of(name, folder or None), name.partition(":")[2])
     pipe.send("ready")
