@@ -79,7 +79,7 @@ def recognize(data: dict[str, Any], folders: Sequence[Path], where: Where) -> No
         _fill_in_task(data, where)
     if data.get("max_steps") is None:
         _fill_in_steps(data, where)
-    elif data.get("num_train_epochs") is not None:
+    elif data.get("num_train_epochs") is not None and data.get("expected_examples") is None:
         _log.warning("the run has %s steps: max_steps wins over num_train_epochs", data["max_steps"])
     if data.get("learning_rate") is None:
         _fill_in_rate(data, where)
