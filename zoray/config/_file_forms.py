@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -11,11 +12,14 @@ from zoray.config.column_forms import TaskKeys, identifier, keys_for_columns
 from zoray.data._forms import fits
 from zoray.data.chat.messages import is_chat
 from zoray.data.parallel import row_chunks
-from zoray.data.source import CONTINUED, Cells, find_column, read_rows
+from zoray.data.source import CONTINUED, Cells, find_column, find_files, read_rows
 from zoray.errors import ConfigError, DataError, shorten
+from zoray.schema import RunConfig
 from zoray.schema.tasks import TaskSection, section_of
 from zoray.schema.tasks.base import _FORM_KEYS
 from zoray.stores import File
+
+_log = logging.getLogger(__name__)
 
 
 class Form(NamedTuple):
@@ -75,6 +79,45 @@ def joined(training: list[Form], held_out: list[Form]) -> TaskKeys:
     main, *others = (vars(form.section) for form in needed)
     changes = [{name: other[name] for name in _FORM_KEYS if other.get(name) != main.get(name)} for other in others]
     return needed[0].keys | ({"other_forms": changes} if changes else {})
+
+
+def with_held_out_forms(config: RunConfig) -> RunConfig:
+    """Return a stored run's configuration with a form for each held-out file that has other columns than its own.
+
+    As when a run begins, only a task whose columns are those of a known form gets further ones.
+    """
+    task = config.task
+    if task.eval is None:
+        return config
+    rules = config.data_rules
+    try:
+        files = find_files(task.eval, rules=rules, held_out=True)
+        files = [file for file in files if not any(fits(form, file) for form in task.forms)]
+        if not files:
+            return config
+        training = forms_of(find_files(task.train, rules=rules), {}, rules)
+        held_out = forms_of(files, {}, rules)
+    except (DataError, ConfigError):  # opening the task reports it
+        return config
+    if not any(_changes(task, form) == {} for form in training):
+        return config
+    other_forms = list(task.other_forms)
+    for form in held_out:
+        if keys := _changes(task, form):
+            listed = ", ".join(f"task.{name}: {value!r}" for name, value in keys.items())
+            _log.warning("recognized in %s: %s", form.file.name, listed)
+            other_forms.append(keys)
+    return config.model_copy(update={"task": task.model_copy(update={"other_forms": other_forms})})
+
+
+def _changes(task: TaskSection, form: Form) -> TaskKeys | None:
+    """Return the keys in which a form differs from a task, or None if it is of another kind."""
+    if not form.keys or type(form.section) is not type(task):
+        return None
+    own = vars(task)
+    keys = vars(form.section)
+    names = [name for name in _FORM_KEYS if name in own and name != "label_separator"]  # it is no matter of columns
+    return {name: keys[name] for name in names if keys[name] != own[name]}
 
 
 @versioned("rules", rules_2="_tables:unchecked")
