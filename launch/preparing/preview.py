@@ -18,11 +18,15 @@ from typing import TYPE_CHECKING
 from rich.console import Console
 from rich.text import Text
 
+from launch.runtime.preflight import _check_prompt
 from launch.terminal.console import plain_console
-from zoray.config import ClassificationTask, RunConfig, RunFile
+from zoray.config import ClassificationTask, GenerationTask, LabelWordsTask, MultipleChoiceTask, RunConfig, RunFile
 from zoray.data._forms import files_by_form
+from zoray.data._one_each import encode_each_alone
+from zoray.data._private_rows import PrivateRows
 from zoray.data.class_labels.classes import Classes, read_classes
 from zoray.data.encoders import make_encoder
+from zoray.data.encoders._useless_rows import counting_faults
 from zoray.data.encoders.base import Encoder
 from zoray.data.encoders.classification import encode_texts
 from zoray.data.parallel import row_chunks
@@ -86,6 +90,7 @@ def preview(config_path: str, overrides: list[str], as_json: bool = False, count
         ZorayError: the run would not start with these rows.
     """
     config = RunFile(config_path, overrides).complete()
+    _check_prompt(getattr(config.task, "prompt", None) or "", isinstance(config.task, LabelWordsTask | GenerationTask))
     with _without_torch(config):
         data = _Preview(config, load_tokenizer(config))
         try:
@@ -152,15 +157,20 @@ class _Preview:
             for encoder, files in parts:
                 rows = encoder.read(files, self.warnings.append, key == "eval")
                 chunks = list(islice(row_chunks(rows), _CHUNKS))
-                examples = list(self._examples(encoder, chunks))
+                examples = list(self._examples(encoder, chunks, key == "eval"))
                 for number, example in enumerate(examples[: max(0, count)] if key == "train" else (), start=1):
-                    self._print_example(console, number, self._model_input(example))
+                    self._print_example(console, number, self._model_input(example), self._wrong_choices(example))
                 name = named(path if len(parts) == 1 else [file.path for file in files])
                 console.print(f"task.{key}: {_printable(name)}", style="bold")
                 read = sum(not cells.get(CONTINUED) for chunk in chunks for cells, _ in chunk)
                 counts = self._counts(examples, is_all_training=key == "train" and len(parts) == 1)
                 for line in (*_row_counts(read, rows, len(examples)), *counts):
                     console.print(f"  {_printable(line)}")
+        if self._config.privacy:
+            private = PrivateRows(self._config)
+            console.print(f"privacy: {_printable(private.summary)}")
+            self.warnings += private.warnings
+            private.check()
 
     def _encoders(self, path: Paths, held_out: bool) -> list[tuple[Encoder, list[File]]]:
         """Return an encoder for each form that the files have, with those files."""
@@ -172,11 +182,14 @@ class _Preview:
             return self._encoder
         return make_encoder(self._config.model_copy(update={"task": form}), self._tokenizer)
 
-    def _examples(self, encoder: Encoder, chunks: Iterable[list[Row]]) -> Iterable[Example]:
-        encode: Callable[[Iterator[Row]], Iterable[Example]] = encoder.encode
+    def _examples(self, encoder: Encoder, chunks: Iterable[list[Row]], held_out: bool = False) -> Iterable[Example]:
+        encode: Callable[[Iterator[Row]], Iterator[Example]] = encoder.encode
         if self._classes is not None:
             encode = partial(encode_texts, encoder.task, self._tokenizer, self._classes)
-        return encoder.finish(example for chunk in chunks for example in encode(iter(chunk)))
+        if self._config.privacy and not held_out:
+            encode = partial(encode_each_alone, encode, encoder, self._config.privacy.unit)
+        examples = (example for chunk in chunks for example in encode(iter(chunk)))
+        return encoder.finish(counting_faults(examples, self.warnings.append, held_out, encoder.rules))
 
     def _model_input(self, example: Example) -> _ModelInput:
         """Return an example as it is in a training batch. Of several choices, it has the right one."""
@@ -202,10 +215,22 @@ class _Preview:
         labels = [token if trained else _IGNORED for token, trained in zip(tokens, mask, strict=True)]
         return _ModelInput(tokens, labels, None, cut)
 
+    def _wrong_choices(self, example: Example) -> list[str]:
+        """Return the texts of a multiple choice's wrong choices, such as a rejected answer."""
+        if not isinstance(self._config.task, MultipleChoiceTask):
+            return []
+        texts = []
+        offset = 0
+        for length, start, correct in zip(example["length"], example["start"], example["correct"], strict=True):
+            if not correct:
+                texts.append(self._decode(list(example["tokens"][offset + start : offset + length])))
+            offset += length
+        return texts
+
     def _decode(self, tokens: list[int]) -> str:
         return str(self._tokenizer.decode(tokens, clean_up_tokenization_spaces=False))
 
-    def _print_example(self, console: Console, number: int, example: _ModelInput) -> None:
+    def _print_example(self, console: Console, number: int, example: _ModelInput, wrong_choices: list[str]) -> None:
         marked = "⟦{}⟧" if console.encoding.startswith("utf") else "[[{}]]"
         arrow = "→" if console.encoding.startswith("utf") else "->"
         title = f"example {number}: {len(example.input_ids)} tokens"
@@ -217,6 +242,8 @@ class _Preview:
         text = Text()
         for part, trained in self._parts(example, arrow):
             text.append(_printable(marked.format(part) if trained else part), "green" if trained else None)
+        for choice in wrong_choices:
+            text.append(_printable(f"\nwrong choice: {marked.format(choice)}"), "red")
         console.print(text, end="\n\n")
 
     def _parts(self, example: _ModelInput, arrow: str) -> list[tuple[str, bool]]:

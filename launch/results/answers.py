@@ -6,7 +6,7 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
-from launch.results.stored import base_replica, open_run, open_task, place_of
+from launch.results.stored import base_replica, open_for_held_out, open_task, place_of
 from launch.terminal.console import plain_console
 from zoray.config import LabelWordsTask, RewardTask, RunConfig
 from zoray.data.tasks.reward import rows_of
@@ -16,6 +16,7 @@ from zoray.forward.batch import Batch
 from zoray.forward.loss import RowLosses
 from zoray.forward.objective import Candidates
 from zoray.loading import make_batches
+from zoray.models.seq2seq import is_seq2seq
 from zoray.models.source import load_tokenizer
 from zoray.snapshot import replay
 
@@ -26,7 +27,7 @@ def show_answers(run: str, count: int, output_dir: str, overrides: Sequence[str]
     Raises:
         ConfigError: the run has no held-out data, or neither label words nor rewards.
     """
-    folder, config, ledger = open_run(run, output_dir, overrides=overrides)
+    folder, config, ledger = open_for_held_out(run, output_dir, overrides)
     has_rewards = isinstance(config.task, RewardTask)
     if config.task.eval is None or not (has_rewards or isinstance(config.task, LabelWordsTask)):
         what = "Only runs with held-out data, and with label words or rewards, have answers to show."
@@ -36,6 +37,8 @@ def show_answers(run: str, count: int, output_dir: str, overrides: Sequence[str]
     replica = base_replica(folder, config, ledger)
     tokenizer = load_tokenizer(config)
     task = open_task(config, ledger, tokenizer)
+    for warning in task.warnings:
+        plain_console(stderr=True).print(f"warning: {warning}")
     replica.objective = task.objective
     # Batches are sorted by length, so the one in the middle has typical prompts.
     number = task.eval_batches // 2 if has_rewards else 0
@@ -81,7 +84,7 @@ def _show_choices(config: RunConfig, tokenizer: Any, batch: Batch, before: Any, 
     """Print how the predicted label words have changed; `before` and `after` are scores (examples, words)."""
     task: Any = config.task
     words = list(task.label_words.values())
-    prompts = _prompts(tokenizer, batch)
+    prompts = _prompts(tokenizer, batch, is_seq2seq(config))
     right = Candidates(False).score_batch(batch)["labels"].cpu()
     old = before.argmax(1).cpu()
     new = after.argmax(1).cpu()
@@ -96,11 +99,18 @@ def _show_choices(config: RunConfig, tokenizer: Any, batch: Batch, before: Any, 
         console.print(f"  {prompts[row]} ...\n    {words[old[row]]} before, {words[new[row]]} after, {verdict}")
 
 
-def _prompts(tokenizer: Any, batch: Batch) -> list[str]:
-    """Return the prompt of each example, without the lines that all start with, such as few-shot examples."""
+def _prompts(tokenizer: Any, batch: Batch, is_source: bool = False) -> list[str]:
+    """Return the prompt of each example, without the lines that all start with, such as few-shot examples.
+
+    Args:
+        is_source: Whether the batch is an encoder-decoder's, whose `input_ids` have nothing but the prompts.
+    """
     # Words that start with the same token have a row each, all with the same prompt.
     rows = batch["candidate"] == 0 if "candidate" in batch else slice(None)
-    starts = (batch["labels"][rows] >= 0).int().argmax(1).tolist()
+    if is_source:
+        starts = batch["attention_mask"][rows].sum(1).tolist()
+    else:
+        starts = (batch["labels"][rows] >= 0).int().argmax(1).tolist()
     prompts = [tokenizer.decode(ids[:start]) for ids, start in zip(batch["input_ids"][rows], starts, strict=True)]
     shared = os.path.commonprefix(prompts).rfind("\n") + 1  # noqa: RUF071 (no paths)
     return [prompt[shared:] for prompt in prompts]

@@ -8,9 +8,12 @@ from functools import cached_property
 from typing import Any
 
 from launch.serving.request import MAX_CHOICES, Request, RequestError
-from zoray.data._prompting import for_request, own_template, template_of
+from zoray.compat._rules import versioned
+from zoray.data._prompting import for_request, own_template
 from zoray.data.chat.messages import plain_texts, prompt_chat
 from zoray.data.chat.template import ChatTemplate
+from zoray.data.encoders.base import Encoder
+from zoray.data.tokens import prompt_ids, token_ids, without_frame
 from zoray.errors import DataError, ModelError
 from zoray.models.checks import max_positions
 from zoray.schema import RunConfig
@@ -43,6 +46,8 @@ class Prompts:
         self, model: Any, tokenizer: Any, config: RunConfig | None = None, variables: Mapping[str, Any] | None = None
     ) -> None:
         self._config = config
+        self._rules = config.data_rules if config else RunConfig.model_fields["data_rules"].default
+        self._encoder = None if config is None else Encoder(config, tokenizer)
         self._variables = variables or {}
         self._tokenizer = tokenizer
         self._context = max_positions(model) or _DEFAULT_CONTEXT
@@ -71,12 +76,13 @@ class Prompts:
 
     @cached_property
     def _template(self) -> ChatTemplate:
-        if self._config is None:
-            return ChatTemplate(self._tokenizer, "the model")
-        return template_of(self._config, self._tokenizer)
+        return self._encoder.template if self._encoder else ChatTemplate(self._tokenizer, "the model")
 
-    def _encode(self, text: str, special: bool = True) -> list[int]:
-        return list(self._tokenizer(text, add_special_tokens=special, verbose=False)["input_ids"])
+    def _encode(self, text: str) -> list[int]:
+        """Return the tokens that training makes of a plain prompt."""
+        if self._is_seq2seq:
+            return token_ids(self._tokenizer, without_frame(self._tokenizer, [text], self._rules), special=True)[0]
+        return _continued_tokens(self._tokenizer, text, self._rules)
 
     def _of_chat(self, messages: list[dict[str, Any]], variables: dict[str, Any]) -> list[int]:
         """Return the tokens that training makes of these messages."""
@@ -90,7 +96,9 @@ class Prompts:
                 raise RequestError(what, "messages")
             if not (self._tokenizer.chat_template or (self._config and own_template(self._config))):
                 raise RequestError("The model has no chat template. Send a `prompt` to /v1/completions.", "messages")
-            return self._encode(self._template.prompt(chat), special=False)
+            if self._encoder and (formatted := self._encoder.without_template(chat, required=True)):
+                return self._encode(formatted[0])
+            return token_ids(self._tokenizer, [self._template.prompt(chat)])[0]
         except (DataError, ModelError) as error:
             raise RequestError(f"{error.where}: {error.what}", "messages") from error
 
@@ -108,3 +116,8 @@ class Prompts:
             what = f"The model's maximum context length is {self._context} tokens; {asked}."
             raise RequestError(what, name, "context_length_exceeded")
         return Prompt(tokens, max_tokens)
+
+
+@versioned("rules", rules_1="_data:served_tokens")
+def _continued_tokens(tokenizer: Any, text: str, rules: int) -> list[int]:
+    return prompt_ids(tokenizer, [text])[0]

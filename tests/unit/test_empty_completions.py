@@ -7,7 +7,7 @@ import pytest
 
 from launch.preparing.preview import preview
 from zoray.config import load
-from zoray.data.encoders._empty_completions import counting_empty
+from zoray.data.encoders._useless_rows import counting_empty
 from zoray.data.load import load_task
 from zoray.models.source import load_tokenizer
 

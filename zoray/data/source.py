@@ -117,7 +117,7 @@ def read_rows(
         DataError: there is no row, a file cannot be parsed, a column is missing, or a cell is null or of another type.
     """
     empty = True
-    warned = False
+    blank = Counter[str]()
     kinds = tuple(columns.items())
     for file in files:
         # Other readers find the header by the columns, and return all of them anyway.
@@ -132,12 +132,16 @@ def read_rows(
                     is_plain_text = type(cell) is str and cell and cell.isascii() and cell[0] not in _DOUBTFUL_STARTS
                     if not is_plain_text:  # most cells are, and need no further check
                         cell = _checked(row, column, kind, where, rules)
-                        if kind == "text" and not warned and not cell.strip():
-                            warn(f"{where}: the column {column} is empty. If this is a row of totals, remove it.")
-                            warned = True
+                        if kind == "text" and not cell.strip():
+                            if not blank:
+                                warn(f"{where}: the column {column} is empty. If this is a row of totals, remove it.")
+                            blank[column] += 1
                     cells[column] = cell
                 yield cells, where
                 empty = False
+    if blank.total() > 1:
+        for column, count in blank.items():
+            warn(f"{shorten([file.name for file in files])}: rows with no text in the column {column}: {count:,}.")
     if empty:
         advice = "Check task.train and task.eval. A table needs the names of its columns, and rows below them."
         raise DataError("The data set is empty.", where=files[0].path if files else None, advice=advice)

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any
 
+from zoray.compat._rules import versioned
 from zoray.data.chat.template import Rendered
 from zoray.errors import DataError
 
@@ -62,6 +63,42 @@ def closes_texts(tokenizer: PreTrainedTokenizerBase) -> bool:
     return tokenizer("a")["input_ids"][-1] in (tokenizer.eos_token_id, tokenizer.sep_token_id)
 
 
+def prompt_ids(tokenizer: PreTrainedTokenizerBase, texts: list[str]) -> list[list[int]]:
+    """Return the tokens of plain texts that a decoder continues: with one BOS token at most, and without an end."""
+    rows = token_ids(tokenizer, texts, special=True)
+    if closes_texts(tokenizer):
+        rows = [row[:-1] for row in rows]
+    return [without_second_bos(tokenizer, row) for row in rows]
+
+
+@versioned("rules", rules_3="_texts:with_frame")
+def without_frame(
+    tokenizer: PreTrainedTokenizerBase, texts: list[str], rules: int, argument: str = "text"
+) -> list[str]:
+    """Remove from the ends of texts the special tokens that the tokenizer puts there, such as `[CLS]` and `[SEP]`.
+
+    Args:
+        argument: The tokenizer's argument that will take the texts: `text` or `text_target`.
+    """
+    sample: dict[str, Any] = {argument: "a"}
+    encoded = tokenizer(**sample, return_special_tokens_mask=True)
+    tokens = tokenizer.convert_ids_to_tokens(encoded["input_ids"])
+    is_added = encoded["special_tokens_mask"]
+    leading = sum(takewhile(bool, is_added))
+    trailing = sum(takewhile(bool, reversed(is_added)))
+
+    def bare(text: str) -> str:
+        for token in tokens[:leading]:
+            if text.lstrip().startswith(token):
+                text = text.lstrip().removeprefix(token).lstrip()
+        for token in tokens[::-1][:trailing]:
+            if text.rstrip().endswith(token):
+                text = text.rstrip().removesuffix(token).rstrip()
+        return text
+
+    return [bare(text) for text in texts]
+
+
 def common_tokens(one: Sequence[int], other: Sequence[int]) -> int:
     """Return the length of the common prefix of two rows of tokens."""
     if one == other[: len(one)]:
@@ -85,6 +122,7 @@ def encode_answers(
     templated: bool = False,
     whole_words: bool = False,
     one_bos: bool = False,
+    spaced: bool = True,
 ) -> list[Example]:
     """Return the `tokens` of each prompt with its answer, the `start` of the answer, and whether they were `cut`.
 
@@ -101,6 +139,7 @@ def encode_answers(
         whole_words: says whether no token has parts of two words. So an answer is tokenized once for all prompts that
             end in the same word.
         one_bos: means that a prompt that spells out the BOS token does not get a second one.
+        spaced: Whether a space comes between a prompt and its answer where they have none.
 
     Raises:
         DataError: an answer has no token that could be predicted.
@@ -109,7 +148,10 @@ def encode_answers(
     # What the tokens of an answer may depend on. One prompt stands for all with the same context.
     contexts = {prompt: _last_word(prompt) if whole_words else prompt for prompt in prompts}
     representatives = {(contexts[prompt], answer): prompt for prompt, answer, _ in texts}
-    joined = [prompt + answer if templated else join(prompt, answer) for (_, answer), prompt in representatives.items()]
+    joined = [
+        join(prompt, answer) if spaced and not templated else prompt + answer
+        for (_, answer), prompt in representatives.items()
+    ]
     prompt_rows = token_ids(tokenizer, prompts, special=not templated)
     joined_rows = token_ids(tokenizer, joined, special=not templated)
     if not templated and closes_texts(tokenizer):

@@ -44,6 +44,11 @@ def whole_text(text: str, max_length: int, rules: int) -> str:
     return text
 
 
+def served_tokens(tokenizer: Any, text: str, rules: int) -> list[int]:
+    """Return the tokens of a prompt, with all that the tokenizer adds."""
+    return list(tokenizer(text, verbose=False)["input_ids"])
+
+
 def find_label(cell: Any, labels: tuple[str, ...], rules: int) -> str | None:
     """Return the label with exactly the cell's spelling, or None."""
     label = label_text(cell)

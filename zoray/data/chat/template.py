@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zoray.data.chat._checks import check_no_repr, check_prompt, check_turn, check_words, has_reply
 from zoray.data.chat._completion import prompt_and_completion
+from zoray.data.chat._formatted import Markers
 from zoray.data.chat._reasoning import thinking_turns
 from zoray.data.chat._renderer import Renderer, Source
 from zoray.data.chat._shapes import Shape, Shapes, as_format, turns_of
@@ -148,6 +149,14 @@ class ChatTemplate:
         if len(modes) == 1:
             return chats
         return [replace(chat, options=dict(self._renderer(chat, thinks=True).options)) for chat in chats]
+
+    def _has_formatted(self, text: str) -> bool:
+        """Return whether a text is this template's output already."""
+        return self._markers.are_in(text)
+
+    @cached_property
+    def _markers(self) -> Markers:
+        return Markers(self._renderer(Chat((), "task.chat_template_kwargs")))
 
     @cached_property
     def _stops(self) -> Stops:

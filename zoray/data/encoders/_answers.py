@@ -30,8 +30,8 @@ def choices_of(task: MultipleChoiceTask, cells: Cells, place: str, rules: int = 
         raise DataError(f"task.choices gives {given!r:.200}, not several texts.", where=place, advice=advice)
     answer = evaluate(task.answer, cells, place)
     has_numbers = isinstance(given, list) and given != choices
-    if task.answer in task.choices and isinstance(task.choices, list) and has_numbers:
-        return choices, {task.choices.index(task.answer)}
+    if isinstance(task.choices, list) and task.answer in task.choices:  # it names a column, whatever that holds
+        return choices, {task.choices.index(task.answer)} if has_numbers else _exactly(choices, answer)
     named = as_text(answer) if has_numbers else answer
     right = _exactly(choices, named) or _loosely(choices, named)
     if not right:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import cached_property
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, cast
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, cast
 
 from typing_extensions import TypeVar
 
@@ -13,11 +14,12 @@ from zoray.compat._rules import follow_rules, versioned
 from zoray.data._chat_tokens import ChatTokenizer
 from zoray.data._prompting import VARIABLES, own_template, template_of
 from zoray.data.chat.json_cells import excerpt
-from zoray.data.chat.messages import Chat, is_chat, parsed_chat, plain_texts
+from zoray.data.chat.messages import _SYSTEM_COLUMNS, Chat, is_chat, parsed_chat, plain_texts
 from zoray.data.chat.template import ChatTemplate, Rendered
+from zoray.data.encoders._useless_rows import counting_blank
 from zoray.data.seq2seq import encode_pairs
 from zoray.data.source import Cells, Row, find_column, read_rows
-from zoray.data.tokens import Example, _cut_to, clipped, clipped_prompt, encode_answers
+from zoray.data.tokens import Example, _cut_to, clipped, clipped_prompt, encode_answers, join, without_frame
 from zoray.errors import DataError
 from zoray.models.seq2seq import is_seq2seq
 from zoray.schema import RunConfig
@@ -32,6 +34,14 @@ Pair = tuple[str, str, str]
 """A prompt, its answer, and the place of their row."""
 
 _Section = TypeVar("_Section", bound=TaskSection, default=Any)
+
+
+class _Verbatim(NamedTuple):
+    """A `Pair` whose answer follows its prompt directly, without a space between them."""
+
+    prompt: str
+    answer: str
+    place: str
 
 
 class Encoder(Generic[_Section]):
@@ -67,7 +77,15 @@ class Encoder(Generic[_Section]):
         Raises:
             DataError: they cannot be read, or no training row has a column that the prompt asks for.
         """
+        rows = self._rows(files, warn, held_out)
+        names = sorted(columns(getattr(self.task, "prompt", None) or "") - getattr(self.task, "given", set()))
+        return counting_blank(rows, names, warn) if names else rows
+
+    def _rows(self, files: list[File], warn: Callable[[str], None], held_out: bool) -> Iterator[Row]:
         needed = self.task.columns
+        privacy = self._config.privacy
+        if privacy and privacy.unit and not held_out:
+            needed = {privacy.unit: "value", **needed}
         optional = sorted(self.task.optional_columns)
         unseen = set(optional) - {"input"}  # Alpaca's files leave it out where they have no use for it
         for cells, place in read_rows(files, needed, self.reads_all_columns, rules=self.rules, warn=warn):
@@ -127,7 +145,28 @@ class Encoder(Generic[_Section]):
     def other_cells(self, cells: Cells) -> Cells:
         """Return the cells that the task does not name. A chat finds its system prompt and its tools there."""
         named = {name.lower() for name in (*self.task.columns, *self.task.optional_columns)}
+        named |= {name.lower() for name in cells if name.lower() in _SYSTEM_COLUMNS and self._repeats(cells, name)}
         return {name: cell for name, cell in cells.items() if name.lower() not in named}
+
+    @versioned("self.rules", rules_3="_texts:repeats_system_prompt")
+    def _repeats(self, cells: Cells, name: str) -> bool:
+        """Return whether a column of the prompt begins with the lines of the system prompt in another column."""
+        system = cells[name]
+        if not isinstance(system, str) or not system.strip():
+            return False
+        texts = [cells.get(column) for column in columns(getattr(self.task, "prompt", None) or "")]
+        return any(isinstance(text, str) and text.lstrip().startswith(f"{system.strip()}\n") for text in texts)
+
+    @versioned("self.rules", rules_3="_texts:never")
+    def _is_formatted(self, text: str) -> bool:
+        """Return whether a text has been through the run's chat template already."""
+        return self.has_template and self.template._has_formatted(text)
+
+    @versioned("self.rules", rules_3="_texts:never")
+    def _is_continued(self, text: str) -> bool:
+        """Return whether the answer follows a prompt directly: TRL's column `prompt`, or a cell that is formatted."""
+        column = sole_expression(getattr(self.task, "prompt", None) or "")
+        return column is not None and (column.lower() == "prompt" or self._is_formatted(text))
 
     def without_template(self, chat: Chat, required: bool) -> Pair | None:
         """Return the prompt and completion of a chat as plain texts, or None if the chat goes through the template.
@@ -136,12 +175,38 @@ class Encoder(Generic[_Section]):
             chat: is the chat of one row.
             required: says whether the row has messages, which a decoder takes only with a template.
         """
+        if formatted := self._as_formatted(chat):
+            return formatted
         if self.has_template or (required and not self.seq2seq):
             return None
         texts = plain_texts(chat)
         if texts is None and self.seq2seq:
             raise self.needs_pairs(chat.place)
         return None if texts is None else (*texts, chat.place)
+
+    def _as_formatted(self, chat: Chat) -> Pair | None:
+        """Return the texts of a chat whose one question has been through the template already, or else None.
+
+        Raises:
+            DataError: The chat has more, which would need the template.
+        """
+        messages = chat.messages
+        question = next((message["content"] for message in messages if message["role"] == "user"), "")
+        if not self._is_formatted(question):
+            return None
+        texts = plain_texts(replace(chat, options={}))  # the template's variables have had their effect
+        has_system_prompt = messages[0]["content"].strip() in question  # or the question is the first message
+        if texts is None or not has_system_prompt or chat.options.keys() & {"tools", "documents"}:
+            what = (
+                f"The prompt {excerpt(question)} has been through the chat template already, and the row has further "
+                "messages, a system prompt or tools that would need the template."
+            )
+            advice = (
+                "Give the prompt without the template's markers. Or give prompt and answer as texts, and set "
+                "task.chat: false to read nothing else."
+            )
+            raise DataError(what, where=chat.place, advice=advice)
+        return _Verbatim(question, texts[1], chat.place)
 
     def needs_pairs(self, place: str) -> DataError:
         """Return the error for a row that an encoder-decoder model cannot learn from."""
@@ -157,16 +222,24 @@ class Encoder(Generic[_Section]):
             (clipped_prompt(prompt, length), clipped(answer, length), place) for prompt, answer, place in pairs
         ]
         if self.seq2seq:
-            examples = encode_pairs(self.tokenizer, clipped_pairs, length)
+            prompts, answers, places = map(list, zip(*clipped_pairs, strict=True))
+            sources = without_frame(self.tokenizer, prompts, self.rules)
+            targets = without_frame(self.tokenizer, answers, self.rules, "text_target")
+            examples = encode_pairs(self.tokenizer, list(zip(sources, targets, places, strict=True)), length)
         else:
+            with_spaces = [
+                (prompt, answer if isinstance(pair, _Verbatim) else join(prompt, answer)[len(prompt) :], place)
+                for pair, (prompt, answer, place) in zip(pairs, clipped_pairs, strict=True)
+            ]
             examples = encode_answers(
                 self.tokenizer,
-                clipped_pairs,
+                with_spaces,
                 self._cut_length,
                 reserved,
                 self.prefix_length,
                 whole_words=whole_words,
                 one_bos=True,
+                spaced=False,
             )
         return [
             example if kept == pair else {**example, "cut": [1]}
@@ -209,3 +282,11 @@ class Encoder(Generic[_Section]):
     def _cut_length(self) -> int:
         """Return the number of tokens to which each pair or chat is cut by itself."""
         return self.task.max_length
+
+
+def _ended(pair: Pair, eos: str) -> Pair:
+    """Return a pair whose answer ends with the EOS token. One that spells it out gets no second one."""
+    prompt, answer, place = pair
+    if answer.rstrip().endswith(eos):
+        return pair
+    return _Verbatim(prompt, answer + eos, place) if isinstance(pair, _Verbatim) else (prompt, answer + eos, place)

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from zoray.data._cells import as_text
 from zoray.data.chat.messages import Chat, completed, conversation, is_chat, parsed_chat
 from zoray.data.chat.turns import _read_range_flags
-from zoray.data.encoders._empty_completions import counting_empty
-from zoray.data.encoders.base import Encoder, Pair
+from zoray.data.encoders._useless_rows import counting_blank, counting_empty
+from zoray.data.encoders.base import Encoder, Pair, _ended, _Verbatim
 from zoray.data.encoders.documents import Documents
 from zoray.data.source import Cells, Row
 from zoray.data.tokens import Example, chunks
@@ -34,7 +34,7 @@ class CausalEncoder(Encoder[CausalLMTask]):
     def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
         super().__init__(config, tokenizer)
         self._documents = Documents(tokenizer, self.task.text_column, self.rules)
-        self._eos = str(tokenizer.eos_token or "")
+        self._eos = "" if self.seq2seq else str(tokenizer.eos_token or "")
 
     @property
     def reads_all_columns(self) -> bool:
@@ -45,7 +45,9 @@ class CausalEncoder(Encoder[CausalLMTask]):
         """Yield the rows, and long documents in pieces."""
         rows = super().read(files, warn, held_out)
         rows = counting_empty(rows, self.task.text_column, self.task.prompt is not None, warn)
-        return self._documents.split(rows) if self.task.prompt is None else rows
+        if self.task.prompt is not None:
+            return rows
+        return self._documents.split(counting_blank(rows, [self.task.text_column], warn))
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
         """Encode completions, chats or documents. Documents have no `start` until `finish` packs them."""
@@ -72,7 +74,7 @@ class CausalEncoder(Encoder[CausalLMTask]):
         if self.task.prompt is None:
             chat = conversation(cell, self.other_cells(cells), place)
             pair = self.without_template(chat, required=True)
-            return chat if pair is None else pair
+            return chat if pair is None else _ended(pair, self._eos)
         prompt = self.prompt(cells, place)
         cell = as_text(cell)
         has_messages = not isinstance(prompt, str) or is_chat(cell, self.rules)
@@ -84,9 +86,7 @@ class CausalEncoder(Encoder[CausalLMTask]):
         if has_messages or self.task.chat:
             chat = completed(prompt, cell, self.other_cells(cells), place)
             pair = self.without_template(chat, required=has_messages)
-            if pair is None:
-                return chat
-            prompt, cell, _ = pair
-        has_eos = cell.rstrip().endswith(self._eos)
-        completion = cell if has_eos or self.seq2seq else cell + self._eos
-        return prompt, completion, place
+            return chat if pair is None else _ended(pair, self._eos)
+        if self._is_continued(prompt):
+            return _ended(_Verbatim(prompt, cell, place), self._eos)
+        return _ended((prompt, cell, place), self._eos)

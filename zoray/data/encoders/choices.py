@@ -14,7 +14,18 @@ from zoray.compat._rules import versioned
 from zoray.data._prompting import VARIABLES
 from zoray.data.chat.messages import Chat, alternatives, is_chat, parsed_chat
 from zoray.data.encoders._answers import choices_of
-from zoray.data.encoders.base import Encoder, Pair
+from zoray.data.encoders._useless_rows import (
+    ALL_EQUAL,
+    EMPTY_CHOICE,
+    FAULT,
+    SAME_AFTER_CUT,
+    SAME_TEXT,
+    SAME_TOKENS,
+    TIE,
+    fault_note,
+    says_nothing,
+)
+from zoray.data.encoders.base import Encoder, Pair, _ended, _Verbatim
 from zoray.data.labels import find_label, number_of_label
 from zoray.data.source import Cells, Row, find_files
 from zoray.data.tokens import Example, _cut_to, chunks, clipped, common_tokens, join, token_ids
@@ -46,7 +57,8 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
         super().__init__(config, tokenizer)
         self._has_words = isinstance(config.task, LabelWordsTask)
         self._shares_prompt = _shares_prompt(config) and not self.seq2seq
-        self._eos = str(tokenizer.eos_token or "") if self._shares_prompt and _has_preferences(config) else ""
+        self._are_answers = self._shares_prompt and _has_preferences(config)
+        self._eos = str(tokenizer.eos_token or "") if self._are_answers else ""
         if isinstance(self.task, LabelWordsTask):
             prompt = prompt_with_examples(config, tokenizer)
             few_shot_prefix = prompt.removesuffix(self.task.prompt)
@@ -71,10 +83,11 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
             all_items = [item for items, _ in parsed for item in self._as_answers(items)]
             encoded = iter(self.encode_mixed(all_items, reserved, self._tokens_stay_in_words))
             for (items, right), (_, place) in zip(parsed, chunk, strict=True):
-                choices = [_single_turn(next(encoded), place) for _ in items]
-                if self._shares_prompt:
-                    choices = self._after_one_prompt(choices, items[0], place)
-                yield self._concatenate(choices, right)
+                whole = [_single_turn(next(encoded), place) for _ in items]
+                choices = self._after_one_prompt(whole, items[0], place) if self._shares_prompt else whole
+                example = self._concatenate(choices, right)
+                fault = _fault(items, whole, choices, right)
+                yield {**example, FAULT: fault_note(*fault, place)} if fault else example
 
     @property
     def _cut_length(self) -> int:
@@ -84,12 +97,9 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
     def _as_answers(self, items: Sequence[Pair | Chat]) -> Sequence[Pair | Chat]:
         """Give a row's chats the same switch for reasoning, and its preferences in plain text the EOS token."""
         chats = [item for item in items if isinstance(item, Chat)]
-        if chats:
-            return self.template._in_one_mode(chats) if self._shares_prompt else items
-        return [
-            (prompt, answer if answer.rstrip().endswith(self._eos) else answer + self._eos, place)
-            for prompt, answer, place in cast(Sequence[Pair], items)
-        ]
+        if len(chats) == len(items) and self._shares_prompt:
+            return self.template._in_one_mode(chats)
+        return items if chats else [_ended(pair, self._eos) for pair in cast(Sequence[Pair], items)]
 
     def _after_one_prompt(self, choices: list[Example], first: Pair | Chat, place: str) -> list[Example]:
         """Cut the choices of a row to `max_length`. All keep as much of the prompt as the longest has room for."""
@@ -129,10 +139,15 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
         choices = [self._continuation(task.choice_text, choice, cells, place) for choice in choices]
         question = None if task.prompt is None else self.prompt(cells, place)
         has_messages = not all(isinstance(part, str) for part in (question or "", *choices))
+        is_plain = not (has_messages or task.chat)
         if question is None and not has_messages:
+            is_plain = is_plain or self._is_formatted(choices[0])
             question, choices = _split_off_prompt(choices)
-        if not (has_messages or task.chat):
-            return [(question or "", choice, place) for choice in choices], right
+        if is_plain:
+            prompt = question or ""
+            if self._are_answers and self._is_continued(prompt):
+                return [_Verbatim(prompt, choice, place) for choice in choices], right
+            return [(prompt, choice, place) for choice in choices], right
         chats = alternatives(question or None, choices, self.other_cells(cells), place)
         return [self.without_template(chat, required=has_messages) or chat for chat in chats], right
 
@@ -177,6 +192,26 @@ def _has_preferences(config: RunConfig) -> bool:
     assert isinstance(task, MultipleChoiceTask)
     is_fixed = isinstance(task.choices, list) and (task.answer in task.choices or task.answer.isdecimal())
     return is_fixed or config.loss == "dpo"
+
+
+def _fault(
+    items: Sequence[Pair | Chat], whole: list[Example], choices: list[Example], right: set[int]
+) -> tuple[str, str] | None:
+    """Return what is wrong with a row's choices, and the cause. `whole` has them before they are cut together."""
+    first = min(right)
+    twins = [i for i, choice in enumerate(choices) if i != first and choice["tokens"] == choices[first]["tokens"]]
+    fault = ALL_EQUAL
+    if len(twins) < len(choices) - 1:
+        fault = TIE
+        twins = [i for i in twins if i not in right]
+    if not twins:
+        item = items[first]
+        is_empty = says_nothing(item.messages[-1]) if isinstance(item, Chat) else not item[1].strip()
+        return (EMPTY_CHOICE, "") if is_empty else None
+    if all(items[i] == items[first] for i in twins):
+        return fault, SAME_TEXT
+    is_cut = any(whole[i]["cut"][0] or whole[i]["tokens"] != whole[first]["tokens"] for i in twins)
+    return fault, SAME_AFTER_CUT if is_cut else SAME_TOKENS
 
 
 def _single_turn(examples: list[Example], place: str) -> Example:

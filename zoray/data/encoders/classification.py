@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from zoray.compat._rules import versioned
 from zoray.data.class_labels.classes import Classes
 from zoray.data.source import Row
-from zoray.data.tokens import Example, chunks, clipped
+from zoray.data.tokens import Example, chunks, clipped, without_frame
 from zoray.errors import DataError
 from zoray.schema import ClassificationTask
 
@@ -43,10 +43,10 @@ def encode_texts(
 def _tokenize(
     tokenizer: PreTrainedTokenizerBase, texts: list[str], pairs: list[str] | None, max_length: int, rules: int
 ) -> BatchEncoding:
-    texts = [_clip(text, max_length, rules) for text in texts]
+    texts = [_clip(text, max_length, rules) for text in without_frame(tokenizer, texts, rules)]
     if pairs:
         between = "" if tokenizer.num_special_tokens_to_add(pair=True) else "\n"  # or nothing would separate them
-        pairs = [between + _clip(text, max_length, rules) for text in pairs]
+        pairs = [between + _clip(text, max_length, rules) for text in without_frame(tokenizer, pairs, rules)]
     encoded: BatchEncoding = tokenizer(texts, pairs, truncation=True, max_length=max_length, verbose=False)
     return encoded
 

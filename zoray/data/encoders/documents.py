@@ -83,7 +83,7 @@ class Documents:
                 tokens = self._without_context(tokens, cells[_CONTEXT], cells[self._column])
             else:
                 tokens = without_second_bos(self._tokenizer, tokens)
-            if cells.get(CONTINUED):
+            if cells.get(CONTINUED) or self._has_ended(cells[self._column]):
                 yield self._without_suffix(tokens)
             elif self._suffix and tokens[-2:] == [eos, eos]:
                 yield tokens[:-1]  # the text spells out the token that the tokenizer adds
@@ -128,6 +128,12 @@ class Documents:
                 advice="Name the column with the text in task.text_column.",
             )
         yield {"tokens": rest, "start": [0], "cut": [0]}
+
+    @versioned("self._rules", rules_3="_texts:never")
+    def _has_ended(self, text: str) -> bool:
+        """Return whether a text spells out the EOS token at its end. A chat template may put a line break after it."""
+        eos = self._tokenizer.eos_token
+        return bool(eos) and text.rstrip().endswith(str(eos))
 
     @versioned("self._rules", rules_2="_chat_encoders:sequence_start")
     def _sequence_start(self, document: list[int]) -> list[int]:

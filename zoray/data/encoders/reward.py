@@ -4,25 +4,31 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from zoray.data._prompting import VARIABLES
 from zoray.data.chat.messages import prompt_chat
 from zoray.data.encoders.base import Encoder
 from zoray.data.source import Cells, Row
-from zoray.data.tokens import (
-    Example,
-    chunks,
-    clipped,
-    closes_texts,
-    require_unicode,
-    token_ids,
-    without_second_bos,
-)
+from zoray.data.tokens import Example, chunks, clipped, prompt_ids, require_unicode, token_ids
 from zoray.errors import DataError
-from zoray.schema import (
-    RewardTask,
-)
+from zoray.schema import RewardTask
+
+
+class _Prompt(NamedTuple):
+    """A row's prompt.
+
+    Attributes:
+        given: What the reward function gets: a text, or messages.
+        text: What the model reads.
+        variables: JSON of the template's variables. Empty for plain text.
+        is_rendered: Whether the template has made the text here, with all special tokens.
+    """
+
+    given: Any
+    text: str
+    variables: str = ""
+    is_rendered: bool = False
 
 
 class RewardEncoder(Encoder[RewardTask]):
@@ -30,51 +36,49 @@ class RewardEncoder(Encoder[RewardTask]):
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
         """Yield the prompts as tokens, and what the reward function is given."""
-        room = self.task.max_length - self.task.max_new_tokens
-        templated = self.task.chat and self.has_template
+        length = self.task.max_length
+        room = length - self.task.max_new_tokens
         for chunk in chunks(rows):
             prompts = [self._prompt(*row) for row in chunk]
-            texts = [clipped(text, self.task.max_length) for _, text, _ in prompts]
-            tokens = token_ids(self.tokenizer, texts, special=not templated)
-            if not templated:
-                if closes_texts(self.tokenizer):
-                    tokens = [ids[:-1] for ids in tokens]
-                tokens = [without_second_bos(self.tokenizer, ids) for ids in tokens]
-            for (prompt, whole, variables), text, ids, (cells, place) in zip(
-                prompts, texts, tokens, chunk, strict=True
-            ):
-                if not 2 <= len(ids) <= room or text != whole:
-                    count = len(ids) if text == whole else f"more than {len(ids)}"
-                    what = f"The prompt {text!r:.60} has {count} tokens, and there is room for 2 to {room}."
-                    advice = "Lengthen it" if len(ids) < 2 else "Raise task.max_length, lower task.max_new_tokens"
+            rendered = [clipped(prompt.text, length) for prompt in prompts if prompt.is_rendered]
+            plain = [clipped(prompt.text, length) for prompt in prompts if not prompt.is_rendered]
+            of_rendered = iter(token_ids(self.tokenizer, rendered))
+            of_plain = iter(prompt_ids(self.tokenizer, plain))
+            for prompt, (cells, place) in zip(prompts, chunk, strict=True):
+                ids = next(of_rendered if prompt.is_rendered else of_plain)
+                is_whole = clipped(prompt.text, length) == prompt.text
+                if not 1 <= len(ids) <= room or not is_whole:
+                    count = len(ids) if is_whole else f"more than {len(ids)}"
+                    what = f"The prompt {prompt.text!r:.60} has {count} tokens, and there is room for 1 to {room}."
+                    advice = "Raise task.max_length, lower task.max_new_tokens" if ids else "Fill it in"
                     raise DataError(what, where=place, advice=f"{advice}, or remove the row.")
-                reference = json.dumps([prompt, cells], ensure_ascii=False, default=str).encode(errors="replace")
+                reference = json.dumps([prompt.given, cells], ensure_ascii=False, default=str).encode(errors="replace")
                 yield {
                     "tokens": ids,
                     "start": [len(ids) - 1],
                     "cut": [0],
                     "references": list(reference),
-                    VARIABLES: tuple(variables.encode()),
+                    VARIABLES: tuple(prompt.variables.encode()),
                 }
 
-    def _prompt(self, cells: Cells, place: str) -> tuple[Any, str, str]:
-        """Return a prompt as the reward function gets it, as the model reads it, and its template's variables."""
+    def _prompt(self, cells: Cells, place: str) -> _Prompt:
         prompt = self.prompt(cells, place)
         others = self.other_cells(cells)
-        if not isinstance(prompt, str):
-            if not self.task.chat:
-                what = "The prompt is a list of messages, and task.chat is false."
-                raise DataError(what, where=place, advice="Leave task.chat out.")
+        is_text = isinstance(prompt, str)
+        if not is_text:
             chat = prompt_chat(prompt, others, place)
-            text = self.template.prompt(chat)
-            require_unicode(text, place)
-            return chat.messages, text, self.template.variables(chat)
-        if not self.task.chat:
-            return prompt, prompt, ""
-        # The other columns of a plain prompt are the reward function's.
-        others = {name: cell for name, cell in others.items() if name.lower() in ("system", "system_prompt")}
-        chat = prompt_chat([{"role": "user", "content": prompt}], others, place)
-        pair = self.without_template(chat, required=False)
-        if pair is not None:
-            return prompt, pair[0], ""
-        return prompt, self.template.prompt(chat), self.template.variables(chat)
+        elif self.task.chat:
+            # The other columns of a plain prompt are the reward function's.
+            others = {name: cell for name, cell in others.items() if name.lower() in ("system", "system_prompt")}
+            chat = prompt_chat([{"role": "user", "content": prompt}], others, place)
+        else:
+            return _Prompt(prompt, prompt)
+        given = prompt if is_text else chat.messages
+        if formatted := self._as_formatted(chat):
+            require_unicode(formatted[0], place)
+            return _Prompt(given, formatted[0], "{}")  # it counts as a chat, so the template's stop tokens apply
+        if is_text and not self.has_template and (pair := self.without_template(chat, required=False)):
+            return _Prompt(given, pair[0])
+        text = self.template.prompt(chat)
+        require_unicode(text, place)
+        return _Prompt(given, text, self.template.variables(chat), is_rendered=True)

@@ -1,0 +1,37 @@
+"""Texts under `data_rules: 3`. Spaces, templates, system prompts and special tokens are added whatever a text has."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from zoray.data.encoders.base import Encoder
+from zoray.data.encoders.documents import Documents
+from zoray.data.encoders.generation import GenerationEncoder
+from zoray.data.source import Cells
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+
+def never(self: Encoder | Documents, text: str) -> bool:
+    """Return False: no text counts as formatted, as continued without a space, or as ended."""
+    return False
+
+
+def repeats_system_prompt(self: Encoder, cells: Cells, name: str) -> bool:
+    """Return False: a column with a system prompt is always read."""
+    return False
+
+
+def with_ending(self: GenerationEncoder, answer: str) -> str:
+    """Return a reference answer as it is."""
+    return answer
+
+
+def with_frame(tokenizer: PreTrainedTokenizerBase, texts: list[str], rules: int, argument: str = "text") -> list[str]:
+    """Return texts with the special tokens that they spell out."""
+    return texts
+
+
+def not_evaluated(rules: int) -> None:
+    """Return no fault: all held-out rows are evaluated."""
