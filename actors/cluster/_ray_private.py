@@ -5,7 +5,7 @@ Any release of Ray may break them, so pyproject.toml caps its version. Check thi
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 from unittest.mock import patch
@@ -32,29 +32,36 @@ def listen_on_loopback() -> None:
     ray_constants.ENABLE_RAY_CLUSTER = False
 
 
-@contextmanager
-def without_api_server() -> Iterator[list[Any]]:
-    """Start head nodes without an API server during the block, and yield the list that collects them.
+def without_api_server() -> AbstractContextManager[object]:
+    """Start head nodes without an API server during the block.
 
     Without a dashboard, that server has one job: usage statistics. Even when those are off, it asks the clouds'
     metadata addresses where it runs.
     """
-    nodes: list[Any] = []
 
     def start_nothing(node: Any, **_: object) -> None:
         node._webui_url = ""  # what Ray sets when there is no dashboard
-        nodes.append(node)
 
-    with patch("ray._private.node.Node.start_api_server", start_nothing):
-        yield nodes
+    return patch("ray._private.node.Node.start_api_server", start_nothing)
 
 
-def end_if_aborted(nodes: list[Any]) -> bool:
-    """Kill the newest node of `without_api_server` if one of its processes has died, and return whether one has."""
-    if not nodes or not nodes[-1].dead_processes():
-        return False
-    nodes.pop().kill_all_processes(check_alive=False)
-    return True
+@contextmanager
+def noting_processes(note: Callable[[int], None]) -> Iterator[None]:
+    """Call `note` with the id of each process that Ray starts from this one during the block.
+
+    A `ray.init` that fails leaves them running, and returns nothing by which to find them.
+    """
+    from ray._private import services
+
+    start = services.start_ray_process
+
+    def start_and_note(*arguments: Any, **options: Any) -> Any:
+        started = start(*arguments, **options)
+        note(started.process.pid)
+        return started
+
+    with patch.object(services, "start_ray_process", start_and_note):
+        yield
 
 
 def without_client_server() -> AbstractContextManager[object]:

@@ -4,18 +4,24 @@ from __future__ import annotations
 
 import os
 import secrets
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
-from actors.cluster._ray_private import (
-    end_if_aborted,
-    listen_on_loopback,
-    without_api_server,
-)
+import psutil
+
+from actors.cluster._ray_private import listen_on_loopback, noting_processes, without_api_server
+from zoray.errors import reason
 
 _OBJECT_STORE_BYTES = 100 << 20
 
 _ATTEMPTS = 3
-"""On a busy machine a raylet aborts if its agent takes 15 s to start, and no setting gives it longer."""
+"""On a busy machine Ray misses limits that no setting raises: 15 s for a raylet's agents, and 30 s for the raylet."""
+
+_WATCH_INTERVAL = 1.0
+_KILL_TIMEOUT = 5.0
 
 _LOOPBACK = {
     # Despite its name, it also works on Linux: Ray then takes 127.0.0.1 as the node's address, and binds to it alone.
@@ -29,20 +35,74 @@ _LOOPBACK = {
 
 
 def start_local_ray(**options: Any) -> None:
-    """Start Ray, with further `options` of `ray.init`."""
+    """Start Ray, with further `options` of `ray.init`. A start that fails is ended and tried again."""
     listen_on_loopback()
     # Without a token Ray writes one to ~/.ray, and a later `ray start` would demand it of every machine.
     if not os.environ.get("RAY_AUTH_TOKEN") and not os.environ.get("RAY_AUTH_TOKEN_PATH"):
         os.environ["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
     os.environ.update(_LOOPBACK)
-    with without_api_server() as nodes:
-        for attempt in range(1, _ATTEMPTS + 1):
-            try:
+    for attempt in range(1, _ATTEMPTS + 1):
+        processes = _Processes()
+        try:
+            with processes.watching(), without_api_server():
                 _init(options)
-                return
-            except Exception:  # Ray's timeout is a plain Exception
-                if attempt == _ATTEMPTS or not end_if_aborted(nodes):
-                    raise
+            return
+        except Exception as error:  # Ray's timeout is a plain Exception
+            if not processes.seen:
+                raise  # Ray has refused its settings, and would again
+            _disconnect()
+            processes.kill()
+            if attempt == _ATTEMPTS:
+                raise
+            print(f"note: Ray did not start: {reason(error)}. Attempt {attempt + 1} of {_ATTEMPTS}", file=sys.stderr)
+
+
+class _Processes:
+    """The processes of one attempt to start Ray, with their descendants."""
+
+    def __init__(self) -> None:
+        self.seen: set[psutil.Process] = set()
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Collect them during the block: afterwards, nothing leads to the agents of a raylet that has aborted."""
+        ended = threading.Event()
+
+        def watch() -> None:
+            while not ended.wait(_WATCH_INTERVAL):
+                self._add_descendants()
+
+        watcher = threading.Thread(target=watch, daemon=True)
+        watcher.start()
+        try:
+            with noting_processes(lambda pid: self.seen.add(psutil.Process(pid))):
+                yield
+        finally:
+            ended.set()
+            watcher.join()
+
+    def kill(self) -> None:
+        """Kill them all, and wait until they are gone."""
+        for process in self.seen:
+            with suppress(psutil.NoSuchProcess):
+                process.suspend()  # or it could start another one unseen
+        self._add_descendants()
+        for process in self.seen:
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+        psutil.wait_procs(self.seen, timeout=_KILL_TIMEOUT)
+
+    def _add_descendants(self) -> None:
+        for process in tuple(self.seen):
+            with suppress(psutil.NoSuchProcess):
+                self.seen.update(process.children(recursive=True))
+
+
+def _disconnect() -> None:
+    """Reset Ray's state in this process, in case the start has failed after its node was up."""
+    import ray
+
+    ray.shutdown()
 
 
 def _init(options: dict[str, Any]) -> None:

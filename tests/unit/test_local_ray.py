@@ -1,47 +1,76 @@
-"""A local Ray is started again if its raylet aborts, and only then."""
+"""A local Ray whose start fails is ended, and started again."""
 
 import os
+import time
+from contextlib import nullcontext, suppress
 from unittest.mock import Mock
 
+import psutil
 import pytest
 import ray
-from ray._private import ray_constants
-from ray._private.node import Node
+from ray._private import ray_constants, services
 
-from launch.runtime.local_ray import start_local_ray
+from launch.runtime import local_ray
+
+
+def is_running(process):
+    with suppress(psutil.NoSuchProcess):
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    return False
 
 
 @pytest.fixture
 def starts(monkeypatch):
-    """`starts(*outcomes)` lets `ray.init` fail with so many dead processes, or succeed at None; returns the nodes."""
+    """`starts(*outcomes)` sets how each `ray.init` ends, and returns a list that gets each one's raylet and agent."""
     monkeypatch.setattr(os, "environ", dict(os.environ))
     monkeypatch.setattr(ray_constants, "ENABLE_RAY_CLUSTER", True)
+    monkeypatch.setattr(ray, "shutdown", Mock())
+    monkeypatch.setattr(local_ray, "_WATCH_INTERVAL", 0.01)
+    monkeypatch.setattr(local_ray, "_KILL_TIMEOUT", 0.1)
+    attempts = []
+    seen = []
+    add_descendants = local_ray._Processes._add_descendants
+    monkeypatch.setattr(
+        local_ray._Processes, "_add_descendants", lambda self: add_descendants(self) or seen.extend(tuple(self.seen))
+    )
 
     def arrange(*outcomes):
-        nodes = []
-
         def init(**_):
-            dead = outcomes[len(nodes)]
-            nodes.append(Mock(dead_processes=lambda: ["raylet"] * dead))
-            Node.start_api_server(nodes[-1])
-            if dead is not None:
-                raise TimeoutError
+            outcome = outcomes[len(attempts)]
+            attempts.append([])
+            if outcome == "refused":
+                raise OSError("path too long")
+            started = services.start_ray_process(["sh", "-c", "sleep 600 & wait"], "raylet", fate_share=False)
+            raylet = psutil.Process(started.process.pid)
+            while not (raylet.children() and raylet.children()[0] in seen):
+                time.sleep(0.01)
+            attempts[-1] += [raylet, *raylet.children()]
+            if outcome == "aborted":
+                started.process.kill()
+                started.process.wait()
+            if outcome != "up":
+                raise Exception("The current node timed out during startup.")
 
         monkeypatch.setattr(ray, "init", init)
-        return nodes
+        return attempts
 
-    return arrange
-
-
-def test_what_is_left_of_an_aborted_start_is_ended(starts):
-    nodes = starts(1, None)
-    start_local_ray()
-    assert [node.kill_all_processes.called for node in nodes] == [True, False]
+    yield arrange
+    for process in filter(is_running, (process for attempt in attempts for process in attempt)):
+        with suppress(psutil.NoSuchProcess):
+            process.kill()
 
 
-@pytest.mark.parametrize("outcomes", [(1, 1, 1), (0,)])
-def test_a_start_fails_after_three_aborts_or_one_other_fault(starts, outcomes):
-    nodes = starts(*outcomes)
-    with pytest.raises(TimeoutError):
-        start_local_ray()
-    assert len(nodes) == len(outcomes)
+@pytest.mark.parametrize("outcomes", [("slow", "up"), ("aborted", "slow", "up"), ("slow", "slow", "aborted")])
+def test_there_are_three_attempts_and_a_failed_one_leaves_no_process(starts, outcomes, capsys):
+    attempts = starts(*outcomes)
+    with nullcontext() if "up" in outcomes else pytest.raises(Exception, match="timed out"):
+        local_ray.start_local_ray()
+    assert [list(map(is_running, attempt)) for attempt in attempts] == [[outcome == "up"] * 2 for outcome in outcomes]
+    assert capsys.readouterr().err.count("timed out") == len(outcomes) - 1
+
+
+def test_settings_that_ray_refuses_are_not_tried_again(starts):
+    attempts = starts("refused")
+    with pytest.raises(OSError, match="too long"):
+        local_ray.start_local_ray()
+    assert len(attempts) == 1
