@@ -8,6 +8,7 @@ from __future__ import annotations
 import shlex
 
 from launch.kubernetes.templates import VOLUME, Object, container, head_group, read_template, worker_group
+from launch.runtime._scheduled import JOB_VARIABLE
 
 # The head has no dashboard, and so no job server: its pod runs the command itself.
 _UNUSED_PORTS = ("dashboard", "client")
@@ -75,6 +76,7 @@ def _pod(group: Object, name: str, role: str, auth: bool) -> Object:
     if not _has_volume(pod):
         container(pod)["command"].append("--secret")
     environment = container(pod)["env"]
+    next(variable for variable in environment if variable["name"] == JOB_VARIABLE)["value"] = f"job/{name}"
     environment.append(_field("POD_IP", "status.podIP"))
     environment.append({"name": "RAY_AUTH_MODE", "value": "token" if auth else "disabled"})
     if auth:

@@ -27,11 +27,13 @@ from launch.kubernetes.templates import (
     worker_group,
 )
 from launch.local_files import local_files, with_cluster_paths
+from launch.runtime.preflight import _check_rows
 from zoray.config import RunConfig, RunFile, dump
 from zoray.errors import ConfigError
 from zoray.estimators import make_estimator
 from zoray.runs import new_name
-from zoray.stores import is_uri
+from zoray.schema._paths import listed
+from zoray.stores import exists, is_uri
 
 
 def render(
@@ -60,6 +62,7 @@ def render(
 
     Raises:
         ConfigError: an option or the configuration is wrong, or run_name cannot name Kubernetes objects.
+        DataError: data on this machine do not fit the task.
     """
     check_options({"--image": image, "--namespace": namespace, "--storage-claim": claim, "--memory": memory or None})
     check_options({"--service-account": service_account, "--image-pull-secret": image_pull_secret})
@@ -70,6 +73,7 @@ def render(
     if max_replicas is not None:
         _check_max_replicas(max_replicas, local, plain, queue)
     name = job_name(local, Path(config_path).stem)
+    _check_local_data(local)
     uploaded = with_inputs_in_bucket(local, local.output_dir, upload=False)
     if not is_uri(local.output_dir):
         claim = claim or "zoray"
@@ -137,9 +141,17 @@ def _check_max_replicas(max_replicas: int, config: RunConfig, plain: bool, queue
         raise ConfigError(what, where="--max-replicas", advice=f"give at least {config.replicas}, or lower `replicas`")
 
 
+def _check_local_data(config: RunConfig) -> None:
+    """Read the first rows of the data that this machine has: KubeRay would repeat their error with each retry."""
+    for path, held_out in ((config.task.train, False), (config.task.eval, True)):
+        if path is not None and not config.sites and all(map(exists, listed(path))):
+            _check_rows(config, path, held_out)
+
+
 def _config_map(name: str, config: RunConfig) -> Object:
+    """Return the run's ConfigMap. It is immutable: a changed run file would else fail only at the next head."""
     data = {"run.yaml": dump(config), "ray_bootstrap_config.yaml": "{}"}
-    return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data}
+    return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "immutable": True, "data": data}
 
 
 def _fill_pods(job: Object, config: RunConfig, memory: str, pods_per_replica: int, spot: bool) -> None:

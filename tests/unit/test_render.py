@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import signal
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -14,7 +17,7 @@ from typer.testing import CliRunner
 from launch.cli import app
 from launch.kubernetes.volume_pod import VolumePod
 from zoray.config import RunConfig, load
-from zoray.errors import ConfigError
+from zoray.errors import ConfigError, DataError
 
 ROOT = Path(__file__).resolve().parents[2]
 Write = Callable[..., str]
@@ -70,7 +73,7 @@ def test_the_job_runs_the_configuration(write: Write, tmp_path: Path, monkeypatc
     RunConfig.model_validate(inside)
     (tmp_path / "elsewhere").mkdir()
     monkeypatch.chdir(tmp_path / "elsewhere")
-    Path("data.jsonl").touch()
+    shutil.copy(tmp_path / "train.jsonl", "data.jsonl")
     (tmp_path / "configs").mkdir()
     shutil.move(write(run_name="sst2"), tmp_path / "configs")
     _, inside = render("../configs/run.yaml", "--image", "a/zoray:1", "task.train=data.jsonl")
@@ -231,7 +234,9 @@ def test_the_plain_form_has_the_pods_of_the_ray_job(write: Write) -> None:
         container = pod["spec"]["containers"][0]
         for key in ("image", "resources", "securityContext", "volumeMounts", "envFrom", "readinessProbe"):
             assert container[key] == shared["spec"]["containers"][0][key]
-        assert dict(environment(shared).items() - environment(pod).items()).keys() <= {"ZORAY_MAX_REPLICAS"}
+        differing = dict(environment(shared).items() - environment(pod).items())
+        assert differing.keys() <= {"ZORAY_MAX_REPLICAS", "ZORAY_JOB"}
+        assert (environment(shared)["ZORAY_JOB"], environment(pod)["ZORAY_JOB"]) == ("rayjob/a", "job/a")
         assert {f"--ray=--{key}={value}" for key, value in group["rayStartParams"].items()} <= set(container["command"])
 
 
@@ -276,3 +281,56 @@ def test_a_run_in_a_bucket_has_no_volume_unless_one_is_named(write: Write, form:
     assert train.startswith("s3://bucket/runs/.inputs/") and train.endswith("/train.jsonl")
     with_volume = objects(path, "--storage-claim=cache", *form)
     assert str(with_volume).count("'claimName': 'cache'") == 2 and "Secret" not in with_volume
+
+
+@pytest.mark.parametrize("form", [[], ["--plain"]])
+def test_a_changed_run_file_cannot_replace_the_applied_one(write: Write, form: list[str]) -> None:
+    words = [write(run_name="a"), "--memory=1Gi", *form]
+    config_map = objects(*words)["ConfigMap"]
+    assert config_map["immutable"] is True
+    assert objects(*words, "--retries=9")["ConfigMap"] == config_map
+
+
+@pytest.mark.parametrize("form", [[], ["--plain"]])
+@pytest.mark.parametrize("key", ["train", "eval"])
+def test_data_on_this_machine_are_checked_and_others_are_not(write, tmp_path, form, key):
+    (tmp_path / "other.jsonl").write_text('{"sentence": "a"}\n')
+    words = [write(), "--memory=1Gi", "task.text_column=text", *form]
+    with pytest.raises(DataError, match="text"):
+        objects(*words, f"task.{key}=other.jsonl")
+    assert "ConfigMap" in objects(*words, f"task.{key}=/zoray/other.jsonl")
+
+
+def test_the_job_server_admits_the_operator_and_no_other_pod_of_ray(write: Write) -> None:
+    rules = objects(write(), "--memory=1Gi")["NetworkPolicy"]["spec"]["ingress"]
+    (rule,) = (rule for rule in rules if {"port": 8265} in rule.get("ports", ()))
+    assert [peer["podSelector"] for peer in rule["from"]] == [
+        {"matchLabels": {"app.kubernetes.io/component": "kuberay-operator"}}
+    ]
+
+
+def test_a_job_waits_for_its_first_pods_as_long_as_a_run_for_a_machine(write: Write) -> None:
+    assert render(write(), "--memory=1Gi")[0]["spec"]["preRunningDeadlineSeconds"] == 30 * 60
+
+
+def test_the_autoscalers_shell_ends_at_sigterm_and_with_its_command(write: Write, tmp_path: Path) -> None:
+    arguments = render(write(), "--memory=1Gi")[0]["spec"]["rayClusterSpec"]["autoscalerOptions"]["args"]
+    assert "$(" not in arguments[0] and "$$" not in arguments[0]  # which Kubernetes would replace
+
+    def start(script: str) -> subprocess.Popen[str]:
+        (tmp_path / "autoscaler").write_text(script)
+        variables = {**os.environ, "KUBERAY_GEN_AUTOSCALER_START_CMD": "sh autoscaler --cluster-name a"}
+        command = ["/bin/bash", "-c", "--", *arguments]  # KubeRay's
+        return subprocess.Popen(
+            command, cwd=tmp_path, env=variables, stdout=subprocess.PIPE, text=True, start_new_session=True
+        )
+
+    with start('trap "" TERM; echo "$@"; exec sleep 600') as shell:
+        try:
+            assert shell.stdout.readline() == "--cluster-name a\n"
+            shell.terminate()
+            assert shell.wait(30) == 0  # by its own handler: without one, a container's first process gets no signal
+        finally:
+            os.killpg(shell.pid, signal.SIGKILL)  # as the end of a container does
+    with start("exit 3") as shell:
+        assert shell.wait(30) == 3

@@ -26,7 +26,8 @@ spec:
     - from:
         - namespaceSelector: {}
           podSelector:
-            matchExpressions: # by Helm's chart, and by KubeRay's own manifests
-              - {key: app.kubernetes.io/name, operator: In, values: [kuberay-operator, kuberay]}
+            # By Helm's chart, and by KubeRay's own manifests. Not its `name`, which every Ray pod may have too.
+            matchLabels:
+              app.kubernetes.io/component: kuberay-operator
       ports:
         - port: 8265 # Ray's job server

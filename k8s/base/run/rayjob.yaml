@@ -15,6 +15,8 @@ spec:
   metadata:
     zoray_run: runs/first-run  # the run's folder on the volume, for `zoray status --address`
   backoffLimit: 3              # new Ray clusters after a fault, such as the loss of the head
+  # The job is submitted only when the first pods are ready. A cluster that takes longer fails, and uses a retry.
+  preRunningDeadlineSeconds: 1800
   shutdownAfterJobFinishes: true
   ttlSecondsAfterFinished: 300 # keeps the Ray cluster and its logs for a while
 
@@ -26,6 +28,9 @@ spec:
     autoscalerOptions:
       version: v2
       idleTimeoutSeconds: 60   # removes worker pods without a replica, down to minReplicas
+      # As a container's first process the autoscaler ignores SIGTERM, and a new head would wait 90 s for the old one.
+      args:
+        - trap 'exit 0' TERM; $KUBERAY_GEN_AUTOSCALER_START_CMD & wait $!
       resources:
         requests:
           cpu: 500m
@@ -51,7 +56,8 @@ spec:
         num-cpus: "0"          # no replica runs on the head
         dashboard-host: 0.0.0.0
         object-store-memory: "104857600"
-        # A raylet waits for its agents to choose any port that is not given here, and aborts if they are slow to start.
+        # Without these ports, a raylet aborts if its agents are slow to choose them. With them it may still wait for
+        # the agents: on an overloaded node Ray then gives up after 30 s, and the pod is replaced.
         metrics-export-port: "8080"
         dashboard-agent-grpc-port: "8081"
         runtime-env-agent-port: "8082"
@@ -84,6 +90,12 @@ spec:
                   value: /zoray/huggingface
                 - name: PYTHONPATH # for your own functions: /zoray/my.py is the module `my`
                   value: /zoray
+                - name: ZORAY_JOB  # with the namespace, for the commands that Zoray advises
+                  value: rayjob/first-run
+                - name: POD_NAMESPACE
+                  valueFrom:
+                    fieldRef:
+                      fieldPath: metadata.namespace
                 - name: RAY_JOB_STOP_WAIT_TIME_S # if the job is deleted, its step may end
                   value: "60"
                 # Seconds Ray has to drain after SIGTERM; terminationGracePeriodSeconds must be longer.

@@ -13,6 +13,7 @@ configMapGenerator:
       - ray_bootstrap_config.yaml={}
 generatorOptions:
   disableNameSuffixHash: true
+  immutable: true # a changed run.yaml would else fail only at the next head
 patches:
   # The volumes of kind and minikube belong to one machine. Leave this out on other clusters.
   - target:
