@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlencode, urlsplit
 from urllib.request import ProxyHandler, Request, build_opener
 
+from launch.runtime._scheduled import how_to_continue
 from launch.summary import in_progress, summarize
 from zoray._run_stores.bucket import BucketStore
 from zoray._run_stores.manifest import Manifests
@@ -145,5 +146,5 @@ class Run:
             what = f"The coordinator of {self.folder.name} does not answer: {reason}."
             return ResourceError(what, where=self.folder.store.log_place, advice="try again in a moment")
         summary = summarize(self.folder)
-        advice = "" if summary.state == "done" else f"`zoray resume {summary.reference}` continues it"
+        advice = "" if summary.state == "done" else how_to_continue(self.folder)
         return RunError(f"{summary.name} is not in progress: {summary.text}.", where=summary.path, advice=advice)

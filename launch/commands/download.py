@@ -21,7 +21,7 @@ from launch.commands._options import (
 
 def download(
     run: Annotated[str, typer.Argument(help="Name of a run, or the path of its folder on the volume.")],
-    to: Annotated[Path, typer.Option(help="Folder to make on this machine.")],
+    to: Annotated[Path, typer.Option(help="Folder to make on this machine; with --log, a file.")],
     step: Step = None,
     adapter: Annotated[bool, typer.Option("--adapter", help="The LoRA adapter alone, not merged.")] = False,
     output_dir: Runs = "runs",
@@ -31,15 +31,24 @@ def download(
     storage_claim: Claim = "zoray",
     service_account: ServiceAccount = None,
     image_pull_secret: PullSecret = None,
+    log: Annotated[bool, typer.Option("--log", help="The run's log in place of its model.")] = False,
 ) -> None:
     """Export a run in a pod of a Kubernetes cluster, and copy the model to this machine."""
-    if "://" in run or "://" in output_dir:  # this machine reaches a bucket without a pod
-        import launch.results.export
-
-        launch.results.export.export(run, str(to), step, adapter, output_dir)
-        return
     from launch.kubernetes import transfer
+    from launch.kubernetes._log import download_log
     from launch.kubernetes.volume_pod import VolumePod
+    from zoray.errors import ConfigError
+
+    if log and (adapter or step is not None):
+        raise ConfigError("--step and --adapter choose a model, not a log.", where="--log", advice="leave them out")
+    if "://" in run or "://" in output_dir:  # this machine reaches a bucket without a pod
+        if log:
+            download_log(run, output_dir, to, None)
+        else:
+            import launch.results.export
+
+            launch.results.export.export(run, str(to), step, adapter, output_dir)
+        return
 
     arguments = [f"--output-dir={output_dir}"]
     if step is not None:
@@ -49,4 +58,7 @@ def download(
     pod = VolumePod(
         image, namespace, storage_claim, memory, service_account=service_account, image_pull_secret=image_pull_secret
     )
-    transfer.download(run, to, arguments, pod)
+    if log:
+        download_log(run, output_dir, to, pod)
+    else:
+        transfer.download(run, to, arguments, pod)

@@ -40,5 +40,7 @@ def resume(
         launch.jobs.submit.resume(run, words, server, output_dir, follow, working_dir)
         return
     import launch.training.train
+    from launch.runtime._scheduled import warn_if_unscheduled
 
+    warn_if_unscheduled()
     launch.training.train.resume(run, overrides or [], output_dir, break_lock, repair)

@@ -22,8 +22,10 @@ def train(
     """Start a run and show it until it ends. Ctrl-C stops it at the last committed step."""
     import launch.training.repeat
     import launch.training.train
+    from launch.runtime._scheduled import warn_if_unscheduled
 
     if or_resume:
         launch.training.repeat.train_or_resume(config, overrides or [])
     else:
+        warn_if_unscheduled()
         launch.training.train.train(config, overrides or [])

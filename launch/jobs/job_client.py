@@ -170,7 +170,7 @@ class JobServer:
         raise ResourceError(
             f"Ray's job server does not answer: {reason}.",
             where=self.address,
-            advice="give the address of Ray's dashboard, as http://HEAD:8265",
+            advice="give the address of Ray's dashboard, as http://HEAD:8265, or start an ended port-forward again",
         )
 
 

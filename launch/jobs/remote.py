@@ -117,10 +117,11 @@ def print_output(server: JobServer, job: str, run: str, follow: bool) -> None:
     try:
         for line in server.follow(job):
             print(from_afar(line, server.address), flush=True)
-            if not follow and not line.startswith("error: "):
+            if line.startswith("error: "):
+                follow = True
+            elif not follow and not line.startswith(("warning: ", "note: ")):
                 print(f"  zoray logs {run} --follow --address {server.address}")
                 return
-            follow = True
     except KeyboardInterrupt:
         print(f"\nthe run {run} goes on; `zoray stop {run} --address {server.address}` ends it")
         raise SystemExit(130) from None

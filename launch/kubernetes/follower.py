@@ -10,11 +10,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
+from actors.storage._scaling import scaled
 from launch.control import Run
 from launch.kubernetes.api import RunObjects
 from launch.kubernetes.sizing import pods_for, replicas_on
 from zoray.config import RunConfig
 from zoray.errors import ZorayError
+from zoray.runs import RunFolder
 
 _INTERVAL = 1.0
 
@@ -63,6 +65,7 @@ class PodFollower:
             ResourceError: the API server has failed.
         """
         if not self._has_started:
+            self._target = self._first_target()
             self._start_workers()
             self._publish()
             self._has_started = True
@@ -76,12 +79,18 @@ class PodFollower:
                 run.scale(target)
                 self._target = target
 
+    def _first_target(self) -> int:
+        """Return the replicas with which this head's `zoray train --or-resume` begins."""
+        folder = RunFolder.at(self._config.output_dir, self._config.run_name or "")
+        return scaled(folder, self._config).replicas if folder.store.has_ledger() else self._config.replicas
+
     def _start_workers(self) -> None:
-        """Ask for the configuration's replicas in a Job's first head. Later heads keep the number that they find."""
+        """Ask for the run's replicas in a Job's first head. Later heads keep the number that they find."""
         job = os.environ["ZORAY_JOB_UID"]
         if self._started_job.exists() and self._started_job.read_text() == job:
             return
         # A new Deployment has 1 pod, and that of a finished run 0. Any other number is the user's.
         if self._objects.workers() <= 1:
-            self._objects.scale_workers(pods_for(self._config, self._pods_per_replica))
+            config = self._config.model_copy(update={"replicas": self._target})
+            self._objects.scale_workers(pods_for(config, self._pods_per_replica))
         self._started_job.write_text(job)

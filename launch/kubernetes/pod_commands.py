@@ -81,6 +81,14 @@ def export(arguments: list[str], shown_as: Annotated[str, typer.Option(help="The
         archive.send(archive.files_in(Path(folder), ""), sys.stdout.buffer)
 
 
+@app.command()
+def log(run: str, output_dir: str) -> None:
+    """Print a run's log."""
+    from launch.kubernetes._log import read_log
+
+    sys.stdout.buffer.write(read_log(run, output_dir))
+
+
 @contextmanager
 def _on_volume() -> Iterator[Path]:
     """Yield the working directory, which is the volume. Its errors are explained."""

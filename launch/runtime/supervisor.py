@@ -24,6 +24,7 @@ from actors.reporting.status import Progress, RunStatus
 from actors.storage.handover import read_handover, remove_handover
 from actors.storage.lock import RunLock
 from actors.storage.run_log import file_logger
+from launch.runtime._scheduled import how_it_goes_on, how_to_continue
 from launch.runtime.candidates import Candidate, Candidates, is_ready
 from zoray._run_stores.bucket import BucketStore
 from zoray.config import RunConfig
@@ -76,7 +77,7 @@ class Supervisor:
         self._embedded = embedded
         self._show = show
         self._term = replace(lock.term, supervised=True)
-        self._log = file_logger(folder, "supervisor")
+        self._log = file_logger(folder, "supervisor", private=config.privacy is not None)
         self._candidates = Candidates(folder, config, embedded, self._log)
         self._active: Candidate | None = None
         self._stops = 0
@@ -158,7 +159,7 @@ class Supervisor:
             self._failed_at = step
             if self._failures > MAX_TAKEOVERS:
                 what = f"{self._failures} coordinators in a row have failed at step {step}; the last one {why}."
-                advice = f"its machine may be short of memory. Nothing is lost: `zoray resume {self._folder.reference}`"
+                advice = f"its machine may be short of memory. Nothing is lost: {how_to_continue(self._folder)}"
                 raise ResourceError(what, where=self._folder.store.log_place, advice=advice)
             self._log.warning(f"the coordinator {why}; that of epoch {self._term.epoch} takes over at step {step}")
             if self._active is not None:
@@ -233,7 +234,7 @@ class Supervisor:
         draining = self._candidates.draining()
         if self._candidates.head in draining or ray.get_runtime_context().get_node_id() in draining:
             if not self._stops:
-                resume = f"`zoray resume {self._folder.reference}` continues it"
+                resume = how_it_goes_on(self._folder)
                 self._log.warning(
                     f"the job's machine is about to be taken away: the run ends at its last commit; {resume}"
                 )

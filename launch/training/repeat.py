@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import shutil
 import time
+from collections.abc import Mapping
+from contextlib import suppress
 
 from actors.storage._access import lock_of, owner_of
+from launch.runtime._scheduled import how_to_continue
 from launch.runtime.preflight import _check_output
 from launch.terminal.console import plain_console
 from launch.training._resuming import length_advice, lengthened
 from launch.training.train import Stopped, continue_run, train
+from launch.watching._start_error import write_start_error
 from zoray._run_stores.manifest import VERSIONS
 from zoray._run_stores.texts import CHUNKS
-from zoray.config import RunFile, changed, with_rules_of
-from zoray.errors import ConfigError, RunError
-from zoray.runs import RunFolder
+from zoray.config import RunConfig, RunFile, changed, with_rules_of
+from zoray.errors import ConfigError, RunError, ZorayError
+from zoray.runs import RunFolder, StorageError
 
 LOCK_TIMEOUT = 180.0
 """Seconds to wait for another process that still has the run, as a pod that is being ended."""
@@ -36,7 +40,8 @@ _MADE_BEFORE_FIRST_STEP = {
 def train_or_resume(config_path: str, overrides: list[str]) -> None:
     """Continue the run of the configuration's `run_name`, or start it if it has no first step.
 
-    Keys that do not change what is computed (replicas, evaluation, more steps) may differ from the run's.
+    Keys that do not change what is computed (replicas, evaluation, more steps) may differ from the run's. If the start
+    fails, `zoray status` says why.
 
     Raises:
         ZorayError: the run cannot start or continue, or failed.
@@ -55,20 +60,10 @@ def train_or_resume(config_path: str, overrides: list[str]) -> None:
         # Another process may have made it a moment ago, or be handing its lock to the coordinator.
         time.sleep(1.0)
         _wait_for_other(folder)
+    before = folder.read_state()
     try:
         if folder.store.has_ledger():
-            begun = folder.config()
-            if begun.data_rules != config.data_rules:  # they decide the keys that the file leaves to its data
-                config = RunFile(config_path, [*overrides, f"data_rules={begun.data_rules}"]).complete()
-            config = lengthened(begun, with_rules_of(begun, config), run_file._has_rate)
-            for key, old, new in changed(begun, config):
-                advice = f"give it another run_name, or continue as it was: `zoray resume {folder.reference}`"
-                raise RunError(
-                    f"{key} was {old!r} and would become {new!r}; that would be another run under the same name.",
-                    where=f"{config_path}, {key}",
-                    advice=advice + length_advice(folder, key),
-                )
-            continue_run(folder, config)
+            continue_run(folder, _as_begun(folder, config, config_path, overrides, run_file._has_rate))
         else:
             if _is_abandoned(folder):
                 _delete(folder)
@@ -76,6 +71,42 @@ def train_or_resume(config_path: str, overrides: list[str]) -> None:
     except Stopped as stopped:
         if stopped.by_signal:
             raise
+    except StorageError:
+        raise  # there is no place for it
+    except ZorayError as error:
+        with suppress(StorageError):
+            if _has_failed_to_start(folder, before):
+                write_start_error(folder, error, private=config.privacy is not None)
+        raise
+
+
+def _as_begun(
+    folder: RunFolder, config: RunConfig, config_path: str, overrides: list[str], has_rate: bool
+) -> RunConfig:
+    """Return a run file's configuration with what was settled when the run began.
+
+    Raises:
+        RunError: It would compute something else.
+    """
+    begun = folder.config()
+    if begun.data_rules != config.data_rules:  # they decide the keys that the file leaves to its data
+        config = RunFile(config_path, [*overrides, f"data_rules={begun.data_rules}"]).complete()
+    config = lengthened(begun, with_rules_of(begun, config), has_rate)
+    for key, old, new in changed(begun, config):
+        advice = f"give it another run_name, or keep the key as it was: {how_to_continue(folder)}"
+        raise RunError(
+            f"{key} was {old!r} and would become {new!r}; that would be another run under the same name.",
+            where=f"{config_path}, {key}",
+            advice=advice + length_advice(folder, key),
+        )
+    return config
+
+
+def _has_failed_to_start(folder: RunFolder, state_before: Mapping[str, object]) -> bool:
+    """Return whether the run's own state tells nothing of an error, and no other job is at work on it."""
+    if owner_of(folder) is not None:
+        return False
+    return not folder.store.has_ledger() or folder.read_state() == state_before
 
 
 def _exists(folder: RunFolder) -> bool:

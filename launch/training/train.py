@@ -5,14 +5,17 @@ from __future__ import annotations
 import os
 import threading
 import time
+from collections.abc import Collection
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from actors.storage._access import lock_of
+from actors.storage._scaling import forget_replaced, scaled
 from actors.storage.lock import RunLock
 from launch._bucket_inputs import with_inputs_in_bucket
 from launch.jobs._live_status import publishing
+from launch.runtime._scheduled import how_it_goes_on, job_of
 from launch.runtime.cluster import connect
 from launch.runtime.preflight import _check_output, check_inputs, check_machine, check_snapshots
 from launch.runtime.signals import on_signal
@@ -21,6 +24,7 @@ from launch.terminal.console import clock, plain_console
 from launch.terminal.display import Display
 from launch.terminal.view import exchanged
 from launch.training._resuming import check_length, check_upload, length_advice
+from launch.watching._start_error import remove_start_error
 from launch.watching.status import show_summary
 from zoray.config import RunConfig, RunFile, changed
 from zoray.errors import LedgerError, NumericsError, ResourceError, RunError, StoppedAtStart, ZorayError
@@ -100,23 +104,32 @@ def resume(
         advice = f"resume without it, or start a new run{length_advice(folder, key)}"
         what = f"{key} was {old!r} and would become {new!r}; that would change what the run computes."
         raise RunError(what, where=f"{folder.address}/config.yaml, {key}", advice=advice)
-    continue_run(folder, config, break_lock, repair)
+    given = {override.partition("=")[0].partition(".")[0].strip() for override in overrides}
+    continue_run(folder, config, break_lock, repair, given)
 
 
-def continue_run(folder: RunFolder, config: RunConfig, break_lock: bool = False, repair: bool = False) -> None:
-    """Continue a run as `resume` does. `config` computes the same as the run's own, and replaces it."""
+def continue_run(
+    folder: RunFolder, config: RunConfig, break_lock: bool = False, repair: bool = False, given: Collection[str] = ()
+) -> None:
+    """Continue a run as `resume` does. `config` computes the same as the run's own, and replaces it.
+
+    What `zoray scale` has set still holds, unless `config` changes that key, or it is among the keys `given`.
+    """
     with lock_of(folder).acquire(break_lock) as lock:
         folder.require_ledger()
         with folder.store.open_ledger(repair=repair, quick=True) as ledger:
             for text in ledger.warnings:
                 plain_console(stderr=True).print(f"warning: {text}")
-            check_length(config, ledger.next_step)
+            step = ledger.next_step
+        check_length(config, step)
         summary = summarize(folder)
         if summary.state == "done" and (summary.step or 0) >= config.max_steps:
+            remove_start_error(folder)
             show_summary(summary, f"{folder.name} is finished: {summary.text}")
             return
         check_upload(config)
-        check_machine(config)
+        check_machine(scaled(folder, config, given))
+        forget_replaced(folder, step, config, given)
         _run(folder, with_inputs_in_bucket(config, folder.output_dir), lock, resume=True)
 
 
@@ -130,6 +143,10 @@ def _run(folder: RunFolder, config: RunConfig, lock: RunLock, resume: bool = Fal
     console = plain_console()
     before = folder.read_state()
     console.print(f"run {folder.reference}: {config.model}, {config.max_steps} steps")
+    # config.yaml keeps the user's own values, so that the next job can tell whether they have changed.
+    current = scaled(folder, config) if resume else config
+    if (current.replicas, current.memory) != (config.replicas, config.memory):
+        console.print(_describe_scaling(config, current))
     if not os.environ.get("RAY_ADDRESS") and needs_download(config):
         console.print("the model is downloaded first; later runs find it on this machine")
 
@@ -156,7 +173,7 @@ def _run(folder: RunFolder, config: RunConfig, lock: RunLock, resume: bool = Fal
             if gpus and not config.gpus_per_replica:
                 display.console.print(f"{gpus:g} GPUs are there, and this run uses none; add gpus_per_replica=1")
             show = display.show if embedded else publishing(display.show)
-            supervisor = job.enter_context(Supervisor(folder, config, lock, embedded, show))
+            supervisor = job.enter_context(Supervisor(folder, current, lock, embedded, show))
             try:
                 display.console.print(_describe_run(config, supervisor.prepare()))
             except StoppedAtStart as stopped:
@@ -164,6 +181,7 @@ def _run(folder: RunFolder, config: RunConfig, lock: RunLock, resume: bool = Fal
                 raise Stopped(by_signal=supervisor.interrupted) from None
         if resume:
             folder.write_config(config)
+        remove_start_error(folder)
         began = time.monotonic()
         with on_signal(supervisor.stop):
             finish = supervisor.run()
@@ -179,6 +197,9 @@ def _run(folder: RunFolder, config: RunConfig, lock: RunLock, resume: bool = Fal
     end = "ended by an error" if finish.reason in _ERRORS else finish.text
     if finish.reason == "storage" and folder.store.is_remote:  # there is no summary to read, or it is another job's
         _raise_unless_done(finish, folder, supervisor.interrupted)
+    if finish.reason == "stopped" and supervisor.interrupted and job_of(folder):
+        console.print(f"{end}, in {took}; {how_it_goes_on(folder)}")
+        raise Stopped(by_signal=True)
     show_summary(summarize(folder), f"{end}, in {took}; exchanged {exchanged(supervisor.progress)}")
     _raise_unless_done(finish, folder, supervisor.interrupted)
 
@@ -191,6 +212,15 @@ def _describe_run(config: RunConfig, progress: Progress) -> str:
     first = f", continuing with step {progress.step}" if progress.step else ""
     replicas = "1 replica" if progress.replicas == 1 else f"{progress.replicas} replicas"
     return f"{progress.weights:,} weights, {trained} of them trained; {step}; {replicas}{first}"
+
+
+def _describe_scaling(config: RunConfig, current: RunConfig) -> str:
+    kept = []
+    if current.replicas != config.replicas:
+        kept.append(f"replicas={current.replicas} in place of {config.replicas}")
+    if current.memory != config.memory:
+        kept.append(f"memory={current.memory.model_dump_json(exclude_none=True)}")
+    return f"the run keeps what `zoray scale` has set: {', '.join(kept)}"
 
 
 def _raise_unless_done(finish: Finish, folder: RunFolder, interrupted: bool) -> None:

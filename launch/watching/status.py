@@ -11,11 +11,13 @@ from rich.table import Table
 
 from launch._status import show_starting, show_status
 from launch.control import Run
+from launch.runtime._scheduled import how_to_continue, job_of
 from launch.summary import Summary, in_progress, summarize, to_json
 from launch.terminal._best_step import better_than_last
 from launch.terminal.console import plain_console
 from launch.terminal.display import Display
 from launch.terminal.outcome import outcome
+from launch.watching._start_error import explaining_absence, read_start_error
 from zoray.errors import ResourceError, RunError
 from zoray.runs import RunFolder
 
@@ -48,10 +50,11 @@ def show(run: str, as_json: bool, output_dir: str) -> None:
     """Show where a run is and what its replicas do, or what came of it.
 
     Raises:
-        RunError: there is no such run.
+        RunError: there is no such run, or it has failed to start.
         ResourceError: its coordinator does not reply.
     """
-    control = Run(run, output_dir)
+    with explaining_absence(run, output_dir):
+        control = Run(run, output_dir)
     if not in_progress(control.folder):
         summary = summarize(control.folder)
         if as_json:
@@ -62,6 +65,8 @@ def show(run: str, as_json: bool, output_dir: str) -> None:
         show_status(control.status(), as_json)
     else:
         show_starting(control.folder.name, as_json)
+    if not as_json and (error := read_start_error(control.folder)):
+        plain_console().print(error)
 
 
 def show_summary(summary: Summary, end: str | None = None, folder: RunFolder | None = None) -> None:
@@ -88,12 +93,16 @@ def next_commands(summary: Summary, folder: RunFolder | None = None) -> list[str
     """Return what can be done with a run that is not in progress."""
     if summary.state == "damaged":
         return []
+    folder = folder or RunFolder(summary.path)
     name = summary.reference
     commands = []
     if summary.state != "done":
-        commands.append(f"zoray resume {name}")
+        if job := job_of(folder):
+            commands.append(f"{job.delete_command}  # once it has ended; then apply its objects again")
+        else:
+            commands.append(f"zoray resume {name}")
     if summary.step:
-        best = better_than_last(folder or RunFolder(summary.path), summary.step)
+        best = better_than_last(folder, summary.step)
         step = "" if best is None else f" --step {best}"
         commands.append(f"zoray export {name}{step} --to DIR" + (" --adapter" if summary.adapter_only else ""))
     return commands
@@ -115,7 +124,7 @@ def watch(run: str, output_dir: str) -> None:
         return
     summary = summarize(control.folder)
     if summary.state == "lost":
-        advice = f"nothing that was committed is lost: continue with `zoray resume {summary.reference}`"
+        advice = f"nothing that was committed is lost: {how_to_continue(control.folder)}"
         raise RunError(f"{summary.name} is lost: {summary.text}.", where=summary.path, advice=advice)
     show_summary(summary)
 
@@ -149,8 +158,11 @@ def scale(run: str, replicas: int, output_dir: str, memory: str | None = None) -
         warn(f"warning: at most {len(config.passes)} of {replicas} replicas work at a time, one on each pass; {advice}")
     limit = os.environ.get("ZORAY_MAX_REPLICAS", "")
     if limit.isdecimal() and replicas > int(limit):
-        advice = "raise `maxReplicas` with `kubectl edit raycluster`, and next time render with --max-replicas"
-        warn(f"warning: this cluster was rendered with pods for at most {limit} replicas; {advice}")
+        warn(
+            f"warning: this cluster began with pods for at most {limit} replicas. Unless you have done so, raise "
+            "`maxReplicas` with `kubectl edit raycluster`; for the clusters of later retries and suspensions, also "
+            f"apply the run again with `--max-replicas {replicas}`"
+        )
 
 
 def stop(run: str, output_dir: str) -> None:
@@ -161,7 +173,6 @@ def stop(run: str, output_dir: str) -> None:
     """
     control = Run(run, output_dir)
     control.stop()
-    name = control.folder.reference
     begun = control.folder.store.has_ledger()
-    later = f"at its last committed step; `zoray resume {name}` continues it" if begun else "before its first step"
-    plain_console().print(f"{name} stops {later}")
+    later = f"at its last committed step; {how_to_continue(control.folder)}" if begun else "before its first step"
+    plain_console().print(f"{control.folder.reference} stops {later}")

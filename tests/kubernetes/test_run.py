@@ -113,6 +113,14 @@ def test_applying_again_changes_nothing(cluster: Cluster) -> None:
     assert [described["spec"] for described in after] == [described["spec"] for described in before]
 
 
+def test_a_changed_run_file_is_refused_when_it_is_applied(cluster: Cluster) -> None:
+    before = cluster.get("configmap/first")["data"]
+    config_map, *_ = cluster.render(f"{RUN} directions=4")
+    refused = cluster.attempt("kubectl apply -f -", json.dumps(config_map))
+    assert refused.returncode and "immutable" in refused.stderr
+    assert cluster.get("configmap/first")["data"] == before
+
+
 def test_prometheus_finds_the_run_and_every_query_has_data(cluster: Cluster, prometheus: Api) -> None:
     (head,) = map(name_of, cluster.pods("first", "head"))
     with cluster.network():
@@ -168,6 +176,8 @@ def test_a_deleted_head_comes_back_without_a_command(cluster: Cluster) -> None:
         same["status"]["containerStatuses"][0]["containerID"] == worker["status"]["containerStatuses"][0]["containerID"]
     )
     assert "failed" not in cluster.get("job/first")["status"]
+    assert json.loads(cluster.file("first", "metrics/scaling.jsonl").splitlines()[-1])["replicas"] == 1
+    assert cluster.run("kubectl -n zoray exec job/first -- printenv POD_NAMESPACE ZORAY_JOB") == "zoray\njob/first\n"
 
 
 def test_the_workers_end_with_the_run(cluster: Cluster) -> None:
@@ -177,6 +187,8 @@ def test_the_workers_end_with_the_run(cluster: Cluster) -> None:
     wait_for(lambda: not cluster.get("pods -l app.kubernetes.io/component=worker")["items"], "the workers' end")
     cluster.apply(*cluster.render(RUN))
     assert workers(cluster) == 0
+    cluster.run("zoray download first --log --to first.log")
+    assert (cluster.laptop / "first.log").read_bytes() == cluster.file("first", "log.txt") != b""
 
 
 def test_one_command_downloads_the_model(cluster: Cluster) -> None:
@@ -207,7 +219,7 @@ def test_the_ledger_is_that_of_an_undisturbed_run_on_the_pods_of_a_ray_job(clust
     refused = cluster.attempt(f"kubectl exec stranger -- zoray list --address {address}:8265")
     assert refused.returncode == 7 and "token" in refused.stderr
     submit = f"zoray submit /etc/zoray/run.yaml --follow --address {address}:8265"
-    cluster.run(f"kubectl -n zoray exec undisturbed-head -- {submit}")
+    assert "delete rayjob/undisturbed" in cluster.run(f"kubectl -n zoray exec undisturbed-head -- {submit}")
     assert cluster.commits("undisturbed") == STEPS
     assert cluster.file("undisturbed", LEDGER) == cluster.file("first", LEDGER)
     assert_nothing_was_sent_out(cluster, "undisturbed-head", "undisturbed-worker")

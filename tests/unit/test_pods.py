@@ -15,10 +15,12 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
+from actors.storage._scaling import record_scaling
 from launch.cli import app
 from launch.kubernetes import archive, follower
 from zoray.config import RunConfig
 from zoray.errors import DataError, ResourceError, RunError
+from zoray.runs import RunFolder
 
 KUBECTL = """#!/bin/sh
 shift
@@ -146,6 +148,38 @@ class World:
         self.targets.append(target)
 
 
+def test_a_new_head_follows_its_pods_from_the_size_that_the_run_had(tmp_path, monkeypatch):
+    world: Any = World()
+    monkeypatch.setattr(follower, "Run", lambda _: world)
+    keys = {"replicas": 2, "output_dir": str(tmp_path), "run_name": "a"}
+    config = RunConfig.model_validate(yaml.safe_load(run_file("t.jsonl", **keys)))
+    folder = RunFolder.create(config, "")
+    folder.store.create_ledger({"run_seed": 0}).close()
+    record_scaling(folder, 0, 5, None)
+
+    def new_head(job, config):
+        monkeypatch.setenv("ZORAY_JOB_UID", job)
+        follower.PodFollower(world, config, 1, tmp_path / "job").look()
+        return world.pods, world.targets
+
+    assert new_head("first", config) == (5, [])
+    world.pods = 2  # while there is no head
+    assert new_head("first", config) == (2, [2])
+    world.pods = 0
+    assert new_head("second", config.model_copy(update={"replicas": 3})) == (3, [2])
+
+
+@pytest.mark.slow
+def test_a_log_is_downloaded_into_a_new_file(volume):
+    write({f"{volume}/runs/a/config.yaml": "", f"{volume}/runs/a/log.txt": "one\n", f"{volume}/runs/.a.error": "two\n"})
+    zoray("download", "a", "--log", "--to", "a.log")
+    assert Path("a.log").read_text() == "one\ntwo\n" and not volume.with_suffix(".pod").exists()
+    with pytest.raises(RunError, match="exists already"):
+        zoray("download", "a", "--log", "--to", "a.log")
+    assert CliRunner().invoke(app, ["download", "b", "--log", "--to", "b.log"]).exit_code == 6
+    assert not Path("b.log").exists()
+
+
 def test_the_run_follows_its_pods(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     world: Any = World()
     monkeypatch.setattr(follower, "Run", lambda _: world)
@@ -169,7 +203,7 @@ def test_the_run_follows_its_pods(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert world.targets == [2]
 
     new_head("first")
-    assert (world.pods, world.targets) == (1, [2, 2])
+    assert (world.pods, world.targets) == (1, [2, 2])  # this run has no folder, and so begins with 6 again
     world.pods = 0
     new_head("second")
     assert world.pods == 3

@@ -1,0 +1,35 @@
+"""A run in a bucket remembers its size, and why it did not start, as one in a folder does."""
+
+import pytest
+
+from actors.storage._scaling import record_scaling
+from tests.unit.test_continuing import (  # noqa: F401
+    run_file,
+    start,
+    stopped,
+    test_a_run_keeps_its_size_until_the_user_gives_another,
+    test_the_status_of_a_run_says_why_it_was_not_continued,
+    test_the_status_of_a_run_without_a_folder_is_why_it_did_not_start,
+    zoray,
+)
+from zoray.errors import DataError, RunError
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def output_dir(runs):
+    return runs
+
+
+def test_a_copy_keeps_the_size(stopped, start, tmp_path):  # noqa: F811
+    record_scaling(stopped, 0, 3, None)
+    zoray("copy", stopped.address, "--to", tmp_path / "copy")
+    assert start("resume", tmp_path / "copy").replicas == 3
+
+
+def test_the_log_of_a_run_without_a_folder_is_why_it_did_not_start(run_file, runs, tmp_path):  # noqa: F811
+    with pytest.raises(DataError):
+        zoray("train", "--or-resume", run_file, "task.text_column=nosuchcolumn")
+    with pytest.raises(RunError, match="nosuchcolumn"):
+        zoray("download", f"{runs}/a", "--log", "--to", tmp_path / "log")

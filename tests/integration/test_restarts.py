@@ -1,0 +1,55 @@
+"""A run on a Ray of its own, whose first start fails, and which is scaled, interrupted and continued."""
+
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from launch.control import Run
+from tests.integration.test_command import read_until, start, workplace  # noqa: F401
+
+pytestmark = pytest.mark.slow
+
+SLOW_FIRST_START = """
+import time, psutil, ray
+from ray._private import services
+from launch.runtime.local_ray import start_local_ray
+
+get_node = services.get_node
+first = []
+
+def time_out_once(*arguments):
+    if first:
+        return get_node(*arguments)
+    (raylet,) = (child for child in psutil.Process().children() if child.name() == "raylet")
+    while not raylet.children():
+        time.sleep(0.1)
+    first.extend(psutil.Process().children(recursive=True))
+    raise Exception("The current node timed out during startup.")
+
+services.get_node = time_out_once
+start_local_ray(num_cpus=1)
+assert ray.get(ray.remote(lambda: 7).remote()) == 7
+assert len(first) >= 3 and not [p for p in first if p.is_running() and p.status() != psutil.STATUS_ZOMBIE]
+"""
+
+
+def test_a_real_ray_works_after_a_start_that_timed_out():
+    done = subprocess.run([sys.executable, "-c", SLOW_FIRST_START], capture_output=True, text=True, timeout=250)
+    assert done.returncode == 0 and "Attempt 2 of 3" in done.stderr, done.stderr
+
+
+def test_the_next_head_of_a_job_keeps_what_zoray_scale_has_set(workplace, monkeypatch):  # noqa: F811
+    monkeypatch.setenv("ZORAY_JOB", "rayjob/a")
+    sizes = []
+    for _ in range(2):
+        with start(workplace, "train", "--or-resume", "run.yaml", "replicas=2", "max_steps=100000") as process:
+            try:
+                text = read_until(process, "step ")
+                sizes.append(Run(str(workplace / "runs" / "a")).scale(1).target)
+            finally:
+                process.send_signal(signal.SIGTERM)
+            text += process.communicate(timeout=120)[0]
+        assert process.returncode == 130 and "next head of rayjob/a" in text and "zoray resume" not in text, text
+    assert sizes == [2, 1] and "replicas=1 in place of 2" in text
