@@ -14,7 +14,10 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from math import ceil, prod
 from pathlib import Path
+from typing import Any
 
+from zoray.engines.vllm_command import _gpu_share, _options
+from zoray.errors import ResourceError
 from zoray.schema import RunConfig
 from zoray.schema.trainables import BIAS_AND_NORM, TrainableLora
 
@@ -47,6 +50,12 @@ _VLLM_WORKER = 5 * _GIB
 
 _VLLM_CPU_CACHE = 2 * _GIB
 """The KV cache that `zoray.engines.vllm_server` gives a server without GPUs."""
+
+_VLLM_ON_GPU = 2 * _GIB
+"""vLLM's CUDA context, its activations and a small KV cache take so many bytes on each GPU."""
+
+_VLLM_SAVINGS = ("--quantization", "-q", "--cpu-offload-gb")
+"""With these options of vLLM, its weights take less of the GPU than their shapes say."""
 
 _GPU_WITHOUT_BFLOAT16 = 16 * _GIB
 """The memory of a T4."""
@@ -100,7 +109,7 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         computing["weights"] = weights
     if on_gpu and not offloaded:
         need.host["weights while loading or saving"] = weights
-    if config.dtype == "auto" and not config.engine_rule.is_external and not memory.nvme_path:
+    if config.dtype == "auto" and not config.engine_rule._has_server and not memory.nvme_path:
         # A GPU without bfloat16 takes float32, for a model that fits on it or is offloaded.
         in_float32 = _weight_bytes(config, shapes, 4)
         if offloaded or in_float32 < _GPU_WITHOUT_BFLOAT16:
@@ -121,7 +130,70 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
     computing["activations"] = max(activations, logits)
     if optimizer := config.estimator_rule.optimizer_bytes(_trained_weights(config, shapes)):
         computing["optimizer"] = optimizer
+    if _has_vllm_beside_torch(config):
+        in_server = _vllm_weight_bytes(config, shapes)
+        if on_gpu:
+            need.device.update(_vllm_on_gpu(config, in_server, sum(need.device.values())))
+        else:
+            need.host["weights, in vLLM's server"] = in_server
     return need
+
+
+def _check_vllm_share(config: RunConfig) -> None:
+    """Refuse this process's GPU if vLLM cannot start on it beside torch. Only weights count: the rest is estimated.
+
+    Raises:
+        ResourceError: The weights do not fit into vLLM's share of the GPU, or into what it leaves.
+    """
+    if not _has_vllm_beside_torch(config):
+        return
+    import torch
+
+    gpu_bytes = torch.cuda.mem_get_info()[1]
+    shapes = shapes_of(config)
+    in_torch = _weight_bytes(config, shapes, _BYTES_PER_NUMBER[config.dtype])
+    in_server = _vllm_weight_bytes(config, shapes)
+    share = _vllm_share(config)
+    if in_server < share * gpu_bytes < gpu_bytes - in_torch:
+        return
+    what = (
+        f"torch and vLLM both hold the weights, and this GPU has {gpu_bytes / _GIB:.1f} GiB. "
+        f"vLLM's {in_server / _GIB:.1f} GiB must fit into {100 * share:.3g} % of it, "
+        f"and torch's {in_torch / _GIB:.1f} GiB into the rest."
+    )
+    advice = "use task.engine=transformers, a smaller model, or the GPU that `zoray plan` asks for"
+    raise ResourceError(what, where="task.engine", advice=advice)
+
+
+def _has_vllm_beside_torch(config: RunConfig) -> bool:
+    return config.engine_rule._has_server and not config.engine_rule.is_external
+
+
+def _vllm_share(config: RunConfig) -> float:
+    task: Any = config.task
+    return _gpu_share(config.gpus_per_replica, task.engine_args, is_alone=False)
+
+
+def _vllm_weight_bytes(config: RunConfig, shapes: Shapes) -> int:
+    """Return the bytes of the weights in each of vLLM's workers. If it shrinks them, they count as 4 bits each."""
+    task: Any = config.task
+    weights = _weight_bytes(config, shapes, _BYTES_PER_NUMBER[config.dtype]) // _vllm_workers(config)
+    return weights if _options(task.engine_args).keys().isdisjoint(_VLLM_SAVINGS) else weights // 4
+
+
+def _vllm_on_gpu(config: RunConfig, weights: int, in_torch: int) -> dict[str, int]:
+    """Return what vLLM adds to the bytes of torch, so that the sum is the least memory that holds both.
+
+    vLLM takes a fixed share, whatever it needs. So it must fit into that share, and torch into the rest.
+    """
+    share = min(_vllm_share(config) / min(1, config.gpus_per_replica), 0.99)
+    in_server = weights + _VLLM_ON_GPU
+    total = ceil(max(in_server / share, in_torch / (1 - share)))
+    return {
+        "weights, in vLLM's server": weights,
+        "vLLM's context and KV cache": _VLLM_ON_GPU,
+        f"room for vLLM to take {100 * share:.3g} %": max(0, total - in_server - in_torch),
+    }
 
 
 def ledger_bytes(config: RunConfig, shapes: Shapes | None = None) -> int:
@@ -189,7 +261,7 @@ def _libraries(config: RunConfig) -> dict[str, int]:
         sizes["CUDA's libraries"] = _CUDA_ON_HOST
     if config.compiled and config.memory.kind == "resident":
         sizes["torch.compile"] = _COMPILER + config.threads_per_replica * _COMPILER_WORKER
-    if config.engine_rule.is_external:
+    if config.engine_rule._has_server:
         sizes["vLLM's processes"] = _VLLM_SERVER + _vllm_workers(config) * _VLLM_WORKER
         if not config.gpus_per_replica:
             sizes["vLLM's KV cache"] = _VLLM_CPU_CACHE

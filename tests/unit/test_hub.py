@@ -106,5 +106,6 @@ def test_vllm_gets_what_the_run_says(
     with pytest.raises(ModelError, match="vLLM"):
         VllmServer(config(NAME, "reward", task={**VLLM, "engine_args": given}, revision=NEW, **keys), 2, 32)
     arguments = (tmp_path / "arguments").read_text().split()
-    assert {f"--model={NAME}", f"--revision={NEW}", "--trust-remote-code"} <= set(arguments)
+    assert arguments[2:4] == ["serve", NAME]
+    assert {f"--revision={NEW}", "--trust-remote-code"} <= set(arguments)
     assert [word for word in arguments if "parallel" in word or "gpu" in word] == expected

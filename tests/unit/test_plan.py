@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 
 from launch.cli import app
 from launch.preparing.plan import Machine
+from zoray import planning
 from zoray.config import RunConfig
 from zoray.errors import ResourceError
 from zoray.planning import host_bytes, needs, shapes_of
@@ -114,3 +115,56 @@ def test_a_replica_takes_what_is_planned(tmp_path: Path) -> None:
     case = "resident, float32"
     planned = host_bytes(plan.configuration(str(tmp_path), case)) / 2**20
     assert 0.8 < planned / plan.peak(str(tmp_path), case) < 1.2
+
+
+POLICY = {
+    "task": {"kind": "reward", "prompts": "p", "reward": "zoray.rewards:exact", "max_length": 128},
+    "trainable": {"lora": {"r": 1}},
+    "estimator": "backprop",
+    "dtype": "bfloat16",
+}
+
+
+def beside_torch(gpus: float, *engine_args: str):
+    task = {**POLICY["task"], "engine": "vllm", "engine_args": list(engine_args)}
+    return config(**{**POLICY, "task": task}, gpus_per_replica=gpus)
+
+
+def test_a_policy_gradient_on_cpus_has_vllms_processes_and_the_weights_twice() -> None:
+    alone = sum(needs(config(**POLICY), SHAPES).host.values())
+    assert sum(needs(beside_torch(0), SHAPES).host.values()) == alone + WEIGHTS // 2 + 9 * GIB
+
+
+@pytest.mark.parametrize(
+    ("gpus", "engine_args", "share"),
+    [
+        (1, [], 0.45),
+        (0.5, [], 0.45),
+        (1, ["--gpu-memory-utilization=0.8"], 0.8),
+        (1, ["--gpu_memory_utilization", "0.2"], 0.2),
+    ],
+)
+def test_the_planned_gpu_is_the_smallest_in_which_vllm_and_torch_fit_their_shares(gpus, engine_args, share) -> None:
+    alone = needs(config(**POLICY, gpus_per_replica=gpus), SHAPES)
+    both = needs(beside_torch(gpus, *engine_args), SHAPES)
+    total = sum(both.device.values())
+    spare = share * total - WEIGHTS // 2 - 2 * GIB, (1 - share) * total - sum(alone.device.values())
+    assert min(spare) == pytest.approx(0, abs=2)
+    assert sum(both.host.values()) == sum(alone.host.values()) + 7 * GIB
+
+
+def test_a_gpu_that_cannot_hold_the_weights_twice_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(planning, "shapes_of", lambda _: SHAPES)
+
+    def check(run: RunConfig, gpu_bytes: float) -> None:
+        monkeypatch.setattr("torch.cuda.mem_get_info", lambda: (gpu_bytes, gpu_bytes))
+        planning._check_vllm_share(run)
+
+    weights = WEIGHTS // 2
+    for run, factor in ((beside_torch(1), 2.2), (beside_torch(1, "--gpu-memory-utilization=0.9"), 9)):
+        with pytest.raises(ResourceError, match="both hold the weights"):
+            check(run, factor * weights)
+        check(run, sum(needs(run, SHAPES).device.values()))
+    check(beside_torch(1), 2.3 * weights)
+    check(beside_torch(1, "--quantization", "fp8"), 2 * weights)
+    check(config(**POLICY, gpus_per_replica=1), weights)

@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,9 @@ from zoray.schema import RunConfig
 
 PYTHON = "ZORAY_VLLM_PYTHON"
 """The environment variable that names the Python with vLLM, if that is not Zoray's own."""
+
+_VERSION = "0.32"
+"""The release of vLLM that the tests run with."""
 
 _GPU_SHARE = 0.9
 """vLLM takes this share of the replica's GPU memory."""
@@ -39,13 +43,13 @@ def server_program() -> list[str]:
     python = os.environ.get(PYTHON) or (str(sibling_venv) if sibling_venv.exists() else sys.executable)
     has_vllm = "import sys, importlib.util; sys.exit(not importlib.util.find_spec('vllm'))"
     if not shutil.which(python) or subprocess.run([python, "-c", has_vllm], check=False).returncode:
-        advice = f"install it, or run `make vllm`; {PYTHON} names the Python that has it"
+        advice = f"pip install 'vllm=={_VERSION}.*', or for CPUs `make vllm`; {PYTHON} names the Python that has it"
         raise ModelError(f"{python} has no vLLM.", where="task.engine", advice=advice)
-    return [python, "-m", "vllm.entrypoints.openai.api_server"]
+    return [python, "-m", "vllm.entrypoints.cli.main", "serve"]  # `vllm serve`, whose script may be on no PATH
 
 
 def server_arguments(config: RunConfig, adapters: int, length: int | str, layers: Iterable[str]) -> list[str]:
-    """Return the server's arguments for the model, its adapters and its GPUs. `VllmServer` describes the parameters."""
+    """Return the model, and the server's options for its adapters and GPUs. `VllmServer` describes the parameters."""
     task: Any = config.task
     is_alone = config.engine_rule.is_external
     needed_rank = config.trainable_rule.lora_rank or 1
@@ -68,7 +72,7 @@ def server_arguments(config: RunConfig, adapters: int, length: int | str, layers
 
 def _model_arguments(config: RunConfig) -> list[str]:
     source = find(config)
-    arguments = [f"--model={source['pretrained_model_name_or_path']}", f"--dtype={config.dtype}"]
+    arguments = [str(source["pretrained_model_name_or_path"]), f"--dtype={config.dtype}"]
     if "revision" in source:
         arguments += [f"--revision={source['revision']}", f"--tokenizer-revision={source['revision']}"]
     if config.trust_remote_code:
@@ -81,11 +85,30 @@ def _gpu_arguments(gpus: float, engine_args: Sequence[str], is_alone: bool = Tru
 
     `engine_args` take precedence.
     """
-    given = {argument.partition("=")[0].replace("_", "-") for argument in engine_args}
+    given = _options(engine_args).keys()
     arguments = []
     if gpus > 1 and given.isdisjoint(_PARALLELISM):
         arguments.append(f"--tensor-parallel-size={int(gpus)}")
-    share = min(1, gpus) * (_GPU_SHARE if is_alone else _GPU_SHARE_BESIDE_TORCH)
+    share = _gpu_share(gpus, engine_args, is_alone)
     if 0 < share < _GPU_SHARE and "--gpu-memory-utilization" not in given:
         arguments.append(f"--gpu-memory-utilization={share:.3g}")
     return arguments
+
+
+def _gpu_share(gpus: float, engine_args: Sequence[str], is_alone: bool) -> float:
+    """Return the share of a whole GPU's memory that vLLM takes."""
+    with suppress(KeyError, ValueError):  # vLLM reports a value that is no number
+        share = float(_options(engine_args)["--gpu-memory-utilization"])
+        if 0 < share <= 1:
+            return share
+    return min(1, gpus) * (_GPU_SHARE if is_alone else _GPU_SHARE_BESIDE_TORCH)
+
+
+def _options(engine_args: Sequence[str]) -> dict[str, str]:
+    """Return the word after each option, whether it is written `--name=value` or `--name value`."""
+    options = {}
+    for argument, following in zip(engine_args, [*engine_args[1:], ""], strict=False):
+        name, equals, value = argument.partition("=")
+        if name.startswith("-"):
+            options[name.replace("_", "-")] = value if equals else following
+    return options

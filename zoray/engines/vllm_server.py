@@ -94,11 +94,12 @@ class VllmServer:
         with suppress(ModelError):  # vLLM also reads formats that transformers does not
             weight_files(config)  # download them now, or that would count toward the startup timeout
         watchdog = ["sh", "-c", _UNTIL_PARENT_ENDS, str(os.getpid()), str(self.folder)]
-        arguments = ["--host=127.0.0.1", f"--port={port}", *server_arguments(config, adapters, length, layers)]
+        model, *options = server_arguments(config, adapters, length, layers)
+        arguments = [model, "--host=127.0.0.1", f"--port={port}", *options]
         with starting_alone(config.gpus_per_replica), self._log.open("wb") as log:
             self._process = subprocess.Popen(
                 [*watchdog, *program, *arguments],
-                env=_environment(config),
+                env=_environment(config, program[0]),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -220,11 +221,15 @@ def engine_processes() -> list[psutil.Process]:
     return engines
 
 
-def _environment(config: RunConfig) -> dict[str, str]:
+def _environment(config: RunConfig, python: str) -> dict[str, str]:
     # On CPUs vLLM would take all cores and half of the memory, and several servers may share a machine.
     defaults = {"VLLM_CPU_OMP_THREADS_BIND": "nobind", "VLLM_CPU_KVCACHE_SPACE": "2"}
     defaults["VLLM_HOST_IP"] = "127.0.0.1"  # all its processes are on this machine
+    # That sampler is compiled at the start, which takes the CUDA toolkit. Requests with a seed never use it.
+    defaults["VLLM_USE_FLASHINFER_SAMPLER"] = "0"
+    programs = os.path.dirname(os.path.abspath(shutil.which(python) or python))
     required = {
+        "PATH": os.pathsep.join([programs, *os.get_exec_path()]),  # vLLM runs `ninja` from its own environment
         "VLLM_ALLOW_RUNTIME_LORA_UPDATING": "True",
         "VLLM_NO_USAGE_STATS": "1",
         "OMP_NUM_THREADS": str(config.threads_per_replica),
