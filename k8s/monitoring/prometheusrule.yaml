@@ -47,7 +47,8 @@ spec:
             summary: The job {{ $labels.zoray_job }} has failed, and is not tried again.
             description: >-
               `kubectl logs -n {{ $labels.namespace }} job/{{ $labels.zoray_job }}` says why, or for a RayJob
-              `kubectl describe`. Nothing that was committed is lost: delete the job, and apply it again.
+              `kubectl describe`. Nothing that was committed is lost: delete the job and its ConfigMap, and apply them
+              again.
         - alert: ZorayRunStalled
           # No commit for 15 minutes, and for ten times as long as a step takes on average. The first step has an hour:
           # it comes after the first evaluation, and a linear probe's first step reads all examples.
@@ -136,15 +137,18 @@ spec:
               More than 1 % of the directions, or a whole step, gave NaN or infinity. Lower epsilon or the learning rate, or
               use bfloat16 instead of float16.
         - alert: ZorayLedgerWriteSlow
-          expr: histogram_quantile(0.9, rate(zoray_ledger_append_seconds_bucket[10m])) > 0.3
+          # A large commit to a healthy bucket takes seconds, and a step of a small model little more than its commit.
+          expr: >-
+            rate(zoray_ledger_append_seconds_sum[10m]) / rate(zoray_step_duration_seconds_sum[10m]) > 0.25
+            and rate(zoray_ledger_append_seconds_sum[10m]) / rate(zoray_ledger_append_seconds_count[10m]) > 0.3
           for: 10m
           labels:
             severity: warning
           annotations:
             summary: The ledger of the run {{ $labels.run }} is written slowly.
             description: >-
-              One commit in ten takes longer than {{ $value | humanizeDuration }} to write, and all replicas wait for it.
-              Check the volume with the run's folder.
+              Writing commits takes {{ $value | humanizePercentage }} of the run's time, and all replicas wait for it.
+              Check the run's volume or bucket, and the network between it and the coordinator.
         - alert: ZorayLossDiverging
           expr: >-
             zoray:eval_loss:latest - min_over_time(zoray:eval_loss:latest[1d])

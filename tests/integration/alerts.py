@@ -36,13 +36,12 @@ def finite(bad: str, probed: str, skipped: str = "0+0x60") -> dict[str, str]:
     }
 
 
-def append(fast: str, slow: str) -> dict[str, str]:
-    name = "zoray_ledger_append_seconds_bucket"
+def append(writing: str, commits: str = "0+10x60") -> dict[str, str]:
+    """Steps follow each other without a pause. `writing` counts the seconds of them that went to their commits."""
     return {
-        f'{name}{{le="0.03"}}': fast,
-        f'{name}{{le="0.3"}}': fast,
-        f'{name}{{le="1"}}': slow,
-        f'{name}{{le="+Inf"}}': slow,
+        "zoray_ledger_append_seconds_sum": writing,
+        "zoray_ledger_append_seconds_count": commits,
+        "zoray_step_duration_seconds_sum": "0+60x60",
     }
 
 
@@ -114,10 +113,12 @@ CASES = (
     Case("ZorayNonFiniteScalars", True, 15, finite("0+1x60", "0+16x60")),
     Case("ZorayNonFiniteScalars", True, 15, finite("0+0x60", "0+1600x60", "0+0x8 1+0x50")),
     Case("ZorayNonFiniteScalars", False, 15, finite("0+1x60", "0+1600x60")),
-    Case("ZorayLedgerWriteSlow", True, 30, append("0+1x60", "0+10x60")),
-    Case("ZorayLedgerWriteSlow", False, 30, append("0+10x60", "0+10x60")),
+    Case("ZorayLedgerWriteSlow", True, 30, append("0+20x60")),
+    # Healthy buckets: a second for each step of 30 s, and 50 ms for each step of 100 ms.
+    Case("ZorayLedgerWriteSlow", False, 30, append("0+2x60", "0+2x60")),
+    Case("ZorayLedgerWriteSlow", False, 30, append("0+30x60", "0+600x60")),
     # Slow for some minutes only.
-    Case("ZorayLedgerWriteSlow", False, 40, append("0+10x20 200+0x3 200+10x40", "0+10x63")),
+    Case("ZorayLedgerWriteSlow", False, 31, append("0+1x20 60+40x3 181+1x35")),
     Case("ZorayLossDiverging", True, 60, {"zoray_eval_loss": "2+0x30 2.5+0x60"}),
     Case("ZorayLossDiverging", False, 95, {"zoray_eval_loss": "4-0.01x120"}),
     Case("ZorayLossDiverging", False, 60, {"zoray_eval_loss": "2+0x30 2.3+0x60"}),
