@@ -35,6 +35,8 @@ def evaluate(run: str, step: int | None, as_json: bool, output_dir: str, overrid
     replica = restore(folder, config, ledger, step)
     unlimited = config.model_copy(update={"max_eval_samples": None})
     task = open_task(unlimited, ledger, load_tokenizer(config))
+    for warning in task.warnings:
+        plain_console(stderr=True).print(f"warning: {warning}")
     if not task.eval_batches:
         where = f"{folder.address}/config.yaml, task.eval"
         key = f"sites.{config.site}.eval" if config.site else "task.eval"

@@ -14,6 +14,7 @@ from launch.terminal.console import plain_console
 from launch.watching.log import open_ledger
 from zoray.compat._rules import versioned
 from zoray.config import LabelWordsTask, RunConfig, changed, fixed_keys
+from zoray.config._file_forms import with_held_out_forms
 from zoray.data.base import Task
 from zoray.data.load import load_task
 from zoray.errors import DataError, LedgerError, ModelError, RunError
@@ -141,7 +142,7 @@ def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any) -> Task:
     """
     try:
         with redacted_unless_terminal(config):
-            task = load_task(config, tokenizer)
+            task = load_task(with_held_out_forms(config), tokenizer)
     except DataError as error:
         section = f"sites.{config.site}" if config.site else "task"
         paths = {f"{section}.train": config.task.train, f"{section}.eval": config.task.eval}

@@ -22,6 +22,7 @@ from zoray.data._one_each import encode_each_alone
 from zoray.data._private_rows import PrivateRows, whole_rows
 from zoray.data._prompting import template_inputs
 from zoray.data.encoders import make_encoder
+from zoray.data.encoders._useless_rows import counting_faults
 from zoray.data.encoders.base import Encoder
 from zoray.data.examples import Examples, fingerprint, open_examples
 from zoray.data.parallel import encode_all
@@ -274,12 +275,14 @@ class Task(ABC, Generic[_Section]):
                 encode = (
                     partial(encode_each_alone, reader.encode, reader.encoder, unit) if is_private else reader.encode
                 )
-                yield from reader.encoder.finish(encode_all(encode, chosen, named(path)))
+                examples = encode_all(encode, chosen, named(path))
+                yield from reader.encoder.finish(counting_faults(examples, warnings.append, held_out, encoder.rules))
 
         settings = self.settings.model_dump(exclude={"template", "train", "eval", "functions_dir"})
         settings |= {"beginning": self.prefix_length, "classes": self.id2label, "count": self.num_labels}
         settings |= {"rows": count, "seed": seed if count else None}
         settings |= {"data_rules": encoder.rules, "seq2seq": encoder.seq2seq, "private": is_private}
+        settings["held_out"] = held_out
         if unit:
             settings["unit"] = unit
         settings["eos_tokens"] = template_inputs(encoder._config, self.tokenizer)
