@@ -33,9 +33,9 @@ from zoray.estimators import make_estimator
 from zoray.evaluation import CompletionReport, Evaluation
 from zoray.identity import Identity, _check_optimizer, identify, ledger_header
 from zoray.ledger._header import Header
+from zoray.planning import _check_vllm_share
 from zoray.protocol.messages import DigestValue, Failed, Item, Kind, Payload, Reply
 from zoray.protocol.wire import decode_request, encode_reply, missing_commits
-from zoray.stores import is_uri
 
 if TYPE_CHECKING:
     from actors.worker._uploads import Uploads
@@ -175,6 +175,7 @@ class ReplicaActor:
         with self._explained("loading the model", loading=True):
             if self._device == "cuda":
                 require_gpu()  # before torch and NCCL fail in their own words
+                _check_vllm_share(config)
             if self._gpu_index is not None:
                 torch.cuda.set_device(self._gpu_index)
             if rendezvous is not None:
@@ -232,15 +233,16 @@ class ReplicaActor:
         with self._explained("its first forwards"):
             self._reference.check(self.replica)  # last, so that it covers all that has touched the weights
         weights = sum(math.prod(shape_of(parameter)) for parameter in self.replica.model.parameters())
+        of_run = [*estimator.warnings(self.config), *facts.warnings, *_unprotected(self.config)]
         of_data = self._redaction.data_warnings([*self.task.warnings, *reasons])
         return HandshakeReply(
             identity=identity,
-            header=ledger_header(self.config, identity, self.task, trainable_file, prepared),
+            header=ledger_header(self.config, identity, self.task, trainable_file, prepared | facts.header),
             weights=weights,
             trainable=self.replica.layout.numel,
             eval_batches=self.task.eval_batches,
             tokens_per_example=facts.tokens_per_example,
-            warnings=(*estimator.warnings(self.config), *_unprotected(self.config), *of_data, *self._warnings.take()),
+            warnings=(*of_run, *of_data, *self._warnings.take()),
             host=os.uname().nodename,
             pids=(os.getpid(),),
             eval_digest=facts.eval_digest,
@@ -357,12 +359,8 @@ class ReplicaActor:
             return evaluate_in_parts(self._batches.of_evaluation(item.part), evaluate)
         is_last = item.step >= self.config.max_steps
         if item.kind is Kind.SNAPSHOT:
-            from zoray.snapshot import save
-
             assert self._uploads is not None
-            if is_uri(self._snapshots):
-                return DigestValue(self._uploads.save(is_last))
-            return DigestValue(save(self._snapshots, self.replica, _SNAPSHOTS_KEPT))
+            return DigestValue(self._uploads.save(is_last))
         if is_last and self._uploads is not None:
             self._uploads.finish()
         return DigestValue(self.replica.digest())

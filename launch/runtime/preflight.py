@@ -43,10 +43,12 @@ def check_inputs(config: RunConfig) -> None:
     from zoray.models.seq2seq import check_seq2seq, is_seq2seq
     from zoray.models.source import find
 
-    if config.privacy and not config.sites:
-        from zoray._privacy.budget import read_key
+    if config.privacy:
+        from zoray._privacy.key import check_key_place, read_key
 
-        read_key(config.privacy.key)
+        check_key_place(config.privacy.key, {"output_dir": config.output_dir, "snapshot_dir": config.snapshot_dir})
+        if not config.sites:
+            read_key(config.privacy.key)
     find(config, weights=False)
     if is_seq2seq(config):
         check_seq2seq(config)
@@ -57,6 +59,11 @@ def check_inputs(config: RunConfig) -> None:
         if path is None or config.sites:
             continue
         _check_rows(config, path, held_out)
+    if config.privacy and not config.sites:
+        from zoray.data._private_rows import PrivateRows
+
+        with redacted_unless_terminal(config):
+            PrivateRows(config).check()
     task.try_functions()
     if ":" in config.objective:
         import_function(config.objective, "objective", task.functions_dir)
