@@ -20,6 +20,7 @@ _TERMS = "terms.json"
 _DATA = "data.json"
 _SITES = "sites.json"
 _ROWS = "rows.bin"
+_FILES = "files.bin"
 _UNITS = "units.bin"
 
 _FAR = 8
@@ -35,6 +36,7 @@ class Request:
         site: The replica's site.
         sites: All sites of the run, sorted.
         digest: Digest of the rows and their units. It does not depend on their order or on the tokenizer.
+        files: A hash of each file's rows.
         units: The values of `terms.unit`, if it is set.
         columns: The columns that `rows` are hashes of.
         has_old_rules: Whether the run has the `data_rules` of release 0.3.0 or before.
@@ -45,6 +47,7 @@ class Request:
     sites: list[str]
     digest: str
     rows: RowHashes
+    files: RowHashes
     units: RowHashes
     columns: list[str]
     has_old_rules: bool
@@ -172,7 +175,7 @@ class Account:
             if site == request.site:
                 continue
             both = f"Sites {site} and {request.site}"
-            if request.rows.overlaps(self._hashes(site, _ROWS)):
+            if request.files.found_in(self._hashes(site, _FILES)) or request.rows.overlaps(self._hashes(site, _ROWS)):
                 what = f"{both} have the same training rows, on which each would spend a budget."
                 raise refusal(what, where=f"sites.{request.site}.train", advice="Give each row to one site.")
             if request.units.found_in(self._hashes(site, _UNITS)):
@@ -197,18 +200,18 @@ class Account:
     def _claim_site(self) -> None:
         """Record what `_check_other_accounts` needs when another site asks."""
         request = self.request
-        files = {_ROWS: request.rows}
+        records = {_ROWS: request.rows, _FILES: request.files}
         if self.key.site is None:
             first = {"sites": request.sites, "columns": request.columns, "unit": request.terms.unit}
             self._store.create(_SITES, json.dumps(first).encode())
             self._check_first_run()
             sites = request.sites
             if request.terms.unit:
-                files[_UNITS] = request.units
+                records[_UNITS] = request.units
         else:
             sites = sites_with_keys(self._store)
         if len(sites) > 1:
-            if not all(self._store.create(self._own(name), bytes(hashes)) for name, hashes in files.items()):
+            if not all(self._store.create(self._own(name), bytes(hashes)) for name, hashes in records.items()):
                 raise _other_data()
             self._check_other_accounts()  # of two sites that write at the same time, at least one sees the other
 

@@ -3,6 +3,7 @@
 [SITE/]key.json     the key, the address at which it was made, and its owner's limits
 sites.json          the sites of the first run, if the key was not made for one
 SITE/rows.bin       hashes of the site's rows, if the place serves several sites
+SITE/files.bin      those of its whole files
 SITE/units.bin      those of its units, if the sites have one key
 [SITE/]terms.json   what the budget pays for, and for which data. It is fixed at the first use
 [SITE/]data.json    those data, if the terms are from release 0.3.0

@@ -32,6 +32,7 @@ class PrivateRows:
 
     Attributes:
         hashes: The training rows, by the columns that the task reads.
+        files: A hash of each training file with several rows. Single rows may be equal by chance.
         units: The different values of `privacy.unit`.
         digest: Digest (hex) of the rows and their units, in any order and format.
         columns: The columns that are compared.
@@ -56,6 +57,7 @@ class PrivateRows:
         files = self._find(config.task.train, held_out=False)
         by_file = self._read(files, self._unit)
         self.hashes = RowHashes.joined(by_file.values())
+        self.files = RowHashes(b"".join(_hash(rows.digest) for rows in by_file.values() if len(rows) > 1))
         self.units = RowHashes(b"".join(self._units))
         self.digest = (RowHashes(self._rows_with_units) if self._unit else self.hashes).digest
         if not self._unit:  # a unit has one clip, however often its rows are read

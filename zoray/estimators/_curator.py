@@ -133,6 +133,7 @@ def request_of(config: RunConfig, rows: PrivateRows) -> Request:
         sites=sorted(config.sites or ()),
         digest=rows.digest,
         rows=rows.hashes,
+        files=rows.files,
         units=rows.units,
         columns=rows.columns,
         has_old_rules=config.data_rules < 4,
