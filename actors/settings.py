@@ -16,6 +16,9 @@ from zoray.stores import is_uri
 _STORE_TIMEOUT = 3600.0
 """Seconds for a snapshot on an object store, which may be slow. One that does not reply at all is noticed earlier."""
 
+_FOLDER_TIMEOUT = 30.0
+"""The same for a folder. A replica gives up one that hangs before then, and so is not taken for lost."""
+
 
 def settings(config: RunConfig, eval_batches: int, header: Header) -> Settings:
     """Return what the state machine needs to know of a run, whose evaluations have `eval_batches` batches."""
@@ -28,7 +31,7 @@ def settings(config: RunConfig, eval_batches: int, header: Header) -> Settings:
         eval_steps=config.eval_steps,
         eval_batches=eval_batches,
         save_steps=config.save_steps,
-        snapshot_timeout=_STORE_TIMEOUT if is_uri(config.snapshot_dir or config.output_dir) else 0.0,
+        snapshot_timeout=_STORE_TIMEOUT if is_uri(config.snapshot_dir or config.output_dir) else _FOLDER_TIMEOUT,
         keeps_batches=config.trainable_rule.is_linear_probe,
         metric=config.task.metric,
         compiles=config.compiled,

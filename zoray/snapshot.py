@@ -10,15 +10,19 @@ import errno
 import json
 import logging
 import shutil
+import struct
+import threading
 from collections import defaultdict
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from concurrent.futures import Future
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import torch
 from safetensors import safe_open
-from safetensors.torch import load_file, save_file
+from safetensors.torch import load_file
+from safetensors.torch import save as serialize
 
 from zoray import stores
 from zoray.directions.layout import ParamSpec
@@ -34,6 +38,11 @@ _MOMENTS = "moments.safetensors"
 
 _SPARE_BYTES = 64 << 20
 """Room that a snapshot leaves for commits."""
+
+_CHUNK_BYTES = 4 << 20
+
+_STALL_SECONDS = 20.0
+"""Seconds without progress after which a folder counts as hanging, as a mount does whose server is gone."""
 
 Agreed = Mapping[int, tuple[str, bytes]]
 """Maps a step to the digest (hex) that replicas agreed on, and the hash of the last commit before it."""
@@ -54,28 +63,63 @@ def save(folder: str, replica: Replica, keep: int | None = None) -> int:
     digest = replica.digest()
     is_first_rank = memory.rank == 0
     memory.together(lambda: _remove_incomplete(folder, replica.step) if is_first_rank else None)
-    memory.together(lambda: _stage_part(folder, replica).close())
+    memory.together(lambda: _Part(replica).stage(folder).close())
     memory.together(lambda: _finish(folder, replica.step, memory.size, keep) if is_first_rank else None)
     return digest
 
 
-def _stage_part(folder: str, replica: Replica) -> ExitStack:
-    """Write this process's part into temporary files. Closing the result moves or uploads them to their place."""
-    memory = replica.memory
-    tensors = {}
-    starts = {}
-    for shard in memory.shards():
-        tensors[shard.spec.name] = shard.values.cpu()
-        starts[shard.spec.name] = shard.start
-    weight_bytes = memory.size * sum(tensor.nbytes for tensor in tensors.values())
-    _require_room(folder, weight_bytes + sum(tensor.nbytes for tensor in replica.moments.values()))
-    part = _part_name(memory.rank, memory.size)
-    with ExitStack() as stack:
-        staging = stack.enter_context(stores.new_files(f"{folder}/step-{replica.step}", last=part))
-        save_file(tensors, staging / part, {"starts": json.dumps(starts)})
+class _Part:
+    """What one process writes of a snapshot. Weights on the CPU are not copied: they must stay until it is staged."""
+
+    def __init__(self, replica: Replica) -> None:
+        memory = replica.memory
+        shards = list(memory.shards())
+        weights = {shard.spec.name: shard.values.cpu() for shard in shards}
+        starts = {shard.spec.name: shard.start for shard in shards}
+        self.step = replica.step
+        self._name = _part_name(memory.rank, memory.size)
+        self._snapshot_bytes = memory.size * sum(tensor.nbytes for tensor in weights.values())
+        self._snapshot_bytes += sum(tensor.nbytes for tensor in replica.moments.values())
+        self._files = {self._name: _safetensors(weights, {"starts": json.dumps(starts)})}
         if memory.rank == 0 and replica.moments:
-            save_file({name: tensor.cpu() for name, tensor in replica.moments.items()}, staging / _MOMENTS)
-        return stack.pop_all()
+            moments = {name: tensor.cpu() for name, tensor in replica.moments.items()}
+            self._files[_MOMENTS] = _safetensors(moments, {})
+
+    def stage(self, folder: str, on_progress: Callable[[], None] = lambda: None) -> ExitStack:
+        """Write the part into temporary files, once. Closing the result flushes them, and moves or uploads them."""
+        if not _has_room(folder, self._snapshot_bytes):
+            _remove_incomplete(folder, self.step)
+            if not _has_room(folder, self._snapshot_bytes):
+                raise OSError(errno.ENOSPC, "a snapshot would fill the disk", folder)
+        on_progress()
+        with ExitStack() as stack:
+            staging = stack.enter_context(stores.new_files(f"{folder}/step-{self.step}", last=self._name))
+            for name, chunks in self._files.items():
+                file = stack.enter_context((staging / name).open("wb"))  # on NFS, closing it waits for the server
+                for chunk in chunks:
+                    file.write(chunk)
+                    on_progress()
+            return stack.pop_all()
+
+
+def _safetensors(tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str]) -> Iterator[bytes]:
+    """Yield a safetensors file in chunks. The library writes in one call, in which a hang looks like a slow disk."""
+    names = sorted(tensors, key=lambda name: -tensors[name].element_size())  # so that each tensor is aligned
+    empty = serialize({name: torch.empty(0, dtype=tensors[name].dtype) for name in names}, dict(metadata) or None)
+    header = json.loads(empty[8:])
+    end = 0
+    for name in names:
+        header[name]["shape"] = list(tensors[name].shape)
+        header[name]["data_offsets"] = [end, end + tensors[name].nbytes]
+        end += tensors[name].nbytes
+    text = json.dumps(header).encode()
+    text += b" " * (-len(text) % 8)
+    yield struct.pack("<Q", len(text)) + text
+    for name in names:
+        if tensors[name].numel():
+            content = tensors[name].detach().contiguous().view(-1).view(torch.uint8).numpy()
+            for start in range(0, len(content), _CHUNK_BYTES):
+                yield content[start : start + _CHUNK_BYTES].tobytes()
 
 
 def _finish(folder: str, step: int, parts: int, keep: int | None) -> None:
@@ -96,12 +140,12 @@ def _remove_incomplete(folder: str, before: int) -> None:
             stores.remove(f"{folder}/step-{step}")
 
 
-def _require_room(folder: str, size: int) -> None:
-    """Raise OSError unless the disk has room for a snapshot. A full one ends the run, whose commits go there too."""
-    if not stores.is_uri(folder):
-        existing = next(path for path in (Path(folder), *Path(folder).parents) if path.exists())
-        if shutil.disk_usage(existing).free < size + _SPARE_BYTES:
-            raise OSError(errno.ENOSPC, "a snapshot would fill the disk", folder)
+def _has_room(folder: str, size: int) -> bool:
+    """Return whether the disk has room for a snapshot. A full one ends the run, whose commits go there too."""
+    if stores.is_uri(folder):
+        return True
+    existing = next(path for path in (Path(folder), *Path(folder).parents) if path.exists())
+    return shutil.disk_usage(existing).free >= size + _SPARE_BYTES
 
 
 def load_newest(folder: str, replica: Replica, agreed: Agreed) -> bytes | None:
@@ -210,12 +254,24 @@ def _load(place: str, replica: Replica, step: int, digest: str) -> None:
 
 def _newest(folder: str, steps: Iterable[int]) -> int:
     """Return the latest of `steps` that has a complete snapshot, or 0 if there is none."""
+    newest: Future[int] = Future()
+
+    def find() -> None:
+        try:
+            newest_first = [step for step in reversed(_steps(folder)) if step in steps]
+            newest.set_result(next((step for step in newest_first if _is_complete(folder, step)), 0))
+        except Exception as error:
+            newest.set_exception(error)
+
+    # Nothing interrupts a call to a mount that hangs. A store's requests have limits of their own.
+    threading.Thread(target=find, daemon=True).start()
     try:
-        newest_first = [step for step in reversed(_steps(folder)) if step in steps]
-        return next((step for step in newest_first if _is_complete(folder, step)), 0)
+        return newest.result(None if stores.is_uri(folder) else _STALL_SECONDS)
     except stores.StoreError as error:
         _log.warning("no snapshot is used: %s", error)
-        return 0
+    except TimeoutError:
+        _log.warning("no snapshot is used: %s has not replied for %g s", folder, _STALL_SECONDS)
+    return 0
 
 
 def _is_complete(folder: str, step: int) -> bool:
