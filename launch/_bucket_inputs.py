@@ -53,11 +53,17 @@ class _Input:
 
     def upload(self, objects: Objects) -> None:
         marker = f".inputs/{self.digest}.complete"
-        if objects.get(marker) is None:
-            size = sum(file.stat().st_size for file in self.files)
-            print(f"uploading {self.path} to {objects.address}/.inputs: {size:,} bytes", file=sys.stderr)
-            in_parallel(lambda file: objects.upload(self.name_of(file), file), self.files)
-            objects.put(marker, b"\n")
+        if objects.get(marker) is not None:
+            return
+        # An object is whole or absent, and its folder is named after the contents: one that is there is right.
+        present = objects.sizes(f".inputs/{self.digest}")
+        missing = [file for file in self.files if present.get(self.name_of(file)) != file.stat().st_size]
+        size = sum(file.stat().st_size for file in missing)
+        done = len(self.files) - len(missing)
+        rest = f"; {done} of its {len(self.files)} files are there already" if done else ""
+        print(f"uploading {self.path} to {objects.address}/.inputs: {size:,} bytes{rest}", file=sys.stderr)
+        in_parallel(lambda file: objects.upload(self.name_of(file), file), missing)
+        objects.put(marker, b"\n")
 
 
 def with_inputs_in_bucket(config: RunConfig, runs: str, upload: bool = True) -> RunConfig:

@@ -19,8 +19,9 @@ from typing import IO, Any, NamedTuple
 
 import psutil
 
+from zoray import _store_clients
+
 _CREDENTIALS = re.compile(r"(?<=://).*:.*@")
-_S3_TIMEOUTS = {"connect_timeout": 5, "read_timeout": 10, "retries": {"mode": "standard", "total_max_attempts": 2}}
 _ADVICE = (
     "Check the address, the network, AWS_ENDPOINT_URL and the credentials (AWS_ACCESS_KEY_ID, ~/.aws or a role of the "
     "machine; on Google Cloud, application default credentials)."
@@ -144,12 +145,12 @@ def new_files(path: str, last: str | None = None) -> Iterator[Path]:
         yield folder
         files = sorted(folder.iterdir(), key=lambda file: file.name == last)
         if is_uri(path):
-            with _connected(path) as (filesystem, inner):
+            with _connected(path, uploads=True) as (filesystem, inner):
                 for file in files:
                     if file.is_dir():
                         filesystem.put(str(file), f"{inner}/{file.name}", recursive=True)
                     else:
-                        filesystem.put_file(str(file), f"{inner}/{file.name}")
+                        _store_clients.upload(filesystem, file, f"{inner}/{file.name}")
             return
         umask = os.umask(0o022)  # it can only be read by setting it
         os.umask(umask)
@@ -163,9 +164,9 @@ def new_files(path: str, last: str | None = None) -> Iterator[Path]:
 
 
 def remove(path: str) -> None:
-    """Delete a file or a folder, if it exists."""
+    """Delete a file or a folder, if it exists. What S3 denies to delete stays, with a warning."""
     with _connected(path) as (filesystem, inner), suppress(FileNotFoundError):
-        filesystem.rm(inner, recursive=True)
+        _store_clients.delete(filesystem, [inner], recursive=True)
 
 
 def check_writable(path: str) -> None:
@@ -193,15 +194,13 @@ def _temporary_folder(parent: Path) -> Iterator[Path]:
 
 
 @contextmanager
-def _connected(path: str) -> Iterator[tuple[Any, str]]:
+def _connected(path: str, uploads: bool = False) -> Iterator[tuple[Any, str]]:
     """Yield the fsspec file system of a path, and the path within it. What the block raises becomes a StoreError."""
-    import fsspec  # late: most commands do without it
-
     if has_keys(path):
         raise StoreError(f"{shown(path)} was given with credentials or a query", "Leave them out of the address.")
-    options: dict[str, Any] = {"config_kwargs": _S3_TIMEOUTS} if path.startswith("s3") else {}
+    attempts = _store_clients.UPLOAD_ATTEMPTS if uploads else 2
     try:
-        filesystem, inner = fsspec.url_to_fs(path, use_listings_cache=False, **options)
+        filesystem, inner = _store_clients.connect(path, attempts, resumes=not uploads)
         try:
             yield filesystem, inner
         except PermissionError:
@@ -210,8 +209,9 @@ def _connected(path: str) -> Iterator[tuple[Any, str]]:
     except FileNotFoundError as error:
         raise StoreError(f"There is no file or folder {shown(path)}", "Check the path.") from error
     except Exception as error:
+        why = str(error).rstrip(".") or type(error).__name__
         advice = _ADVICE if is_uri(path) else "Check the path and its permissions."
-        raise StoreError(f"{shown(path)} cannot be used: {str(error).rstrip('.')}", advice) from error
+        raise StoreError(f"{shown(path)} cannot be used: {why}", advice) from error
 
 
 def exists(path: str | Path) -> bool:

@@ -16,6 +16,7 @@ from actors.storage._access import lock_of, owner_of
 from launch.watching.status import show
 from tests.bucket import seaweed
 from tests.bucket.proxy import Request, error
+from zoray import _store_clients
 from zoray._run_stores import manifest, objects, texts
 from zoray._run_stores.slots import BLOCK
 from zoray.config import RunConfig
@@ -136,7 +137,7 @@ def test_another_machine_keeps_the_run_until_it_is_silent_or_its_pod_is_replaced
 
 
 def test_failing_requests_and_paged_listings_lose_and_repeat_nothing(runs, proxy, monkeypatch):
-    monkeypatch.setattr(objects, "REPLY_TIMEOUT", 1.0)
+    monkeypatch.setattr(_store_clients, "REPLY_TIMEOUT", 1.0)
     monkeypatch.setattr(objects, "COMMAND_TIMEOUT", 120.0)
     monkeypatch.setattr(texts, "TAIL_SIZE", 50)
     faults = {

@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
+from zoray import _store_clients
 from zoray._run_stores.base import StorageError
 from zoray.errors import reason
 from zoray.stores import _ADVICE, _bucket_fault, shown
@@ -22,13 +23,10 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 COMMAND_TIMEOUT = 8.0
-"""Seconds for which a command repeats a request that fails."""
+"""Seconds for which a command repeats a request, from its first failure on."""
 
 RUN_TIMEOUT = 300.0
 """Seconds for which a run in progress does so."""
-
-REPLY_TIMEOUT = 20.0
-"""Seconds without a byte from S3 after which a request has failed."""
 
 _PARALLEL = 16
 
@@ -68,7 +66,8 @@ class Objects:
 
     def upload(self, name: str, file: Path) -> None:
         """Write a local file of any size as an object."""
-        self._repeated(lambda: self._filesystem.put_file(str(file), self._path(name)))
+        filesystem = self._connect(_store_clients.UPLOAD_ATTEMPTS)
+        self._repeated(lambda: _store_clients.upload(filesystem, file, self._path(name)))
 
     def create(self, name: str, content: bytes) -> bool:
         """Write an object unless it exists, and return whether it now has this content."""
@@ -106,12 +105,17 @@ class Objects:
         paths = self._repeated(lambda: self._filesystem.find(self._root))
         return [path.removeprefix(f"{self._root}/") for path in paths if path.rstrip("/") != self._root]
 
+    def sizes(self, folder: str) -> dict[str, int]:
+        """Return the bytes of each object below a folder, by its name."""
+        entries = self._repeated(lambda: self._filesystem.find(self._path(folder), detail=True))
+        return {path.removeprefix(f"{self._root}/"): entry["size"] for path, entry in entries.items()}
+
     def remove(self, names: list[str]) -> None:
-        """Delete those of some objects that exist."""
+        """Delete those of some objects that exist. What S3 denies to delete stays, with a warning."""
 
         def attempt() -> None:
             with suppress(FileNotFoundError):
-                self._filesystem.rm([self._path(name) for name in names])
+                _store_clients.delete(self._filesystem, [self._path(name) for name in names])
 
         if names:
             self._repeated(attempt)
@@ -133,39 +137,27 @@ class Objects:
 
     def _get(self, name: str) -> bytes | None:
         with suppress(FileNotFoundError):
-            return bytes(self._filesystem.cat_file(self._path(name)))
+            return _store_clients.read(self._filesystem, self._path(name))
         return None
 
-    def _connect(self) -> Any:
-        import fsspec  # late: runs in folders do without it
-
-        options: dict[str, Any] = {}
-        if self._protocol == "s3":
-            options["max_concurrency"] = 1  # or each read asks for the size first
-            options["config_kwargs"] = {
-                "connect_timeout": 5,
-                "read_timeout": REPLY_TIMEOUT,
-                "retries": {"mode": "standard", "total_max_attempts": 1},
-                "max_pool_connections": 2 * _PARALLEL,
-            }
+    def _connect(self, attempts: int = 1) -> Any:
         try:
-            filesystem = fsspec.filesystem(self._protocol, use_listings_cache=False, **options)
+            return _store_clients.connect(self.address, attempts)[0]
         except ImportError as error:
             advice = f"pip install 'zoray[{self._protocol}]'"
             raise StorageError(f"{reason(error)}.", where=self.address, advice=advice) from error
         except Exception as error:
             raise self._failure(error) from error
-        if self._protocol == "s3":
-            filesystem.retries = 1
-        return filesystem
 
     def _repeated(self, request: Callable[[], R]) -> R:
-        began = min(time.monotonic(), self._failing_since)  # an outage is waited for once, and not by each request
+        began = math.inf
         pause = 0.05
         while True:
             try:
                 result = request()
             except Exception as error:
+                # An outage is waited for once, and not by each request.
+                began = min(began, self._failing_since, time.monotonic())
                 self._failing_since = began
                 self.trouble = reason(error)
                 if self._is_final(error, time.monotonic() - began):
@@ -183,7 +175,7 @@ class Objects:
     def _is_final(self, error: Exception, seconds: float) -> bool:
         if isinstance(error, FileNotFoundError) or _is_unsupported(error):
             return True
-        return seconds > RUN_TIMEOUT if self.persists else _is_denied(error) or seconds > COMMAND_TIMEOUT
+        return seconds >= RUN_TIMEOUT if self.persists else _is_denied(error) or seconds >= COMMAND_TIMEOUT
 
     def _failure(self, error: Exception) -> StorageError:
         if _is_unsupported(error):
@@ -193,7 +185,8 @@ class Objects:
         if _is_denied(error):
             advice = f"A run needs the rights to list, read, write and delete there. {_ADVICE}"
             return StorageError(f"Access to the bucket is denied: {reason(error)}.", where=self.address, advice=advice)
-        return StorageError(f"The bucket cannot be used: {reason(error)}.", where=self.address, advice=_ADVICE)
+        advice = "The fault is the store's: try again later." if _is_server_error(error) else _ADVICE
+        return StorageError(f"The bucket cannot be used: {reason(error)}.", where=self.address, advice=advice)
 
     def _without_conditions(self, evidence: str) -> StorageError:
         what = f"This store has no working conditional writes, so it cannot protect a ledger: {evidence}."
@@ -215,6 +208,14 @@ def _is_denied(error: Exception) -> bool:
         or getattr(error, "code", None) == 401
         or str(error).startswith("Forbidden")
     )
+
+
+def _is_server_error(error: Exception) -> bool:
+    """Recognize a reply with status 5xx: in the cause of s3fs's error, or in gcsfs's own."""
+    reply = getattr(error.__cause__, "response", None)
+    if isinstance(reply, dict):
+        return reply.get("ResponseMetadata", {}).get("HTTPStatusCode") in range(500, 600)
+    return getattr(error, "code", None) in range(500, 600)
 
 
 def _is_unsupported(error: Exception) -> bool:
