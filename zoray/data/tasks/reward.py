@@ -75,8 +75,9 @@ class Reward(Task[RewardTask]):
         tokens = examples.lists("tokens", ids)
         indices = torch.tensor(ids)
         sample = torch.arange(len(ids)) % (self._samples if training else 1)
+        checked = [row.repeat(2) if len(row) == 1 else row for row in tokens]  # a label needs a token before it
         return {
-            **self.padded(tokens, examples.integers("start", ids)),
+            **self.padded(checked, examples.integers("start", ids).clamp(min=1)),
             **self.prompts(tokens),
             "references": pad_sequence(examples.lists("references", ids), batch_first=True).long(),
             "examples": indices,
