@@ -24,13 +24,11 @@ def sample_config(overrides: Sequence[str]) -> RunConfig:
     Raises:
         ConfigError: an override is wrong.
     """
-    keys = {
-        "model": _MODEL,
-        "max_steps": 2,
-        "learning_rate": 1e-3,
-        "task": {"kind": "causal_lm", "train": _TEXTS, "max_length": 64},
-    }
-    return from_document(Document("the sample run", keys), Path.cwd(), overrides, complete=True)
+    has_data = any(text.startswith("task.train=") and stores.exists(text.partition("=")[2]) for text in overrides)
+    task = {"max_length": 64} if has_data else {"kind": "causal_lm", "train": _TEXTS, "max_length": 64}
+    keys = {"model": _MODEL, "max_steps": 2, "learning_rate": 1e-3, "task": task}
+    # Data on this machine tell their task, as they do with a run file.
+    return from_document(Document("the sample run", keys), Path.cwd(), overrides, complete=not has_data)
 
 
 def with_local_sample(config: RunConfig) -> RunConfig:

@@ -108,7 +108,7 @@ def test_overrides_win_and_reach_inside_sections(file: Path) -> None:
         ("task={train: x}", ["task.kind is missing", "'causal_lm', 'classification'"]),
         ("task={kind: causal_lm}", ["task.train is missing"]),
         ("task.prompt='{a'", ["'{a' is not a valid prompt"]),
-        ("task={template: sst3, train: x}", ["no template 'sst3'", "sst2?"]),
+        ("task={template: sst3, train: x}", ["no template 'sst3'", "Use one of", "sst2"]),
         ("task={template: squad, kind: classification, train: x}", ["of kind generation", "Leave task.kind out"]),
         ("task={template: squad, train: x, answer: 'a b'}", ["'a b' is not a valid expression"]),
         ("task={template: squad, train: x, max_new_tokens: 600}", ["no room for a prompt", "Raise task.max_length"]),
@@ -348,7 +348,7 @@ def test_a_stored_run_keeps_the_data_rules_that_it_began_with(tmp_path):
     path = tmp_path / "config.yaml"
     path.write_text("model: m\nmax_steps: 1\ntask: {kind: causal_lm, train: data.jsonl}\n")
     new, stored = load(path), load(path, stored=True)
-    assert (new.data_rules, stored.data_rules) == (3, 1)
-    assert ("data_rules", 1, 3) in changed(stored, new)
+    assert (new.data_rules, stored.data_rules) == (4, 1)
+    assert ("data_rules", 1, 4) in changed(stored, new)
     assert changed(stored, with_rules_of(stored, new)) == []
-    assert fixed_keys(new)["data_rules"] == 3 and "data_rules" not in fixed_keys(stored)
+    assert fixed_keys(new)["data_rules"] == 4 and "data_rules" not in fixed_keys(stored)

@@ -9,14 +9,19 @@ from pathlib import Path
 from typing import Any
 
 from pydantic import ValidationError
+from pydantic_core import ErrorDetails
 
 from zoray.config._chat_template import read_chat_template
+from zoray.config._other_trainers.table import follow
 from zoray.config._uploaded import follow_upload
+from zoray.config._wrong_keys import wrong_keys
 from zoray.config.recognize import _fill_in_stand_ins, recognize
-from zoray.config.validation_errors import error_keys, to_config_error
+from zoray.config.validation_errors import _config_error, error_keys, to_config_error
 from zoray.config.yaml12 import Document, Keys, dump_yaml, parse, read_document
 from zoray.errors import ConfigError
-from zoray.schema.fixed import UNRECORDED
+from zoray.schema._epochs import MAX_DEFAULT_STEPS, steps_for
+from zoray.schema._grpo_keys import other_names
+from zoray.schema.fixed import UNRECORDED, fixed_keys
 from zoray.schema.run import RunConfig
 from zoray.schema.trainables import CORE
 from zoray.stores import exists
@@ -47,9 +52,7 @@ class RunFile:
         self._document = read_document(Path(path))
         self._folders = _apply(self._document, Path(path).resolve().parent, overrides)
         self._has_rate = self._document.data.get("learning_rate") is not None
-        draft = deepcopy(self._document)
-        if not _fill_in_stand_ins(draft.data, self._folders) or _has_wrong_key(draft):
-            _validate(draft)
+        _check_without_data(self._document, self._folders)
 
     def complete(self) -> RunConfig:
         """Find the keys that the file leaves to its data, and return the configuration.
@@ -88,17 +91,65 @@ def from_document(document: Document, folder: Path, overrides: Sequence[str], *,
 
     Unless the document is `complete`, keys that it leaves out are found from the columns of the data.
     """
+    settled = {name: document.data.get(name) for name in ("max_steps", "num_train_epochs")}
     folders = _apply(document, folder, overrides)
+    _refuse_wrong_keys(document, folders)
     if not complete:
         _recognize(document, folders)
+    elif document.data.get("max_steps") is None or ("max_steps",) not in document.overrides:
+        _keep_or_count_steps(document, settled["max_steps"], settled["num_train_epochs"])
     return _validate(document)
+
+
+def _keep_or_count_steps(document: Document, steps: Any, epochs: Any) -> None:
+    """Give a complete document the steps that it had, or those of other epochs if its length may change."""
+    data = document.data
+    if steps is None:
+        return
+    data["max_steps"] = steps
+    if data.get("num_train_epochs") in (None, epochs):
+        return
+    config = _validate(document)
+    is_counted = epochs is not None or steps < MAX_DEFAULT_STEPS  # for the default length, counting stops at its limit
+    if config.expected_examples and is_counted and "max_steps" not in fixed_keys(config):
+        data["max_steps"] = steps_for(config, config.expected_examples)
+        data["num_train_epochs"] = epochs  # the ledger records those of the start
+
+
+def _check_without_data(document: Document, folders: Sequence[Path]) -> None:
+    """Raise ConfigError if the document is wrong whatever its data are."""
+    _refuse_wrong_keys(document, folders)
+    draft = deepcopy(document)
+    if not _stand_in(draft, folders):
+        _validate(draft)
+    elif errors := _errors_of_single_keys(draft):
+        raise _config_error({}, errors, draft)
+
+
+def _refuse_wrong_keys(document: Document, folders: Sequence[Path]) -> None:
+    """Raise ConfigError if there are unknown keys. It has the other errors that remain once those are replaced."""
+    if wrong := wrong_keys(document):
+        draft = deepcopy(document)
+        follow(draft.data, {keys: key.advice for keys, key in wrong.items()})
+        if isinstance(task := draft.data.get("task"), dict):
+            task.pop("chat_template", None)  # one that the advice names has not been read
+        _stand_in(draft, folders)
+        raise _config_error(wrong, _errors_of_single_keys(draft), document)
+
+
+def _stand_in(draft: Document, folders: Sequence[Path]) -> bool:
+    """Put valid values in place of those that the data will tell. Return whether any was needed."""
+    task = draft.data.get("task")
+    if isinstance(task, dict) and "reward" in task:
+        task.setdefault("kind", "reward")  # it decides which keys the top level has
+    return _fill_in_stand_ins(draft.data, folders)
 
 
 def _recognize(document: Document, folders: Sequence[Path]) -> None:
     """Fill in the keys that the data tell. That needs valid keys, so spellings are restored first."""
     draft = deepcopy(document)
-    _fill_in_stand_ins(draft.data, folders)
-    _has_wrong_key(draft)
+    _stand_in(draft, folders)
+    _errors_of_single_keys(draft)
     for keys in document.spellings.keys() - draft.spellings.keys():
         _respell(document, keys)
     for keys in list(document.spellings):
@@ -110,8 +161,12 @@ def _recognize(document: Document, folders: Sequence[Path]) -> None:
 
 def _apply(document: Document, folder: Path, overrides: Sequence[str]) -> list[Path]:
     """Write the overrides and absolute paths into the document, and return the folders that paths are relative to."""
+    for name in [name for name in document.data if "." in name and name.split(".")[0] in RunConfig.model_fields]:
+        _nest(document, name)
     for text in overrides:
         _override(document, text)
+    if document.data.get("max_steps") == -1:  # transformers' way to leave it to the epochs
+        document.data["max_steps"] = None
     for keys in list(document.spellings):
         if keys in _PATHS or keys[:-1] in _PATHS:
             _respell_number(document, keys)
@@ -151,15 +206,15 @@ def _validate(document: Document) -> RunConfig:
         raise to_config_error(error, document) from None
 
 
-def _has_wrong_key(draft: Document) -> bool:
-    """Return whether a key is wrong by itself. Whether keys fit each other cannot be judged with stand-ins."""
+def _errors_of_single_keys(draft: Document) -> list[ErrorDetails]:
+    """Return the errors of keys that are wrong by themselves. Whether keys fit cannot be judged with stand-ins."""
     try:
         RunConfig.model_validate(draft.data)
     except ValidationError as error:
         if _keep_spellings(error, draft):
-            return _has_wrong_key(draft)
-        return any(details["loc"] for details in error.errors())
-    return False
+            return _errors_of_single_keys(draft)
+        return [details for details in error.errors() if details["loc"]]
+    return []
 
 
 def _keep_spellings(error: ValidationError, document: Document) -> bool:
@@ -198,19 +253,10 @@ def _override(document: Document, text: str) -> None:
     if not separator or not all(keys):
         advice = "Write key=value or a.b=value."
         raise ConfigError(f"{text!r} is not an override.", where="the command line", advice=advice)
-    section = document.data
-    if keys[0] == "trainable" and len(keys) > 1:
-        keys = _open_trainable(section, keys)
-    for depth, key in enumerate(keys[:-1], start=1):
-        inner = section.setdefault(key, {})
-        if not isinstance(inner, dict):
-            outer = ".".join(keys[:depth])
-            raise ConfigError(
-                f"{text!r} sets a key inside {outer}, which is {inner!r} and has no keys.",
-                where=f"the command line, and {document.where(keys[:depth])}",
-                advice=f"Give the whole of it: {outer}='{{{'.'.join(keys[depth:])}: ...}}'.",
-            )
-        section = inner
+    for other in other_names(keys, document.data):
+        (document.data["task"] if len(other) > 1 else document.data).pop(other[-1], None)
+        document.spellings = {known: text for known, text in document.spellings.items() if known[: len(other)] != other}
+    section, keys = _section_of(document, keys, repr(text), "the command line")
     is_template = keys[-1] in ("prompt", "choice_text") and value.startswith("{")  # for YAML this begins a mapping
     is_template |= keys[-1] == "chat_template" and "{" in value and value[0] not in "\"'"
     is_name = keys == ("run_name",) and value != "null"  # which may look like a number or a date
@@ -220,6 +266,43 @@ def _override(document: Document, text: str) -> None:
     section[keys[-1]] = value if as_typed else parse(value, f"the command line, {text}", document, keys)
     document.lines = {known: line for known, line in document.lines.items() if known[: len(keys)] != keys}
     document.overrides[keys] = text
+
+
+def _nest(document: Document, name: str) -> None:
+    """Move a key that a file spells as an override does, `task.max_length`, into its section."""
+    where = document.where((name,))
+    section, keys = _section_of(document, tuple(name.split(".")), name, where)
+    if keys[-1] in section:
+        places = f"{where}, and {document.where(keys)}"
+        raise ConfigError(f"The key {name} is given twice.", where=places, advice="Keep one of them.")
+    section[keys[-1]] = document.data.pop(name)
+
+    def moved(old: Keys) -> Keys:
+        return (*keys, *old[1:]) if old[:1] == (name,) else old
+
+    document.lines = {moved(old): line for old, line in document.lines.items()}
+    document.spellings = {moved(old): text for old, text in document.spellings.items()}
+
+
+def _section_of(document: Document, keys: Keys, subject: str, where: str) -> tuple[dict[str, Any], Keys]:
+    """Return the section of a key, which is made if it is missing, and the key as that section spells it."""
+    section = document.data
+    if keys[0] == "trainable" and len(keys) > 1:
+        keys = _open_trainable(section, keys)
+    for depth, key in enumerate(keys[:-1], start=1):
+        if section.get(key) is None:  # config.yaml has `quantization: null`
+            section[key] = {}
+            document.spellings.pop(keys[:depth], None)
+        inner = section[key]
+        if not isinstance(inner, dict):
+            outer = ".".join(keys[:depth])
+            raise ConfigError(
+                f"{subject} sets a key inside {outer}, which is {inner!r} and has no keys.",
+                where=f"{where}, and {document.where(keys[:depth])}",
+                advice=f"Give the whole of it: {outer}='{{{'.'.join(keys[depth:])}: ...}}'.",
+            )
+        section = inner
+    return section, keys
 
 
 def _open_trainable(data: dict[str, Any], keys: Keys) -> Keys:

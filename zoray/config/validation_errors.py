@@ -2,30 +2,22 @@
 
 from __future__ import annotations
 
-import difflib
 import re
-import unicodedata
-from contextlib import suppress
+from collections.abc import Iterable, Mapping
 from typing import Any
 
-from pydantic import BaseModel, ValidationError
+from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
-from zoray.config._other_trainers import advice_for
+from zoray.config._wrong_keys import WrongKey, key_advice, source_of, value_advice
 from zoray.config.removed_keys import REMOVED_KEYS
 from zoray.config.yaml12 import Document, Keys
 from zoray.errors import ConfigError
-from zoray.registry import TRAINABLES
-from zoray.schema._privacy import PrivacyConfig
-from zoray.schema._sites import SiteConfig
-from zoray.schema.defaults import unused_keys
-from zoray.schema.memory import MemoryConfig
-from zoray.schema.run import RunConfig
-from zoray.schema.tasks import TASKS, section_of, task_tag
+from zoray.schema._spelling import meant
+from zoray.schema.tasks import TASKS
 from zoray.schema.templates import TEMPLATES
-from zoray.schema.trainables import CORE, SubspaceConfig
 
-_UNION_TAGS = ("name", "list", "str", "list[str]", "bool", "literal['auto']")
+_UNION_TAGS = ("name", "list", "str", "list[str]", "bool")
 """Elements that pydantic adds to an error's location for members of a union. They are not keys of the file."""
 
 _KINDS = ", ".join(repr(kind) for kind in TASKS if kind != "prompted")
@@ -42,19 +34,37 @@ Problem = tuple[str, str, str | None]
 
 def to_config_error(error: ValidationError, document: Document) -> ConfigError:
     """Return one ConfigError for all the errors that pydantic found."""
-    # One problem per key: a value that fits no member of a union has an error for each member.
-    problems = {error_keys(item["loc"], document.data): _problem(item, document) for item in error.errors()}
-    # An error in the keys that others depend on ends pydantic's check, so unknown keys would take another attempt.
-    for name in document.data:
-        if str(name) not in RunConfig.model_fields and (str(name),) not in problems:
-            unknown = ErrorDetails(type="extra_forbidden", loc=(str(name),), msg="", input=document.data[name])
-            problems[str(name),] = _problem(unknown, document)
+    return _config_error({}, error.errors(), document)
+
+
+def _config_error(wrong: Mapping[Keys, WrongKey], errors: Iterable[ErrorDetails], document: Document) -> ConfigError:
+    """Return one ConfigError for the keys that must go, and for pydantic's errors in the other keys."""
+    problems: dict[Keys, Problem] = {keys: (key.what, document.where(keys), key.words) for keys, key in wrong.items()}
+    for details in _causes(errors, document.data):
+        # One problem per key: a value that fits no member of a union has an error for each member.
+        problems[error_keys(details["loc"], document.data)] = _problem(details, document)
     if len(problems) == 1:
         ((what, where, advice),) = problems.values()
         return ConfigError(what, where=where, advice=advice)
     lines = [f"The configuration has {len(problems)} errors:"]
     lines += [f"  - {what} ({where})" + (f" {advice}" if advice else "") for what, where, advice in problems.values()]
-    return ConfigError("\n".join(lines), where=document.source)
+    source = source_of(document)
+    convert = f"This is a run file of {source.trainer.name}. `zoray init --from FILE` converts it."
+    return ConfigError("\n".join(lines), where=document.source, advice=convert if source.is_foreign else None)
+
+
+def _causes(errors: Iterable[ErrorDetails], data: dict[str, Any]) -> list[ErrorDetails]:
+    """Return the errors, without those that only follow from a wrong task."""
+    task = data.get("task")
+    kind = task.get("kind") if isinstance(task, dict) else None
+    causes = []
+    for details in errors:
+        if not details["loc"] and kind is not None and str(kind) not in TASKS and ":" not in str(kind):
+            # Which keys apply to the run was judged without its task.
+            causes.append(ErrorDetails(type="union_tag_invalid", loc=("task",), msg="", input=task, ctx={"tag": kind}))
+        elif isinstance(task, dict) or (details["type"], details["loc"]) != ("missing", ("max_steps",)):
+            causes.append(details)
+    return causes
 
 
 def _problem(details: ErrorDetails, document: Document) -> Problem:
@@ -67,7 +77,7 @@ def _problem(details: ErrorDetails, document: Document) -> Problem:
     where = document.where(keys)
     match details["type"]:
         case "extra_forbidden":
-            return f"There is no key {name}.", where, REMOVED_KEYS.get(name) or _nearest_key(keys, document.data)
+            return f"There is no key {name}.", where, key_advice(keys, source_of(document))
         case "missing":
             return f"The key {name} is missing.", where, _missing_advice(name, document.data.get("task"))
         case "union_tag_not_found":
@@ -75,9 +85,10 @@ def _problem(details: ErrorDetails, document: Document) -> Problem:
         case "union_tag_invalid":
             what = f"{name}.kind is {context['tag']!r}; it must be one of {_KINDS}."
             return what, document.where((*keys, "kind")), _nearest_value(context["tag"], _KINDS)
-        case "literal_error":
+        case "literal_error" if value is not None:
             what = f"{name} is {value!r}; it must be {context['expected']}."
-            return what, where, REMOVED_KEYS.get(f"{name}={value}") or _nearest_value(value, str(context["expected"]))
+            advice = REMOVED_KEYS.get(f"{name}={value}") or value_advice(keys, source_of(document))
+            return what, where, advice or _nearest_value(value, str(context["expected"]))
     text = repr(value) if len(repr(value)) <= 60 else repr(value)[:57] + "..."
     reason = re.sub("^(Input|String|List|Dictionary) | after validation|^Value error, ", "", details["msg"])
     return f"{name} is {text}; it {reason}.", where, _type_advice(details["type"], value)
@@ -96,7 +107,7 @@ def error_keys(location: tuple[int | str, ...], data: Any) -> Keys:
     keys: list[str] = []
     for element in location:
         present = isinstance(data, dict) and element in data
-        if present or element not in _UNION_TAGS:
+        if present or not (element in _UNION_TAGS or str(element).startswith("literal[")):
             keys.append(str(element))
         if present:
             data = data[element]
@@ -106,6 +117,8 @@ def error_keys(location: tuple[int | str, ...], data: Any) -> Keys:
 def _type_advice(kind: str, value: Any) -> str | None:
     if kind == "model_type" and value is None:
         return "Write its keys, or {} for their defaults."
+    if value is None:
+        return "Give it a value, or leave it out."
     if kind == "string_type" and isinstance(value, int | float):
         return f"YAML reads this as a {type(value).__name__}; put it in quotes if the text is meant."
     if kind == "int_type" and isinstance(value, float) and value.is_integer():
@@ -137,48 +150,9 @@ def _number_advice(text: str, kind: str) -> str | None:
     return "Write the number alone, in digits." if re.search(r"\d", text) else None
 
 
-def _keys_by_section(data: dict[str, Any]) -> dict[str, list[str]]:
-    """Return the valid keys of each section, for the kind of task in `data`. The top level has no name."""
-    task = TASKS.get(str(task_tag(data.get("task"))), TASKS["causal_lm"])
-    if ":" in str(task_tag(data.get("task"))):
-        with suppress(ValueError):  # the error of that name is reported too
-            task = section_of(data["task"])
-    with_settings = {name: kind.section for name, kind in TRAINABLES.items() if kind.section}
-    models: dict[str, type[BaseModel]] = {"": RunConfig, "task": task, "memory": MemoryConfig}
-    models |= {f"trainable.{name}": outer.model_fields[name].annotation for name, outer in with_settings.items()}
-    models[f"trainable.{CORE}"] = SubspaceConfig
-    sections = {name: list(model.model_fields) for name, model in models.items()}
-    sections["trainable"] = list(with_settings)
-    return sections
-
-
-def _nearest_key(keys: Keys, data: dict[str, Any]) -> str:
-    """Suggest a key in place of a wrong one: our name for it, its right section, or a similar key."""
-    *section, wrong = keys
-    sections = _keys_by_section(data)
-    here = sections.get(".".join(section), [])
-    if section == ["privacy"]:
-        here = list(PrivacyConfig.model_fields)
-    if section[:1] == ["sites"]:
-        here = list(SiteConfig.model_fields)
-    if wrong == "text_column" and "prompt" in here:
-        return "Write the column in braces in task.prompt, as in '{text} It was'."
-    if section == ["trainable"] and wrong in here:
-        return f"Give only one of {', '.join(here)}."
-    if section == ["trainable"] and wrong in TRAINABLES:
-        return f"It has no settings: write `trainable: {wrong}`."
-    if advice := advice_for(wrong, data):
-        return advice
-    if elsewhere := [f"{name}.{wrong}".lstrip(".") for name, known in sections.items() if wrong in known]:
-        return f"Did you mean {elsewhere[0]}?"
-    with suppress(KeyError, ValueError):  # the estimator or the optimizer is wrong too
-        here = here if section else [name for name in here if name not in unused_keys(data)]
-    if close := difflib.get_close_matches(wrong, here, n=1, cutoff=0.6):
-        return f"Did you mean {'.'.join([*section, close[0]])}?"
-    return f"The keys here are {', '.join(here)}."
-
-
 def _nearest_value(value: Any, expected: str) -> str | None:
-    plain = unicodedata.normalize("NFKC", str(value)).lower()
-    close = difflib.get_close_matches(plain, re.findall(r"'([^']*)'", expected), n=1, cutoff=0.5)
-    return f"Did you mean {close[0]}?" if close else None
+    """Suggest the value of which this one is a misspelling or the beginning."""
+    values = re.findall(r"'([^']*)'", expected)
+    longer = [known for known in values if len(str(value)) >= 4 and known.startswith(str(value).lower())]
+    close = meant(value, values) or (longer[0] if len(longer) == 1 else None)
+    return f"Did you mean {close}?" if close else None

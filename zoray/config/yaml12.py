@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import codecs
 import io
+import os
 import re
+import stat
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -38,6 +40,9 @@ _NUMBER = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)[eE][-+]?\d+")
 """`ruamel.yaml` misses `.1e5`, which YAML 1.2 has."""
 
 _YAML_1_1 = VersionedResolver(version=(1, 1))
+
+_PIPED: dict[int, bytes] = {}
+"""What has come through each pipe, by inode. Some commands read their run file twice, and it may be /dev/stdin."""
 
 Keys = tuple[str, ...]
 """The path of a key: ("task", "train"). An item of a list has its index as key."""
@@ -168,11 +173,15 @@ def _read_text(file: Path) -> str:
     try:
         with file.open("rb") as stream:
             content = stream.read(MAX_SIZE + 1)
+            status = os.fstat(stream.fileno())
     except FileNotFoundError:
         advice = "`zoray init` writes one to start from."
         raise ConfigError(f"There is no configuration file {file}.", advice=advice) from None
     except OSError as error:
         raise ConfigError(f"The configuration cannot be read: {error}.", where=str(file)) from error
+    if stat.S_ISFIFO(status.st_mode):
+        content = content or _PIPED.get(status.st_ino, b"")
+        _PIPED[status.st_ino] = content
     if len(content) > MAX_SIZE:
         advice = "Give the run file here, and name the data in its task.train."
         raise ConfigError(f"The configuration has more than {MAX_SIZE:,} bytes.", where=str(file), advice=advice)

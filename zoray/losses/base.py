@@ -66,7 +66,9 @@ class Loss(ABC):
             raise invalid("loss", what, "Leave loss out.")
         if config.objective != "loss":
             what = f"The objective {config.objective} has no gradient, so only spsa can train on it."
-            raise invalid("estimator", what, f"{advice}, or leave objective out.")
+            raise invalid(
+                "estimator", what, f"{advice}, use method mezo and give a learning_rate; or leave objective out."
+            )
 
     def batch(self, replica: Replica, step: int, batch: Batch) -> Batch:
         """Return the batch to backpropagate. No gradient is recorded yet, so a loss may sample from the model here."""

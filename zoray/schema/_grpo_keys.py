@@ -32,6 +32,20 @@ def in_their_places(given: dict[str, Any]) -> dict[str, Any]:
     return run
 
 
+def other_names(keys: tuple[str, ...], given: dict[str, Any]) -> list[tuple[str, ...]]:
+    """Return the other names that a key has in a run on rewards or on pairs. An override replaces them all."""
+    task = given.get("task")
+    if not isinstance(task, dict):
+        return []
+    groups: list[list[tuple[str, ...]]] = [[(name,), ("task", name)] for name in _OF_RUN]
+    if task.get("kind") == "reward" or "reward" in task:
+        groups += [[(theirs,), ("task", theirs), ("task", ours)] for theirs, ours in _OF_TASK.items()]
+        groups.append([("task", "train"), ("task", "prompts")])
+    elif task.get("kind") != "multiple_choice":
+        return []
+    return [other for group in groups if keys in group for other in group if other != keys]
+
+
 def _move(source: dict[str, Any], old: str, target: dict[str, Any], new: str) -> None:
     value = source.pop(old.removeprefix("task."), None)
     name = new.removeprefix("task.")
@@ -39,5 +53,5 @@ def _move(source: dict[str, Any], old: str, target: dict[str, Any], new: str) ->
         return
     if target.get(name) not in (None, value):
         what = f"{old} is another name of {new}, and they differ: {value!r} and {target[name]!r}."
-        raise invalid(old, what, "Use the same name in the file and on the command line, once.")
+        raise invalid(old, what, "Keep one of them.")
     target[name] = value

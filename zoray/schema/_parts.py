@@ -5,12 +5,12 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Mapping
-from difflib import get_close_matches
 from typing import Any
 
 from zoray.errors import ConfigError
 from zoray.functions import _import_name
 from zoray.registry import Registry
+from zoray.schema._spelling import meant
 from zoray.schema.section import invalid
 
 
@@ -25,9 +25,9 @@ def find_part(registry: Registry, name: object, key: str, base: type, task: Any)
     if name in registry:
         return registry[name]
     if not re.fullmatch(r"[\w.]+:\w+", name):
-        close = [known for known in registry if known in name.lower()] or get_close_matches(name.lower(), registry, 1)
+        close = meant(name, registry)
         advice = f"Use {', '.join(registry)}, or a class of your own: package.module:Class."
-        raise invalid(key, f"There is no {key} {name!r}.", f"Did you mean {close[0]}?" if close else advice)
+        raise invalid(key, f"There is no {key} {name!r}.", f"Did you mean {close}?" if close else advice)
     folder = task.get("functions_dir") if isinstance(task, Mapping) else getattr(task, "functions_dir", None)
     try:
         part = _import_name(name, key, folder if isinstance(folder, str) else None)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copyreg
-from difflib import get_close_matches
 from typing import Annotated, Any
 
 from pydantic import BaseModel, PlainSerializer, PlainValidator
@@ -11,6 +10,7 @@ from pydantic_core import PydanticCustomError
 
 from zoray.registry import TASKS
 from zoray.schema._parts import find_part
+from zoray.schema._spelling import meant
 from zoray.schema.section import invalid
 from zoray.schema.tasks.base import FUNCTION, CellKind, PromptTask, TaskSection
 from zoray.schema.tasks.causal import CausalLMTask
@@ -59,8 +59,8 @@ def with_template(value: Any) -> Any:
     if not isinstance(name, str):
         return value
     if name not in TEMPLATES:
-        close = get_close_matches(name, TEMPLATES, n=1)
-        advice = f"Did you mean {close[0]}?" if close else f"Use one of {', '.join(TEMPLATES)}, or give the prompt."
+        close = meant(name, TEMPLATES)
+        advice = f"Did you mean {close}?" if close else f"Use one of {', '.join(TEMPLATES)}, or give the prompt."
         raise invalid("task.template", f"There is no template {name!r}.", advice)
     kind = TEMPLATES[name]["kind"]
     if value.get("kind", kind) != kind:

@@ -226,4 +226,4 @@ def require_room(max_new_tokens: int, max_length: int) -> None:
     """Refuse new tokens that leave no room for a prompt."""
     if max_new_tokens >= max_length:
         what = f"{max_new_tokens} new tokens leave no room for a prompt in max_length {max_length}."
-        raise invalid("task.max_new_tokens", what, "Raise task.max_length.")
+        raise invalid("task.max_new_tokens", what, f"Raise task.max_length to {max_new_tokens + max_length}.")
