@@ -1,4 +1,7 @@
-"""`zoray init`: writes an example to start from. All are made of the same messages to a customer service."""
+"""`zoray init`: writes an example to start from, or converts the run file of another trainer.
+
+All examples are made of the same messages to a customer service.
+"""
 
 from __future__ import annotations
 
@@ -37,17 +40,40 @@ EXAMPLES: dict[str, Callable[[str, str], dict[str, Any]]] = {
 """Makes a row of each example's data."""
 
 
-def init(example: str, to: Path) -> None:
+def init(example: str, to: Path, source: Path | None = None) -> None:
     """Write an example's files into a folder, and say what to do next.
 
+    Args:
+        source: A run file of TRL, Axolotl or LLaMA-Factory, which is converted in place of an example.
+
     Raises:
-        ConfigError: there is no such example.
+        ConfigError: there is no such example, or the file cannot be converted.
         RunError: one of the files exists, or the folder cannot be written.
     """
-    if example not in EXAMPLES:
-        advice = f"choose one of {', '.join(EXAMPLES)}; --to names the folder"
+    report = ""
+    if source is not None:
+        if example != "chat":
+            advice = "leave one of them out; --to names the folder"
+            raise ConfigError(f"Both the example {example!r} and --from are given.", where="zoray init", advice=advice)
+        from launch.preparing._convert import converted
+
+        text, report = converted(source.expanduser(), to.expanduser())
+        texts = {"run.yaml": text}
+    elif example in EXAMPLES:
+        texts = _files_of(example)
+    else:
+        advice = f"choose one of {', '.join(EXAMPLES)}; --to names the folder, and --from a file to convert"
         raise ConfigError(f"There is no example {example!r}.", where="zoray init", advice=advice)
-    files = {to.expanduser() / name: text for name, text in _files_of(example).items()}
+    paths = _write(texts, to)
+    run_file = shlex.quote(str(paths[0]))
+    print(f"{report}wrote {', '.join(map(str, paths))}")
+    print(f"  zoray preview {run_file}   # what the model will read")
+    print(f"  zoray train {run_file}" + ("   # on GPUs, add gpus_per_replica=1" if source else ""))
+
+
+def _write(texts: dict[str, str], to: Path) -> list[Path]:
+    """Write all files, or none if one of them exists."""
+    files = {to.expanduser() / name: text for name, text in texts.items()}
     advice = "name another folder with --to"
     try:
         if taken := [path.name for path in files if path.is_symlink() or path.exists()]:
@@ -58,11 +84,8 @@ def init(example: str, to: Path) -> None:
             with path.open("x", encoding="utf-8") as file:
                 file.write(text)
     except OSError as error:
-        raise RunError(f"The example cannot be written: {error.strerror}.", where=str(to), advice=advice) from error
-    run_file = shlex.quote(str(next(iter(files))))
-    print(f"wrote {', '.join(map(str, files))}")
-    print(f"  zoray preview {run_file}   # what the model will read")
-    print(f"  zoray train {run_file}")
+        raise RunError(f"The files cannot be written: {error.strerror}.", where=str(to), advice=advice) from error
+    return list(files)
 
 
 def _files_of(example: str) -> dict[str, str]:
