@@ -12,7 +12,7 @@ Down, from the command to the model:
 Up, from the slopes to the disk:
 
 5. The reply, one byte a slope (`zoray.protocol.wire`), becomes an event in the coordinator's loop.
-6. With the step's last reply, `zoray.protocol.decide` makes the commit.
+6. With the step's last reply, `zoray.protocol.decide` has the commit made in a thread.
 7. The coordinator appends it to the ledger (`zoray.ledger.log`), and `actors.reporting.journal` reports the step.
 """
 

@@ -28,6 +28,7 @@ import secrets
 import socket
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -77,6 +78,7 @@ from zoray.protocol.messages import (
     StopRequested,
     Tick,
     Warn,
+    _Compute,
 )
 from zoray.protocol.state import State, initial_state
 from zoray.protocol.state_machine import transition
@@ -123,6 +125,8 @@ class Coordinator:
         self._handover_file: HandoverFile | None = None
         self._relay: Relay | None = None
         self._waits_for_store = False
+        self._thread = ThreadPoolExecutor(1, "compute")  # one, so that an obsolete sum does not double the memory
+        self._computing: asyncio.Task[None] | None = None
 
     async def run(self) -> Finish:
         """Train every step from the ledger's end to `max_steps`, and close the run. `prepare` comes first."""
@@ -134,6 +138,8 @@ class Coordinator:
         finally:
             gc.set_threshold(*thresholds)
             ticking.cancel()
+            self._cancel_computation()
+            self._thread.shutdown(wait=False)
             if self.finish is not None and self.finish.reason not in ("done", "stopped"):
                 await self._export_failure(self.finish.reason)
             await self._close()
@@ -145,7 +151,10 @@ class Coordinator:
             while self.finish is None:
                 event = await self.events.get()  # collect losses, and hear of replicas that join or die
                 if isinstance(event, ZorayError):
-                    raise event
+                    if not self.state.is_writing:
+                        raise event
+                    self.events.put_nowait(event)  # behind the end of the write, so that its step is reported
+                    continue
                 self.state, actions = transition(self.state, event, clock())  # decide
                 for action in actions:
                     await self._carry_out(action)
@@ -162,6 +171,8 @@ class Coordinator:
                 step = items[0].step
                 commits = await self._in_store(self.ledger.records, first, step) if first < step else b""
                 self.fleet.assign(replica, items, commits)
+            case _Compute():  # sum the slopes, or compare them
+                self._compute(action)
             case AppendCommit(commit):  # write
                 self.term.check()
                 await self._in_store(self.ledger.append, commit)
@@ -178,6 +189,20 @@ class Coordinator:
                 self.journal.warn(text)
             case Finish():
                 self.finish = action
+
+    def _compute(self, request: _Compute) -> None:
+        """Start a computation in a thread. A coordinator that did not reply meanwhile would be replaced as frozen."""
+
+        async def run() -> None:
+            self.events.put_nowait(await asyncio.get_running_loop().run_in_executor(self._thread, request.run))
+
+        self._cancel_computation()
+        self._computing = asyncio.create_task(run())
+
+    def _cancel_computation(self) -> None:
+        """Drop the latest computation. One that has begun runs to its end, and nobody waits for it."""
+        if self._computing is not None:
+            self._computing.cancel()
 
     async def _in_store(self, function: Callable[..., _Result], *arguments: Any) -> _Result:
         """Call a function that uses the run's store. Replicas and users are served meanwhile."""
@@ -341,8 +366,9 @@ class Coordinator:
 
     def _first_state(self, ledger: Ledger, eval_batches: int, handover: Handover | None) -> State:
         end = read_end(ledger)
+        of_run = settings(self.config, eval_batches, ledger.header)
         state = initial_state(
-            settings(self.config, eval_batches, ledger.header),
+            replace(of_run, private=self.config.privacy is not None, offloads=True),
             ledger.next_step,
             ledger.head,
             skipped=end.skipped,

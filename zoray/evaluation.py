@@ -59,11 +59,11 @@ class Evaluation:
         """Add the parts of an evaluation."""
         parts = list(parts)
         return Evaluation(
-            math.fsum(part.loss_sum for part in parts),
-            math.fsum(part.square_sum for part in parts),
+            _sum(part.loss_sum for part in parts),
+            _sum(part.square_sum for part in parts),
             sum(part.count for part in parts),
             sum(part.correct for part in parts),
-            math.fsum(part.score_sum for part in parts),
+            _sum(part.score_sum for part in parts),
             tuple(part.loss for part in parts),
         )
 
@@ -86,7 +86,7 @@ class Evaluation:
         """Return the standard error of the mean loss, or NaN for fewer than two examples."""
         if self.count < 2:
             return math.nan
-        squared_deviations = max(0.0, self.square_sum - self.count * self.loss**2)
+        squared_deviations = max(0.0, self.square_sum - self.count * (self.loss * self.loss))  # ** can raise
         return math.sqrt(squared_deviations / (self.count - 1) / self.count)
 
     @property
@@ -98,6 +98,15 @@ class Evaluation:
     def score(self) -> float:
         """Return the mean score, or NaN without examples."""
         return self.score_sum / self.count if self.count else math.nan
+
+
+def _sum(values: Iterable[float]) -> float:
+    """Return the exact sum, or an infinity or NaN where `math.fsum` raises an error."""
+    values = list(values)
+    try:
+        return math.fsum(values)
+    except (OverflowError, ValueError):
+        return sum(values)
 
 
 def _comparable(rows: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:

@@ -211,7 +211,7 @@ class Fleet:
         """Ask the replicas for their reports, which also keeps them from ending as orphans."""
         for replica in self._replicas.values():
             if replica.joining is None:
-                self._run(collect_report(replica, self._journal))
+                self._run(self._collect_report(replica))
             elif replica.stage is not Stage.STARTING:
                 replica.renew_claim()
 
@@ -316,10 +316,17 @@ class Fleet:
                 self.end(name, failure.what, fault=True)
             return
         if items[0].kind in (Kind.DIGEST, Kind.SNAPSHOT) and name in self._replicas:
-            await collect_report(replica, self._journal)  # a run ends with these, and would miss the last warnings
+            await self._collect_report(replica)  # a run ends with these, and would miss the last warnings
         if name in self._replicas:
             for outcome in outcomes:
                 self._events.put_nowait(outcome)
+
+    async def _collect_report(self, replica: ReplicaProcesses) -> None:
+        """Write down a replica's report, or end the replica if that is malformed."""
+        try:
+            await collect_report(replica, self._journal)
+        except (TypeError, ValueError, LookupError, AttributeError) as error:
+            self.end(replica.name, f"its report is malformed: {error!r}", fault=True)
 
     def _rebalance(self, event: MembershipEvent) -> None:
         self.members, actions = rebalance(self.members, event, time.monotonic())

@@ -37,6 +37,8 @@ class SteppedCoordinator(Coordinator):
         self.journal = Journal(process)
         self.folder = RunFolder(FOLDER)
         self._relay = None
+        self.request: m._Compute | None = None
+        self.unreported: int | None = None
         self.exporter = SimpleNamespace(update=lambda members, state: None)
         self._coroutine = self._loop(lambda: process.world.now)
         self._coroutine.send(None)
@@ -44,18 +46,41 @@ class SteppedCoordinator(Coordinator):
     def deliver(self, event: m.Event) -> None:
         """Queue an event, and run the loop until it waits for the next one or ends."""
         self.events.queue.append(event)
+        self._count_while_computing(event)
         if not self._coroutine.cr_running:  # otherwise one of its own actions has caused the event
             with suppress(StopIteration):
                 self._coroutine.send(None)
 
     async def _carry_out(self, action: m.Action) -> None:
         self.process.inject_faults()
+        self.process.world.before_action(self.process, action)
+        self._count_while_computing(action)
         try:
             await super()._carry_out(action)
         except OSError as error:
             if self.process.is_current:  # otherwise a successor may have cut the ledger that this one reads
                 raise InvariantError(f"the ledger lets an OSError through: {error}") from error
             raise
+        if isinstance(action, m.AppendCommit):
+            self.unreported = action.commit.step
+        elif isinstance(action, m.Report) and action.record.step == self.unreported:
+            self.unreported = None
+
+    def _compute(self, request: m._Compute) -> None:
+        """Deliver the outcome after a while, even if it is obsolete by then."""
+
+        def finish() -> None:
+            if self.request is request:
+                self.request = None
+            self.process.feed(request.run())
+
+        world = self.process.world
+        self.request = request
+        self.process.later(world.rng.uniform(0, world.faults.computing), finish)
+
+    def _count_while_computing(self, message: m.Event | m.Action) -> None:
+        if self.request is not None:
+            self.process.world.happened[f"{type(message).__name__} while computing"] += 1
 
 
 class Events:

@@ -61,6 +61,8 @@ class Faults:
     killed_in_action: float = 0.0
     shards: int = 1
     machines: str = "abc"
+    computing: float = 0.0
+    reply_malformed: float = 0.0
 
 
 def draw(rng: random.Random) -> tuple[Problem, Faults]:
@@ -97,6 +99,8 @@ def draw(rng: random.Random) -> tuple[Problem, Faults]:
         shards=pick([1, 1, 2, 5]),
         takeover_every=pick([NEVER, 200.0, 50.0]),
         killed_in_action=pick([0.0, 0.0, 0.03]),
+        computing=pick([0.0, 2.0, 30.0]),
+        reply_malformed=pick([0.0, 0.0, 0.03]),
     )
     return Problem(settings, pick([0, 0, 0, 5]), nan_steps), faults
 
@@ -108,6 +112,7 @@ def with_a_liar(seed: int) -> Simulation:
     settings = Settings(16, estimator, lambda step: 0.01, save_steps=rng.choice([None, 5]), check_share=0.25)
     faults = Faults(rng.choice([4, 6]), machines="abcd", takeover_every=rng.choice([NEVER, 80.0]))
     liars = {rng.choice(["r0", "r3", "a", "c"]): rng.randint(0, 12)}
+    faults = replace(faults, computing=rng.choice([0.0, 10.0]))
     return Simulation(seed, Problem(settings), faults, liars=liars)
 
 
@@ -127,6 +132,7 @@ class Simulation:
         ends: of the coordinators that ended the run, rightly or not.
         speeds: by how much slower than others a replica is; drawn if not given.
         tick: seconds between two ticks.
+        before_action: called before a coordinator carries out an action.
     """
 
     fsync_works = True
@@ -160,6 +166,7 @@ class Simulation:
         self.ends: list[m.Finish] = []
         self.speeds: dict[str, float] = {}
         self.tick = 10.0
+        self.before_action: Callable[[Process, m.Action], object] = lambda process, action: None
         self.snapshots = [(0, START, self.expected.ledger[self.expected.ends[0] - 32 : self.expected.ends[0]])]
         self.agreed: dict[int, int | None] = {0: digest(START)}
         self._events: list[tuple[float, int, Callable[[], object]]] = []
@@ -246,6 +253,7 @@ class Simulation:
     def take_over(self, frozen_for: float) -> None:
         """The coordinator dies, or wakes up after so many seconds. The replicas live on, and another one starts."""
         assert self.coordinator is not None
+        self.happened["takeovers while computing"] += self.coordinator.loop.request is not None
         self.coordinator.frozen_until = self.now + frozen_for
         self.coordinator = None
         self.epoch += 1
@@ -304,7 +312,7 @@ class Process:
         self.ledger = ledger
         end = read_end(ledger)
         state = initial_state(
-            world.problem.settings,
+            replace(world.problem.settings, offloads=True),
             ledger.next_step,
             ledger.head,
             skipped=end.skipped,
@@ -482,6 +490,11 @@ class Process:
         causes = {"failed": counters.failed >= 3, "stopped": world.faults.stop_every < NEVER}
         if not causes.get(finish.reason, True):
             raise InvariantError(f"the run ends without a cause: {finish.text}")
+        if finish.reason in ("done", "stopped", "failed"):
+            if finish.step != self.ledger.next_step:
+                raise InvariantError(f"the run ends at step {finish.step}, and its ledger at {self.ledger.next_step}")
+            if self.loop.unreported is not None:
+                raise InvariantError(f"step {self.loop.unreported} is committed, and not reported")
         world.judge(finish)
 
     def _check_items(self, name: str, items: tuple[m.Item, ...]) -> None:
@@ -583,6 +596,10 @@ class Replica:
         if isinstance(payload, m.PassResult) and item.step >= lies_from:
             self.world.wrong = True
             payload = replace(payload, slopes=tuple(max(-slope, -127) for slope in payload.slopes))
+        is_malformed = self.world.stormy and self.world.rng.random() < self.world.faults.reply_malformed
+        if isinstance(payload, m.PassResult) and is_malformed:
+            self.world.happened["malformed replies"] += 1
+            payload = replace(payload, slopes=payload.slopes[1:])
         return m.Reply(self.name, item, payload)
 
     def _answer(self, sender: Process, answers: list[tuple[m.Item, bytes]]) -> None:

@@ -73,6 +73,7 @@ def blame_the_majority(state, item, wrong, right, actions):
     [
         (state_machine, "_accept", accept_results_of_other_steps),
         (state_machine, "_accept", let_results_depend_on_the_replica),
+        (state_machine, "defect_of", lambda state, reply: None),
         (state_machine, "_tick", lambda *_: None),
         (state_machine, "remove", lambda state, name: state.members.pop(name, None)),
         (simulator, "read_end", forget_the_method_on_resume),

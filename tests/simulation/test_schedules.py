@@ -51,6 +51,11 @@ def test_every_schedule_ends_in_the_same_ledger_and_every_fault_happens() -> Non
         "fenced",
         "checks",
         "spread replicas",
+        "malformed replies",
+        "Reply while computing",
+        "ReplicaLost while computing",
+        "ReplicaReady while computing",
+        "takeovers while computing",
     }
     assert len(SEEDS) < 100 or expected <= set(+happened), expected - set(+happened)
 

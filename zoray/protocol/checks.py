@@ -14,9 +14,11 @@ import math
 import random
 from collections.abc import Callable
 from dataclasses import replace
-from itertools import combinations
+from functools import partial
+from itertools import chain, combinations
 
 from zoray.methods.passes import PassResult
+from zoray.protocol._offload import computed
 from zoray.protocol._replica_names import site_of
 from zoray.protocol.assign import discard_results, give, release
 from zoray.protocol.messages import Action, Avoid, Finish, Item, Kind, Reply, Rewind, Warn
@@ -35,6 +37,9 @@ _MAX_ASKED = 5
 _KEPT_DEPARTED = 1024
 """Replicas that have ended unchecked, and are remembered in case their machine turns out to be faulty."""
 
+_Agreements = set[frozenset[str]]
+"""The pairs of replicas whose results of a pass agree."""
+
 
 def check_passes(state: State, now: float, actions: list[Action]) -> bool:
     """Check some of a complete step's results if it is time, and return whether the step can be committed."""
@@ -49,9 +54,12 @@ def check_passes(state: State, now: float, actions: list[Action]) -> bool:
     if state.due or any(_is_repeating(state, name, item) for name, item in state.repeating.items()):
         return False
     state.repeating = {}
-    for item in tuple(state.votes):
-        if state.phase is Phase.PROBING and item in state.votes:
-            _settle(state, item, now, actions)
+    if state.votes:
+        compare = partial(_agreements, state.settings.tolerance, dict(state.votes))
+        by_item = computed(state, chain(*state.votes.values()), compare, now, actions) or {}
+        for item, agreements in by_item.items():
+            if state.phase is Phase.PROBING and item in state.votes:
+                _settle(state, item, agreements, now, actions)
     return state.phase is Phase.PROBING and not state.votes and state.missing == 0
 
 
@@ -134,18 +142,22 @@ def _is_repeating(state: State, name: str, item: Item) -> bool:
     return member is not None and item in member.items
 
 
-def _settle(state: State, item: Item, now: float, actions: list[Action]) -> None:
+def _settle(state: State, item: Item, agreements: _Agreements, now: float, actions: list[Action]) -> None:
     """End the check of a pass, or ask one more replica."""
+
+    def agree(one: Result, other: Result) -> bool:
+        return one is other or frozenset(_voters((one, other))) in agreements
+
     votes = state.votes[item]
     tolerance = state.settings.tolerance
     independent = _independence(state)
     pairs = ((one, other) for one, other in combinations(votes, 2) if independent(one.replica, other.replica))
-    right = next((pair for pair in pairs if _agree(tolerance, *pair)), None)
+    right = next((pair for pair in pairs if agree(*pair)), None)
     if right is None and _ask_another(state, item, now, actions):
         return
     del state.votes[item]
     # Replicas that were paired on the only machine do not vouch for each other once another machine has joined.
-    if right is None and all(_agree(tolerance, votes[0], vote) for vote in votes[1:]):
+    if right is None and all(agree(votes[0], vote) for vote in votes[1:]):
         return
     state.count("checks")
     if right is None:
@@ -154,7 +166,7 @@ def _settle(state: State, item: Item, now: float, actions: list[Action]) -> None
         advice = "a third machine can tell which is wrong; if results are not repeatable, set check_share to 0"
         actions.append(Warn(f"replicas {names} disagree on the {item}, and no two agree: {advice}"))
         return
-    wrong = [vote.replica for vote in votes if not any(_agree(tolerance, vote, other) for other in right)]
+    wrong = [vote.replica for vote in votes if not any(agree(vote, other) for other in right)]
     if wrong:
         _convict(state, item, wrong, right, actions)
     elif isinstance(right[0].payload, PassResult) and tolerance.is_telling(right[0].payload):
@@ -184,6 +196,14 @@ def _ask_another(state: State, item: Item, now: float, actions: list[Action]) ->
 
 def _voters(votes: tuple[Result, ...]) -> list[str]:
     return [vote.replica for vote in votes]
+
+
+def _agreements(tolerance: Tolerance, votes: dict[Item, tuple[Result, ...]]) -> dict[Item, _Agreements]:
+    """Compare every two results of each pass."""
+    return {
+        item: {frozenset(_voters(pair)) for pair in combinations(results, 2) if _agree(tolerance, *pair)}
+        for item, results in votes.items()
+    }
 
 
 def _agree(tolerance: Tolerance, one: Result, other: Result) -> bool:

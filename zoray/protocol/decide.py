@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 
 from zoray.errors import NumericsError
 from zoray.estimators._sites import ABSENT
 from zoray.evaluation import LOSS, Evaluation
 from zoray.methods.passes import PassResult
+from zoray.protocol._offload import computed
 from zoray.protocol.checks import check_passes, note_unchecked
 from zoray.protocol.digests import awaits_digest, compare_digests, keep_digests
 from zoray.protocol.messages import Action, AppendCommit, Finish, Kind, Report, StepRecord, Warn
@@ -27,21 +29,26 @@ def decide(state: State, now: float, actions: list[Action]) -> None:
     step = state.step
     passes = sorted(item for item in state.work | state.left_out if item.kind is Kind.PASS)
     payloads = (ABSENT if item in state.left_out else state.results[item].payload for item in passes)
+    results = [payload for payload in payloads if isinstance(payload, PassResult)]
+    make_commit = partial(
+        settings.estimator.decide,
+        step,
+        results,
+        learning_rate=settings.learning_rate(step),
+        previous=state.previous,
+        weight_decay=settings.weight_decay,
+        state=state.method_state,
+    )
     try:
-        state.update = settings.estimator.decide(
-            step,
-            [payload for payload in payloads if isinstance(payload, PassResult)],
-            learning_rate=settings.learning_rate(step),
-            previous=state.previous,
-            weight_decay=settings.weight_decay,
-            state=state.method_state,
-        )
+        state.update = computed(state, results, make_commit, now, actions)
     except NumericsError as error:
         state.phase = Phase.FINISHED
         actions.append(Finish("numerics", step, error.what, error.advice))
         return
+    if state.update is None:
+        return
     state.phase = Phase.COMMITTING
-    state.decided = now
+    state.decided = state.computing.since if state.computing else now  # the sum counts as the commit's time
     actions.append(AppendCommit(state.update.commit))
 
 

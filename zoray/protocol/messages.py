@@ -6,6 +6,7 @@ also twice or late.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Literal, NamedTuple
@@ -155,7 +156,27 @@ class RemoveReplica:
     replica: str
 
 
-Event = Reply | Tick | CommitDurable | ReplicaReady | ReplicaLost | Failed | StopRequested | RemoveReplica | Rewound
+@dataclass(frozen=True, slots=True, eq=False)
+class _Computed:
+    """The function of a `_Compute` has returned a value, or raised an error."""
+
+    request: _Compute
+    value: object = None
+    error: Exception | None = None
+
+
+Event = (
+    Reply
+    | Tick
+    | CommitDurable
+    | ReplicaReady
+    | ReplicaLost
+    | Failed
+    | StopRequested
+    | RemoveReplica
+    | Rewound
+    | _Computed
+)
 
 
 # Actions
@@ -168,6 +189,27 @@ class Assign:
     replica: str
     items: tuple[Item, ...]
     commits_from: int
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Compute:
+    """Call `run` in a thread, and report the event that it returns. It makes earlier requests obsolete.
+
+    Attributes:
+        inputs: The results that the function reads.
+        since: The time of the request.
+    """
+
+    function: Callable[[], object]
+    inputs: tuple[object, ...]
+    since: float
+
+    def run(self) -> _Computed:
+        """Call the function. Its error is raised again in `transition`."""
+        try:
+            return _Computed(self, self.function())
+        except Exception as error:
+            return _Computed(self, error=error)
 
 
 @dataclass(frozen=True, slots=True)
@@ -292,4 +334,4 @@ class Finish:
     lacks_resources: bool = False
 
 
-Action = Assign | AppendCommit | Rewind | Report | Release | Avoid | Warn | Finish
+Action = Assign | AppendCommit | Rewind | Report | Release | Avoid | Warn | Finish | _Compute

@@ -13,7 +13,7 @@ from zoray.estimators._sites import Sites
 from zoray.estimators.base import Estimator
 from zoray.evaluation import LOSS, Metric
 from zoray.methods.step import StepUpdate
-from zoray.protocol.messages import Counters, Item, Kind, Payload
+from zoray.protocol.messages import Counters, Failed, Item, Kind, Payload, StopRequested, _Compute, _Computed
 from zoray.protocol.tolerance import Tolerance
 
 _DIGEST_SHARE = 0.01
@@ -39,6 +39,8 @@ class Settings:
         check_share, tolerance: set the share of time for repeating passes, and how far their results may differ.
         sites, site_timeout: name the sites, and limit the time for which steps wait for one.
         owners: has the site of each pass, and of each piece of an evaluation.
+        private: Whether each pass reports the epsilon that is spent.
+        offloads: Whether results are summed and compared by `_Compute` actions, and not within `transition`.
     """
 
     max_steps: int
@@ -57,6 +59,8 @@ class Settings:
     sites: tuple[str, ...] = ()
     site_timeout: float | None = None
     owners: dict[Kind, tuple[str, ...]] = field(default_factory=dict)
+    private: bool = False
+    offloads: bool = False
 
     def _owner(self, item: Item) -> str:
         """Return the site whose data an item needs, which is empty if any replica can run it."""
@@ -169,6 +173,9 @@ class State:
         site_durations: has `durations` for each site, whose machines and data may be slower than the others'.
         away, said: hold since when each site is away, and the last warning of that.
         left_out: holds the items that the step does without, because their sites are away.
+        passes: The estimator's passes, which it would list anew for every reply.
+        computing, computed: The step's latest computation, and its outcome once that is known.
+        postponed: Events that could end the run, and wait until the ledger is written.
     """
 
     settings: Settings
@@ -215,6 +222,15 @@ class State:
     away: dict[str, float] = field(default_factory=dict)
     said: dict[str, str] = field(default_factory=dict)
     left_out: frozenset[Item] = frozenset()
+    passes: tuple[range, ...] = ()
+    computing: _Compute | None = None
+    computed: _Computed | None = None
+    postponed: tuple[StopRequested | Failed, ...] = ()
+
+    @property
+    def is_writing(self) -> bool:
+        """Return whether the ledger is being changed, so that `step` may not be where it ends."""
+        return self.phase in (Phase.COMMITTING, Phase.REWINDING)
 
     def _durations_at(self, site: str) -> dict[Kind, tuple[float, ...]]:
         return self.site_durations.get(site, {}) if site else self.durations
@@ -281,6 +297,7 @@ def open_step(state: State, now: float) -> None:
     settings = state.settings
     step = state.step
     closing = state.stopping or step >= settings.max_steps
+    state.passes = tuple(settings.estimator.passes)
     items: list[Item] = []
     if not state.stopping and settings.evaluates(step):
         items += [Item(Kind.EVAL, step, batch) for batch in range(settings.eval_batches)]
@@ -289,7 +306,7 @@ def open_step(state: State, now: float) -> None:
         state.replay_seconds = 0.0
         items.append(Item(Kind.SNAPSHOT, step))
     if not closing:
-        items += [Item(Kind.PASS, step, number) for number in range(len(settings.estimator.passes))]
+        items += [Item(Kind.PASS, step, number) for number in range(len(state.passes))]
     state.phase = Phase.CLOSING if closing else Phase.PROBING
     # New replicas will start from a snapshot, so it must not be that of one replica that is wrong.
     state.comparing_all = closing or saving or _comparison_is_due(state, now)
@@ -310,6 +327,8 @@ def open_step(state: State, now: float) -> None:
     state.votes = {}
     state.asked = {}
     state.repeating = {}
+    state.computing = None
+    state.computed = None
 
 
 def has_newcomers(state: State) -> bool:

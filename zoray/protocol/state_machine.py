@@ -10,7 +10,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from zoray.protocol._absence import follow_sites
+from zoray.protocol._offload import note_computed
 from zoray.protocol._replica_names import site_of
+from zoray.protocol._replies import defect_of
 from zoray.protocol.assign import (
     assign_late_items,
     assign_work,
@@ -42,6 +44,7 @@ from zoray.protocol.messages import (
     StopRequested,
     Tick,
     Warn,
+    _Computed,
 )
 from zoray.protocol.state import Member, Phase, Result, State, has_newcomers, open_step
 
@@ -61,11 +64,7 @@ _FINAL_MISSES = 2
 """The same at the end of a run, when only digests are missing."""
 
 _FINAL_TIMEOUT = 30.0
-"""The least seconds for each of those assignments.
-
-With 10 or 20 s, 1 of 240 simulated schedules released a healthy straggler and kept a wrong ledger; with 30 s, none of
-1,891 did.
-"""
+"""The least seconds for each of those assignments. A straggler's digest may be the one that shows wrong weights."""
 
 _STOP_TIMEOUT = 10.0
 """Seconds that a run which is stopped waits for a snapshot. Its storage may hang."""
@@ -86,7 +85,20 @@ def transition(state: State, event: Event, now: float) -> tuple[State, tuple[Act
         return state, ()
     state = state.copy()
     actions: list[Action] = []
+    _handle(state, event, now, actions)
+    while state.postponed and not state.is_writing and state.phase is not Phase.FINISHED:
+        event = state.postponed[0]
+        state.postponed = state.postponed[1:]
+        _handle(state, event, now, actions)
+    _proceed(state, now, actions)
+    return state, tuple(actions)
+
+
+def _handle(state: State, event: Event, now: float, actions: list[Action]) -> None:
     match event:
+        case StopRequested() | Failed() if state.is_writing:
+            # A run that ended now would name a step at which its ledger does not end, and lose the step's record.
+            state.postponed += (event,)
         case Reply():
             _reply(state, event, now, actions)
         case Tick():
@@ -111,8 +123,8 @@ def transition(state: State, event: Event, now: float) -> tuple[State, tuple[Act
                 end_items(state, event.replica, (), actions)
         case Rewound():
             _rewound(state, event, now)
-    _proceed(state, now, actions)
-    return state, tuple(actions)
+        case _Computed():
+            note_computed(state, event)
 
 
 def _proceed(state: State, now: float, actions: list[Action]) -> None:
@@ -136,6 +148,10 @@ def _reply(state: State, event: Reply, now: float, actions: list[Action]) -> Non
     if name not in state.members:
         # It was released, perhaps because its weights are wrong. Others have its items.
         state.count("stale")
+        return
+    if defect := defect_of(state, event):
+        state.count("failed")
+        release(state, name, f"its reply to the {item} is malformed, with {defect}", actions, fault=True)
         return
     _accept(state, event, now)
     note_reader(state, name, item)
@@ -270,8 +286,7 @@ def _stop(state: State, now: float, actions: list[Action]) -> None:
         actions.append(Finish("stopped", state.step, text))
         return
     state.stopping = True
-    if state.phase in (Phase.PROBING, Phase.CLOSING):
-        open_step(state, now)
+    open_step(state, now)
 
 
 def _rewound(state: State, event: Rewound, now: float) -> None:

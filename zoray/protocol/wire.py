@@ -105,7 +105,7 @@ def decode_reply(replica: str, item: Item, data: bytes) -> Reply | Failed:
     """
     try:
         form = data[:1]
-        if form == b"\1":
+        if form == b"\1" and b"\0" <= data[1:2] <= b"\3":
             reason, advice = data[2:].decode(errors="replace").split("\0")
             return Failed(replica, item, reason, advice or None, bool(data[1] & 1), bool(data[1] & 2))
         if form == b"\2" and item.kind is Kind.PASS:
@@ -137,6 +137,8 @@ def _decode_backward_pass(data: bytes) -> PassResult:
 def _decode_with_statistics(data: bytes) -> PassResult:
     (count,) = struct.unpack_from("<H", data, 1)
     rest = data[3 + 4 * count :]
+    if rest[:1] not in (b"\0", b"\2"):
+        raise ValueError
     result = _decode_backward_pass(rest) if rest[:1] == b"\2" else _decode_pass(rest[1:])
     return replace(result, statistics=struct.unpack_from(f"<{count}f", data, 3))
 
