@@ -1,5 +1,6 @@
 """Policy gradients: the gradient is that of plain torch, and the shortcuts change nothing."""
 
+import copy
 import math
 from dataclasses import replace
 
@@ -9,7 +10,7 @@ from pydantic import ValidationError
 
 from actors.reporting._rewards import RewardWatch
 from benchmarks.local_run import LocalRun
-from tests.unit.test_prompts import opened
+from tests.unit.test_prompts import TOKENIZER, opened
 from tests.unit.test_rewards import FUNCTIONS, ROWS, TASK
 from zoray._statistics import CompletionSums
 from zoray.config import RunConfig
@@ -49,10 +50,10 @@ def distance(one, other):
     return float((one - other).norm() / other.norm())
 
 
-@pytest.mark.parametrize(
-    "keys",
-    [{}, {"temperature": 0.5, "beta": 0.5, "scale_rewards": True, "mask_truncated_completions": True}],
-)
+WITH_KL = {"temperature": 0.5, "beta": 0.5, "scale_rewards": True, "mask_truncated_completions": True}
+
+
+@pytest.mark.parametrize("keys", [{}, WITH_KL, {**WITH_KL, "data_rules": 3}])
 def test_the_gradient_is_that_of_each_sample_alone_in_plain_torch(keys, tmp_path):
     run = start(tmp_path, {"stop": ["."]}, **keys)
     next(run.steps())
@@ -80,10 +81,57 @@ def test_the_gradient_is_that_of_each_sample_alone_in_plain_torch(keys, tmp_path
         own = logprobs(*pair)
         assert own.tolist() == pytest.approx(completion.logprobs, abs=1e-3)
         if not (keys and completion.is_cut):
-            total += (keys.get("beta", 0) * ((reference - own).exp() - (reference - own) - 1) - advantage * own).sum()
+            divergence = (reference - own).exp() - (reference - own) - 1
+            if run.config.data_rules > 3:
+                divergence = divergence * (own - own.detach()).exp()
+            total += (keys.get("beta", 0) * divergence - advantage * own).sum()
     loss, ours = gradient(run, batch)
     assert distance(ours, plain_gradient(run, run.model, total)) < 1e-4
     assert (loss.targets, loss.reported) == (16, pytest.approx(-rewards.mean()))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("rules", "options"), [(4, {}), (3, {"use_bias_correction_kl": False})])
+def test_the_gradient_with_beta_is_trls(rules, options, tmp_path, monkeypatch):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_DISABLE_TELEMETRY", True)
+    from datasets import Dataset
+    from trl import GRPOConfig, GRPOTrainer
+
+    run = start(tmp_path, {"stop": ["."]}, beta=0.5, learning_rate=0.01, data_rules=rules)
+    next(run.steps())
+    prompts = run.task.batch([0, 3])
+    batch = run.estimator.loss.batch(run.replica, 1, prompts)
+    rows = with_samples(prompts, 8, 0, 1)
+    completions = sample(run.replica, run.task.objective.generator, rows, 1.0)
+    rewards = batch["_rewards"].view(2, 8).float()
+    inputs = {
+        "prompt_ids": rows["prompt_ids"],
+        "prompt_mask": rows["prompt_mask"],
+        "completion_ids": run.task.pad([torch.tensor(completion.tokens) for completion in completions], 0),
+        "completion_mask": run.task.pad([torch.ones(len(completion.tokens)) for completion in completions], 0),
+        "advantages": (rewards - rewards.mean(1, keepdim=True)).flatten(),
+    }
+    tokens = torch.cat([inputs["prompt_ids"], inputs["completion_ids"]], 1)
+    mask = torch.cat([inputs["prompt_mask"], inputs["completion_mask"]], 1)
+    assert inputs["prompt_mask"].all()
+    with torch.no_grad(), run.model.disable_adapter():
+        logits = run.model(input_ids=tokens, attention_mask=mask).logits[:, rows["prompt_ids"].shape[1] - 1 : -1]
+    inputs["ref_per_token_logps"] = logits.log_softmax(2).gather(2, inputs["completion_ids"][..., None])[..., 0]
+
+    plain = {"use_cpu": True, "bf16": False, "gradient_checkpointing": False, "report_to": "none"}
+    settings = GRPOConfig(str(tmp_path), beta=0.5, loss_type="dr_grpo", max_completion_length=6, **plain, **options)
+    data = Dataset.from_list(ROWS)
+    model = copy.deepcopy(run.model)
+    trainer = GRPOTrainer(model, lambda **_: [], settings, data, processing_class=copy.deepcopy(TOKENIZER))
+
+    def theirs():
+        loss = trainer.compute_loss(trainer.model.eval(), inputs)
+        return plain_gradient(run, trainer.model, loss) * 16 * 6  # Dr. GRPO divides by samples and the token limit
+
+    ours = gradient(run, batch)[1]
+    assert distance(ours, theirs()) < 1e-3
+    trainer.args.use_bias_correction_kl = not trainer.args.use_bias_correction_kl
+    assert distance(ours, theirs()) > 0.05
 
 
 @pytest.fixture(scope="module")

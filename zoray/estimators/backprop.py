@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from zoray.devices import out_of_memory
 from zoray.estimators._backprop_parts import default_rate, loss_class, loss_name, optimizer_class
+from zoray.estimators._repeats import step_batches
 from zoray.estimators.base import Estimator
 from zoray.ledger._header import Header
 from zoray.ledger.commits import Ranks, float32
@@ -238,7 +239,7 @@ class Backprop(Estimator):
         examples = task.longest_first(task.of_step(self.seed, step, self.batch_size))
         is_balanced = self.balanced and not task.encoder.seq2seq
         places = _dealt(self.passes) if is_balanced else self.passes
-        return [task._divisible_batch(examples[places[part]], step)]
+        return step_batches(task, examples, [places[part]], step)
 
     def first_batch(self, task: Task) -> Batch:
         """Return one short example.

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from zoray.estimators._repeats import step_batches
 from zoray.estimators.spsa import Spsa
 from zoray.methods.step import ProbeResult
 
@@ -39,8 +40,10 @@ class TwoSided(Spsa):
         passes = self.passes
         middle = passes[len(passes) // 2]
         order = [*middle, *(k for k in range(self.directions) if k not in middle)]
-        groups = task.longest_first(task.of_step(self.seed, step, self.examples)).reshape(self.directions, -1)
-        return [task._divisible_batch(groups[order[direction]], step) for direction in passes[part]]
+        examples = task.longest_first(task.of_step(self.seed, step, self.examples))
+        size = len(examples) // self.directions
+        places = [range(order[direction] * size, (order[direction] + 1) * size) for direction in passes[part]]
+        return step_batches(task, examples, places, step)
 
     def probes(
         self, replica: Replica, step: int, directions: Sequence[int], batches: Sequence[Batch]

@@ -29,7 +29,7 @@ class Divisible(dict[str, torch.Tensor]):
 
     Attributes:
         collate: returns the batch of some examples.
-        ids: are the indices of its examples.
+        ids: The indices of its examples. In a matrix they are the first column, and the others are for `collate`.
         max_tokens: is the key `memory.max_tokens`.
     """
 
@@ -99,7 +99,7 @@ def _alone(batch: Divisible, work: Callable[[Batch], _T]) -> _T:
     except Exception as error:
         cause = error.__cause__ or error
         if out_of_memory(cause):
-            cause.add_note(f"Example {batch.ids[0] + 1}, of {_shape(batch)[1]} tokens, does not fit even alone.")
+            cause.add_note(f"Example {batch.ids.flat[0] + 1}, of {_shape(batch)[1]} tokens, does not fit even alone.")
         raise
 
 

@@ -16,11 +16,16 @@ from zoray.replica import Replica
 
 
 def with_samples(prompts: Batch, samples: int, run_seed: int, step: int) -> Batch:
-    """Return each row so many times, with a seed that follows from the run, the step, the prompt and the sample."""
+    """Return each row `samples` times, with a seed that follows from the run, the step, the prompt and the sample.
+
+    A prompt that the step has had before goes on with the next seeds of its sequence.
+    """
+    examples = prompts["examples"].tolist()
+    repeats = prompts["_repeats"].tolist() if "_repeats" in prompts else [0] * len(examples)
     rows = {name: tensor.repeat_interleave(samples, 0) for name, tensor in prompts.items()}
     seeds = [
-        np.random.default_rng((run_seed, step, example)).integers(2**62, size=samples)
-        for example in prompts["examples"].tolist()
+        np.random.default_rng((run_seed, step, example)).integers(2**62, size=(repeat + 1) * samples)[-samples:]
+        for example, repeat in zip(examples, repeats, strict=True)
     ]
     return rows | {"draws": torch.from_numpy(np.concatenate(seeds))}
 

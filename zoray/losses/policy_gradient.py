@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from statistics import fmean, pstdev
 from typing import TYPE_CHECKING, Any, Self
 
+from zoray.compat._rules import versioned
 from zoray.losses._reference import reference_losses, require_adapter
 from zoray.losses.base import Loss, PassLoss
 from zoray.methods.passes import PassResult
@@ -20,6 +21,8 @@ from zoray.schema import RewardTask, RunConfig
 from zoray.schema.section import invalid
 
 if TYPE_CHECKING:
+    import torch
+
     from zoray.data.generator import _Completion
     from zoray.forward.batch import Batch
     from zoray.forward.loss import RowLosses
@@ -41,6 +44,7 @@ class PolicyGradient(Loss):
     beta: float = 0.0
     scale_rewards: str = "none"
     mask_truncated_completions: bool = False
+    data_rules: int = field(default=4, kw_only=True)
 
     keys = ("beta", "scale_rewards", "mask_truncated_completions")
     rate_factor = 1 / 10
@@ -51,7 +55,8 @@ class PolicyGradient(Loss):
         """Return the loss of a run."""
         task: Any = config.task
         scale = config.scale_rewards
-        return cls(task.samples, task.temperature, config.beta or 0.0, scale, config.mask_truncated_completions)
+        masks = config.mask_truncated_completions
+        return cls(task.samples, task.temperature, config.beta or 0.0, scale, masks, data_rules=config.data_rules)
 
     @classmethod
     def check(cls, config: RunConfig) -> None:
@@ -107,8 +112,8 @@ class PolicyGradient(Loss):
                 weights = weights * (-costs.detach() - batch["_sampled"]).exp().clamp(max=_LARGEST_RATIO)
             total = (weights * costs).sum()
             if self.beta:
-                log_ratio = costs - batch["_reference"]
-                total = total + self.beta * (batch["_counts"][:, None] * (log_ratio.expm1() - log_ratio)).sum()
+                penalties = self._kl_penalties(costs - batch["_reference"])
+                total = total + self.beta * (batch["_counts"][:, None] * penalties).sum()
         if not rewards:
             return PassLoss(total, 0, math.nan, is_zero=True)
         return PassLoss(total, len(rewards), -fmean(rewards), is_zero=not batch["_used"], spread=pstdev(rewards))
@@ -130,6 +135,15 @@ class PolicyGradient(Loss):
             for result, count in zip(passes, targets, strict=True)
         )
         return 1 / (math.sqrt(squares / (sum(targets) - 1)) + _SMALLEST_DEVIATION)
+
+    @versioned("self.data_rules", rules_3="_policy_gradient:kl_penalties")
+    def _kl_penalties(self, log_ratios: torch.Tensor) -> torch.Tensor:
+        """Return each token's share of the KL term, from its log(reference / p).
+
+        The gradient is log(p / reference) times that of log p: the unbiased gradient of KL(p || reference), and that
+        of TRL's default `use_bias_correction_kl`.
+        """
+        return log_ratios.square() / 2
 
     def _advantages(self, rewards: Sequence[float]) -> list[float]:
         from zoray.losses._groups import advantages
