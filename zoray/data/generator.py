@@ -17,6 +17,10 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 
+_FIXED_POINT = 2.0**52
+"""Probability 1 as an integer. A float64 still holds the sum of a row."""
+
+
 class _Completion(NamedTuple):
     """A completion as it was generated.
 
@@ -143,7 +147,20 @@ def _draw(
         return logits.argmax(1)[rows], torch.zeros(len(rows))
     uniform = [np.random.default_rng((seed, position)).random() for seed in seeds]
     probabilities = (logits.float() / temperature).softmax(1)
-    cdf = probabilities.cumsum(1)[rows]
-    thresholds = torch.tensor(uniform, device=logits.device)[:, None] * cdf[:, -1:]
-    tokens = torch.searchsorted(cdf, thresholds)[:, 0].clamp(max=logits.shape[1] - 1)  # NaN finds no token
+    search = _search_floats if logits.device.type == "cpu" else _search_integers
+    tokens = search(probabilities, rows, uniform).clamp(max=logits.shape[1] - 1)  # NaN finds no token
     return tokens, probabilities[rows, tokens].log()
+
+
+def _search_floats(probabilities: torch.Tensor, rows: list[int], uniform: Sequence[float]) -> torch.Tensor:
+    """Return the token at which each row's cumulative probability reaches its number. A CPU adds in one order."""
+    cdf = probabilities.cumsum(1)[rows]
+    thresholds = torch.tensor(uniform, device=cdf.device)[:, None] * cdf[:, -1:]
+    return torch.searchsorted(cdf, thresholds)[:, 0]
+
+
+def _search_integers(probabilities: torch.Tensor, rows: list[int], uniform: Sequence[float]) -> torch.Tensor:
+    """Do the same with exact sums, because the order of a GPU's additions varies from call to call."""
+    cdf = (probabilities.nan_to_num() * _FIXED_POINT).long().cumsum(1)[rows]
+    thresholds = torch.tensor(uniform, dtype=torch.float64, device=cdf.device)[:, None] * cdf[:, -1:]
+    return torch.searchsorted(cdf, thresholds.long(), right=True)[:, 0]

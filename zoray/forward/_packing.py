@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from copy import copy
 from functools import cache, partial
 from typing import Any
 
@@ -111,5 +112,23 @@ def _attention(plain: Callable[..., Any], *args: Any, packed_lengths: list[int] 
     if mask is not None and mask.numel() > 1:
         raise ValueError("the model makes an attention mask of its own")
     dtype = torch.float32 if query.device.type == "cpu" else query.dtype  # the CPU's 16-bit kernel is far slower
+    if _needs_equal_heads(query, key, value):
+        groups = query.shape[1] // key.shape[1]
+        key = key.repeat_interleave(groups, 1)
+        value = value.repeat_interleave(groups, 1)
+        module = copy(module)
+        module.num_key_value_groups = 1  # or transformers may repeat them again
     rows = zip(*(tensor.to(dtype).split(packed_lengths, 2) for tensor in (query, key, value)), strict=True)
     return torch.cat([plain(module, *row, None, **kwargs)[0] for row in rows], 1).to(query.dtype), None
+
+
+def _needs_equal_heads(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor) -> bool:
+    """Return whether grouped-query attention would get the math kernel, which keeps all attention weights.
+
+    A GPU without flash attention, such as a T4 or any in float32, has a memory-efficient kernel for equal heads only.
+    """
+    if query.device.type == "cpu" or query.shape[1] == key.shape[1]:
+        return False
+    cuda: Any = torch.backends.cuda
+    # No mask, no dropout, causal, grouped.
+    return not cuda.can_use_flash_attention(cuda.SDPAParams(query, key, value, None, 0.0, True, True))
