@@ -1,0 +1,85 @@
+"""A sparse gradient: LoRA on the embeddings alone, trained with `optimizer: adamw` and with torch's AdamW.
+
+Each token has its own weights in the adapter, and they have a gradient only in a step that reads the token. Both sides
+start from the same adapter, and read the same batches of Python's reference.
+
+python -m benchmarks.sparse
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from pydoc_data.topics import topics
+from tempfile import TemporaryDirectory
+
+import torch
+
+from benchmarks.common import MODEL, Row, write_section
+from benchmarks.learning_tasks import lora_steps
+from benchmarks.local_run import LocalRun
+from zoray.config import RunConfig
+
+STEPS = 30
+BATCH_SIZE = 4
+RATE = 0.003
+
+
+def configure(folder: Path) -> RunConfig:
+    """Return the run. Its data are written into the folder, with every tenth paragraph held out."""
+    paragraphs = (" ".join(part.split()) for text in topics.values() for part in text.split("\n\n"))
+    lines = [json.dumps({"text": text}) + "\n" for text in dict.fromkeys(paragraphs) if len(text) > 200]
+    (folder / "eval.jsonl").write_text("".join(lines[::10]))
+    (folder / "train.jsonl").write_text("".join(line for number, line in enumerate(lines) if number % 10))
+    files = {split: str(folder / f"{split}.jsonl") for split in ("train", "eval")}
+    return RunConfig.model_validate(
+        {
+            "model": MODEL,
+            "dtype": "float32",
+            "task": {"kind": "causal_lm", **files, "max_length": 32},
+            "optimizer": "adamw",
+            "trainable": {"lora": {"target_modules": ["embed_tokens"]}},
+            "learning_rate": RATE,
+            "lr_scheduler_type": "linear",
+            "batch_size": BATCH_SIZE,
+            "max_steps": STEPS,
+            "max_eval_samples": 32,
+        }
+    )
+
+
+def movements(run: LocalRun) -> tuple[float, float]:
+    """Return the RMS of the weights of the tokens that training has read, and of the others, in learning rates."""
+    (weights,) = (weight.detach() for name, weight in run.model.named_parameters() if "lora_embedding_A" in name)
+    batch = run.task.batch(run.task.of_step(run.config.seed, 0, STEPS * BATCH_SIZE))
+    is_read = torch.zeros(weights.shape[1], dtype=torch.bool)
+    is_read[batch["input_ids"][:, :-1][batch["attention_mask"][:, 1:].bool()]] = True  # a last token predicts nothing
+    read, others = (float(weights[:, tokens].square().mean().sqrt()) / RATE for tokens in (is_read, ~is_read))
+    return read, others
+
+
+def main() -> None:
+    """Train both ways. The tokens' weights start at 0."""
+    with TemporaryDirectory() as folder:
+        config = configure(Path(folder))
+        ours = LocalRun(config)
+        before = ours.evaluate().loss
+        list(ours.steps())
+        theirs = LocalRun(config, ours.task)
+        list(lora_steps(config, theirs.model, theirs.task, RATE, BATCH_SIZE))
+        losses = [run.evaluate().loss for run in (ours, theirs)]
+        read, others = zip(movements(ours), movements(theirs), strict=True)
+    figures = {
+        f"held-out loss after {STEPS} steps of {BATCH_SIZE} examples, from {before:.3f}; one seed": (losses, 3),
+        "RMS change of the weights of tokens that were read, in learning rates": (read, 2),
+        "RMS change of the weights of tokens that were never read, in learning rates": (others, 2),
+    }
+    rows = [
+        Row(figure, f"Zoray {one:.{digits}f}, torch {other:.{digits}f}", "", None)
+        for figure, ((one, other), digits) in figures.items()
+    ]
+    write_section("sparse", "An adapter on embeddings", "python -m benchmarks.sparse", rows)
+
+
+if __name__ == "__main__":
+    main()
