@@ -47,8 +47,10 @@ def test_kills_a_resume_and_shards_give_one_ledger_within_the_budget(inputs, lau
     shutil.rmtree(key / "sums")  # so that they are computed again
     assert_same_result(launch(inputs.config(**keys, memory={"kind": "zero3", "shards": 2})), ran)
 
+    multiplier = json.loads((key / "terms.json").read_text())["multiplier"]
     shutil.rmtree(key)
     data.unlink()
     verify(str(ran.folder.path), "runs")
     export(str(ran.folder.path), str(tmp_path / "model"), None, True, "runs")
-    assert f"ε = {spent[-1]:g}" in (tmp_path / "model" / "README.md").read_text("utf-8")
+    card = (tmp_path / "model" / "README.md").read_text("utf-8")
+    assert f"ε = {spent[-1]:g}" in card and f"| {multiplier} |" in card
