@@ -25,7 +25,7 @@ CHATML = (
 WITH_DEFAULT_SYSTEM = "{% if messages[0].role != 'system' %}<|im_start|>system\nHelp.<|im_end|>\n{% endif %}" + CHATML
 INSTRUCTIONS = (
     "{% for m in messages %}{% if m.role == 'user' %}{{ bos_token }}[INST] {{ m.content }} [/INST]"
-    "{% else %} {{ m.content }} {{ eos_token }}{% endif %}{% endfor %}"
+    "{% elif m.role == 'system' %}[INST] {{ m.content }}{% else %} {{ m.content }} {{ eos_token }}{% endif %}{% endfor %}"
 )
 
 
@@ -66,7 +66,7 @@ def read(*arguments, **keywords):
 COMPLETION = {"kind": "causal_lm", "prompt": "{prompt}", "text_column": "completion"}
 CHAT = {**COMPLETION, "chat": True}
 PAIRS = {"kind": "multiple_choice", "prompt": "{prompt}", "choices": ["chosen", "rejected"], "answer": "chosen"}
-REWARD = {"kind": "reward", "reward": "zoray.rewards:valid_json"}
+REWARD = {"kind": "reward", "reward": "tests.unit.reward_functions:same"}
 GENERATION = {"kind": "generation", "prompt": "{prompt}"}
 HEAD = {"kind": "classification", "labels": ["a", "b"]}
 BEGUN = asked("Day?") + "It is:"
@@ -211,7 +211,7 @@ def test_a_request_gets_the_tokens_of_training(request_keys, text):
 
 @pytest.mark.parametrize("source", [CHATML, WITH_DEFAULT_SYSTEM, INSTRUCTIONS, *TEMPLATES.values()])
 def test_each_template_knows_its_own_texts(source):
-    tokenizer = make_tokenizer(template=source)
+    tokenizer = make_tokenizer(template=source.replace("{{ strftime_now", "Date: {{ strftime_now"))
     template = ChatTemplate(tokenizer, "model")
     for messages in ([user("Day?")], [user("Day?"), {"role": "assistant", "content": "Monday."}, user("Time?")]):
         text = tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True)

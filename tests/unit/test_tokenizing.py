@@ -71,7 +71,7 @@ def test_the_tokenizer_never_gets_all_of_a_long_row(tmp_path: Path, monkeypatch:
         return call(self, texts, **options)
 
     monkeypatch.setattr(type(TOKENIZER), "__call__", measured)
-    rows = [{"prompt": "a name " * 200_000 + "Day?", "text": "Monday" + " or" * 400_000}]
+    rows = [{"prompt": "a name " * 200_000 + "Day?", "text": " Monday" + " or" * 400_000}]
     task = opened(tmp_path, rows, None, {"kind": "causal_lm", "prompt": "{prompt}", "max_length": 32})
     assert "name Day? Monday or" in TOKENIZER.decode(task.batch([0])["input_ids"][0])
     assert max(sizes) < 200_000 and "1 of 1 examples were cut" in task.warnings[0]
@@ -81,7 +81,7 @@ def test_the_tokenizer_never_gets_all_of_a_long_row(tmp_path: Path, monkeypatch:
 def test_special_tokens_that_a_text_spells_out_are_not_doubled(tmp_path: Path, tiny_tokenizer: Any, task: Any) -> None:
     tokenizer = tiny_tokenizer("llama")
     path = jsonl(
-        tmp_path / "a.jsonl", [{"text": "<s> a good film </s>", "prompt": "<s> a good", "answer": "film </s>"}]
+        tmp_path / "a.jsonl", [{"text": "<s> a good film </s>", "prompt": "<s> a good", "answer": " film </s>"}]
     )
     batch = load_task(config({"kind": "causal_lm", "train": path, **task}), tokenizer).batch([0])
     assert tokenizer.decode(batch["input_ids"][0]) == "<s> a good film </s>"

@@ -87,6 +87,7 @@ def test_a_classification_counts_its_empty_texts(tmp_path):
     assert any(warning.endswith("text: 3.") for warning in task.warnings)
 
 
+@pytest.mark.slow
 def test_equal_pairs_are_left_out_of_the_accuracy(tmp_path, capsys):
     path = run_file(tmp_path, PAIRS, {"eval": "rows.jsonl"}, batch_size=4)
     run = LocalRun(load(path))
@@ -119,11 +120,11 @@ ODD = ["x", "0", "1", "007", "-1.50", "1e3", "None", "NaN", "null", "N/A", "true
 TASKS = {
     "completion": ({"prompt": "{a}", "text_column": "b"}, "{0} {0}"),
     "preferences": ({"prompt": "{a}", "choices": ["b", "other"], "answer": "b"}, "{0} {0}"),
-    "choices": ({"prompt": "{a}", "choices": ["other", "b"], "answer": "label | int * 0 + 1"}, "{0} {0}"),
-    "words": ({"prompt": "{a}", "label_words": {0: "no", 1: "no way"}}, "{0} no"),
+    "choices": ({"prompt": "{a}:", "choices": ["other", "b"], "answer": "right"}, "{0}: {0}"),
+    "words": ({"prompt": "{a}:", "label_words": {0: "no", 1: "no way"}}, "{0}: no"),
     "head": ({"kind": "classification", "text_column": "a"}, "{0}"),
     "generation": ({"prompt": "{a}", "answer": "b", "max_new_tokens": 4}, "{0} {0}"),
-    "reward": ({"prompt": "{a}", "reward": "zoray.rewards:valid_json", "max_new_tokens": 4}, "{0}"),
+    "reward": ({"prompt": "{a}", "reward": "tests.unit.reward_functions:same", "max_new_tokens": 4}, "{0}"),
 }
 
 
@@ -132,12 +133,14 @@ TASKS = {
 def test_short_and_odd_cells_reach_the_model(tmp_path, kind, name):
     task, expected = TASKS[kind]
     cells = ODD[:-1] if kind == "generation" else ODD  # it needs an answer to compare with
-    rows = [{"a": cell, "b": cell, "other": "2", "label": number % 2} for number, cell in enumerate(cells)]
+    rows = [
+        {"a": cell, "b": cell, "other": "2", "right": "B", "label": number % 2} for number, cell in enumerate(cells)
+    ]
     opened = load_task(load(run_file(tmp_path, rows, task, name)), TOKENIZER)
     assert opened.train_size == len(cells)
     for number, cell in enumerate(cells):
         text = TOKENIZER.decode(opened.batch([number])["input_ids"][0])
-        assert text.startswith(expected.format(cell).strip() or " ") or (cell == " " and text.startswith(" no"))
+        assert text.startswith(expected.format(cell).rstrip() or " ")
 
 
 @pytest.mark.slow
@@ -163,7 +166,7 @@ def test_eval_reads_the_forms_that_train_reads(tmp_path, capsys):
     task = {"train": write_rows(tmp_path / "a.jsonl", [{"prompt": "a", "completion": " film"}] * 8), "eval": None}
     run = build_run(tmp_path, task={**task, "prompt": "{prompt}", "text_column": "completion"}, max_steps=1)
     evaluate(run.name, None, True, run.output_dir, [f"task.eval={write_rows(tmp_path / 'b.csv', rows)}"])
-    assert json.loads(capsys.readouterr().out)["count"] == 3
+    assert json.loads(capsys.readouterr().out.splitlines()[-1])["count"] == 3
 
 
 @pytest.mark.slow

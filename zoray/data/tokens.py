@@ -221,8 +221,11 @@ def _truncate(
     if start > room:
         head = min(room, max(prefix_length, int(tokens[0] == bos)))
         kept = tokens[:head] + tokens[start - room + head : start]
-    if not answer or len(kept) + len(answer) < 2:
+    if not answer:
         raise DataError("The answer has no token to learn.", where=place, advice="Remove the row, or complete it.")
+    if len(kept) + len(answer) < 2:
+        what = "The answer has no token to learn: the prompt is empty, and a first token is never predicted."
+        raise DataError(what, where=place, advice="Remove the row, complete it, or give task.prompt a fixed text.")
     starts = [len(kept) + boundary - start for boundary in boundaries if boundary - start < len(answer)]
     return {"tokens": kept + answer, "start": starts, "cut": [int(len(kept) + len(answer) < len(tokens))]}
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from zoray.data.chat.messages import Chat, prompt_chat
 from zoray.data.encoders.base import Encoder
 from zoray.data.encoders.documents import Documents
 from zoray.data.encoders.generation import GenerationEncoder
+from zoray.data.encoders.reward import RewardEncoder
 from zoray.data.source import Cells
+from zoray.errors import DataError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -21,6 +24,14 @@ def never(self: Encoder | Documents, text: str) -> bool:
 def repeats_system_prompt(self: Encoder, cells: Cells, name: str) -> bool:
     """Return False: a column with a system prompt is always read."""
     return False
+
+
+def chat_of_messages(self: RewardEncoder, messages: Any, cells: Cells, place: str) -> Chat:
+    """Refuse a reward's prompt that is messages, unless the task has `chat`."""
+    if not self.task.chat:
+        what = "The prompt is a list of messages, and task.chat is false."
+        raise DataError(what, where=place, advice="Leave task.chat out.")
+    return prompt_chat(messages, cells, place)
 
 
 def with_ending(self: GenerationEncoder, answer: str) -> str:

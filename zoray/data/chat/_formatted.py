@@ -29,8 +29,12 @@ class Markers:
         _, to_answer, to_question, _ = self._around("user", "assistant", "user")
         _, asking = self._around("user", add_generation_prompt=True)
 
-        header = to_question.removeprefix(commonprefix([to_question, ending]))  # noqa: RUF071 (no paths)
-        self._header = self._squeezed(header or before.rstrip().rpartition("\n")[2])
+        # The user's header is what follows the end of an answer, and what all messages of the user follow. Either may
+        # have more: another end token than the last answer's, or that of a default system prompt.
+        after_answer = to_question.removeprefix(commonprefix([to_question, ending]))  # noqa: RUF071 (no paths)
+        before_all = commonprefix([before[::-1], to_question[::-1]])[::-1]  # noqa: RUF071 (no paths)
+        headers = filter(None, map(self._squeezed, (after_answer, before_all)))
+        self._header = min(headers, key=len, default=self._squeezed(before.rstrip().rpartition("\n")[2]))
         self._closing = self._squeezed(closing)
         # Whether a thought is opened or closed after the assistant's header depends on a switch.
         bridge = commonprefix([asking, to_answer]) or asking  # noqa: RUF071 (no paths)

@@ -6,8 +6,9 @@ import json
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from zoray.compat._rules import versioned
 from zoray.data._prompting import VARIABLES
-from zoray.data.chat.messages import prompt_chat
+from zoray.data.chat.messages import Chat, prompt_chat
 from zoray.data.encoders.base import Encoder
 from zoray.data.source import Cells, Row
 from zoray.data.tokens import Example, chunks, clipped, prompt_ids, require_unicode, token_ids
@@ -66,7 +67,7 @@ class RewardEncoder(Encoder[RewardTask]):
         others = self.other_cells(cells)
         is_text = isinstance(prompt, str)
         if not is_text:
-            chat = prompt_chat(prompt, others, place)
+            chat = self._chat_of_messages(prompt, others, place)
         elif self.task.chat:
             # The other columns of a plain prompt are the reward function's.
             others = {name: cell for name, cell in others.items() if name.lower() in ("system", "system_prompt")}
@@ -82,3 +83,8 @@ class RewardEncoder(Encoder[RewardTask]):
         text = self.template.prompt(chat)
         require_unicode(text, place)
         return _Prompt(given, text, self.template.variables(chat), is_rendered=True)
+
+    @versioned("self.rules", rules_3="_texts:chat_of_messages")
+    def _chat_of_messages(self, messages: Any, cells: Cells, place: str) -> Chat:
+        """Return the chat of a prompt that is messages. `task.chat` is only about texts."""
+        return prompt_chat(messages, cells, place)
