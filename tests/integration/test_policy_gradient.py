@@ -67,7 +67,7 @@ def test_a_run_without_any_signal_is_warned(inputs, launch):
 
 def test_dpo_on_two_shards_gives_the_resident_ledger(inputs, launch):
     path = inputs.folder / "pairs.jsonl"
-    rows = [{"prompt": f"{word} film was", "chosen": "good", "rejected": "not good"} for word in ("the", "a", "no")]
+    rows = [{"prompt": f"{word} film was", "chosen": " good", "rejected": " not good"} for word in ("the", "a", "no")]
     path.write_text("".join(json.dumps(row) + "\n" for row in rows))
     pairs = {"kind": "multiple_choice", "prompt": "{prompt}", "choices": ["chosen", "rejected"], "answer": "chosen"}
     keys = {"task": {**pairs, "train": str(path), "eval": str(path), "max_length": 32}, "loss": "dpo", "batch_size": 2}

@@ -51,7 +51,7 @@ def run_file(folder: Path, model: Path, rows: list[Any]) -> str:
         ({"prompt": "Day?", "completion": " Monday."}, "causal_lm", "Day? M", f" Monday.{EOS}"),
         ({"prompt": TWO_TURNS[:3], "completion": TWO_TURNS[3:]}, "causal_lm", ASKED, f"Noon.{EOS}"),
         (
-            {"prompt": "Day?", "chosen": "Monday.", "rejected": "No."},
+            {"prompt": "Day?", "chosen": " Monday.", "rejected": " No."},
             "multiple_choice",
             "Day? M",
             " Monday.<|endoftext|>",

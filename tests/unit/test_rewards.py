@@ -257,7 +257,7 @@ def test_a_stop_word_ends_a_completion(tmp_path: Path) -> None:
         (ROWS, {"reward": "nowhere:f"}, ConfigError, "cannot be imported"),
         (ROWS, {"reward": "zoray.rewards:exact"}, ConfigError, "needs 'answer'; there are .*columns prompt"),
         (ROWS, {"reward": f"{FUNCTIONS}:of_nothing"}, ConfigError, "(?s)of_nothing.*`completions`"),
-        ([{"prompt": "word " * 50}], {}, DataError, "2 to 26"),
+        ([{"prompt": "word " * 50}], {}, DataError, "1 to 26"),
         ([{"prompt": [{"role": "user", "content": "Hi"}]}], {}, ModelError, "has no chat template"),
         (ROWS, {"reward": "exact"}, ValidationError, "does not name a function"),
         (ROWS, {"stop": [""]}, ValidationError, "at least 1 character"),
