@@ -6,7 +6,7 @@ import textwrap
 from collections.abc import Iterable
 from pathlib import Path
 
-from zoray.config._other_trainers.conversion import Conversion, convert
+from zoray.config._conversion import Conversion, convert
 from zoray.config._other_trainers.source import in_yaml
 from zoray.config.yaml12 import dump_yaml
 

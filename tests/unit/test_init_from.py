@@ -12,7 +12,7 @@ from launch.cli import app
 from launch.preparing.init import init
 from tests.unit.advice import write_inputs
 from zoray.config import RunConfig, RunFile
-from zoray.config._other_trainers.conversion import convert
+from zoray.config._conversion import convert
 from zoray.config._other_trainers.table import RULES
 from zoray.config.yaml12 import Document, dump_yaml, parse, read_document
 from zoray.errors import ConfigError, RunError
