@@ -5,10 +5,14 @@ Any release of Ray may break them, so pyproject.toml caps its version. Check thi
 
 from __future__ import annotations
 
+import socket
+import time
 from collections.abc import Callable, Collection, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from typing import Any
 from unittest.mock import patch
+
+_AGENT_PORTS = ("metrics_agent_port", "metrics_export_port", "dashboard_agent_listen_port", "runtime_env_agent_port")
 
 
 def free_resources() -> dict[str, dict[str, float]]:
@@ -62,6 +66,41 @@ def noting_processes(note: Callable[[int], None]) -> Iterator[None]:
 
     with patch.object(services, "start_ray_process", start_and_note):
         yield
+
+
+def waiting_for_raylet(timeout: float) -> AbstractContextManager[object]:
+    """Give a raylet that starts during the block `timeout` seconds more than Ray's fixed 30, unless it dies.
+
+    Its agents are given free ports: a raylet aborts if they take 15 s to choose their own.
+    """
+    from ray._private import services
+    from ray._private.node import Node
+
+    start: Any = Node.start_ray_processes
+    get_node: Any = services.get_node
+
+    def start_and_wait(node: Any) -> None:
+        with ExitStack() as listeners:  # all at once, so that the ports differ
+            for name in _AGENT_PORTS:
+                listener = listeners.enter_context(socket.create_server(("127.0.0.1", 0)))
+                setattr(node._ray_params, name, listener.getsockname()[1])
+        start_process: Any = services.start_ray_process
+
+        def start_with_port(command: list[str], process_type: str, **options: Any) -> Any:
+            if process_type == "raylet":  # Ray gives this port to the agent alone, and the raylet would wait for it
+                command = [*command, f"--dashboard_agent_listen_port={node._ray_params.dashboard_agent_listen_port}"]
+            return start_process(command, process_type, **options)
+
+        with patch.object(services, "start_ray_process", start_with_port):
+            start(node)
+        deadline = time.monotonic() + timeout
+        while time.monotonic() < deadline and not node.dead_processes():
+            with suppress(RuntimeError):  # it has not registered yet
+                get_node(node.gcs_address, node.node_id)
+                return
+            time.sleep(0.1)
+
+    return patch.object(Node, "start_ray_processes", start_and_wait)
 
 
 def without_client_server() -> AbstractContextManager[object]:

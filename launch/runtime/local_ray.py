@@ -7,18 +7,21 @@ import secrets
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
 import psutil
 
-from actors.cluster._ray_private import listen_on_loopback, noting_processes, without_api_server
+from actors.cluster._ray_private import listen_on_loopback, noting_processes, waiting_for_raylet, without_api_server
 from zoray.errors import reason
 
 _OBJECT_STORE_BYTES = 100 << 20
 
 _ATTEMPTS = 3
-"""On a busy machine Ray misses limits that no setting raises: 15 s for a raylet's agents, and 30 s for the raylet."""
+"""On a busy machine Ray misses limits that no option raises: 15 s for a raylet's agents, and 30 s for the raylet."""
+
+_RETRY_TIMEOUT = 90.0
+"""Seconds that a later attempt adds to the 30."""
 
 _WATCH_INTERVAL = 1.0
 _KILL_TIMEOUT = 5.0
@@ -35,7 +38,7 @@ _LOOPBACK = {
 
 
 def start_local_ray(**options: Any) -> None:
-    """Start Ray, with further `options` of `ray.init`. A start that fails is ended and tried again."""
+    """Start Ray, with further `options` of `ray.init`. A start that fails is ended, and tried again with more time."""
     listen_on_loopback()
     # Without a token Ray writes one to ~/.ray, and a later `ray start` would demand it of every machine.
     if not os.environ.get("RAY_AUTH_TOKEN") and not os.environ.get("RAY_AUTH_TOKEN_PATH"):
@@ -43,8 +46,10 @@ def start_local_ray(**options: Any) -> None:
     os.environ.update(_LOOPBACK)
     for attempt in range(1, _ATTEMPTS + 1):
         processes = _Processes()
+        # Not at first: it chooses ports that another process may take before Ray does.
+        more_time = nullcontext() if attempt == 1 else waiting_for_raylet(_RETRY_TIMEOUT)
         try:
-            with processes.watching(), without_api_server():
+            with processes.watching(), without_api_server(), more_time:
                 _init(options)
             return
         except Exception as error:  # Ray's timeout is a plain Exception

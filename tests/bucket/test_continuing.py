@@ -3,6 +3,7 @@
 import pytest
 
 from actors.storage._scaling import record_scaling
+from tests.unit.run_builder import build_run
 from tests.unit.test_continuing import (  # noqa: F401
     run_file,
     start,
@@ -22,10 +23,11 @@ def output_dir(runs):
     return runs
 
 
-def test_a_copy_keeps_the_size(stopped, start, tmp_path):  # noqa: F811
-    record_scaling(stopped, 0, 3, None)
-    zoray("copy", stopped.address, "--to", tmp_path / "copy")
-    assert start("resume", tmp_path / "copy").replicas == 3
+def test_a_copy_keeps_the_size(runs, start, tmp_path):  # noqa: F811
+    folder = build_run(tmp_path, max_steps=1).folder
+    record_scaling(folder, 0, 3, None)
+    zoray("copy", folder.address, "--to", f"{runs}/copy")
+    assert start("resume", f"{runs}/copy", "max_steps=2").replicas == 3
 
 
 def test_the_log_of_a_run_without_a_folder_is_why_it_did_not_start(run_file, runs, tmp_path):  # noqa: F811

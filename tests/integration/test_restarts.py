@@ -18,18 +18,31 @@ from launch.runtime.local_ray import start_local_ray
 
 get_node = services.get_node
 first = []
+frozen = []
 
-def time_out_once(*arguments):
-    if first:
-        return get_node(*arguments)
+def agents():
     (raylet,) = (child for child in psutil.Process().children() if child.name() == "raylet")
-    while not raylet.children():
-        time.sleep(0.1)
-    first.extend(psutil.Process().children(recursive=True))
-    raise Exception("The current node timed out during startup.")
+    while len(found := [child for child in raylet.children() if "agent.py" in " ".join(child.cmdline()[:3])]) < 2:
+        time.sleep(0.02)
+    return found
 
-services.get_node = time_out_once
-start_local_ray(num_cpus=1)
+def slow_get_node(*arguments):
+    if not first:
+        agents()
+        first.extend(psutil.Process().children(recursive=True))
+        raise Exception("The current node timed out during startup.")
+    if not frozen:  # the second attempt does not depend on their speed
+        frozen.extend(agents())
+        for agent in frozen:
+            agent.suspend()
+    return get_node(*arguments)
+
+services.get_node = slow_get_node
+try:
+    start_local_ray(num_cpus=1)
+finally:
+    for agent in filter(psutil.Process.is_running, frozen):
+        agent.resume()
 assert ray.get(ray.remote(lambda: 7).remote()) == 7
 assert len(first) >= 3 and not [p for p in first if p.is_running() and p.status() != psutil.STATUS_ZOMBIE]
 """
@@ -37,7 +50,7 @@ assert len(first) >= 3 and not [p for p in first if p.is_running() and p.status(
 
 def test_a_real_ray_works_after_a_start_that_timed_out():
     done = subprocess.run([sys.executable, "-c", SLOW_FIRST_START], capture_output=True, text=True, timeout=250)
-    assert done.returncode == 0 and "Attempt 2 of 3" in done.stderr, done.stderr
+    assert done.returncode == 0 and done.stderr.count("Attempt") == 1, done.stderr
 
 
 def test_the_next_head_of_a_job_keeps_what_zoray_scale_has_set(workplace, monkeypatch):  # noqa: F811

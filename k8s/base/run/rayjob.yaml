@@ -56,8 +56,8 @@ spec:
         num-cpus: "0"          # no replica runs on the head
         dashboard-host: 0.0.0.0
         object-store-memory: "104857600"
-        # Without these ports, a raylet aborts if its agents are slow to choose them. With them it may still wait for
-        # the agents: on an overloaded node Ray then gives up after 30 s, and the pod is replaced.
+        # A raylet waits 15 s for its agents to report a port that it was not given, and then aborts. Ray 2.60 does not
+        # give it the last of these, so on an overloaded node a start can still fail. The pod is then replaced.
         metrics-export-port: "8080"
         dashboard-agent-grpc-port: "8081"
         runtime-env-agent-port: "8082"
