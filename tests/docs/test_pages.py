@@ -15,28 +15,36 @@ from zoray.ledger.commits import SketchUpdate, make_commit
 
 README = ROOT / "README.md"
 
-# For each row of the README's table "Measured": the rows of RESULTS.md that its two cells quote.
-HEADLINES = {
-    "`adamw`: held-out loss on E2E after 1,000 steps": ("e2e-1000: adamw", "e2e-1000: peft, r = 8"),
-    "`adamw`: a whole short run in bfloat16": ("`zoray train` / TRL's fastest, both in bfloat16",) * 2,
-    "`adamw`: time of a step at 10 Mbit/s, relative to no limit": (
-        "a step of `adamw`, at 10 Mbit/s / without a limit",
-        "a step of DDP with LoRA, r = 8, at 10 Mbit/s / without a limit",
+WHOLE = "`zoray train` / TRL's fastest, both in bfloat16"
+DDP = "a step of DDP on the same adapter, sending {}, at 10 Mbit/s / without a limit"
+REWARD = "`quickstart` after 40 steps; with TRL's `GRPOTrainer`"
+REWARD_TIME = "wall time of these 40 steps / TRL's, in float32"
+PAUSE = "coordinator {}: time to the next commit, beyond a step"
+
+# For each row of the README's table "Measured" and each of its two cells: the figures that it quotes, in their order,
+# as a row of RESULTS.md and the place of the figure in it.
+HEADLINES = [
+    ([("e2e-1000: adamw", 0)], [("e2e-1000: peft, r = 8", 0)]),
+    ([(WHOLE, 1)], [(WHOLE, 4)]),
+    (
+        [("a step of `adamw`, at 10 Mbit/s / without a limit", 0)],
+        [(DDP.format("float32"), 0), (DDP.format("float16"), 0)],
     ),
-    "a reward for one-word answers: time to TRL's result": ("wall time to TRL's final reward / TRL's, in float32",) * 2,
-    "`spsa`: peak memory with all weights trained": ("all weights / inference", "all weights / inference"),
-    "pause when the coordinator is killed": ("coordinator killed: time to the next commit, beyond a step", None),
-}
+    ([(REWARD, 0)], [(REWARD, 1)]),
+    ([(REWARD_TIME, 1)], [(REWARD_TIME, 2)]),
+    ([("all weights / inference", 1)], [("all weights / inference", 2)]),
+    ([(PAUSE.format("killed"), 0), (PAUSE.format("frozen"), 0)], []),
+]
 
 
 def table_rows(text: str) -> list[list[str]]:
     return [[cell.strip() for cell in line.split("|")[1:-1]] for line in text.splitlines() if line.startswith("| ")]
 
 
-def figures(cell: str) -> set[str]:
+def figures(cell: str) -> list[str]:
     """Return the numbers of a cell with their units, but not its commit, or the range or seeds in parentheses."""
     cell = re.sub(r"\(.*?\)|; commit .*", "", cell)
-    return set(re.findall(r"\d+(?:,\d{3})*(?:\.\d+)?(?:%| MB| MiB| s\b)?", cell))
+    return re.findall(r"\d+(?:,\d{3})*(?:\.\d+)?(?:%| MB| MiB| s\b)?", cell)
 
 
 @pytest.mark.parametrize("page", generate.PAGES, ids=lambda page: page.name)
@@ -52,14 +60,9 @@ def test_the_readme_links_to_every_page() -> None:
 def test_the_headline_figures_are_those_that_were_measured() -> None:
     measured = {row[0]: row[1] for row in table_rows((ROOT / "benchmarks" / "RESULTS.md").read_text("utf-8"))}
     _, *rows = table_rows(sections(README)["Measured"])
-    assert 0 < len(rows) <= 6
-    assert {row[0] for row in rows} == set(HEADLINES), "name the source of each headline in HEADLINES"
-    for headline, *cells in rows:
-        for cell, source in zip(cells, HEADLINES[headline], strict=True):
-            if source is None:
-                assert not figures(cell), headline
-            else:
-                assert figures(cell) and figures(cell) <= figures(measured[source]), headline
+    for (headline, *cells), sources in zip(rows, HEADLINES, strict=True):
+        quoted = [[figures(measured[row])[place] for row, place in of_cell] for of_cell in sources]
+        assert [figures(cell) for cell in cells] == quoted, headline
 
 
 def test_the_source_files_that_pages_name_exist() -> None:
