@@ -1,0 +1,87 @@
+"""Passes and updates on a device other than the CPU never mix the two, and compute what the CPU computes."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.conftest import SENTENCES
+from tests.unit.imitated_device import NAME, train
+from zoray._privacy.budget import make_key
+from zoray.config import load
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[2]
+ROWS = [
+    {"text": text, "label": number % 2, "prompt": text[:12], "chosen": text[12:], "rejected": " no", "answer": "the a"}
+    for number, text in enumerate(SENTENCES * 6)
+]
+TEXT = {"kind": "causal_lm", "prompt": "{prompt}", "text_column": "chosen"}
+LABELS = {"kind": "classification", "labels": ["0", "1"]}
+REWARD = {"kind": "reward", "prompt": "{prompt}", "chat": False, "max_new_tokens": 4, "samples": 4}
+REWARD["reward"] = "tests.unit.test_imitated_device:length"
+PRIVATE = {"privacy": {"epsilon": 8, "key": "key", "public_eval": True}}
+LORA = {"trainable": "lora"}
+RUNS = {
+    "adamw": {"task": TEXT},
+    "adamw with checkpointing": {"task": TEXT, "gradient_checkpointing": True},
+    "adamw in bfloat16": {"task": TEXT, "dtype": "bfloat16"},
+    "classifier": {"task": LABELS},
+    "dpo": {"task": {}, "loss": "dpo"},
+    "policy gradient": {"task": REWARD, "beta": 0.1},
+    "private": {"task": TEXT, **PRIVATE, **LORA},
+    "private classifier": {"task": LABELS, **PRIVATE},
+}
+
+
+def length(completions, **_):
+    return [len(text) for text in completions]
+
+
+def write(folder, keys):
+    """Return the path of a run file. All private runs have a key of their own, with the same secret."""
+    folder.mkdir()
+    columns = ["prompt", "chosen", "rejected"] if keys.get("loss") == "dpo" else list(ROWS[0])
+    for name, rows in (("train", ROWS), ("eval", [{**row, "prompt": "so", "text": "so"} for row in ROWS[:4]])):
+        lines = [json.dumps({column: row[column] for column in columns}) for row in rows]
+        (folder / f"{name}.jsonl").write_text("\n".join(lines))
+    if "privacy" in keys:
+        make_key(str(folder / "key"))
+        key = folder / "key" / "key.json"
+        key.write_text(json.dumps(json.loads(key.read_text()) | {"key": "07" * 32}))
+    task = {"train": "train.jsonl", "eval": "eval.jsonl", "max_length": 32, **keys["task"]}
+    common = {"model": str(ROOT / "tests" / "model"), "optimizer": "adamw", "max_steps": 2, "batch_size": 4}
+    (folder / "run.yaml").write_text(json.dumps({**common, "slope_bits": 8, **keys, "task": task}))
+    return folder / "run.yaml"
+
+
+@pytest.fixture(scope="module")
+def on_device(tmp_path_factory):
+    """The operations that the device refused in its own trial, and what each run gave there."""
+    folder = tmp_path_factory.mktemp("device")
+    files = {name: write(folder / name, keys) for name, keys in RUNS.items()}
+    command = [sys.executable, "-m", "tests.unit.imitated_device", *files.values()]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return done.stdout.splitlines()[0], {name: torch.load(path.with_suffix(".pt")) for name, path in files.items()}
+
+
+def test_the_device_refuses_what_cuda_refuses(on_device):
+    assert on_device[0] == str(["add", "backward", "generator", "index the CPU", "write a number"])
+
+
+@pytest.mark.parametrize("name", RUNS)
+def test_a_run_on_the_device_is_that_on_the_cpu(name, on_device, tmp_path):
+    there = on_device[1][name]
+    assert not there["mixed"], there["mixed"][0]
+    here = train(load(write(tmp_path / "cpu", RUNS[name])))
+    assert there["devices"] == {NAME} and there["packed"] == here["packed"]
+    tolerance = 0.03 if "dtype" in RUNS[name] else 1e-3
+    assert there["losses"] == pytest.approx(here["losses"], abs=tolerance)
+    assert there["held_out"] == pytest.approx(here["held_out"], rel=tolerance)
+    assert here["change"].norm() > 0
+    assert torch.cosine_similarity(there["change"], here["change"], 0) > 1 - 10 * tolerance
