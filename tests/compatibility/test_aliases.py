@@ -1,4 +1,4 @@
-"""Old names and old calls do what they did. test_release_0_2_0.py checks that none is missing."""
+"""Old names and old calls do what they did. test_releases.py checks that none is missing."""
 
 import pickle
 import subprocess

@@ -1,4 +1,4 @@
-"""Each version of the data rules gives the examples that it gave in bdb4d72, on rows where the versions differ."""
+"""Each version of the data rules gives the examples that it gave in a release, on rows where the versions differ."""
 
 import hashlib
 import json
@@ -14,7 +14,7 @@ from zoray.data.load import load_task
 from zoray.errors import DataError
 
 MODEL = str(Path(__file__).resolve().parents[1] / "model")
-RECORDED = Path(__file__).parent / "bdb4d72" / "tokens.json"
+HERE = Path(__file__).parent
 
 END = "<|endoftext|>"
 CHAT = [{"role": role, "content": f"turn {number}"} for number, role in enumerate(["user", "assistant"] * 2)]
@@ -60,11 +60,11 @@ def digest(name, rules, folder):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rules", [1, 2])
+@pytest.mark.parametrize(("release", "rules"), [("bdb4d72", 1), ("bdb4d72", 2), ("0.3.0", 3)])
 @pytest.mark.parametrize("name", TASKS)
-def test_the_examples_are_those_of_the_release(name, rules, tmp_path, monkeypatch):
+def test_the_examples_are_those_of_the_release(name, release, rules, tmp_path, monkeypatch):
     monkeypatch.setenv("ZORAY_CACHE", str(tmp_path / "cache"))
-    assert digest(name, rules, tmp_path) == json.loads(RECORDED.read_text())[name][rules - 1]
+    assert digest(name, rules, tmp_path) == json.loads((HERE / release / "tokens.json").read_text())[name][rules - 1]
 
 
 def test_a_subclass_of_an_encoder_inherits_the_rules_of_its_run():

@@ -1,6 +1,7 @@
-"""What the releases with version 0.2.0 stored and offered still works.
+"""What the releases stored and offered still works.
 
-Each has a folder with its interface and its runs of tests/model: 0.2.0 is commit 6c840fd, and bdb4d72 came later.
+Each has a folder with its interface and its runs of tests/model: 0.2.0 is commit 6c840fd, bdb4d72 came later with
+the same version, and 0.3.0 is commit 26f9306.
 """
 
 import hashlib
@@ -15,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.local_run import LocalRun
 from launch.results.evaluate import evaluate
 from launch.results.export import export
 from launch.results.stored import base_replica, open_run
@@ -31,7 +33,7 @@ from zoray.models.source import load_tokenizer
 pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
-RELEASES = ["0.2.0", "bdb4d72"]
+RELEASES = ["0.2.0", "bdb4d72", "0.3.0"]
 MODEL = Path(__file__).resolve().parents[1] / "model"
 
 
@@ -51,6 +53,8 @@ def runs(tmp_path, monkeypatch):
         shutil.copytree(HERE / release, copy, dirs_exist_ok=True)
     for config in copy.glob("*/config.yaml"):
         config.write_text(config.read_text().replace('"@MODEL@"', json.dumps(str(MODEL))))
+    key = copy / "key" / "key.json"
+    key.write_text(key.read_text().replace('"@KEY@"', json.dumps(str(key.parent))))
     return copy
 
 
@@ -83,7 +87,7 @@ def test_a_merged_probe_has_the_same_bits_with_the_kernels_of_another_cpu(runs, 
     assert tensors(tmp_path / "export") == RUNS["core-label-words"]["tensors"]
 
 
-@pytest.mark.parametrize("name", [name for name in RUNS if name != "full-bfloat16"])
+@pytest.mark.parametrize("name", [name for name in RUNS if name not in ("full-bfloat16", "v3-sites", "v3-private")])
 def test_a_stored_run_evaluates(runs, name, capsys):
     evaluate(name, None, True, str(runs))
     result = json.loads(capsys.readouterr().out)
@@ -111,6 +115,15 @@ def test_a_run_file_computes_what_it_did(runs, name):
     assert commit.coefficients == pytest.approx(stored.coefficients, abs=3)
 
 
+@pytest.mark.parametrize("name", ["v3-spsa", "v3-muon", "v3-adamw", "v3-classifier", "v3-dpo", "v3-policy"])
+def test_the_steps_of_a_stored_run_have_the_losses_that_they_had(runs, name):
+    """They depend on the run's tokens and samples, and from the second step on on its gradients."""
+    _, config, ledger = open_run(name, str(runs))
+    losses = [commit.loss for commit in LocalRun(config).steps()]
+    assert losses == pytest.approx([commit.loss for commit in ledger.commits()], abs=0.02)
+    assert losses[0] == pytest.approx(next(ledger.commits()).loss, abs=1e-4)
+
+
 def test_a_method_that_sets_the_flags_of_the_release_gets_its_estimator():
     class Mine(Mezo):
         one_sided = True
@@ -119,7 +132,7 @@ def test_a_method_that_sets_the_flags_of_the_release_gets_its_estimator():
     assert METHODS["fzoo"].one_sided and METHODS["curvature"].measures_curvature and not METHODS["mezo"].one_sided
 
 
-@pytest.mark.parametrize("name", ["full-float32", "v2-backprop"])
+@pytest.mark.parametrize("name", ["full-float32", "v2-backprop", "v3-policy"])
 def test_a_stored_run_resumes(runs, name, forked_workers, capsys):
     """The new steps depend on the CPU, so they are verified, and not compared with recorded ones."""
     stored = RUNS[name]
@@ -130,6 +143,19 @@ def test_a_stored_run_resumes(runs, name, forked_workers, capsys):
     verify(name, str(runs))
     digests = dict(re.findall(r"step (\d+): digest (\w+)", capsys.readouterr().out))
     assert digests[str(stored["steps"])] == stored["digest"] != digests[str(end)]
+
+
+def test_a_private_run_gets_the_sums_that_its_key_has_paid_for(runs, forked_workers, capsys):
+    """Its budget is spent. So after the loss of its last commit, it can end only as it did."""
+    run = runs / "v3-private"
+    ledger = run / "ledger" / "commits.bin"
+    whole = ledger.read_bytes()
+    ledger.write_bytes(whole[:-100])
+    for name in ("state.json", "metrics/digests.jsonl"):
+        (run / name).unlink()
+    done = subprocess.run([Path(sys.executable).with_name("zoray"), "resume", run], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert ledger.read_bytes() == whole
 
 
 @pytest.mark.parametrize("release", RELEASES)
