@@ -23,7 +23,7 @@ from zoray._privacy.randomness import Secret
 from zoray.config import load
 from zoray.errors import ConfigError, DataError
 
-SPSA = {"optimizer": None, "trainable": None, "batch_size": None, "per_pass_batch_size": None, "learning_rate": 0.01}
+SPSA = {"optimizer": None, "batch_size": None, "per_pass_batch_size": None, "learning_rate": 0.01}
 
 
 def configure(folder, privacy=(), task=(), kind="classification", **keys):
@@ -35,14 +35,9 @@ def configure(folder, privacy=(), task=(), kind="classification", **keys):
     (folder / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     labels = {"labels": ["bad", "good"]} if kind == "classification" else {}
     task = {"train": "rows.jsonl", "eval": None, "max_length": 16, **labels, **dict(task)}
-    keys = {
-        "optimizer": "adamw",
-        "trainable": "lora",
-        "batch_size": 8,
-        "per_pass_batch_size": 4,
-        "max_steps": 4,
-        **keys,
-    }
+    keys = {"optimizer": "adamw", "batch_size": 8, "per_pass_batch_size": 4, "max_steps": 4, **keys}
+    if keys["optimizer"]:
+        keys.setdefault("trainable", "lora")
     base = str(folder / "base" / "llama") if (folder / "base").exists() else None
     privacy = {"epsilon": 2, "key": "key", **dict(privacy)}
     return load(write_config(folder, "llama", kind, base, task=task, privacy=privacy, **keys))
