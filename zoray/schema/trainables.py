@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Annotated, Any, Literal
 
-from pydantic import PlainSerializer, PlainValidator, TypeAdapter
+from pydantic import PlainSerializer, PlainValidator, SerializerFunctionWrapHandler, TypeAdapter, model_serializer
 
 from zoray.compat._rules import versioned
 from zoray.registry import TRAINABLES
@@ -35,6 +35,21 @@ class LoraConfig(Section):
         fixed=True,
         min_length=1,
     )
+    freeze_a: bool = key(
+        False,
+        "Train only the factor B, and leave the random factor A as it is (LoRA-FA). About half as many weights are "
+        "sent, and with `privacy` get noise. `peft` has no such key.",
+        fixed=True,
+    )
+
+    @property
+    def unrecorded(self) -> frozenset[str]:
+        """Return the keys that config.yaml and a ledger leave out, so that those without them stay valid."""
+        return frozenset() if self.freeze_a else frozenset({"freeze_a"})
+
+    @model_serializer(mode="wrap")
+    def _leave_out_unrecorded(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        return {name: value for name, value in dump(self).items() if name not in self.unrecorded}
 
 
 class TrainableLora(Section):

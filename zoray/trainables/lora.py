@@ -9,12 +9,16 @@ from typing import TYPE_CHECKING, Any
 from zoray.compat._rules import versioned
 from zoray.errors import ConfigError, reason, shorten
 from zoray.schema import RunConfig
+from zoray.schema.section import invalid
 from zoray.schema.trainables import LoraConfig, TrainableLora
 from zoray.trainables.base import _WithTokenRows
 
 if TYPE_CHECKING:
     import torch
     from torch import nn
+
+_HEAD_COPY = ".modules_to_save.default"
+"""`peft` trains a copy of a head, and puts this into the names of its parameters."""
 
 
 class Lora(_WithTokenRows):
@@ -34,12 +38,25 @@ class Lora(_WithTokenRows):
         """Return the rank of the adapters."""
         return self.settings.r
 
+    def check(self) -> None:
+        """Refuse a frozen factor with vLLM, where a replica holds only the trained weights."""
+        engine = self.config.engine_rule
+        if self.settings.freeze_a and engine._has_server:
+            what = f"With {engine.title}, both factors of an adapter are trained."
+            raise invalid("trainable.lora.freeze_a", what, "Leave freeze_a out, or set task.engine to transformers.")
+
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
         """Return the model wrapped by `peft`."""
         from zoray.models.checkpoint import model_kind
 
-        model = add_adapters(model, self.settings, model_kind(self.config), new, self.config.model_rules)
+        kind = model_kind(self.config)
+        output = _output_parameters(model) if kind == "classifier" and self.config.privacy else ()
+        model = add_adapters(model, self.settings, kind, new, self.config.model_rules)
         _initialize(model, self.config)
+        if output:
+            _freeze_hidden_head(model, output, self.config)
+        if self.settings.freeze_a:
+            _freeze_random_factors(model)
         return model
 
     def _merged_layers(self, model: Any) -> Any:
@@ -60,6 +77,30 @@ def _initialize(model: nn.Module, config: RunConfig) -> None:
     from zoray.models.initial import initialize_adapters
 
     initialize_adapters(model, config.seed)
+
+
+def _output_parameters(model: Any) -> tuple[str, ...]:
+    """Return the names of the parameters of a classifier's last layer."""
+    from zoray.models.heads import output_layer
+
+    layer = output_layer(model, model.config.num_labels)
+    own = set() if layer is None else set(layer.parameters())
+    return tuple(name for name, parameter in model.named_parameters() if parameter in own)
+
+
+@versioned("config.data_rules", rules_3="_private_training:train_whole_head")
+def _freeze_hidden_head(model: nn.Module, output: tuple[str, ...], config: RunConfig) -> None:
+    """Freeze a head but for its `output` parameters. Each weight gets noise, and a hidden layer has more than LoRA."""
+    for name, parameter in model.named_parameters():
+        if _HEAD_COPY in name and not name.replace(_HEAD_COPY, "").endswith(output):
+            parameter.requires_grad_(False)
+
+
+def _freeze_random_factors(model: nn.Module) -> None:
+    """Freeze the factor of each adapter that does not start as zero. For an embedding, `peft` calls that one B."""
+    for name, parameter in model.named_parameters():
+        if ".lora_A." in name or ".lora_embedding_B." in name:
+            parameter.requires_grad_(False)
 
 
 def add_adapters(model: Any, lora: LoraConfig, architecture: str, new: Sequence[str], rules: int = 3) -> nn.Module:
