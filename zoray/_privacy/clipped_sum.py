@@ -31,12 +31,6 @@ def clipped_sum(vectors: Iterable[torch.Tensor], size: int, clip: float) -> torc
     return total.cpu()
 
 
-def with_noise(total: torch.Tensor, clip: float, multiplier: float, secret: Secret) -> torch.Tensor:
-    """Return a `clipped_sum` plus noise of `multiplier` clips, as float32 in the vectors' own units."""
-    noise = torch.from_numpy(secret.gaussian(len(total), multiplier * RADIUS))
-    return (total + noise).float() * (clip / RADIUS)
-
-
 def noised_sum(
     vectors: Iterable[torch.Tensor], size: int, clip: float, multiplier: float, secret: Secret
 ) -> torch.Tensor:

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
 _ONE_PASS = "a private step has one pass, so further replicas are spares"
 
+_PROBE_ROWS = 128
+
 
 @dataclass(frozen=True)
 class PrivateBackprop(Backprop):
@@ -97,8 +99,9 @@ class PrivateProbe(PrivateBackprop):
         from zoray.forward.batch import join_batches
 
         probe: Any = replica.model
-        for first in range(0, len(examples), self.rows):
-            yield probe._row_gradients(join_batches(examples[first : first + self.rows]))
+        rows = 1 if self.rows == 1 else _PROBE_ROWS  # alone, no example changes another's rounding
+        for first in range(0, len(examples), rows):
+            yield probe._row_gradients(join_batches(examples[first : first + rows]))
 
 
 @dataclass(frozen=True)

@@ -22,8 +22,10 @@ def check_hidden_data(config: TopLevelKeys, trainable: TrainableRules) -> None:
     """Raise `invalid` for a key that would put something of the data into the run's files."""
     why = f"With {hiding_key(vars(config))}"
     task = config.task
-    if trainable.has_file and not trainable.files:
-        what = f"{why}, there is no linear probe or new subspace adapter: the run would store features of rows."
+    is_private_probe = trainable.is_linear_probe and config.privacy is not None  # its file comes from no row
+    if trainable.has_file and not trainable.files and not is_private_probe:
+        kind = "linear probe without privacy" if trainable.is_linear_probe else "new subspace adapter"
+        what = f"{why}, there is no {kind}: the run would store features of rows."
         raise invalid("trainable", what, "Set trainable to lora.")
     if isinstance(task, LabelWordsTask) and task.examples:
         what = f"{why}, few-shot examples cannot be taken from the data."

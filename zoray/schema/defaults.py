@@ -8,11 +8,12 @@ from typing import Any
 
 from pydantic_core import PydanticCustomError
 
+from zoray.compat._rules import versioned
 from zoray.registry import ESTIMATORS, LOSSES, OPTIMIZERS, TRAINABLES
 from zoray.schema._privacy import PRIVATE_DEFAULTS
 from zoray.schema.rules import EstimatorRules
 from zoray.schema.section import invalid
-from zoray.schema.tasks import section_of
+from zoray.schema.tasks import ClassificationTask, section_of
 from zoray.schema.trainables import trainable_name
 
 _ON_GPU = {"directions_per_pass": 8, "per_pass_batch_size": 8}
@@ -23,6 +24,14 @@ _IMPLY_BACKPROP = ("optimizer", "loss")
 _EPSILON_IN_16_BITS = 3e-3
 """The rounding of bfloat16 and float16 hides smaller changes. At this one, bfloat16 learns as much as float32."""
 
+_PRIVATE_BATCH_SIZE = 1024
+"""At one epsilon, signal over noise grows with the batch. On 5,000 rows this one has a fifth of them."""
+
+_PRIVATE_PROBE = {"learning_rate": 0.2}
+"""Its features have a norm of about 1 in any model. Half and twice this rate score a point less on TREC."""
+
+_NOT_FOR_A_PROBE = ("backprop_blocks", "trainable_tokens", "num_train_epochs")
+
 
 def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
     """Return the keys of a run file, with the defaults of its device, trainable, task and estimator. Later ones win."""
@@ -30,6 +39,9 @@ def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
     estimator = ESTIMATORS.get(_estimator_name(given), EstimatorRules)
     if estimator._backpropagates:
         given = task._for_backprop(given)
+    is_private = given.get("privacy") is not None
+    if is_private and estimator._backpropagates:
+        given = _with_private_defaults(given, given.get("data_rules"))
     value = estimator.trainable(given)
     if value is not None:
         given = given | {"trainable": value}
@@ -46,14 +58,40 @@ def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
     defaults: dict[str, Any] = dict(_ON_GPU if on_gpu else _ON_CPU)
     if given["dtype"] in ("bfloat16", "float16"):
         defaults["epsilon"] = _EPSILON_IN_16_BITS
-    if given.get("privacy") is not None:
+    if is_private:
         defaults |= PRIVATE_DEFAULTS
     defaults |= trainable.defaults(given)
     defaults |= task.defaults(name)
     if given.get("method") not in (None, defaults.get("method")):
         defaults.pop("learning_rate", None)  # it belongs to the default method
     defaults |= estimator.defaults(given) | {"estimator": _estimator_name(given)}
+    if is_private and estimator._backpropagates and trainable.is_linear_probe:
+        defaults |= _PRIVATE_PROBE
     return defaults | {key: value for key, value in given.items() if value is not None or key not in defaults}
+
+
+@versioned("rules", rules_3="_private_training:no_defaults")
+def _with_private_defaults(given: dict[str, Any], rules: Any) -> dict[str, Any]:
+    """Return the keys of a private run that backpropagates, with its batch size and what it trains."""
+    if given.get("batch_size") is None:
+        given = given | {"batch_size": _PRIVATE_BATCH_SIZE}
+    if given.get("trainable") is None and _suits_a_probe(given):
+        given = given | {"trainable": "head"}
+    return given
+
+
+def _suits_a_probe(given: Mapping[str, Any]) -> bool:
+    """Return whether AdamW trains a classification head, and the run has no key that a linear probe would refuse."""
+    memory = given.get("memory")
+    kind = memory.get("kind") if isinstance(memory, Mapping) else getattr(memory, "kind", None)
+    return (
+        issubclass(section_of(given.get("task")), ClassificationTask)
+        and given.get("optimizer") == "adamw"
+        and given.get("loss") in (None, "likelihood")
+        and given.get("model_rules") != 1  # there, `head` is a pattern
+        and kind in (None, "resident")
+        and not any(given.get(key) for key in _NOT_FOR_A_PROBE)
+    )
 
 
 def noise_factor(steps: Any, at_full_rate: int) -> float:

@@ -14,6 +14,7 @@ from zoray.estimators import make_estimator
 from zoray.estimators._curator import Curator
 from zoray.forward._splitting import Divisible, in_parts
 from zoray.forward.batch import Batch, join_batches
+from zoray.models.outputs import moved
 from zoray.schema import RunConfig
 
 
@@ -96,6 +97,44 @@ class CachedFeatures(Batches):
         size = math.ceil(count / passes)
         ids = sample_ids(self._config.seed, self._task.train_size, 0, count)
         return ids[np.arange(number * size, (number + 1) * size) % count]
+
+
+class _PrivateFeatures(Batches):
+    """The examples of a private run, as features. They stay in this process.
+
+    Args:
+        read: The function that runs the frozen model on a batch, and returns the batch of its features.
+    """
+
+    def __init__(self, config: RunConfig, task: Task, device: str, read: Callable[[Batch], Batch]) -> None:
+        super().__init__(config, task, device)
+        self._curator = _FeatureCurator(config, task, device, read)
+        self._read = read
+        self._evaluations: dict[int, Batch] = {}
+
+    def first(self) -> Batch:
+        """Return the features of one example."""
+        return self._read(super().first())
+
+    def of_evaluation(self, number: int) -> Batch:
+        """Return the features of evaluation batch `number`."""
+        if number not in self._evaluations:
+            self._evaluations[number] = join_batches(list(in_parts(super().of_evaluation(number), self._read)))
+        return self._evaluations[number]
+
+
+class _FeatureCurator(Curator):
+    """Reads an example when it is first sampled. It reads each alone, so that no row can change another's features."""
+
+    def __init__(self, config: RunConfig, task: Task, device: str, read: Callable[[Batch], Batch]) -> None:
+        super().__init__(config, task, device)
+        self._read = read
+        self._features: dict[int, Batch] = {}
+
+    def _example(self, index: int) -> Batch:
+        if index not in self._features:
+            self._features[index] = moved(self._read(super()._example(index)), "cpu")
+        return moved(self._features[index], self._device)
 
 
 def batch_for(task: Task, config: RunConfig, step: int, direction: int) -> Batch:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from zoray.errors import RunError
+from zoray.schema import RunConfig
 from zoray.schema.section import invalid
 from zoray.trainables.base import Logits, Trainable
 
@@ -44,9 +45,13 @@ class Head(Trainable):
     few_shot_examples = 4
 
     @classmethod
+    def _for_run(cls, config: RunConfig) -> Head:
+        return _PrivateHead(config) if config.privacy else cls(config)
+
+    @classmethod
     def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Default to many directions, since they cost no forward pass of the model."""
-        return dict(_DEFAULTS)
+        """Default to many directions, since they cost no forward pass of the model. A private probe has none."""
+        return dict(_DEFAULTS) if given.get("privacy") is None else {}
 
     def check(self) -> None:
         """Refuse backpropagation, weights that are not resident, and objectives other than the loss."""
@@ -106,3 +111,52 @@ class Head(Trainable):
         from zoray.trainables.linear_probe import label_logits
 
         return partial(label_logits, model.words.cpu())
+
+
+class _PrivateHead(Head):
+    """A linear probe with `privacy`. It learns from clipped gradients of all rows, and its scale comes from none."""
+
+    few_shot_examples = 0
+
+    def check(self) -> None:
+        """Refuse all but a classification head that AdamW trains on resident weights."""
+        config = self.config
+        if config.task.architecture != "classifier":
+            what = "With privacy, a linear probe needs a classification head, and this task has label words."
+            raise invalid("trainable", what, "Set trainable to lora.")
+        if config.estimator != "backprop":
+            what = "With privacy, a linear probe learns from gradients, and not by spsa."
+            raise invalid("trainable", what, "Set optimizer to adamw, and leave estimator and the keys of spsa out.")
+        if config.loss != "likelihood":
+            what = f"A linear probe learns from the likelihood alone, and loss is {config.loss}."
+            raise invalid("loss", what, "Leave loss out, or set trainable to lora.")
+        if config.backprop_blocks is not None:
+            what = "A linear probe trains no blocks."
+            raise invalid("backprop_blocks", what, "Leave the key out, or set trainable to lora.")
+        if config.memory.kind != "resident":
+            what = f"A linear probe needs all weights in one process, and memory.kind is {config.memory.kind}."
+            raise invalid("memory.kind", what, "Leave memory out, or set trainable to lora.")
+
+    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
+        """Return the scale of the features of fixed texts."""
+        from zoray.models.heads import choose_head
+        from zoray.trainables._private_probe import public_scale
+
+        is_new = not choose_head(self.config, task.num_labels, task.id2label).keep
+        return public_scale(runnable_model(), task.tokenizer, self.config.task, is_new)
+
+    def attach(self, model: nn.Module, file: bytes) -> nn.Module:
+        """Return the probe, with the model inside."""
+        from zoray.trainables._private_probe import PrivateLinearProbe
+
+        return PrivateLinearProbe(model, file)
+
+    def merged(self, model: Any) -> Any:
+        """Return the frozen model, with the probe as its head."""
+        return model.cpu().merged()
+
+    def batches(self, task: Task, model: Any, device: str = "cpu") -> Batches:
+        """Return secret samples, as features."""
+        from zoray.trainables.batches import _PrivateFeatures
+
+        return _PrivateFeatures(self.config, task, device, model.read)
