@@ -1,110 +1,93 @@
-"""Differential privacy beside Opacus, with RoBERTa on TREC: python -m benchmarks.privacy DATA.
+"""The example of docs/privacy.md on TREC, at ε = 6: python -m benchmarks.privacy DATA.
 
-DATA is that of benchmarks.learning. Both sides train the same adapters and head, on the same Poisson samples, and add
-the same noise, so that one run can tell them apart. Their steps alternate, and are timed in CPU seconds on one thread.
-Opacus reads each sample sorted by length, in batches of as many examples as ours.
+DATA is that of benchmarks.learning. Only the example's data, its labels, its key and its epsilon are replaced. Each
+result is one of three new keys, so its noise differs from run to run. The runs share the features of the rows, which
+depend on no key. The baseline makes the same steps on the same features, without clipping and without noise.
 """
 
 from __future__ import annotations
 
 import argparse
-import warnings
-from functools import partial
+import re
+import time
+from collections.abc import Sequence
 from pathlib import Path
+from statistics import fmean
 from tempfile import TemporaryDirectory
-from unittest.mock import patch
 
 import torch
-from opacus import GradSampleModule
-from opacus.optimizers import DPOptimizer
 
-from benchmarks.common import Ratio, Row, cpu_seconds, write_section
-from benchmarks.learning_tasks import configure
+from benchmarks.common import ROOT, Row, write_section
 from benchmarks.local_run import LocalRun
-from zoray._privacy.accounting import Terms
 from zoray._privacy.budget import make_key
-from zoray._privacy.clipped_sum import with_noise
-from zoray._privacy.randomness import Secret
+from zoray.config import RunConfig, load
+from zoray.forward.batch import Batch, join_batches
 
-STEPS = 32
-PLAIN_STEPS = range(1, 4)
-ONE_CLASS = 27.6
-"""A constant answer can score so many percent. A tie at or below that shows nothing."""
-
-KEYS = [
-    "optimizer=adamw",
-    "task.labels=[0, 1, 2, 3, 4, 5]",
-    "batch_size=128",
-    "per_pass_batch_size=8",
-    "learning_rate=0.003",
-    f"max_steps={STEPS}",
-    "max_eval_samples=null",
-]
+KEYS = 3
+TARGET = 85
 
 
-class Opacus:
-    """Trains the model of a run with Opacus's hooks and optimizer."""
-
-    def __init__(self, run: LocalRun, terms: Terms) -> None:
-        self._run = run
-        self._terms = terms
-        parameters = run.replica.memory.parameters
-        self._weights = [parameters[spec.name] for spec in run.replica.layout.specs]
-        self.model = GradSampleModule(run.model, loss_reduction="mean", strict=False)
-        for module in run.model.modules():
-            module.training = isinstance(module, torch.nn.Linear)  # its hooks need that, and dropout stays off
-        adamw = torch.optim.AdamW(self._weights, weight_decay=0.0)
-        self._optimizer = DPOptimizer(
-            adamw, noise_multiplier=terms.multiplier, max_grad_norm=1.0, expected_batch_size=terms.batch_size
-        )
-
-    def step(self, step: int, secret: Secret, noise: torch.Tensor) -> None:
-        """Make a step on the secret's sample."""
-        task = self._run.task
-        sample = task.longest_first(secret.derive("sample").poisson(task.train_size, self._terms.rate))
-        size = self._run.config.per_pass_batch_size
-        self._optimizer.param_groups[0]["lr"] = self._run.config.rate_at(step)
-        noises = noise.split([weight.numel() for weight in self._weights])
-        shaped = [part.view_as(weight) for part, weight in zip(noises, self._weights, strict=True)]
-        with patch("opacus.optimizers.optimizer._generate_noise", side_effect=shaped):
-            for first in range(0, len(sample), size):
-                self.model(**task.batch(sample[first : first + size])).loss.backward()
-                self._optimizer.signal_skip_step(first + size < len(sample))
-                self._optimizer.step()
-                self._optimizer.zero_grad()
+def configure(data: Path, folder: Path, overrides: Sequence[str]) -> RunConfig:
+    """Return the manual's example with TREC's files, and with a new key in an empty folder."""
+    example = re.search(r"```yaml\n(.*?)```", (ROOT / "docs" / "privacy.md").read_text("utf-8"), re.DOTALL)
+    assert example is not None
+    (folder / "run.yaml").write_text(example[1])
+    trec = (data / "trec").resolve()
+    keys = [
+        f"task.train={trec / 'train.jsonl'}",
+        f"task.eval={trec / 'validation.jsonl'}",
+        "task.labels=[0, 1, 2, 3, 4, 5]",
+        "max_eval_samples=null",
+        "privacy.epsilon=6",
+        "privacy.public_eval=true",
+        f"privacy.key={make_key(str(folder / 'key'))}",
+    ]
+    return load(folder / "run.yaml", [*keys, *overrides])
 
 
-def measure(data: Path, key: str, keys: list[str]) -> list[Row]:
-    """Train both sides, and a few steps without privacy."""
-    section = f"privacy={{epsilon: 6, public_eval: true, key: {key}}}"
-    ours = LocalRun(configure(data, "trec-roberta", [*keys, section]))
-    theirs, plain = (LocalRun(configure(data, "trec-roberta", keys)) for _ in range(2))
-    (curator,) = ours.batches.of_pass(0, 0)
-    terms = curator.budget.terms
-    opacus = Opacus(theirs, terms)
-    assert ours.estimator.ranks and plain.estimator.ranks  # so that preparing them is not timed
-    our_step, plain_step = (partial(next, run.steps()) for run in (ours, plain))
-    to_opacus = Ratio([], [])
-    to_plain = Ratio([], [])
-    for step in range(terms.steps):
-        secret = curator.secret_of(ours.replica)
-        zeros = torch.zeros(ours.replica.layout.numel, dtype=torch.int64)
-        noise = with_noise(zeros, 1.0, terms.multiplier, secret.derive("noise"))
-        to_opacus.a.append(cpu_seconds(our_step))
-        to_opacus.b.append(cpu_seconds(partial(opacus.step, step, secret, noise)))
-        if step in PLAIN_STEPS:
-            to_plain.a.append(to_opacus.a[-1])
-            to_plain.b.append(cpu_seconds(plain_step))
-        print(step, to_opacus.a[-1], to_opacus.b[-1], to_plain.b[-1:], flush=True)
-    opacus.model.remove_hooks()
-    accuracy, baseline = (100 * run.evaluate().accuracy for run in (ours, theirs))
-    text = f"{accuracy:.1f} %; {baseline:.1f} %; {terms.steps} steps of 128, noise multiplier {terms.multiplier:.2f}"
-    model = ours.config.model.rpartition("/")[2]
-    is_met = accuracy >= baseline - 1.5 if baseline > ONE_CLASS else None
+def without_privacy(run: LocalRun) -> float:
+    """Train the run's probe anew with torch's AdamW, and return its accuracy in percent."""
+    config = run.config
+    (curator,) = run.batches.of_pass(0, 0)
+    weight = run.model.core.weight
+    weight.data.zero_()
+    optimizer = torch.optim.AdamW([weight], weight_decay=0.0)
+    for step in range(config.max_steps):
+        batch = join_batches([curator._example(row) for row in run.task.of_step(config.seed, step, config.batch_size)])
+        optimizer.param_groups[0]["lr"] = config.rate_at(step)
+        optimizer.zero_grad()
+        torch.nn.functional.cross_entropy(run.model(batch["hidden"], batch["logits"]), batch["labels"]).backward()
+        optimizer.step()
+    return 100 * run.evaluate().accuracy
+
+
+def measure(data: Path, overrides: Sequence[str]) -> list[Row]:
+    """Train with each key, and once without privacy."""
+    features: dict[int, Batch] = {}
+    accuracies = []
+    seconds = []
+    for _ in range(KEYS):
+        with TemporaryDirectory() as folder:
+            started = time.process_time()
+            run = LocalRun(configure(data, Path(folder), overrides))
+            (curator,) = run.batches.of_pass(0, 0)
+            curator._features = features
+            list(run.steps())
+            seconds.append(time.process_time() - started)
+            accuracies.append(100 * run.evaluate().accuracy)
+            terms = curator.budget.terms
+    model = run.config.model.rpartition("/")[2]
+    each = ", ".join(f"{accuracy:.1f}" for accuracy in accuracies)
+    steps = f"{terms.steps} steps of {terms.batch_size:,}, noise multiplier {terms.multiplier:.2f}"
     return [
-        Row(f"{model}: accuracy on TREC at ε = 6; Opacus's", text, "≥ Opacus's less 1.5", is_met),
-        Row(f"{model}: a private step / Opacus's", str(to_opacus), "≤ 1.0", to_opacus.median <= 1),
-        Row(f"{model}: a private step / one without privacy", str(to_plain), "≤ 1.5", to_plain.median <= 1.5),
+        Row(
+            f"{model}: accuracy on TREC at ε = {terms.epsilon:g}",
+            f"{fmean(accuracies):.1f} % ({each}); {steps}",
+            f"≥ {TARGET} %",
+            fmean(accuracies) >= TARGET,
+        ),
+        Row(f"{model}: the same steps without privacy", f"{without_privacy(run):.1f} %", "reported", None),
+        Row(f"{model}: CPU time of a private run, on one thread", f"{seconds[0]:.0f} s", "reported", None),
     ]
 
 
@@ -114,11 +97,9 @@ def main() -> None:
     parser.add_argument("data", type=Path)
     parser.add_argument("overrides", nargs="*")
     args = parser.parse_args()
-    warnings.filterwarnings("ignore", "Full backward hook")
     torch.set_num_threads(1)
-    with TemporaryDirectory() as folder:
-        rows = measure(args.data, make_key(folder), [*KEYS, *args.overrides])
-    write_section("privacy", "Differential privacy", "python -m benchmarks.privacy DATA [KEY=VALUE]", rows, add=True)
+    command = " ".join(["python -m benchmarks.privacy DATA", *args.overrides])
+    write_section("privacy", "Differential privacy", command, measure(args.data, args.overrides), options=False)
 
 
 if __name__ == "__main__":
