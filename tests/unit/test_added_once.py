@@ -25,7 +25,8 @@ CHATML = (
 WITH_DEFAULT_SYSTEM = "{% if messages[0].role != 'system' %}<|im_start|>system\nHelp.<|im_end|>\n{% endif %}" + CHATML
 INSTRUCTIONS = (
     "{% for m in messages %}{% if m.role == 'user' %}{{ bos_token }}[INST] {{ m.content }} [/INST]"
-    "{% elif m.role == 'system' %}[INST] {{ m.content }}{% else %} {{ m.content }} {{ eos_token }}{% endif %}{% endfor %}"
+    "{% elif m.role == 'system' %}[INST] {{ m.content }}"
+    "{% else %} {{ m.content }} {{ eos_token }}{% endif %}{% endfor %}"
 )
 
 
