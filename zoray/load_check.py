@@ -8,6 +8,7 @@ import torch
 
 from zoray.errors import ModelError, shorten
 from zoray.forward.model_loss import ModelLoss
+from zoray.forward.self_check.trials import first_forward
 from zoray.memory.partitioned import is_partitioned, own_part
 from zoray.models.bnb import unrounded_activations
 from zoray.models.outputs import difference, logits_of, moved, sample_batch, tolerance
@@ -57,12 +58,13 @@ class Reference:
         ]
         if self._config.memory.kind == "zero3":
             return
-        self._batch = sample_batch(self._config, self._tokenizer, model)
+        with first_forward(model, "two short texts"):  # it may have no embeddings of tokens
+            self._batch = sample_batch(self._config, self._tokenizer, model)
         # Some models have kernels for GPUs alone. A streamed one may not fit there.
         visits_gpu = self._config.memory.kind == "resident" and model.device.type != self._device
         if visits_gpu:
             model.to(self._device)
-        with unrounded_activations(model):
+        with unrounded_activations(model), first_forward(model, "two short texts"):
             self._logits = logits_of(model, moved(self._batch, model.device))
         if visits_gpu:
             model.to("cpu")

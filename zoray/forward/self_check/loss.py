@@ -11,7 +11,7 @@ from zoray.errors import ModelError
 from zoray.forward.batch import Batch
 from zoray.forward.model_loss import OWN_LOSS, ModelLoss
 from zoray.forward.self_check._not_finite import explain_loss
-from zoray.forward.self_check.trials import is_hardware_error
+from zoray.forward.self_check.trials import first_forward, is_hardware_error
 
 
 def find_loss(model: nn.Module, batch: Batch, needs_logits: bool = False) -> ModelLoss:
@@ -21,14 +21,17 @@ def find_loss(model: nn.Module, batch: Batch, needs_logits: bool = False) -> Mod
         needs_logits: says whether all logits are wanted, and not only the loss.
 
     Raises:
-        ModelError: the model's loss is none that `ModelLoss` knows.
+        ModelError: the model fails on the batch, or its loss is none that `ModelLoss` knows.
     """
     if not isinstance(batch.get("labels"), torch.Tensor):
         raise ModelError("The batch has no tensor `labels`, from which a loss could be computed.", advice=OWN_LOSS)
     plain = ModelLoss(model)
     head = _linear_head(model)
     head_outputs: list[torch.Tensor] = []
-    with (head or nn.Identity()).register_forward_hook(lambda module, args, output: head_outputs.append(output)):
+    with (
+        (head or nn.Identity()).register_forward_hook(lambda module, args, output: head_outputs.append(output)),
+        first_forward(model, "the first batch"),
+    ):
         logits = plain.logits(plain.run(batch))
     whole = ModelLoss(model, _is_shifted(plain, logits, batch))
     are_the_heads = len(head_outputs) == 1 and torch.equal(head_outputs[0].to(logits), logits)
@@ -60,7 +63,8 @@ def _is_shifted(plain: ModelLoss, logits: torch.Tensor, batch: Batch) -> bool:
     """
     name = type(plain.model).__name__
     losses = {shifted: ModelLoss(plain.model, shifted).from_logits(logits, batch).mean() for shifted in (False, True)}
-    output = plain.run(batch, with_labels=True) if "labels" in plain.accepted else None
+    with first_forward(plain.model, "the first batch with its labels"):
+        output = plain.run(batch, with_labels=True) if "labels" in plain.accepted else None
     loss = getattr(output, "loss", None)
     if loss is None:
         return False

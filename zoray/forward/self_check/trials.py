@@ -8,10 +8,14 @@ rounding can explain (`rounding_limit`).
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import torch
 from torch import nn
 
 from zoray.devices import device_failed
+from zoray.errors import ModelError, ZorayError, reason
 from zoray.forward.slots import Point
 from zoray.memory.process_group import peer_failed
 
@@ -50,3 +54,25 @@ def is_hardware_error(error: BaseException) -> bool:
     Then it must not decide how the whole run computes.
     """
     return device_failed(error) or peer_failed(error)
+
+
+@contextmanager
+def first_forward(model: nn.Module, inputs: str) -> Iterator[None]:
+    """Turn what a model raises in its first, unperturbed forward pass into a ModelError.
+
+    Args:
+        inputs: The model's inputs, in words.
+    """
+    try:
+        yield
+    except Exception as error:
+        if isinstance(error, ZorayError) or is_hardware_error(error):
+            raise
+        base = getattr(model, "get_base_model", None)  # peft's wrapper says nothing to the user
+        name = type(base() if base else model).__name__
+        raise ModelError(
+            f"{name} fails on {inputs}, with {type(error).__name__}: {reason(error)}.",
+            where="model",
+            advice="A model that needs images, audio or other inputs beside its tokens cannot be trained: choose "
+            "another one. If the error names a data type, try dtype: float32.",
+        ) from error
