@@ -14,6 +14,7 @@ from torch import nn
 from zoray.devices import out_of_memory
 from zoray.errors import ModelError, NumericsError, ZorayError, reason, shorten
 from zoray.models._base_files import copy_processor, copy_tensors, unloaded_names
+from zoray.models._base_settings import save_model
 from zoray.models.bnb import eight_bit_layers, unrounded_activations
 from zoray.models.checkpoint import load_checkpoint, load_export
 from zoray.models.load_messages import describe_loading
@@ -94,7 +95,7 @@ class Export:
             else:
                 model = self._merged(model)
                 _restore_settings(model, self._config)
-                model.save_pretrained(folder, max_shard_size=_SHARD_SIZE)
+                self.notes += save_model(self._config, model, folder, _SHARD_SIZE)
                 self._add_unloaded(model, folder)
                 self._weights = _digests(dict(model.named_parameters(remove_duplicate=False)))
         copy_processor(self._config, folder)

@@ -29,6 +29,7 @@ from zoray.data.encoders.choices import prompt_with_examples
 from zoray.errors import RunError, shorten
 from zoray.export import Comparison, Export
 from zoray.ledger.log import Ledger
+from zoray.models._base_settings import save_tokenizer
 from zoray.models.source import load_tokenizer
 from zoray.snapshot import replay
 from zoray.trainables import make_trainable
@@ -65,7 +66,7 @@ def export(run: str, to: str, step: int | None, adapter: bool, output_dir: str, 
             with on_disk(config):
                 comparison = exporter.check(staging)
             changes = save_prompting(config, ledger.header.get("prompting"), tokenizer, staging)
-            tokenizer.save_pretrained(staging)
+            tokenizer_notes = save_tokenizer(config, tokenizer, staging)
             state_privacy(folder, config, ledger.next_step, staging)
             if prompt is not None:
                 (staging / "prompt.txt").write_text(prompt, encoding="utf-8")
@@ -74,7 +75,7 @@ def export(run: str, to: str, step: int | None, adapter: bool, output_dir: str, 
         raise RunError(f"The model cannot be written: {error}.", where="--to", advice=advice) from error
     for change in changes:
         plain_console().print(change)
-    for note in exporter.notes:
+    for note in (*exporter.notes, *tokenizer_notes):
         plain_console(stderr=True).print(f"note: {note}")
     _report(comparison, merged=config.has_adapter and not adapter)
     plain_console().print(f"{described}: {to}")

@@ -28,21 +28,25 @@ _PROCESSOR_FILES = [
 ]
 
 
-def copy_processor(config: RunConfig, folder: Path) -> None:
-    """Copy the processor's files, and the vocabularies that converters read. Files that are there already stay."""
+def base_files(config: RunConfig, patterns: Collection[str]) -> list[Path]:
+    """Return the base model's files whose names match a pattern. Those on the hub are downloaded first."""
     from huggingface_hub import snapshot_download
 
     source = find(config, weights=False)
     if "revision" in source and not source["local_files_only"]:
-        snapshot_download(config.model, revision=source["revision"], allow_patterns=["config.json", *_PROCESSOR_FILES])
+        snapshot_download(config.model, revision=source["revision"], allow_patterns=["config.json", *patterns])
     settings = model_file(source, "config.json")
     assert settings is not None
+    return sorted({file for pattern in patterns for file in settings.parent.glob(pattern) if file.is_file()})
+
+
+def copy_processor(config: RunConfig, folder: Path) -> None:
+    """Copy the processor's files, and the vocabularies that converters read. Files that are there already stay."""
     # A processor would prefer this file to the template that the run has named.
     outdated = {"chat_template.json"} if getattr(config.task, "chat_template", None) else set()
-    for pattern in set(_PROCESSOR_FILES) - outdated:
-        for file in settings.parent.glob(pattern):
-            if file.is_file() and not (folder / file.name).exists():
-                shutil.copyfile(file, folder / file.name)
+    for file in base_files(config, _PROCESSOR_FILES):
+        if file.name not in outdated and not (folder / file.name).exists():
+            shutil.copyfile(file, folder / file.name)
 
 
 def unloaded_names(config: RunConfig, model: Any) -> list[str]:
