@@ -22,7 +22,8 @@ from zoray.config import RunConfig
 
 STEPS = 30
 BATCH_SIZE = 4
-RATE = 0.003
+RATE = 0.0003
+"""A tenth of the default, which is too high for embeddings: with it the loss rises on both sides."""
 
 
 def configure(folder: Path) -> RunConfig:
