@@ -22,8 +22,9 @@ frozen = []
 
 def agents():
     (raylet,) = (child for child in psutil.Process().children() if child.name() == "raylet")
-    while len(found := [child for child in raylet.children() if "agent.py" in " ".join(child.cmdline()[:3])]) < 2:
-        time.sleep(0.02)
+    while len(found := [child for child in raylet.children() if "agent" in str(child.cmdline()[:3]).lower()]) < 2:
+        assert raylet.status() != psutil.STATUS_ZOMBIE
+        time.sleep(0.05)
     return found
 
 def slow_get_node(*arguments):
