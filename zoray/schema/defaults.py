@@ -146,9 +146,10 @@ def _does_not_apply(key: str, given: Mapping[str, Any]) -> PydanticCustomError:
         change += "".join(f" and leave {name} out" for name in _IMPLY_BACKPROP if given.get(name))
     what = f"{key} is a key of estimator {owner}, and this run's estimator is {estimator}."
     nearest = ESTIMATORS[owner].keys[key]
+    advice = f"Leave it out, or {change}."
     if nearest and nearest not in unused_keys(given):
-        what += f" Its nearest key is {nearest}, whose values mean something else."
-    return invalid(key, what, f"Leave it out, or {change}. {removal}")
+        advice += f" The nearest key of {estimator} is {nearest}, whose values mean something else."
+    return invalid(key, what, f"{advice} {removal}")
 
 
 def _estimator_name(given: Mapping[str, Any]) -> str:
