@@ -67,7 +67,7 @@ def wrong_keys(document: Document) -> dict[Keys, WrongKey]:
         rules["optimizer",] = VALUE_RULES["optimizer"]
     advised = advise(source, rules, document.overrides)
 
-    wrong = {}
+    wrong: dict[Keys, WrongKey] = {}
     for keys, value in source.values.items():
         what = f"There is no key {'.'.join(keys)}."
         if keys == ("optimizer",) and keys in advised:
