@@ -240,20 +240,36 @@ def _empty(descriptor: int) -> None:
 
 
 def _watch(parent: int) -> None:
-    """Keep the output small, and end this process with those of the function when its parent is gone."""
+    """Keep the output small, and end this process when its parent is gone, whatever the function does."""
     while os.getppid() == parent:
         with suppress(OSError):
             if os.fstat(2).st_size > _MAX_OUTPUT_BYTES:
                 _empty(2)
         time.sleep(1.0)
-    with suppress(ProcessLookupError):  # it leads no group
-        os.killpg(os.getpid(), signal.SIGKILL)
     os._exit(1)
+
+
+def _start_guard(pipe: int) -> None:
+    """Fork a process that ends the function's own processes once this one is gone.
+
+    Ray kills the children of a worker that exits, but not theirs, and the workers of a pool would wait forever.
+    """
+    leader = os.getpid()
+    if os.fork():
+        return
+    try:
+        os.close(pipe)
+        while os.getppid() == leader:
+            time.sleep(1.0)
+        os.killpg(leader, signal.SIGKILL)
+    finally:
+        os._exit(0)
 
 
 def main() -> None:
     """Serve calls until the pipe is closed."""
     name, descriptor, folder = sys.argv[1:]
+    _start_guard(int(descriptor))
     sys.stdout = open(os.devnull, "w", errors="replace")  # noqa: SIM115 (what the function itself prints is dropped)
     threading.Thread(target=_watch, args=[os.getppid()], daemon=True).start()
     pipe = Connection(int(descriptor))

@@ -1,5 +1,8 @@
 """A user's function may start processes of its own."""
 
+from contextlib import suppress
+
+import psutil
 import pytest
 
 from zoray.functions import import_function
@@ -44,6 +47,22 @@ def test_the_pool_of_a_reward_finds_its_module(tmp_path, monkeypatch, method, mo
 def test_so_does_that_of_an_objective(tmp_path, monkeypatch):
     function, _ = import_function("pooled:variety", "objective", project(tmp_path, monkeypatch, "pooled", "spawn"))
     assert function(["ab", "c"]) == [0.2, 0.1]
+
+
+def test_a_pool_ends_with_the_process_of_its_reward(tmp_path):
+    (tmp_path / "lasting.py").write_text(
+        "import multiprocessing, os\n"
+        "from concurrent.futures import ProcessPoolExecutor\n"
+        "pool = ProcessPoolExecutor(1, multiprocessing.get_context('spawn'))\n"
+        "def pids(answers):\n"
+        "    return [os.getpid(), pool.submit(os.getpid).result()]\n"
+    )
+    process = RewardProcess("lasting:pids", 60.0, str(tmp_path))
+    own, worker = (psutil.Process(int(pid)) for pid in process({"answers": ["a", "b"]}))
+    own.kill()
+    with suppress(psutil.TimeoutExpired):  # nothing may reap an orphan in a container
+        worker.wait(15)
+    assert not worker.is_running() or worker.status() == psutil.STATUS_ZOMBIE
 
 
 def test_a_failure_quotes_what_the_pool_printed(tmp_path, monkeypatch):
