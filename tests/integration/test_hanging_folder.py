@@ -1,0 +1,28 @@
+"""A run whose `snapshot_dir` hangs, on a real Ray."""
+
+from __future__ import annotations
+
+import shutil
+import threading
+
+import pytest
+
+from tests.integration.conftest import Inputs, Launch, after
+
+
+@pytest.mark.slow
+def test_the_only_replica_goes_on_to_the_end(inputs: Inputs, launch: Launch, tmp_path) -> None:
+    def hang(_actor) -> None:
+        disk_usage = shutil.disk_usage
+        # The process outlives the run, so other folders must go on working.
+        shutil.disk_usage = lambda path: threading.Event().wait() if str(tmp_path) in str(path) else disk_usage(path)
+
+    async def lose_the_mount(coordinator) -> None:
+        (replica,) = coordinator.fleet._replicas.values()
+        await replica.call("__ray_call__", hang)
+
+    config = inputs.config(replicas=1, max_steps=8, save_steps=2, snapshot_dir=str(tmp_path))
+    ran = launch(config, at=after({3: lose_the_mount}))
+    assert (ran.finish.reason, ran.finish.step, ran.coordinator.state.counters.lost) == ("done", 8, 0)
+    assert "the snapshot of step 4 is left out" in ran.log
+    assert [file.parent.name for file in tmp_path.rglob("snapshot.json")] == ["step-2"]
