@@ -24,7 +24,7 @@ validation:
 nav:
   - Home: README.md
   - Tutorial: docs/tutorial.md
-  - Coming from TRL: docs/trl.md
+  - Coming from other trainers: docs/trl.md
   - Limits and security: docs/limits.md
   - Data:
       - Tasks: docs/tasks.md
@@ -33,6 +33,7 @@ nav:
       - Rewards: docs/reward.md
       - DPO: docs/dpo.md
       - Differential privacy: docs/privacy.md
+      - Learning with privacy: docs/private-learning.md
   - Training:
       - What is trained: docs/trainable.md
       - LoRA with AdamW: docs/adamw.md

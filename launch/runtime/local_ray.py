@@ -59,7 +59,7 @@ def start_local_ray(**options: Any) -> None:
             processes.kill()
             if attempt == _ATTEMPTS:
                 raise
-            print(f"note: Ray did not start: {reason(error)}. Attempt {attempt + 1} of {_ATTEMPTS}", file=sys.stderr)
+            print(f"note: attempt {attempt + 1} of {_ATTEMPTS} to start Ray: {reason(error)}", file=sys.stderr)
 
 
 class _Processes:

@@ -51,7 +51,7 @@ assert len(first) >= 3 and not [p for p in first if p.is_running() and p.status(
 
 def test_a_real_ray_works_after_a_start_that_timed_out():
     done = subprocess.run([sys.executable, "-c", SLOW_FIRST_START], capture_output=True, text=True, timeout=250)
-    assert done.returncode == 0 and done.stderr.count("Attempt") == 1, done.stderr
+    assert done.returncode == 0 and done.stderr.count("note: attempt") == 1, done.stderr
 
 
 def test_the_next_head_of_a_job_keeps_what_zoray_scale_has_set(workplace, monkeypatch):  # noqa: F811
