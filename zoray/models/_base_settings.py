@@ -46,7 +46,8 @@ def save_model(config: RunConfig, model: PreTrainedModel, folder: Path, shard_si
 
     generation = model_file(find(config, weights=False), "generation_config.json") if model.can_generate() else None
     if generation is not None:
-        model.generation_config = GenerationConfig()  # transformers refuses to save some that it loads
+        # transformers refuses to save some that it loads.
+        model.generation_config = GenerationConfig()  # type: ignore[no-untyped-call]
     model.save_pretrained(folder, max_shard_size=shard_size)
     if generation is not None:
         shutil.copyfile(generation, folder / "generation_config.json")
@@ -125,7 +126,8 @@ def save_tokenizer(config: RunConfig, tokenizer: PreTrainedTokenizerBase, folder
     tokenizer.save_pretrained(folder)
     saved = json.loads((folder / _TOKENIZER_CONFIG).read_bytes())
     files = base_files(config, [*_TOKENIZER_FILES, *tokenizer.vocab_files_names.values()])
-    stored = next((json.loads(file.read_bytes()) for file in files if file.name == _TOKENIZER_CONFIG), {})
+    settings_file = next((file for file in files if file.name == _TOKENIZER_CONFIG), None)
+    stored: dict[str, Any] = {} if settings_file is None else json.loads(settings_file.read_bytes())
     template: Any = tokenizer.chat_template
     if template and ("chat_template" in stored or not base_files(config, ["chat_template.jinja"])):
         is_named = isinstance(template, dict)
