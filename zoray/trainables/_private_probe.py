@@ -19,6 +19,8 @@ from safetensors.torch import save
 from torch import nn
 from torch.nn import functional
 
+from zoray.backward._fused import _linear
+from zoray.backward.taps import is_linear
 from zoray.forward.batch import Batch
 from zoray.forward.perturbed_model import replaced_forwards
 from zoray.schema.tasks import TaskSection
@@ -95,7 +97,14 @@ class PrivateLinearProbe(LinearProbe):
 
     def read(self, batch: Batch) -> dict[str, torch.Tensor]:
         """Run the frozen model, with the whitening in its head."""
-        forwards = _whitened(self.model, self.whitening, self.whitening_bias) if self._is_whitened else {}
+        # On one short row, MKL takes twice as long as oneDNN on some CPUs.
+        forwards: dict[nn.Module, Callable[..., Any]] = {
+            layer: partial(_linear, weight=layer.weight, bias=layer.bias)
+            for layer in self.model.modules()
+            if type(layer) is nn.Linear and is_linear(layer)
+        }
+        if self._is_whitened:
+            forwards |= _whitened(self.model, self.whitening, self.whitening_bias)
         with replaced_forwards(forwards):
             features = super().read(batch)
         if self.is_new:
