@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,13 @@ from zoray.errors import ConfigError
 from zoray.loading import load_model, make_trainable_file
 
 WORDS = {"prompt": "{text} a", "label_words": {"0": "dull", "1": "good"}}
+
+
+@pytest.fixture(autouse=True)
+def _no_accountant(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Take a usual noise: searching for it takes seconds, and test_privacy.py checks that."""
+    monkeypatch.setattr("zoray._privacy.account.calibrated", lambda terms: replace(terms, multiplier=1.0))
+    monkeypatch.setattr("zoray._privacy.budget.spent", lambda terms, sums: terms.epsilon * sums / terms.steps)
 
 
 def write_rows(path: Path, count: int, shift: int = 0, multi_label: bool = False) -> str:
