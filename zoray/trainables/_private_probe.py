@@ -19,7 +19,7 @@ from safetensors.torch import save
 from torch import nn
 from torch.nn import functional
 
-from zoray.backward._fused import _linear
+from zoray.backward._fused import _SMALL_MATRIX
 from zoray.backward.taps import is_linear
 from zoray.forward.batch import Batch
 from zoray.forward.perturbed_model import replaced_forwards
@@ -97,12 +97,7 @@ class PrivateLinearProbe(LinearProbe):
 
     def read(self, batch: Batch) -> dict[str, torch.Tensor]:
         """Run the frozen model, with the whitening in its head."""
-        # On one short row, MKL takes twice as long as oneDNN on some CPUs.
-        forwards: dict[nn.Module, Callable[..., Any]] = {
-            layer: partial(_linear, weight=layer.weight, bias=layer.bias)
-            for layer in self.model.modules()
-            if type(layer) is nn.Linear and is_linear(layer)
-        }
+        forwards = _onednn_forwards(self.model)
         if self._is_whitened:
             forwards |= _whitened(self.model, self.whitening, self.whitening_bias)
         with replaced_forwards(forwards):
@@ -154,6 +149,24 @@ def _public_batches(tokenizer: PreTrainedTokenizerBase, task: TaskSection, devic
         encoded = tokenizer(text, pair, truncation=True, max_length=task.max_length, return_tensors="pt")
         batches.append(dict(encoded.to(device)))
     return batches
+
+
+def _onednn_forwards(model: nn.Module) -> dict[nn.Module, Callable[..., Any]]:
+    """Return forwards for a CPU's large float32 layers. On one short row, torch's MKL takes twice as long."""
+
+    def forward(layer: nn.Linear, x: torch.Tensor) -> Any:
+        if not x.numel():  # an expert that no token has chosen
+            return functional.linear(x, layer.weight, layer.bias)
+        return torch.ops.mkldnn._linear_pointwise(x.contiguous(), layer.weight, layer.bias, "none", [], "")
+
+    if not hasattr(torch.ops.mkldnn, "_linear_pointwise"):
+        return {}
+    layers = [layer for layer in model.modules() if type(layer) is nn.Linear and is_linear(layer)]
+    return {
+        layer: partial(forward, layer)
+        for layer in layers
+        if layer.weight.is_cpu and layer.weight.dtype == torch.float32 and layer.weight.numel() >= _SMALL_MATRIX
+    }
 
 
 def _hidden_layer(model: nn.Module) -> nn.Linear | None:
