@@ -28,7 +28,7 @@ _PRIVATE_BATCH_SIZE = 1024
 """At one epsilon, signal over noise grows with the batch. On 5,000 rows this one has a fifth of them."""
 
 _PRIVATE_PROBE = {"learning_rate": 0.2}
-"""Its features have a norm of about 1 in any model. Half and twice this rate score a point less on TREC."""
+"""Its features have a norm of about 1 in any model. Half and twice this rate score within a point on TREC."""
 
 _NOT_FOR_A_PROBE = ("backprop_blocks", "trainable_tokens", "num_train_epochs")
 
