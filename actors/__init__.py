@@ -11,7 +11,7 @@ Down, from the command to the model:
 
 Up, from the slopes to the disk:
 
-5. The reply, one byte a slope (`zoray.protocol.wire`), becomes an event in the coordinator's loop.
+5. The reply, a byte or less for each slope (`zoray.protocol.wire`), becomes an event in the coordinator's loop.
 6. With the step's last reply, `zoray.protocol.decide` has the commit made in a thread.
 7. The coordinator appends it to the ledger (`zoray.ledger.log`), and `actors.reporting.journal` reports the step.
 """

@@ -216,7 +216,7 @@ class Replica:
             return prober.evaluate(batch)
 
     def apply(self, commits: Commit | Sequence[Commit]) -> None:
-        """Apply each commit that is new to this replica: theta <- decay theta - eta sum_k c_k z_k.
+        """Apply each commit that is new to this replica: an update along directions, or a step of its optimizer.
 
         Raises:
             NumericsError: a commit is missing, or an earlier update failed halfway.
@@ -246,7 +246,7 @@ class Replica:
 
     @property
     def moments(self) -> Mapping[str, torch.Tensor]:
-        """Return the optimizer's moments by name. Most runs have none."""
+        """Return the optimizer's moments by name. Only an optimizer that runs on the replicas has any."""
         return self.optimizer_state.moments if self.optimizer_state else {}
 
     def digest(self) -> int:

@@ -27,7 +27,6 @@ from zoray.errors import (
     LedgerError,
     ModelError,
     ResourceError,
-    RunError,
     StoppedAtStart,
     ZorayError,
 )
@@ -256,7 +255,7 @@ def test_a_model_that_always_fails_ends_the_run_with_its_reason(
     task = {"kind": "causal_lm", "train": str(tmp_path / "train.jsonl"), "max_length": 16}
     config = inputs.config(model=str(folder), trust_remote_code=True, task=task, max_steps=50)
     if at_start:
-        with pytest.raises(RunError, match=r"KeyError\('rotary'\)"):
+        with pytest.raises(ModelError, match="KeyError: 'rotary'"):
             launch(config)
         return
     run = launch(config)

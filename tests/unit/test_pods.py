@@ -67,7 +67,8 @@ def run_file(train: str, **keys: Any) -> str:
 
 
 def test_upload_puts_files_where_the_rendered_run_looks_and_overwrites_nothing(volume: Path) -> None:
-    files = {"my data/$a-1.jsonl": "1", "my data/$a-2.jsonl": "2", "scores.py": "3", "more/helper.py": "4"}
+    files = {f"my data/$a-{number}.jsonl": json.dumps({"text": f"row {number}"}) for number in (1, 2)}
+    files |= {"scores.py": "3", "more/helper.py": "4"}
     config = run_file("my data/$a-*.jsonl", objective="scores:margin", method="mezo", learning_rate=1e-3)
     write({f"project/{name}": text for name, text in (files | {"run.yaml": config, "other.txt": ""}).items()})
     zoray("upload", "project/run.yaml", "--also", "project/more")

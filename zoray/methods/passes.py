@@ -1,4 +1,4 @@
-"""The result of a pass, as a replica sends it: one byte for each slope."""
+"""The result of a pass, as a replica sends it: a byte or less for each slope."""
 
 from __future__ import annotations
 

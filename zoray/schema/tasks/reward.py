@@ -30,10 +30,7 @@ _DEFAULTS_BY_TRAINABLE = {
     "lora": {"epsilon": 2e-2, "learning_rate": 4e-2},
     "subspace": {"epsilon": 1e-2, "learning_rate": 2e-2},
 }
-"""A perturbation must be large enough to change some completions, or all slopes are 0.
-
-With rank-1 LoRA, an epsilon of 0.02 learns about twice as fast as 0.01, and at 0.06 all completions are broken.
-"""
+"""A perturbation must change some completions, or all slopes are 0. Three times LoRA's value breaks them all."""
 
 
 class RewardTask(PromptTask):
