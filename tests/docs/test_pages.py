@@ -32,6 +32,10 @@ HEADLINES = [
     ),
     ([(REWARD, 0)], [(REWARD, 1)]),
     ([(REWARD_TIME, 1)], [(REWARD_TIME, 2)]),
+    (
+        [("distilbert-base-uncased: accuracy on TREC at ε = 6", 0)],
+        [("distilbert-base-uncased: the same steps without privacy", 0)],
+    ),
     ([("all weights / inference", 1)], [("all weights / inference", 2)]),
     ([(PAUSE.format("killed"), 0), (PAUSE.format("frozen"), 0)], []),
 ]

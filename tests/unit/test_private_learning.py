@@ -68,6 +68,15 @@ def configure(task: dict[str, Any] | None = None, **keys: Any) -> RunConfig:
     return RunConfig.model_validate(given | keys)
 
 
+@pytest.mark.parametrize(
+    ("keys", "warns"),
+    [({}, False), ({"learning_rate": 1e-3}, True), ({"learning_rate": 1e-3, "trainable": "lora"}, False)],
+)
+def test_a_probe_warns_of_a_rate_for_lora(keys: dict[str, Any], warns: bool) -> None:
+    config = configure(**keys)
+    assert any("learning_rate" in text for text in config.estimator_rule.warnings(config)) == warns
+
+
 def test_the_noise_is_drawn_while_the_gradients_are_computed() -> None:
     is_drawing = threading.Event()
 

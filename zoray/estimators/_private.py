@@ -27,8 +27,12 @@ if TYPE_CHECKING:
     from zoray.estimators._curator import Curator
     from zoray.forward.batch import Batch
     from zoray.replica import Replica
+    from zoray.schema import RunConfig
 
 _ONE_PASS = "a private step has one pass, so further replicas are spares"
+
+_LOWEST_PROBE_RATE = 0.02
+"""A tenth of a probe's default, and several times any default of LoRA."""
 
 _PROBE_ROWS = 128
 
@@ -90,6 +94,16 @@ class PrivateBackprop(Backprop):
 @dataclass(frozen=True)
 class PrivateProbe(PrivateBackprop):
     """The same for a linear probe. Its examples are features, and it computes their gradients itself."""
+
+    @classmethod
+    def warnings(cls, config: RunConfig) -> list[str]:
+        """Warn of a rate that was chosen for LoRA."""
+        if config.peak_rate >= _LOWEST_PROBE_RATE:
+            return super().warnings(config)
+        return [
+            f"a private linear probe hardly learns at learning_rate {config.peak_rate:g}: leave that key out, or set "
+            "trainable to lora, which such a rate suits"
+        ]
 
     def prepare(self, replica: Replica, batch: Batch) -> dict[str, Any]:
         replica._first_digest = replica.base_digest()
