@@ -109,7 +109,8 @@ def test_a_limit_splits_without_an_attempt_and_an_example_too_large_is_named(tmp
         measure(run)
     error = shortage_error(raised.value, run.config, "replica r0")
     (batch, *_) = run.batches.of_pass(0, 0)
-    assert f"{batch.ids[0] + 1}, of {batch['input_ids'].shape[1]} tokens" in error.what and "max_length" in error.advice
+    assert f"{batch.ids.flat[0] + 1}, of {batch['input_ids'].shape[1]} tokens" in error.what
+    assert "max_length" in error.advice
     item = Item(Kind.PASS, 0)
     failed = decode_reply("r0", item, encode_reply(Failed.of("r0", item, error)))
     assert failed.lacks_resources and not failed.fatal
