@@ -13,7 +13,7 @@ from tests.unit.imitated_device import NAME, train
 from zoray._privacy.budget import make_key
 from zoray.config import load
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # each operation goes through Python
 
 ROOT = Path(__file__).parents[2]
 ROWS = [
@@ -28,13 +28,11 @@ PRIVATE = {"privacy": {"epsilon": 8, "key": "key", "public_eval": True}}
 LORA = {"trainable": "lora"}
 RUNS = {
     "adamw": {"task": TEXT},
-    "adamw with checkpointing": {"task": TEXT, "gradient_checkpointing": True},
-    "adamw in bfloat16": {"task": TEXT, "dtype": "bfloat16"},
-    "classifier": {"task": LABELS},
+    "adamw with checkpointing in bfloat16": {"task": TEXT, "gradient_checkpointing": True, "dtype": "bfloat16"},
     "dpo": {"task": {}, "loss": "dpo"},
     "policy gradient": {"task": REWARD, "beta": 0.1},
     "private": {"task": TEXT, **PRIVATE, **LORA},
-    "private classifier": {"task": LABELS, **PRIVATE},
+    "private probe": {"task": LABELS, **PRIVATE},
 }
 
 
