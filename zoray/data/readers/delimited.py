@@ -16,6 +16,7 @@ from zoray.data.readers.streams import open_text, suffix
 from zoray.errors import DataError
 
 _DELIMITERS = ",;\t|"
+_LONGEST_HEADER = 1 << 20
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?[,;\t]*\r?\n?', re.IGNORECASE)
 """Excel's way to name the delimiter."""
 
@@ -115,7 +116,7 @@ def _records(reader: Iterator[list[str]], lines: _Lines, layout: _Layout, warn: 
 def _find_layout(path: str, columns: Sequence[str], warn: Warn) -> _Layout:
     """Find the line that names the columns, and its delimiter. Without one, the first line is the header."""
     with open_text(path, newline="") as text:
-        lines = enumerate(iter(lambda: text.readline(1 << 20), ""))
+        lines = enumerate(_lines_near_header(text))
         top = list(islice(((number, line) for number, line in lines if line.strip()), HEADER_ROWS))
     delimiters = _DELIMITERS
     declaration = _SEPARATOR_LINE.fullmatch(top[0][1]) if top else None
@@ -147,6 +148,14 @@ def _find_layout(path: str, columns: Sequence[str], warn: Warn) -> _Layout:
         warn_of_title(first_line, path, warn)
     number, header = top[index]
     return _Layout(delimiter, number, f"{delimiter} " in header)
+
+
+def _lines_near_header(text: io.TextIOWrapper) -> Iterator[str]:
+    """Yield lines up to the beginning of the first very long one. That is data, so no header follows it."""
+    while line := text.readline(_LONGEST_HEADER):
+        yield line
+        if len(line) == _LONGEST_HEADER:
+            return
 
 
 def _has_a_row_per_line(path: str, skipped: int) -> bool:
