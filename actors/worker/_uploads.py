@@ -91,7 +91,8 @@ class _Upload:
         self._progressed = time.monotonic()
         self._thread.start()
         while not self._staged.done():
-            left = self._progressed + snapshot._STALL_SECONDS - time.monotonic()
+            now = time.monotonic()  # first, or progress that is made in between would count as a stall
+            left = self._progressed + snapshot._STALL_SECONDS - now
             if left <= 0:
                 self._is_given_up = True
                 text = "the snapshot of step %d is left out: writing it for %s has hung for %g s"

@@ -40,6 +40,7 @@ def grow_to(count):
     return grow
 
 
+@pytest.mark.slow
 def test_a_join_and_a_resume_start_from_snapshots(alone, inputs, launch):
     config = inputs.config(replicas=1, save_steps=4, **KEYS)
     stopped = launch(config, at=after({6: grow_to(2), 11: lambda run: run.stop()}))

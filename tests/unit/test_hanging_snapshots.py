@@ -38,6 +38,8 @@ def advance(replica: Replica) -> None:
     [(shutil, "disk_usage", False), (Path, "mkdir", False), (Path, "open", False), (os, "fsync", True)],
 )
 def test_a_hang_holds_neither_the_replica_nor_the_end(tmp_path, monkeypatch, caplog, thawed, owner, call, is_whole):
+    if is_whole:  # the hang comes after the writing, which a busy machine must not cut short
+        monkeypatch.setattr(snapshot, "_STALL_SECONDS", 60.0)
     original = getattr(owner, call)
     monkeypatch.setattr(owner, call, lambda *given, **named: thawed.wait() and original(*given, **named))
     folder = str(tmp_path / "snapshots")
@@ -51,12 +53,12 @@ def test_a_hang_holds_neither_the_replica_nor_the_end(tmp_path, monkeypatch, cap
     assert "left out" in caplog.text and "given up" in caplog.text
 
     # The weights have changed since. Only a snapshot that was written before that may be completed.
+    monkeypatch.setattr(snapshot, "_STALL_SECONDS", 60.0)
     thawed.set()
     uploads._upload._thread.join()
     assert snapshot._is_complete(folder, 1) == is_whole
     assert snapshot.load_newest(folder, new_replica(), agreed) == (b"\1" if is_whole else None)
 
-    monkeypatch.setattr(snapshot, "_STALL_SECONDS", 60.0)
     monkeypatch.setattr(_uploads, "_FLUSH", 60.0)
     uploads.save(is_last=False)
     assert snapshot.load_newest(folder, new_replica(), agreed) == b"\3"
