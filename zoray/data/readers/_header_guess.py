@@ -7,7 +7,7 @@ from itertools import islice
 from statistics import median_high
 
 from zoray.data.readers.columns import _COMMON_COLUMNS, HEADER_ROWS, _normalize, clean_name
-from zoray.data.readers.delimited import _DELIMITERS, _SEPARATOR_LINE
+from zoray.data.readers.delimited import _DELIMITERS, _SEPARATOR_LINE, _lines_near_header
 from zoray.data.readers.spreadsheet import _open_sheets
 from zoray.data.readers.streams import open_text, suffix
 
@@ -36,7 +36,7 @@ def _readings(path: str) -> list[_Rows]:
     if suffix(path) not in (".csv", ".tsv", ".txt"):
         return []
     with open_text(path, newline="") as text:
-        lines = list(islice(filter(str.strip, iter(lambda: text.readline(1 << 20), "")), HEADER_ROWS))
+        lines = list(islice(filter(str.strip, _lines_near_header(text)), HEADER_ROWS))
     delimiters = {".csv": _DELIMITERS, ".tsv": "\t" + _DELIMITERS, ".txt": "\t"}[suffix(path)]
     if lines and (declaration := _SEPARATOR_LINE.fullmatch(lines[0])):
         delimiters = declaration[1]
