@@ -49,26 +49,24 @@ from actors.reporting.journal import Journal
 from actors.reporting.server import Server, serve, serve_in_place
 from actors.reporting.status import Progress, RunStatus
 from actors.reporting.trackers import Trackers, require
-from actors.settings import settings
 from actors.storage._access import begin_writing, end_writing, lock_of, off_loop, shows_job
 from actors.storage._scaling import record_scaling
 from actors.storage.handover import HandoverFile, remove_handover
 from actors.storage.lock import Term
 from actors.storage.run_ledger import continue_ledger, create_ledger, read_end
-from zoray._run_stores.bucket import BucketStore
-from zoray._run_stores.manifest import Manifest
-from zoray.config import RunConfig, with_memory
-from zoray.errors import LedgerError, ResourceError, StoppedAtStart, ZorayError
-from zoray.ledger._header import recorded_dtype, shares_forwards
-from zoray.ledger.log import Ledger
-from zoray.protocol.handover import Handover
-from zoray.protocol.membership import check_target
-from zoray.protocol.messages import (
+from zoray._core.config.load import with_memory
+from zoray._core.coordination import settings
+from zoray._core.ledger.header import recorded_dtype, shares_forwards
+from zoray._core.ledger.log import Ledger
+from zoray._core.protocol.handover import Handover
+from zoray._core.protocol.membership import check_target
+from zoray._core.protocol.messages import (
     Action,
     AppendCommit,
     Assign,
     Avoid,
     CommitDurable,
+    Compute,
     Finish,
     Release,
     Report,
@@ -78,11 +76,14 @@ from zoray.protocol.messages import (
     StopRequested,
     Tick,
     Warn,
-    _Compute,
 )
-from zoray.protocol.state import State, initial_state
-from zoray.protocol.state_machine import transition
-from zoray.runs import RunFolder, storage_error
+from zoray._core.protocol.state import State, initial_state
+from zoray._core.protocol.state_machine import transition
+from zoray._core.runs import RunFolder, storage_error
+from zoray._core.schema import RunConfig
+from zoray._core.store.bucket import BucketStore
+from zoray._core.store.manifest import Manifest
+from zoray.errors import LedgerError, ResourceError, StoppedAtStart, ZorayError
 
 _Result = TypeVar("_Result")
 
@@ -171,7 +172,7 @@ class Coordinator:
                 step = items[0].step
                 commits = await self._in_store(self.ledger.records, first, step) if first < step else b""
                 self.fleet.assign(replica, items, commits)
-            case _Compute():  # sum the slopes, or compare them
+            case Compute():  # sum the slopes, or compare them
                 self._compute(action)
             case AppendCommit(commit):  # write
                 self.term.check()
@@ -190,7 +191,7 @@ class Coordinator:
             case Finish():
                 self.finish = action
 
-    def _compute(self, request: _Compute) -> None:
+    def _compute(self, request: Compute) -> None:
         """Start a computation in a thread. A coordinator that did not reply meanwhile would be replaced as frozen."""
 
         async def run() -> None:
@@ -368,7 +369,7 @@ class Coordinator:
         end = read_end(ledger)
         of_run = settings(self.config, eval_batches, ledger.header)
         state = initial_state(
-            replace(of_run, private=self.config.privacy is not None, offloads=True),
+            replace(of_run, offloads=True),
             ledger.next_step,
             ledger.head,
             skipped=end.skipped,
@@ -389,7 +390,7 @@ class Coordinator:
         """Say in the log, the metrics and the run's state that training begins."""
         assert self.ledger is not None
         # With a linear probe, only the first step reads text, and no rate can be given.
-        examples = 0 if self.config.trainable_rule.is_linear_probe else self.config.estimator_rule.examples
+        examples = 0 if self.config.trainable_rule.is_linear_probe else self.config.plan.examples
         tokens = examples * first.tokens_per_example
         self.journal.begin(self.ledger.next_step, url, tokens, first.weights, first.trainable, first.eval_digest)
         self.journal._ledger = self.ledger
@@ -407,7 +408,7 @@ class Coordinator:
     def _warn_of_idle_replicas(self, replicas: int) -> None:
         passes = len(self.config.passes)
         if replicas > passes:
-            advice = f"in a new run, {self.config.estimator_rule.more_passes}"
+            advice = f"in a new run, {self.config.plan.more_passes}"
             self.journal.warn(f"at most {passes} of {replicas} replicas work at a time, one on each pass; {advice}")
 
     async def _tick(self) -> None:

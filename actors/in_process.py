@@ -8,8 +8,8 @@ from collections.abc import Callable
 from actors.cluster.pool import ReplicaPool
 from actors.coordinator import Coordinator
 from actors.reporting.status import Progress, RunStatus
-from zoray.config import RunConfig
-from zoray.runs import RunFolder
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig
 
 
 def run_here(

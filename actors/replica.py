@@ -25,23 +25,24 @@ from actors.worker._pass_time import hide_duration
 from actors.worker._redaction import Redaction
 from actors.worker.gpus import make_visible, own_gpus
 from actors.worker.yielding import Yielding
-from zoray.config import RunConfig
-from zoray.devices import require_gpu
-from zoray.engines import make_engine
+from zoray._core.devices import require_gpu
+from zoray._core.engines import make_engine
+from zoray._core.evaluation import CompletionReport, Evaluation
+from zoray._core.identity import Identity, check_optimizer, identify, ledger_header
+from zoray._core.ledger.header import Header
+from zoray._core.memory_plan import check_vllm_share
+from zoray._core.protocol.messages import DigestValue, Failed, Item, Kind, Payload, Reply
+from zoray._core.protocol.wire import decode_request, encode_reply, missing_commits
+from zoray._core.recipe import make_recipe
+from zoray._core.schema import RunConfig
+from zoray._core.step import Worker
 from zoray.errors import EngineEnded, ResourceError, RunError
-from zoray.estimators import make_estimator
-from zoray.evaluation import CompletionReport, Evaluation
-from zoray.identity import Identity, _check_optimizer, identify, ledger_header
-from zoray.ledger._header import Header
-from zoray.planning import _check_vllm_share
-from zoray.protocol.messages import DigestValue, Failed, Item, Kind, Payload, Reply
-from zoray.protocol.wire import decode_request, encode_reply, missing_commits
 
 if TYPE_CHECKING:
     from actors.worker._uploads import Uploads
-    from zoray.replica import Replica
-    from zoray.snapshot import Agreed
-    from zoray.trainables.batches import Batches
+    from zoray._core.batches import Batches
+    from zoray._core.replica import Replica
+    from zoray._core.snapshot import Agreed
 
 _FIRST_REPLICA = "r0"
 
@@ -110,7 +111,7 @@ class ReplicaActor:
     def choose_dtype(self, config: RunConfig) -> str:
         """Return what `dtype: auto` means on this process's device."""
         _import_libraries()
-        from zoray.loading import choose_dtype
+        from zoray._core.loading import choose_dtype
 
         return choose_dtype(config)
 
@@ -119,7 +120,7 @@ class ReplicaActor:
         _import_libraries()
         import ray
 
-        from zoray.memory.process_group import Rendezvous
+        from zoray._core.memory.process_group import Rendezvous
 
         self._rendezvous = Rendezvous(str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
         return self._rendezvous.address
@@ -148,16 +149,17 @@ class ReplicaActor:
         _import_libraries()
         import torch
 
-        from zoray.data.load import check_tokens, load_task
-        from zoray.load_check import Reference
-        from zoray.loading import load_placed
-        from zoray.memory.process_group import join_process_group
-        from zoray.models.checkpoint import device_of
-        from zoray.models.checks import check_lengths
-        from zoray.models.source import load_tokenizer
+        from zoray._core.data.load import check_tokens, load_task
+        from zoray._core.load_check import Reference
+        from zoray._core.loading import load_placed
+        from zoray._core.memory.process_group import join_process_group
+        from zoray._core.models.checkpoint import device_of
+        from zoray._core.models.checks import check_lengths
+        from zoray._core.models.source import load_tokenizer
 
         self.replica = None
         self._batches = None
+        vars(self).pop("worker", None)
         self._uploads = None
         self._model = None
         self._reference = None
@@ -165,7 +167,7 @@ class ReplicaActor:
         self.name = name
         self.config = config
         self._redaction = Redaction(config)
-        if config._hides_data:
+        if config.hides_data:
             self._hide_output()
         self._snapshots = snapshots
         shards = config.memory.shards
@@ -175,7 +177,7 @@ class ReplicaActor:
         with self._explained("loading the model", loading=True):
             if self._device == "cuda":
                 require_gpu()  # before torch and NCCL fail in their own words
-                _check_vllm_share(config)
+                check_vllm_share(config)
             if self._gpu_index is not None:
                 torch.cuda.set_device(self._gpu_index)
             if rendezvous is not None:
@@ -201,7 +203,7 @@ class ReplicaActor:
 
     def make_trainable_file(self) -> bytes:
         """Compute the run's core.safetensors, which is empty if its trainable has none."""
-        from zoray.loading import make_trainable_file
+        from zoray._core.loading import make_trainable_file
 
         with self._redaction.errors(), self._explained("preparing the trained parameters"):
             return make_trainable_file(self.config, self._model, self.task)
@@ -215,25 +217,25 @@ class ReplicaActor:
         Raises:
             ZorayError: the model cannot run, or there is too little memory.
         """
-        from zoray.directions.layout import shape_of
-        from zoray.loading import make_batches, make_replica
+        from zoray._core.directions import shape_of
+        from zoray._core.loading import make_batches, make_replica
 
         with self._explained("loading the model", loading=True):
             self.replica = make_replica(
                 self.config, self._model, trainable_file, self.task.objective, self._make_memory
             )
             self._batches = make_batches(self.config, self.task, self.replica.model, self._device)
-        self.replica._known_by_row = by_row or None
-        estimator = make_estimator(self.config)
+        self.replica.known_by_row = by_row or None
+        self.worker = Worker(make_recipe(self.config), self.replica, self._batches)
         with self._redaction.errors(), self._explained("its first forwards"):
-            prepared = estimator.prepare(self.replica, self._batches.first())
+            prepared = self.worker.prepare()
             facts = data_facts(self.config, self.task)
         reasons = self.replica.self_check.reasons if self.replica.self_check else ()
         identity = identify(self.replica, facts.digest, self.config)
         with self._explained("its first forwards"):
             self._reference.check(self.replica)  # last, so that it covers all that has touched the weights
         weights = sum(math.prod(shape_of(parameter)) for parameter in self.replica.model.parameters())
-        of_run = [*estimator.warnings(self.config), *facts.warnings, *_unprotected(self.config)]
+        of_run = [*self.config.recipe_rules.warnings(self.config), *facts.warnings, *_unprotected(self.config)]
         of_data = self._redaction.data_warnings([*self.task.warnings, *reasons])
         return HandshakeReply(
             identity=identity,
@@ -257,14 +259,14 @@ class ReplicaActor:
             agreed: holds the digests of the run's steps, which tell the snapshots that are right.
         """
         from actors.worker._uploads import Uploads
-        from zoray.memory.blocks import transformer_blocks
-        from zoray.snapshot import load_newest
+        from zoray._core.memory.blocks import transformer_blocks
+        from zoray._core.snapshot import load_newest
 
         assert self.replica is not None
         with self._redaction.errors(), self._explained("its first forwards"):
             self.replica.adopt_self_check(header)
-        _check_optimizer(header, self.replica, self._who)
-        self._estimator = make_estimator(self.config).for_ledger(header)
+        check_optimizer(header, self.replica, self._who)
+        self.worker.follow(header)
         blocks = [] if self.config.compiled else transformer_blocks(self._model)  # compiled code cannot pause halfway
         self._yielding = Yielding(genesis, blocks or [self._model], make_engine(self.config).processes())
         self._uploads = Uploads(self._snapshots, self.replica, _SNAPSHOTS_KEPT)
@@ -285,14 +287,14 @@ class ReplicaActor:
         return self.replica.step
 
     def work(self, request: bytes) -> bytes:
-        """Apply the commits that came along, run the item, and reply (see `zoray.protocol.wire`).
+        """Apply the commits that came along, run the item, and reply (see `zoray._core.protocol.wire`).
 
         An error of the item is a reply too: the coordinator gives the item to others, or ends the run.
 
         Raises:
             ResourceError: this replica cannot go on.
         """
-        from zoray.memory.process_group import peer_failed
+        from zoray._core.memory.process_group import peer_failed
 
         item, commits = decode_request(request)
         assert self.replica is not None
@@ -338,25 +340,21 @@ class ReplicaActor:
         assert self.replica is not None and self._batches is not None
         if item.kind is Kind.PASS:
             started = time.perf_counter()
-            part = item.part % len(self._estimator.passes)  # each site has all passes
-            batches = self._batches.of_pass(item.step, part)
-            self.task.objective._take_statistics()  # drops those of evaluations
-            result = self._estimator.measure(self.replica, item.step, part, batches)
-            of_completions = self._redaction.statistics(self.task.objective._take_statistics())
-            result = replace(result, statistics=result.statistics or of_completions)
+            part = item.part % len(self.worker.recipe.plan.passes)  # each site has all passes
+            self.task.objective.take_statistics()  # drops those of evaluations
+            result = self.worker.run_pass(item.step, part)
+            of_completions = self._redaction.statistics(self.task.objective.take_statistics())
+            result = replace(result, statistics=of_completions)
             if self.config.privacy:
                 hide_duration(self.config.privacy, item.step, time.perf_counter() - started)
             seconds = time.perf_counter() - started
             deferred = min(seconds, self.replica.memory.take_deferred_seconds())
             return replace(result, apply_seconds=apply_seconds + deferred, probe_seconds=seconds - deferred)
         if item.kind is Kind.EVAL:
-            from zoray.forward._splitting import evaluate_in_parts
-
-            evaluate = functools.partial(self._estimator.evaluate, self.replica)
-            if self.config._site:  # only the sums over all held-out examples leave a site
+            if self.config.site:  # only the sums over all held-out examples leave a site
                 held_out = map(self._batches.of_evaluation, range(self.task.eval_batches))
-                return Evaluation.total(evaluate_in_parts(batch, evaluate) for batch in held_out)
-            return evaluate_in_parts(self._batches.of_evaluation(item.part), evaluate)
+                return Evaluation.total(map(self.worker.evaluate, held_out))
+            return self.worker.evaluate(self._batches.of_evaluation(item.part))
         is_last = item.step >= self.config.max_steps
         if item.kind is Kind.SNAPSHOT:
             assert self._uploads is not None
@@ -368,9 +366,9 @@ class ReplicaActor:
     @contextmanager
     def _explained(self, doing: str, loading: bool = False) -> Iterator[None]:
         """Turn out-of-memory errors, and the death of another shard, into errors with advice."""
-        from zoray.devices import out_of_memory
-        from zoray.memory.process_group import peer_failed
-        from zoray.memory.shortage import shortage_error
+        from zoray._core.devices import out_of_memory
+        from zoray._core.memory.process_group import peer_failed
+        from zoray._core.memory.shortage import shortage_error
 
         try:
             yield

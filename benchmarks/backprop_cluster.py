@@ -28,15 +28,15 @@ from benchmarks.common import Row, seconds, small_run, write_section
 from benchmarks.learning_tasks import configure
 from launch.results.stored import open_run, restore
 from zoray import Ledger
-from zoray.config import dump
-from zoray.estimators.backprop import Backprop
-from zoray.ledger.commits import make_commit
-from zoray.methods.passes import PassResult, PassSketches
-from zoray.protocol.messages import AppendCommit, Assign, CommitDurable, Item, Kind, ReplicaReady, Reply
-from zoray.protocol.state import Settings, initial_state
-from zoray.protocol.state_machine import transition
-from zoray.protocol.wire import decode_reply, encode_reply, encode_request
-from zoray.snapshot import save
+from zoray._core.config.load import dump
+from zoray._core.gradients.backprop import Backprop
+from zoray._core.ledger.commits import make_commit
+from zoray._core.protocol.messages import AppendCommit, Assign, CommitDurable, Item, Kind, ReplicaReady, Reply
+from zoray._core.protocol.state import Settings, initial_state
+from zoray._core.protocol.state_machine import transition
+from zoray._core.protocol.wire import decode_reply, encode_reply, encode_request
+from zoray._core.records import PassResult, PassSketches
+from zoray._core.snapshot import save
 
 PASSES = 256
 

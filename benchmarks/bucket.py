@@ -27,8 +27,8 @@ from benchmarks.common import Row, small_run, write_section
 from launch.results._copy import copy
 from tests.bucket import seaweed
 from tests.bucket.proxy import Proxy, Reply, Request, serving
-from zoray.ledger.commits import make_commit
-from zoray.runs import RunFolder
+from zoray._core.ledger.commits import make_commit
+from zoray._core.runs import RunFolder
 
 RUNS = f"s3://{seaweed.BUCKET}/benchmark"
 STEPS = 16
@@ -36,7 +36,7 @@ WARM_STEPS = 4
 
 SLOW_LOSS = """
 import time
-from zoray.losses.likelihood import Likelihood
+from zoray._core.gradients.losses import Likelihood
 
 class Slow(Likelihood):
     def compute(self, forward, batch):

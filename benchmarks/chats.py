@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 from transformers import AutoTokenizer
 
 from benchmarks.common import ROOT, Row, cpu_seconds, peak_memory, reset_peak_memory, write_section
-from zoray.config import RunConfig
-from zoray.data.load import load_task
+from zoray._core.data.load import load_task
+from zoray._core.schema import RunConfig
 
 MODEL = str(ROOT / "tests" / "model")
 TARGET = 1.25

@@ -16,15 +16,15 @@ from pathlib import Path
 
 import torch
 
-from actors.settings import tolerance
 from benchmarks.common import Row, small_run, write_section
-from benchmarks.local_run import LocalRun
-from zoray.config import load
-from zoray.estimators import make_estimator
-from zoray.estimators.two_sided import TwoSided
-from zoray.protocol import messages as m
-from zoray.protocol.state import Settings, initial_state
-from zoray.protocol.state_machine import transition
+from zoray._core.config.load import load
+from zoray._core.coordination import tolerance
+from zoray._core.gradients import make_estimator
+from zoray._core.gradients.spsa import TwoSided
+from zoray._core.protocol import messages as m
+from zoray._core.protocol.state import Settings, initial_state
+from zoray._core.protocol.state_machine import transition
+from zoray._core.step import LocalRun
 
 OLD_CPU = {"ATEN_CPU_CAPABILITY": "default", "MKL_ENABLE_INSTRUCTIONS": "SSE4_2", "ONEDNN_MAX_CPU_ISA": "SSE41"}
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common import ROOT
-from zoray.runs import RunFolder
+from zoray._core.runs import RunFolder
 
 
 def zoray(*words: str, folder: Path) -> subprocess.CompletedProcess[str]:

@@ -33,7 +33,7 @@ from benchmarks.liar import corrupt
 from benchmarks.raylets import Job, Raylets
 from benchmarks.timeline import draw
 from launch.control import Run
-from zoray.ledger.log import Ledger
+from zoray._core.ledger.log import Ledger
 
 SOAK_SECONDS = 1800
 SECONDS_BETWEEN_FAULTS = 30.0

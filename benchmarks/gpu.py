@@ -19,8 +19,8 @@ from typing import Any
 import torch
 
 from benchmarks.common import Row, seconds, write_section
-from zoray.ledger.commits import float32, make_commit
-from zoray.replica import Replica
+from zoray._core.ledger.commits import float32, make_commit
+from zoray._core.replica import Replica
 
 ROWS = 8
 TOKENS = 512

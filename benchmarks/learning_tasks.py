@@ -10,11 +10,12 @@ from typing import Any
 import torch
 
 from benchmarks.common import MODEL
-from zoray.config import RunConfig, load
-from zoray.data.base import Task
-from zoray.data.sampling import sample_ids
-from zoray.forward._packing import PackedLoss, keeps_rows_apart
-from zoray.forward.model_loss import ModelLoss
+from zoray._core.config.load import load
+from zoray._core.data.base import Task
+from zoray._core.data.examples import sample_ids
+from zoray._core.forward.model_loss import ModelLoss
+from zoray._core.forward.packing import PackedLoss, keeps_rows_apart
+from zoray._core.schema import RunConfig
 
 LORA = "trainable={lora: {r: 8, lora_alpha: 16, target_modules: all-linear}}"
 

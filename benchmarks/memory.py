@@ -17,11 +17,11 @@ import torch
 
 from benchmarks.common import Row, peak_memory, reset_peak_memory, spread, write_section
 from benchmarks.learning_tasks import configure
-from benchmarks.local_run import LocalRun
-from zoray.data.load import load_task
-from zoray.data.sampling import sample_ids
-from zoray.loading import load_model
-from zoray.models.source import load_tokenizer
+from zoray._core.data.examples import sample_ids
+from zoray._core.data.load import load_task
+from zoray._core.loading import load_model
+from zoray._core.models.source import load_tokenizer
+from zoray._core.step import LocalRun
 
 STEPS = 2
 TARGET = 1.05

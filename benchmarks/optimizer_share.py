@@ -23,16 +23,15 @@ import torch
 from benchmarks.common import Row, cpu_seconds, seconds, write_section
 from benchmarks.fake_gpu import FakeGPU
 from benchmarks.learning_tasks import LORA, configure
-from benchmarks.local_run import LocalRun
 from benchmarks.roofline import BACKWARD_PASSES, MODELS, estimate, run_backprop
 from zoray import Commit, Replica
-from zoray.directions.layout import Layout, make_layout
-from zoray.estimators.backprop import Backprop
-from zoray.ledger.commits import SLOPE_BLOCK
-from zoray.methods.passes import PassResult, PassSketches
-from zoray.optimizers.adamw import AdamW
-from zoray.update._optimizer_state import OptimizerState
-from zoray.update.reference import Shard
+from zoray._core.directions import Layout, make_layout
+from zoray._core.gradients.backprop import Backprop
+from zoray._core.ledger.commits import SLOPE_BLOCK
+from zoray._core.optimizers.adamw import AdamW, OptimizerState
+from zoray._core.records import PassResult, PassSketches
+from zoray._core.step import LocalRun
+from zoray._core.update.reference import Shard
 
 STEPS = 2
 

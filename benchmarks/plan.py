@@ -32,7 +32,7 @@ TOLERANCE = 0.2
 
 def configuration(model: str, case: str) -> Any:
     """The run's configuration."""
-    from zoray.config import RunConfig
+    from zoray._core.schema import RunConfig
 
     keys = dict(CASES[case])
     task = {"kind": "causal_lm", "train": "train", "eval": "eval", "max_length": keys.pop("task.max_length", 128)}
@@ -44,9 +44,9 @@ def run_replica(model: str, case: str, rank: int, world: str) -> None:
     import torch
     from torch import distributed
 
-    from zoray.ledger.commits import make_commit
-    from zoray.loading import load_placed
-    from zoray.replica import Replica
+    from zoray._core.ledger.commits import make_commit
+    from zoray._core.loading import load_placed
+    from zoray._core.replica import Replica
 
     torch.set_num_threads(1)
     config = configuration(model, case)
@@ -94,7 +94,7 @@ def anonymous_memory(pid: int) -> float:
 
 def main() -> None:
     """Measure and write the section `plan` of RESULTS.md."""
-    from zoray.planning import needs, shapes_of
+    from zoray._core.memory_plan import needs, shapes_of
 
     if len(sys.argv) < 2:
         sys.exit(__doc__)

@@ -21,11 +21,11 @@ from opacus.optimizers import DPOptimizer
 
 from benchmarks.common import Ratio, Row, cpu_seconds, write_section
 from benchmarks.learning_tasks import configure
-from benchmarks.local_run import LocalRun
-from zoray._privacy.accounting import Terms
-from zoray._privacy.budget import make_key
-from zoray._privacy.clipped_sum import noised_sum
-from zoray._privacy.randomness import Secret
+from zoray._core.gradients.curator import noised_sum
+from zoray._core.privacy.accounting import Terms
+from zoray._core.privacy.budget import make_key
+from zoray._core.privacy.randomness import Secret
+from zoray._core.step import LocalRun
 
 STEPS = 32
 PLAIN_STEPS = range(1, 4)

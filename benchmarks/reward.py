@@ -20,10 +20,11 @@ from peft import load_peft_weights, set_peft_model_state_dict
 
 from benchmarks.commands import zoray
 from benchmarks.common import ROOT, Row, cpu_seconds, seconds, write_section
-from benchmarks.local_run import LocalRun
 from launch.results.stored import open_run
-from zoray.config import RunConfig, dump, load
-from zoray.evaluation import Evaluation
+from zoray._core.config.load import dump, load
+from zoray._core.evaluation import Evaluation
+from zoray._core.schema import RunConfig
+from zoray._core.step import LocalRun
 
 SEEDS = (0, 1, 2)
 SPSA = ["optimizer=null", "trainable={lora: {r: 1, target_modules: all-linear}}", "directions=16"]

@@ -20,21 +20,21 @@ from torch.utils.checkpoint import checkpoint
 
 from benchmarks.common import Row, write_section
 from benchmarks.fake_gpu import BANDWIDTH, FakeGPU, Kernel, Synchronization, directions_update
-from zoray.backward.selection import freeze_all_but_matrices
-from zoray.backward.sketcher import Sketcher
-from zoray.directions.layout import make_layout, trainable_parameters
-from zoray.directions.random_signs import Directions
-from zoray.forward.compiled import CompiledForward
-from zoray.forward.model_loss import ModelLoss
-from zoray.forward.objective import Objective
-from zoray.forward.perturbed_model import PerturbedModel, replaced_forwards
-from zoray.forward.prober import Prober
-from zoray.forward.rows import FEW, MORE, find_rows, recorded_calls
-from zoray.ledger.commits import BYTES_PER_SKETCH, SketchUpdate, make_commit
-from zoray.memory.base import WeightStore
-from zoray.memory.blocks import transformer_blocks
-from zoray.optimizers.sketch_plan import share_slopes
-from zoray.update.rounding import stochastic_round
+from zoray._core.backward.selection import freeze_all_but_matrices
+from zoray._core.backward.sketcher import Sketcher
+from zoray._core.codecs.sketch_shapes import share_slopes
+from zoray._core.directions import Directions, make_layout, trainable_parameters
+from zoray._core.forward.compiled import CompiledForward
+from zoray._core.forward.model_loss import ModelLoss
+from zoray._core.forward.modules import replaced_forwards
+from zoray._core.forward.objective import Objective
+from zoray._core.forward.perturbed_model import PerturbedModel
+from zoray._core.forward.prober import Prober
+from zoray._core.forward.rows import FEW, MORE, find_rows, recorded_calls
+from zoray._core.ledger.commits import BYTES_PER_SKETCH, SketchUpdate, make_commit
+from zoray._core.memory.base import WeightStore
+from zoray._core.memory.blocks import transformer_blocks
+from zoray._core.update.rounding import stochastic_round
 
 ROWS = 8
 TOKENS = 512

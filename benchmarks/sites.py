@@ -19,12 +19,13 @@ from typing import Any
 import yaml
 
 from benchmarks.common import Row, write_section
-from benchmarks.local_run import LocalRun
 from zoray import Commit
-from zoray.config import RunConfig, load
-from zoray.data.load import load_task
-from zoray.estimators._sites import Sites
-from zoray.loading import make_batches
+from zoray._core.config.load import load
+from zoray._core.data.load import load_task
+from zoray._core.loading import make_batches
+from zoray._core.schema import RunConfig
+from zoray._core.sites import Sites
+from zoray._core.step import LocalRun
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 CLASSES = {"a": (0, 1), "b": (2, 3), "c": (4, 5)}
@@ -37,8 +38,8 @@ class SitesRun(LocalRun):
     """A run in which one replica stands in for all sites. It evaluates the first site's held-out data."""
 
     def __init__(self, config: RunConfig) -> None:
-        super().__init__(config._at_site(min(config.sites)))
-        self.tasks = {site: load_task(config._at_site(site), self.task.tokenizer) for site in config.sites}
+        super().__init__(config.at_site(min(config.sites)))
+        self.tasks = {site: load_task(config.at_site(site), self.task.tokenizer) for site in config.sites}
 
     def steps(self) -> Iterator[Commit]:
         """Train, and yield each commit after it is applied."""

@@ -15,7 +15,7 @@ from transformers import AutoModelForCausalLM
 from benchmarks.common import MODEL, Ratio, Row, cpu_seconds, write_section
 from benchmarks.mezo import mezo_step
 from zoray import Commit, Replica
-from zoray.ledger.commits import float32, make_commit
+from zoray._core.ledger.commits import float32, make_commit
 
 ROUNDS = 5
 BATCH_SHAPE = (8, 64)

@@ -20,12 +20,12 @@ from actors.replica import HandshakeReply
 from benchmarks.common import Row, write_section
 from launch.runtime.cluster import connect
 from zoray import __version__
-from zoray.config import RunConfig
-from zoray.identity import Identity, _config_digest, code_digest
-from zoray.methods.passes import PassResult
-from zoray.protocol.messages import DigestValue, Kind, Reply, StepRecord
-from zoray.protocol.wire import decode_request, encode_reply
-from zoray.runs import RunFolder
+from zoray._core.identity import Identity, _config_digest, code_digest
+from zoray._core.protocol.messages import DigestValue, Kind, Reply, StepRecord
+from zoray._core.protocol.wire import decode_request, encode_reply
+from zoray._core.records import PassResult
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig
 
 REPLICAS = 256
 PASSES = 512

@@ -11,7 +11,7 @@ from datasets import Dataset
 from peft import LoraConfig
 from trl import GRPOConfig, GRPOTrainer
 
-from zoray.config import load
+from zoray._core.config.load import load
 from zoray.rewards import overlap
 
 

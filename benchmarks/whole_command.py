@@ -20,8 +20,8 @@ from tempfile import TemporaryDirectory
 from benchmarks.commands import rows, zoray
 from benchmarks.common import ROOT, Row, write_section
 from benchmarks.learning_tasks import LORA, configure
-from zoray.config import dump
-from zoray.runs import RunFolder
+from zoray._core.config.load import dump
+from zoray._core.runs import RunFolder
 
 STEPS = 20
 BATCH_SIZE = 8

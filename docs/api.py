@@ -16,7 +16,7 @@ import zoray
 _FIRST = ("Replica", "commit")
 _PUBLIC = {
     "zoray": [*_FIRST, *(name for name in zoray.__all__ if name not in (*_FIRST, "__version__"))],
-    "zoray.config": ["load", "RunFile"],
+    "zoray._core.config": ["load", "RunFile"],
     "zoray.rewards": ["exact", "overlap", "pattern", "valid_json", "tests"],
     "launch.control": ["Run"],
 }

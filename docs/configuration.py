@@ -11,12 +11,12 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic_core import PydanticUndefined
 
-from zoray.schema._privacy import PrivacyConfig
-from zoray.schema._sites import SiteConfig
-from zoray.schema.memory import MemoryConfig, QuantizationConfig
-from zoray.schema.run import RunConfig
-from zoray.schema.tasks import TASKS, PromptTask, TaskSection
-from zoray.schema.trainables import LoraConfig, SubspaceConfig
+from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
+from zoray._core.schema.privacy import PrivacyConfig
+from zoray._core.schema.run import RunConfig
+from zoray._core.schema.sites import SiteConfig
+from zoray._core.schema.tasks import TASKS, PromptTask, TaskSection
+from zoray._core.schema.trainables import LoraConfig, SubspaceConfig
 
 _HEAD = """# Configuration
 

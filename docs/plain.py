@@ -8,9 +8,9 @@ from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import zoray
-from zoray.estimators.backprop import Backprop
-from zoray.optimizers.adamw import AdamW
-from zoray.optimizers.muon import Muon
+from zoray._core.gradients.backprop import Backprop
+from zoray._core.optimizers.adamw import AdamW
+from zoray._core.optimizers.muon import Muon
 
 parser = argparse.ArgumentParser()
 parser.add_argument("model")

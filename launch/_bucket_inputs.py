@@ -15,12 +15,12 @@ from functools import cached_property, partial
 from itertools import takewhile
 from pathlib import Path
 
-from zoray import stores
-from zoray._run_stores.objects import Objects, in_parallel
-from zoray.config import RunConfig
+from zoray._core import files as stores
+from zoray._core.functions import has_module
+from zoray._core.schema import RunConfig
+from zoray._core.schema.paths import Paths, listed
+from zoray._core.store.objects import Objects, in_parallel
 from zoray.errors import ConfigError
-from zoray.functions import has_module
-from zoray.schema._paths import Paths, listed
 
 _DATASET_FILES = ("dataset_dict.json", "dataset_info.json", "state.json")
 
@@ -117,14 +117,14 @@ def _local(path: str) -> Path | None:
 
 
 def _model_files(folder: Path) -> list[Path]:
-    from zoray.models.folders import _list_files
+    from zoray._core.models.folders import list_files
 
-    return [Path(file.path) for file in _list_files(str(folder)) if not file.name.startswith(".")]
+    return [Path(file.path) for file in list_files(str(folder)) if not file.name.startswith(".")]
 
 
 def _data_files(path: Path, rules: int, held_out: bool) -> list[Path]:
     """Return only what is read: a folder may have other things too."""
-    from zoray.data.source import find_files
+    from zoray._core.data.source import find_files
 
     files = {Path(file.path) for file in find_files(str(path), rules=rules, held_out=held_out)}
     folders = {path, *(file.parent for file in files)} if path.is_dir() else set()

@@ -8,9 +8,9 @@ from collections.abc import Collection, Iterator
 from glob import glob
 from pathlib import Path
 
-from zoray.config import RunConfig
-from zoray.schema._paths import listed
-from zoray.stores import is_uri
+from zoray._core.files import is_uri
+from zoray._core.schema import RunConfig
+from zoray._core.schema.paths import listed
 
 
 def hidden_data(config: RunConfig, folder: Path) -> list[Path]:

@@ -40,7 +40,7 @@ from launch.commands.upload import upload
 from launch.commands.verify import verify
 from launch.commands.watch import watch
 from launch.kubernetes import pod_commands
-from zoray import __version__
+from zoray._core import __version__
 from zoray.errors import ZorayError
 
 _PANELS: dict[str, list[Callable[..., None]]] = {

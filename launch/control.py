@@ -20,10 +20,10 @@ from urllib.request import ProxyHandler, Request, build_opener
 
 from launch.runtime._scheduled import how_to_continue
 from launch.summary import in_progress, summarize
-from zoray._run_stores.bucket import BucketStore
-from zoray._run_stores.manifest import Manifests
+from zoray._core.runs import RunFolder
+from zoray._core.store.bucket import BucketStore
+from zoray._core.store.manifest import Manifests
 from zoray.errors import ResourceError, RunError, ZorayError
-from zoray.runs import RunFolder
 
 if TYPE_CHECKING:
     from actors.reporting.status import RunStatus
@@ -73,8 +73,8 @@ class Run:
             ConfigError: an argument is invalid.
             RunError, ResourceError: as `status`.
         """
-        from zoray.config import with_memory
-        from zoray.protocol.membership import check_target
+        from zoray._core.config.load import with_memory
+        from zoray._core.protocol.membership import check_target
 
         check_target(replicas)
         if memory is None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from zoray.config import RunConfig
-from zoray.schema._paths import Paths
-from zoray.stores import exists
+from zoray._core.files import exists
+from zoray._core.schema import RunConfig
+from zoray._core.schema.paths import Paths
 
 
 def paths_relative_to(folder: Path, config: RunConfig) -> RunConfig:

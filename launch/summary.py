@@ -8,10 +8,10 @@ from typing import Any
 import pydantic_core
 
 from actors.storage._access import owner_of
+from zoray._core.evaluation import LOSS, Metric
+from zoray._core.runs import RunFolder, StorageError
 from zoray.compat.aliases import with_old_keys
 from zoray.errors import ZorayError
-from zoray.evaluation import LOSS, Metric
-from zoray.runs import RunFolder, StorageError
 
 _IN_PROGRESS = ("starting", "running")
 

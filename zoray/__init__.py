@@ -1,41 +1,87 @@
 """Zoray fine-tunes language models by exchanging seeds and scalars, on machines that come and go.
 
-This package is the deterministic core. It does not import Ray, and a plain script can use it: see `zoray.replica`.
+This package offers the names below, `zoray.rewards` and `zoray.errors`. It does not import Ray, so a plain script can
+use it: see `zoray.train_steps`.
 """
 
 from __future__ import annotations
 
-from importlib import import_module
+from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any
 
+from zoray._core import __version__
 from zoray.compat import aliases
 
 if TYPE_CHECKING:
+    from zoray._core.data.base import Task
+    from zoray._core.data.encoders.base import Encoder
+    from zoray._core.evaluation import Metric
+    from zoray._core.forward.loss import RowLosses
+    from zoray._core.gradients.losses import Loss, PassLoss
+    from zoray._core.ledger.commits import Commit
+    from zoray._core.ledger.log import Ledger
+    from zoray._core.methods.probes import ProbeResult, commit
+    from zoray._core.optimizers.adamw import AdamW, SlopeOptimizer
+    from zoray._core.optimizers.muon import Muon
+    from zoray._core.replica import Replica
+    from zoray._core.schema.section import key
+    from zoray._core.schema.tasks import TaskSection
+    from zoray._core.step import train_steps
+    from zoray._core.update import exact
     from zoray.errors import ZorayError
-    from zoray.forward.loss import RowLosses
-    from zoray.ledger.commits import Commit
-    from zoray.ledger.log import Ledger
-    from zoray.methods.step import ProbeResult, commit
-    from zoray.replica import Replica
 
-__all__ = ["Commit", "Ledger", "ProbeResult", "Replica", "RowLosses", "ZorayError", "__version__", "commit"]
-__version__ = "0.4.0"
+__all__ = [
+    "AdamW",
+    "Commit",
+    "Encoder",
+    "Ledger",
+    "Loss",
+    "Metric",
+    "Muon",
+    "PassLoss",
+    "ProbeResult",
+    "Replica",
+    "RowLosses",
+    "SlopeOptimizer",
+    "Task",
+    "TaskSection",
+    "ZorayError",
+    "__version__",
+    "commit",
+    "exact",
+    "key",
+    "train_steps",
+]
+
+_HOMES = {
+    "AdamW": "zoray._core.optimizers.adamw:AdamW",
+    "Commit": "zoray._core.ledger.commits:Commit",
+    "Encoder": "zoray._core.data.encoders.base:Encoder",
+    "Ledger": "zoray._core.ledger.log:Ledger",
+    "Loss": "zoray._core.gradients.losses:Loss",
+    "Metric": "zoray._core.evaluation:Metric",
+    "Muon": "zoray._core.optimizers.muon:Muon",
+    "PassLoss": "zoray._core.gradients.losses:PassLoss",
+    "ProbeResult": "zoray._core.methods.probes:ProbeResult",
+    "Replica": "zoray._core.replica:Replica",
+    "RowLosses": "zoray._core.forward.loss:RowLosses",
+    "SlopeOptimizer": "zoray._core.optimizers.adamw:SlopeOptimizer",
+    "Task": "zoray._core.data.base:Task",
+    "TaskSection": "zoray._core.schema.tasks:TaskSection",
+    "ZorayError": "zoray.errors:ZorayError",
+    "commit": "zoray._core.methods.probes:commit",
+    "exact": "zoray._core.update.exact:",
+    "key": "zoray._core.schema.section:key",
+    "train_steps": "zoray._core.step:train_steps",
+}
 
 aliases.install()
 
-_MODULES = {
-    "Commit": "zoray.ledger.commits",
-    "Ledger": "zoray.ledger.log",
-    "ProbeResult": "zoray.methods.step",
-    "Replica": "zoray.replica",
-    "RowLosses": "zoray.forward.loss",
-    "ZorayError": "zoray.errors",
-    "commit": "zoray.methods.step",
-}
-
 
 def __getattr__(name: str) -> Any:
-    """Import the public names on first use, so that `zoray --help` does not wait for torch."""
-    if name in _MODULES:
-        return getattr(import_module(_MODULES[name]), name)
-    raise AttributeError(f"module 'zoray' has no attribute {name!r}")
+    """Import a name on first use, so that `zoray --help` does not wait for torch."""
+    return resolve_name(_HOMES[name]) if name in _HOMES else aliases.former_submodule("zoray", name)
+
+
+def __dir__() -> list[str]:
+    return [*__all__, "errors", "rewards"]

@@ -20,7 +20,7 @@ class ZorayError(Exception):
     """
 
     exit_code: ClassVar[int] = 1
-    _is_free_of_data = False
+    is_free_of_data = False
 
     def __init__(self, what: str, *, where: str | None = None, advice: str | None = None) -> None:
         self.what = what
@@ -36,9 +36,9 @@ class ZorayError(Exception):
             lines.append(f"  to do: {_as_sentence(self.advice)}")
         return "\n".join(lines)
 
-    def _free_of_data(self) -> Self:
+    def free_of_data(self) -> Self:
         """Vouch that the error tells nothing of the data, so that it may leave a replica that hides them."""
-        self._is_free_of_data = True
+        self.is_free_of_data = True
         return self
 
     def __reduce__(self) -> tuple[Any, ...]:

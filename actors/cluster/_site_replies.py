@@ -9,9 +9,9 @@ from dataclasses import replace
 
 from actors.replica import HandshakeReply
 from actors.worker._inputs import check_held_out_data, check_training_data
-from zoray.config import RunConfig
+from zoray._core.ledger.header import RecordedSite
+from zoray._core.schema import RunConfig
 from zoray.errors import shorten
-from zoray.ledger._header import RecordedSite
 
 
 class SiteReplies:
@@ -55,7 +55,7 @@ class SiteReplies:
         Raises:
             ZorayError: its data are not its site's, or anything else is not the run's.
         """
-        site = config._site
+        site = config.site
         assert site is not None
         check_training_data(config, reply.identity.data, self.data_digest(site))
         earliest = next(iter(self._replies.values()), reply).identity

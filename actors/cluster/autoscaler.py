@@ -8,8 +8,8 @@ from typing import Any
 import ray
 
 from actors.cluster._ray_private import draining_nodes, free_resources
+from zoray._core.schema.sites import SITE_LABEL
 from zoray.errors import reason
-from zoray.schema._sites import SITE_LABEL
 
 
 def request_machines(needs: Mapping[str, float], missing: int, avoided: Collection[str] = ()) -> str | None:

@@ -10,8 +10,8 @@ from ray.exceptions import ActorUnavailableError, RayError, RayTaskError
 from actors.cluster.failures import as_zoray_error
 from actors.cluster.processes import Outcome, ReplicaProcesses
 from actors.reporting.journal import Journal
-from zoray.protocol.messages import Item
-from zoray.protocol.wire import encode_request
+from zoray._core.protocol.messages import Item
+from zoray._core.protocol.wire import encode_request
 
 _RETRY_INTERVAL = 2.0
 """Seconds after which a replica that could not be reached is asked again."""

@@ -1,4 +1,4 @@
-"""The replicas of a run: starts, adopts and ends them as `zoray.protocol.membership` decides.
+"""The replicas of a run: starts, adopts and ends them as `zoray._core.protocol.membership` decides.
 
 `provisioning` finds room for them, `handshake` brings them in, and `dispatch` gives them work.
 """
@@ -26,14 +26,12 @@ from actors.cluster.provisioning import Provisioning
 from actors.replica import HandshakeReply
 from actors.reporting.journal import Journal
 from actors.storage.lock import Term
-from zoray.config import RunConfig
-from zoray.errors import ResourceError, StoppedAtStart, ZorayError, shorten
-from zoray.ledger._header import Header
-from zoray.ledger.log import Ledger
-from zoray.protocol._replica_names import site_of
-from zoray.protocol.handover import Handover
-from zoray.protocol.membership import (
+from zoray._core.ledger.header import Header
+from zoray._core.ledger.log import Ledger
+from zoray._core.protocol.handover import Handover
+from zoray._core.protocol.membership import (
     Cancel,
+    Contact,
     GiveUp,
     Launch,
     Leave,
@@ -45,11 +43,13 @@ from zoray.protocol.membership import (
     ReplicaJoined,
     ScaleRequested,
     StepCommitted,
-    _Contact,
     check_target,
     rebalance,
 )
-from zoray.protocol.messages import Avoid, Event, Item, Kind, RemoveReplica, ReplicaLost, ReplicaReady
+from zoray._core.protocol.messages import Avoid, Event, Item, Kind, RemoveReplica, ReplicaLost, ReplicaReady
+from zoray._core.protocol.replica_names import site_of
+from zoray._core.schema import RunConfig
+from zoray.errors import ResourceError, StoppedAtStart, ZorayError, shorten
 
 Events = asyncio.Queue[Event | ZorayError]
 """What happens in a run. An error ends it."""
@@ -300,7 +300,7 @@ class Fleet:
 
         def on_contact(is_reachable: bool) -> None:
             if name in self._replicas and self.members.replicas[name].is_reachable != is_reachable:
-                self._rebalance(_Contact(name, is_reachable))
+                self._rebalance(Contact(name, is_reachable))
 
         try:
             outcomes = await run_items(
@@ -346,7 +346,7 @@ class Fleet:
                     self._give_up(text)
 
     def _count_processes(self) -> None:
-        replaced = self.members._replaced()
+        replaced = self.members.replaced()
         places = (place for name, place in self.members.replicas.items() if name not in replaced)
         self._journal.count_processes(sum(len(place.nodes) for place in places))
 

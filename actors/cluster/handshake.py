@@ -14,10 +14,10 @@ from actors.reporting.journal import Journal
 from actors.storage._access import off_loop
 from actors.worker._inputs import check_held_out_data, check_training_data, is_here, missing_files_error
 from actors.worker.progress_notes import take_progress_note
-from zoray.config import RunConfig
+from zoray._core.identity import check_newcomer
+from zoray._core.ledger.log import Ledger
+from zoray._core.schema import RunConfig
 from zoray.errors import ResourceError
-from zoray.identity import check_newcomer
-from zoray.ledger.log import Ledger
 
 _COMMITS_AT_ONCE = 512
 """Commits sent at a time to a replica that joins."""
@@ -85,7 +85,7 @@ class Handshake:
         for missing in await replica.call("missing_files", here):
             if missing:
                 raise missing_files_error(config, missing, socket.gethostname())
-        digest = self._site_replies.data_digest(config._site) if config._site else self.data_digest
+        digest = self._site_replies.data_digest(config.site) if config.site else self.data_digest
         await replica.load(replica.name, config, self._snapshots, digest)
 
     async def _load_and_compare(self, replica: ReplicaProcesses) -> None:
@@ -102,15 +102,15 @@ class Handshake:
                 stage = Stage.TRAINABLE if config.trainable_rule.has_file else Stage.LOADING
                 self.trainable_file = (await replica.reach(stage, replica.call("make_trainable_file")))[0]
                 self._has_asked_for_file = True
-        stage = Stage.VLLM if config.engine_rule._has_server else Stage.CHECKING
+        stage = Stage.VLLM if config.engine_rule.has_server else Stage.CHECKING
         by_row = self.first.done() and self.first.result().identity.proof.get("by_row", False)
         by_rank = await replica.reach(stage, replica.call("handshake", self.trainable_file, by_row))
         reply = replace(by_rank[0], pids=tuple(pid for process in by_rank for pid in process.pids))
         check_newcomer(reply.identity, config, who)
-        if config._site:
+        if config.site:
             self._site_replies.add(config, reply, who)
             self._journal.warn(*self._site_replies.warnings)
-            self._journal._site_digests[config._site] = reply.eval_digest
+            self._journal._site_digests[config.site] = reply.eval_digest
             if not self.first.done() and not self._site_replies.missing:
                 self.first.set_result(self._site_replies.of_run())
         else:

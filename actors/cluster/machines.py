@@ -10,9 +10,9 @@ from actors.cluster._ray_private import (
     draining_nodes,
     free_resources,
 )
+from zoray._core.protocol.membership import NodeView
+from zoray._core.schema.sites import SITE_LABEL
 from zoray.errors import ResourceError
-from zoray.protocol.membership import NodeView
-from zoray.schema._sites import SITE_LABEL
 
 _HEAD = "node:__internal_head__"
 """The resource that only the head has."""

@@ -11,7 +11,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from actors.cluster.claims import ORPHAN_TIMEOUT, ClaimedReplicaActor
 from actors.cluster.remote import remote_class
-from zoray.config import RunConfig
+from zoray._core.schema import RunConfig
 
 NAMESPACE = "zoray"
 """Ray's namespace of the processes that outlive their coordinator."""

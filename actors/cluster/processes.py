@@ -15,11 +15,11 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from actors.cluster.pool import NAMESPACE, ReplicaPool
 from actors.worker.gpus import gpus_to_share
-from zoray.config import RunConfig
+from zoray._core.protocol.messages import Failed, Item, Kind, Reply
+from zoray._core.protocol.replica_names import site_of
+from zoray._core.protocol.wire import decode_reply
+from zoray._core.schema import RunConfig
 from zoray.errors import ResourceError
-from zoray.protocol._replica_names import site_of
-from zoray.protocol.messages import Failed, Item, Kind, Reply
-from zoray.protocol.wire import decode_reply
 
 if TYPE_CHECKING:
     from actors.storage.lock import Term
@@ -83,7 +83,7 @@ class ReplicaProcesses:
     def __init__(self, name: str, nodes: tuple[str, ...], config: RunConfig, pool: ReplicaPool, term: Term) -> None:
         self.name = name
         self.nodes = nodes
-        self.config = config._at_site(site_of(name)) if site_of(name) else config
+        self.config = config.at_site(site_of(name)) if site_of(name) else config
         self.actors: list[Any] = []
         self.joining: asyncio.Task[None] | None = None
         self.stage = Stage.STARTING

@@ -11,10 +11,10 @@ from actors.cluster.machines import describe_needs, find_machines, no_room
 from actors.cluster.pool import ReplicaPool
 from actors.reporting.journal import Journal
 from actors.reporting.status import describe_replicas
-from zoray.config import RunConfig
+from zoray._core.protocol.membership import Membership, NodesSeen, ReplicaPhase
+from zoray._core.schema import RunConfig
+from zoray._core.schema.sites import SITE_LABEL
 from zoray.errors import ResourceError, shorten
-from zoray.protocol.membership import Membership, NodesSeen, ReplicaPhase
-from zoray.schema._sites import SITE_LABEL
 
 _VIEW_LAG = 2.0
 """Seconds until a new process shows in Ray's view of its machine."""
@@ -39,7 +39,7 @@ _REPORT_INTERVAL = 300.0
 
 
 class Provisioning:
-    """The machines of one run. `zoray.protocol.membership` decides which of them get replicas.
+    """The machines of one run. `zoray._core.protocol.membership` decides which of them get replicas.
 
     Attributes:
         requested: says whether the autoscaler may have a request of this run. After a takeover, it may be the last
@@ -51,7 +51,7 @@ class Provisioning:
         self._journal = journal
         self._began = time.monotonic()
         self._next_request = 0.0
-        self._missing = ""
+        self.unfilled = ""
         self._next_report = 0.0
         self.requested = False
 
@@ -93,7 +93,7 @@ class Provisioning:
         if now < self._next_request:
             return
         self._next_request = now + _REQUEST_INTERVAL
-        missing = members._missing()
+        missing = members.unfilled()
         # Ray's autoscaler adds all machines or none. So the request is halved again and again, then begins in full.
         intervals = int((now - self._began) / _HALVING_INTERVAL)
         sizes_to_try = max(missing.values(), default=1).bit_length()
@@ -107,17 +107,17 @@ class Provisioning:
         phases = [place.phase for place in members.staying().values()]
         refused = bool(self._journal.progress.refusal)
         missing = ""
-        if len(phases) < members._wanted:
+        if len(phases) < members.wanted:
             active = phases.count(ReplicaPhase.ACTIVE)
-            missing = describe_replicas(members._wanted, active, starting=len(phases) - active, refused=refused)
-        if missing != self._missing:
-            self._missing = missing
+            missing = describe_replicas(members.wanted, active, starting=len(phases) - active, refused=refused)
+        if missing != self.unfilled:
+            self.unfilled = missing
             self._next_report = now + _REPORT_AFTER
         if not missing or now < self._next_report:
             return
         self._next_report = now + _REPORT_INTERVAL
         needs = describe_needs(self._pool.needs(config))
-        where = f", at {SITE_LABEL}={shorten(list(members._missing()))}" if members.sites else ""
+        where = f", at {SITE_LABEL}={shorten(list(members.unfilled()))}" if members.sites else ""
         self._journal.say((f"{missing} with {needs} free" if needs and not refused else missing) + where)
 
     def withdraw(self, config: RunConfig) -> None:

@@ -12,7 +12,7 @@ from zoray.compat._calls import Function, either
 
 if TYPE_CHECKING:
     from actors.cluster.pool import ReplicaPool
-    from zoray.schema import RunConfig
+    from zoray._core.schema import RunConfig
 
 _NO_HEADER: dict[str, Any] = {"identity": {"proof": {}}}
 """SPSA needs nothing from a ledger's header. With this one, a replica follows its own self-check."""

@@ -8,7 +8,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from actors.reporting.server import _Coordinator
-from zoray._run_stores.manifest import Manifest, Manifests
+from zoray._core.store.manifest import Manifest, Manifests
 from zoray.errors import ConfigError
 
 _INTERVAL = 0.25

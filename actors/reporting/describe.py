@@ -8,11 +8,11 @@ from statistics import median_low
 
 from actors.replica import HandshakeReply
 from actors.reporting.status import Progress, ReplicaStatus, RunStatus
+from zoray._core.protocol.absence import awaited_sites
+from zoray._core.protocol.membership import Membership
+from zoray._core.protocol.messages import Finish, Kind
+from zoray._core.protocol.state import Phase, State
 from zoray.errors import shorten
-from zoray.protocol._absence import awaited_sites
-from zoray.protocol.membership import Membership
-from zoray.protocol.messages import Finish, Kind
-from zoray.protocol.state import Phase, State
 
 
 def describe(
@@ -30,7 +30,7 @@ def describe(
     return RunStatus(
         run=run,
         state=_phase(finish, state),
-        target=members._wanted,
+        target=members.wanted,
         replicas=tuple(_replica(name, members, state, handshakes.get(name), now) for name in members.replicas),
         progress=progress,
         faults=faults,
@@ -51,7 +51,7 @@ def describe_progress(progress: Progress, members: Membership, state: State | No
     activity = _activity(state, progress) if state is not None and state.members else joining
     if state is not None and state.away:
         progress = replace(progress, sites_away=tuple(sorted(state.away)))
-    replicas = len(members.staying()) - len(members._replaced())
+    replicas = len(members.staying()) - len(members.replaced())
     return replace(progress, activity=activity, replicas=replicas, remaining=remaining)
 
 

@@ -11,14 +11,13 @@ from typing import Any
 import psutil
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics
 
-from actors.reporting._site_metrics import SiteMetrics
 from actors.reporting.step_times import Split
-from zoray import __version__
-from zoray._statistics import by_function
-from zoray.evaluation import LOSS, CompletionReport, Evaluation, Metric
-from zoray.protocol.membership import Membership, ReplicaPhase
-from zoray.protocol.messages import Counters, StepRecord
-from zoray.protocol.state import State
+from zoray._core import __version__
+from zoray._core.evaluation import LOSS, CompletionReport, Evaluation, Metric
+from zoray._core.protocol.membership import Membership, ReplicaPhase
+from zoray._core.protocol.messages import Counters, StepRecord
+from zoray._core.protocol.state import State
+from zoray._core.rollouts.statistics import by_function
 
 # By default, every counter has a second series that says when it was created.
 disable_created_metrics()  # type: ignore[no-untyped-call]
@@ -92,7 +91,7 @@ class Exporter:
         self._faults = Counters()
         self._memory_sizes: dict[str, Mapping[str, int]] = {}
         make = self._make
-        self._sites = SiteMetrics(run, make)
+        self._sites = _SiteMetrics(run, make)
         info = make(Gauge, "run_info", "Always 1; says what runs.", "version", "model", "estimator")
         info.labels(run, __version__, model, estimator).set(1)
         self._failure = make(Gauge, "failure_timestamp_seconds", "When the run failed, if it has.", "reason")
@@ -130,7 +129,7 @@ class Exporter:
         if now - self._replicas_updated < _REPLICA_INTERVAL:
             return
         self._replicas_updated = now
-        self._set(target_replicas=members._wanted)
+        self._set(target_replicas=members.wanted)
         self._sites.update(state)
         phases = [replica.phase for replica in members.replicas.values()]
         for phase in ReplicaPhase:
@@ -247,3 +246,31 @@ class Exporter:
     def _set(self, **values: float) -> None:
         for name, value in values.items():
             self._gauges[name].labels(self._run).set(value)
+
+
+# The metrics that have the label `site`. A run without sites has no series of them.
+
+
+class _SiteMetrics:
+    """Gauges of one run. `make` registers a metric, from its class, name, description and labels."""
+
+    def __init__(self, run: str, make: Callable[..., Any]) -> None:
+        self._run = run
+        self._replicas = make(Gauge, "site_replicas", "Replicas of a site that reply; 0 while it is away.", "site")
+        self._loss = make(Gauge, "site_eval_loss", "Latest held-out loss of a site, or its negative reward.", "site")
+        self._accuracy = make(Gauge, "site_eval_accuracy_ratio", "Latest held-out accuracy of a site.", "site")
+        self._has_accuracy = False
+
+    def update(self, state: State) -> None:
+        """Count each site's replicas."""
+        replying = [member.site for member in state.members.values() if not member.misses]
+        for site in state.settings.sites:
+            self._replicas.labels(self._run, site).set(replying.count(site))
+
+    def evaluated(self, evaluations: Mapping[str, Evaluation]) -> None:
+        """Record the evaluations of the sites that took part in one."""
+        self._has_accuracy |= any(evaluation.correct for evaluation in evaluations.values())
+        for site, evaluation in evaluations.items():
+            self._loss.labels(self._run, site).set(evaluation.loss)
+            if self._has_accuracy:
+                self._accuracy.labels(self._run, site).set(evaluation.accuracy)

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import math
 import time
+from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, fields, replace
 from typing import Any
 
 import numpy as np
 
-from actors.reporting._goodput import Goodput
-from actors.reporting._rewards import RewardWatch
 from actors.reporting.curve import Curve
 from actors.reporting.exporter import Exporter
 from actors.reporting.status import Progress
@@ -19,11 +18,12 @@ from actors.reporting.step_times import Split, StepTimes
 from actors.reporting.trackers import Trackers
 from actors.storage.lock import Term
 from actors.storage.run_log import file_logger
-from zoray.evaluation import LOSS, CompletionReport, Evaluation, Metric
-from zoray.ledger.log import Ledger
-from zoray.methods.step import StepUpdate
-from zoray.protocol.messages import Finish, StepRecord
-from zoray.runs import RunFolder
+from zoray._core.evaluation import LOSS, CompletionReport, Evaluation, Metric
+from zoray._core.ledger.log import Ledger
+from zoray._core.methods.probes import StepUpdate
+from zoray._core.protocol.messages import Finish, StepRecord
+from zoray._core.rollouts.statistics import CompletionSums, step_columns
+from zoray._core.runs import RunFolder
 
 _KEPT_WARNINGS = 100
 """The latest ones, which are not repeated. A run of weeks may have thousands."""
@@ -68,10 +68,10 @@ class Journal:
         self._trackers = trackers
         self._curve = Curve()
         self._is_private = private
-        self._rewards = RewardWatch(functions)
+        self._rewards = _RewardWatch(functions)
         self._samples: dict[str, str] = {}
         self._step_times = StepTimes()
-        self._goodput = Goodput()
+        self._goodput = _Goodput()
         self._is_takeover = False
         self._eval_digest = ""
         self._site_digests: dict[str, str] = {}  # of their held-out data
@@ -284,7 +284,7 @@ class Journal:
     def _privacy_columns(self, record: StepRecord) -> dict[str, float]:
         # A site that is away has still spent what it had.
         earlier = self.progress.epsilon or (self.folder.last("steps") or {}).get("epsilon", 0.0)
-        epsilon = max([earlier, *(math.ceil(1000 * spent) / 1000 for (spent,) in record.statistics)])
+        epsilon = max([earlier, *(math.ceil(1000 * spent) / 1000 for spent in record.epsilons)])
         self.progress = replace(self.progress, epsilon=epsilon)
         return {**dict.fromkeys(_PRIVATE_COLUMNS, math.nan), "epsilon": epsilon}
 
@@ -339,3 +339,119 @@ class Journal:
 def _columns(evaluation: Evaluation) -> dict[str, Any]:
     means = {name: getattr(evaluation, name) for name in ("loss", "standard_error", "accuracy", "score")}
     return means | asdict(evaluation)
+
+
+# Goodput: the share of the replicas' time that went into committed passes.
+
+
+class _Goodput:
+    """Counts both times, in seconds of one process. Each row of `steps.jsonl` has the run's totals so far.
+
+    A replica counts from its launch, so loading a model after a fault is lost time. The clock stands while the run is
+    stopped, and until its first replica has the model.
+    """
+
+    def __init__(self) -> None:
+        self._useful = 0.0
+        self._total = 0.0
+        self._processes = 0
+        self._counted_until: float | None = None
+
+    def begin(self, last_row: Mapping[str, float], takeover: bool) -> None:
+        """Start the clock. In a takeover, the replicas have waited since the last row."""
+        self.rewind(last_row)
+        self._total = last_row.get("replica_seconds", 0.0)
+        if takeover and "time" in last_row:
+            self._total += self._processes * max(0.0, time.time() - last_row["time"])
+        self._counted_until = time.monotonic()
+
+    def rewind(self, last_row: Mapping[str, float]) -> None:
+        """Count the passes after this row as lost."""
+        self._useful = last_row.get("useful_seconds", 0.0)
+
+    def set_processes(self, processes: int) -> None:
+        """Note how many processes the replicas have from now on, whether they start, work or leave."""
+        self._count_time()
+        self._processes = processes
+
+    def committed(self, seconds: float) -> dict[str, float]:
+        """Add the time of a step's passes, and return the columns of its row."""
+        self._count_time()
+        self._useful += seconds
+        return {
+            "useful_seconds": round(self._useful, 3),
+            "replica_seconds": round(self._total, 3),
+            # Passes report their times in 16 bits.
+            "goodput": round(min(1.0, self._useful / self._total), 4) if self._total else 0.0,
+        }
+
+    def _count_time(self) -> None:
+        if self._counted_until is not None:
+            now = time.monotonic()
+            self._total += self._processes * (now - self._counted_until)
+            self._counted_until = now
+
+
+# Follows the completions of a reward task from step to step, and warns of a run that cannot learn.
+
+
+_WINDOW = 10
+"""A warning rests on so many steps."""
+
+_FIRST_STEPS = 3
+"""A run that has had no signal at all is warned after so many steps."""
+
+_COLLAPSED_SHARE = 0.95
+
+
+class _RewardWatch:
+    """Gets the statistics of each committed step. `functions` names the reward functions."""
+
+    def __init__(self, functions: Sequence[str]) -> None:
+        self._functions = functions
+        self._steps: deque[list[CompletionSums]] = deque(maxlen=_WINDOW)
+        self._step = 0
+
+    def add(self, step: int, statistics: Sequence[Sequence[float]]) -> dict[str, float]:
+        """Take in the passes of a step, and return the columns of its row."""
+        self._step = step
+        self._steps.append([CompletionSums.of(numbers) for numbers in statistics])
+        return step_columns(self._steps[-1], self._functions)
+
+    def warnings(self) -> list[str]:
+        """Return what is wrong with the recent steps. The texts have no numbers that change, so each is said once."""
+        passes = [sums for step in self._steps for sums in step]
+        is_full = len(self._steps) == _WINDOW
+        is_start = len(self._steps) == self._step + 1 >= _FIRST_STEPS
+        if not (is_full or is_start):
+            return []
+        texts = []
+        if all(sums.cut == sums.completions > 0 for sums in passes):
+            texts.append(
+                "all recent completions were cut at task.max_new_tokens. Raise it, unless that is meant; with "
+                "mask_truncated_completions, nothing is learned from them"
+            )
+        is_silent = all(sums.silent_groups == sums.groups > 0 for sums in passes)
+        if is_silent and is_start:
+            texts.append(
+                "the run has no signal: the completions of each prompt all get the same reward. Reward what is partly "
+                "right, or raise num_generations, temperature or task.max_new_tokens"
+            )
+        elif is_full and _commonest_share(passes) >= _COLLAPSED_SHARE:
+            texts.append(
+                f"the model has collapsed to one answer for all prompts, for {_WINDOW} steps. Unless that answer is "
+                "always right, start again with a third of the learning_rate, a larger batch_size, or beta: 0.04"
+            )
+        elif is_silent:
+            texts.append(
+                f"no group has had a signal for {_WINDOW} steps. If the reward is at its best, the run can stop; if "
+                "not, start again with a higher temperature or a lower learning_rate"
+            )
+        return texts
+
+
+def _commonest_share(passes: Sequence[CompletionSums]) -> float:
+    repeats: dict[float, float] = defaultdict(float)
+    for sums in passes:
+        repeats[sums.commonest] += sums.repeats
+    return max(repeats.values(), default=0) / max(1, sum(sums.completions for sums in passes))

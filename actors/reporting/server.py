@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from actors.reporting.exporter import Exporter
     from actors.reporting.journal import Journal
     from actors.reporting.status import RunStatus
-    from zoray.runs import RunFolder
+    from zoray._core.runs import RunFolder
 
 _PORT_TIMEOUT = 15.0
 """Seconds that a successor waits for the port of the last coordinator."""

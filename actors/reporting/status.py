@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from actors.reporting.curve import Points
 from actors.reporting.step_times import Split
-from zoray.evaluation import LOSS, Evaluation, Metric
+from zoray._core.evaluation import LOSS, Evaluation, Metric
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import os
 import re
+import secrets
 import time
 from collections.abc import Mapping
 from dataclasses import asdict
@@ -16,13 +17,14 @@ from queue import SimpleQueue
 from threading import Lock, Thread
 from typing import Any, get_args
 
-from actors.reporting._tracker_files import TrackerFiles
-from zoray._statistics import is_of_completions
-from zoray.config import RunConfig, TrackerName, dump
+from zoray._core.config.load import dump
+from zoray._core.evaluation import Evaluation
+from zoray._core.files import cache_root
+from zoray._core.protocol.messages import Counters
+from zoray._core.rollouts.statistics import is_of_completions
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig, TrackerName
 from zoray.errors import ConfigError, reason
-from zoray.evaluation import Evaluation
-from zoray.protocol.messages import Counters
-from zoray.runs import RunFolder
 
 _EVERY = 10
 """Steps over which values are averaged before they are logged."""
@@ -54,7 +56,7 @@ class Trackers:
     def __init__(self, config: RunConfig, folder: RunFolder) -> None:
         self._config = config
         self._folder = folder
-        self._files = TrackerFiles(folder)
+        self._files = _TrackerFiles(folder)
         self._rows: list[Mapping[str, float]] = []
         self._counters = Counters()
         self._faults: dict[str, str] = {}
@@ -212,3 +214,26 @@ def require(config: RunConfig, machine: str = "this machine") -> None:
     if missing := [name for name in chosen(config) if not installed(name)]:
         what = f"{' and '.join(missing)} cannot be imported on {machine}, where the coordinator runs."
         raise ConfigError(what, where="report_to", advice=f"pip install {' '.join(missing).replace('_', '-')}")
+
+
+# The folder in which experiment trackers write their files.
+
+
+_UPLOAD_INTERVAL = 120.0
+
+
+class _TrackerFiles:
+    """Is the run's folder, or for a bucket one in the cache, from which TensorBoard's events are uploaded."""
+
+    def __init__(self, folder: RunFolder) -> None:
+        self._store = folder.store
+        name = f"{folder.name}-{secrets.token_hex(4)}"
+        self.path = cache_root() / "trackers" / name if folder.store.is_remote else folder.path
+        self._uploaded_at = time.monotonic()
+
+    def upload_events(self, at_once: bool) -> None:
+        """Upload the event files, if that is due."""
+        if self._store.is_remote and (at_once or time.monotonic() - self._uploaded_at > _UPLOAD_INTERVAL):
+            self._uploaded_at = time.monotonic()
+            for file in self.path.glob("tensorboard/events.*"):
+                self._store.write(f"tensorboard/{file.name}", file.read_bytes())

@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 
 from actors.storage._bucket_lock import BucketLock, BucketTerm, living_owner
 from actors.storage.lock import RunLock, Term, held_by
-from zoray._run_stores.bucket import BucketStore
+from zoray._core.runs import RunFolder
+from zoray._core.store.bucket import BucketStore
 from zoray.errors import LedgerError
-from zoray.runs import RunFolder
 
 R = TypeVar("R")
 

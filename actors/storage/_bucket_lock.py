@@ -22,8 +22,8 @@ from actors.storage.lock import STALE_AFTER, RunLock, Term, _refusal
 from zoray.errors import LedgerError
 
 if TYPE_CHECKING:
-    from zoray._run_stores.bucket import BucketStore
-    from zoray._run_stores.manifest import Manifest
+    from zoray._core.store.bucket import BucketStore
+    from zoray._core.store.manifest import Manifest
 
 _HEARTBEAT = 10.0
 """Seconds after which a coordinator writes a manifest even if nothing has happened."""

@@ -10,8 +10,9 @@ import sys
 from collections.abc import Collection
 from typing import Any
 
-from zoray.config import RunConfig, with_memory
-from zoray.runs import RunFolder
+from zoray._core.config.load import with_memory
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig
 
 _KEYS = ("replicas", "memory")
 

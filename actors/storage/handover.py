@@ -14,9 +14,9 @@ from pydantic import TypeAdapter
 from actors.storage._bucket_lock import BucketTerm
 from actors.storage._job_notes import read_note, remove_note, write_note
 from actors.storage.lock import Term
-from zoray.protocol.handover import Handover
-from zoray.protocol.membership import Membership
-from zoray.protocol.state import State
+from zoray._core.protocol.handover import Handover
+from zoray._core.protocol.membership import Membership
+from zoray._core.protocol.state import State
 
 NAME = "handover.json"
 

@@ -26,9 +26,9 @@ from pathlib import Path
 from typing import Any
 
 from actors.storage._owner import is_local, this_process
-from zoray._run_stores.base import taken_over
+from zoray._core.runs import storage_error
+from zoray._core.store.base import taken_over
 from zoray.errors import RunError
-from zoray.runs import storage_error
 
 STALE_AFTER = 30.0
 """Seconds without a renewal after which another machine may take a run."""

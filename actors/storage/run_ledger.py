@@ -6,11 +6,11 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from actors.replica import HandshakeReply
-from zoray.config import RunConfig
-from zoray.identity import check_header
-from zoray.ledger.log import Ledger
-from zoray.protocol.decide import MAX_SKIPPED_STEPS
-from zoray.runs import RunFolder
+from zoray._core.identity import check_header
+from zoray._core.ledger.log import Ledger
+from zoray._core.protocol.decide import MAX_SKIPPED_STEPS
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig
 
 
 class LedgerEnd(NamedTuple):

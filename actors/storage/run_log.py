@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from typing import NamedTuple
 
-from zoray._run_stores.base import LOG
-from zoray.runs import RunFolder
+from zoray._core.runs import RunFolder
+from zoray._core.store.base import LOG
 
 
 def file_logger(folder: RunFolder, writer: str = "coordinator", private: bool = False) -> logging.Logger:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from zoray.config import RunConfig
-from zoray.ledger._header import RecordedPrivacy
+from zoray._core.ledger.header import RecordedPrivacy
+from zoray._core.schema import RunConfig
 
 if TYPE_CHECKING:
-    from zoray.data.base import Task
+    from zoray._core.data.base import Task
 
 
 class DataFacts(NamedTuple):
@@ -30,11 +30,11 @@ class DataFacts(NamedTuple):
 def data_facts(config: RunConfig, task: Task) -> DataFacts:
     """Return what the coordinator may know of a task's data."""
     if config.privacy:
-        from zoray.estimators._curator import Curator
+        from zoray._core.gradients.curator import Curator
 
         curator = Curator(config, task)
         record = curator.record
         return DataFacts(
-            record["count"], curator.data_name, 0.0, task._eval_digest, {"privacy": record}, curator.warnings
+            record["count"], curator.data_name, 0.0, task.eval_digest, {"privacy": record}, curator.warnings
         )
-    return DataFacts(task.train_size, task.digest, task.tokens_per_example, task._eval_digest, {}, [])
+    return DataFacts(task.train_size, task.digest, task.tokens_per_example, task.eval_digest, {}, [])

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from glob import iglob
 
-from zoray.config import RunConfig
+from zoray._core.schema import RunConfig
+from zoray._core.schema.paths import named
 from zoray.errors import DataError, LedgerError, ModelError, ZorayError, shorten
-from zoray.schema._paths import named
 
 
 def check_training_data(config: RunConfig, digest: str, expected: str) -> None:
@@ -18,7 +18,7 @@ def check_training_data(config: RunConfig, digest: str, expected: str) -> None:
             what += " Or privacy.key is not the key that the run began with."
         key = f"sites.{config.site}.train" if config.site else "task.train"
         advice = f"restore them, or resume with {key}=THE_OLD_DATA; other data need a new run"
-        raise LedgerError(what, where=key, advice=advice)._free_of_data()
+        raise LedgerError(what, where=key, advice=advice).free_of_data()
 
 
 def check_held_out_data(config: RunConfig, digest: str, expected: str) -> None:

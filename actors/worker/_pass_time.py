@@ -6,7 +6,7 @@ import math
 import time
 
 from actors.worker._redaction import keep_here
-from zoray.schema._privacy import PrivacyConfig
+from zoray._core.schema.privacy import PrivacyConfig
 
 
 def hide_duration(privacy: PrivacyConfig, step: int, seconds: float) -> None:

@@ -1,4 +1,4 @@
-"""Keeps whatever may quote the data on the replica's machine, in a run that hides its data (`_hides_data`).
+"""Keeps whatever may quote the data on the replica's machine, in a run that hides its data (`hides_data`).
 
 Texts are not searched for data. They are withheld whole, unless they come from code that has seen none.
 """
@@ -16,21 +16,22 @@ from pathlib import Path
 from typing import TextIO
 
 from actors.worker._inputs import is_here
-from zoray._statistics import CompletionSums
-from zoray.config import RunConfig
+from zoray._core.evaluation import CompletionReport
+from zoray._core.files import cache_root, is_uri
+from zoray._core.rollouts.statistics import CompletionSums
+from zoray._core.schema import RunConfig
+from zoray._core.schema.paths import listed, named
 from zoray.errors import ConfigError, DataError, ModelError, ResourceError, RunError, ZorayError
-from zoray.evaluation import CompletionReport
-from zoray.schema._paths import listed, named
-from zoray.stores import cache_root, is_uri
 
 _LOGGERS_WITHOUT_DATA = (
-    "zoray.backward._determinism",
-    "zoray.devices",
-    "zoray.estimators._private",
-    "zoray.loading",
-    "zoray.snapshot",
-    "zoray.trainables._targets",
-    "zoray.update",
+    "zoray._core.backward.sketcher.determinism",
+    "zoray._core.devices",
+    "zoray._core.gradients.private",
+    "zoray._core.loading",
+    "zoray._core.optimizers.adamw",
+    "zoray._core.snapshot",
+    "zoray._core.trainables.targets",
+    "zoray._core.update",
 )
 
 _CAUSES: dict[type[ZorayError], str] = {
@@ -46,8 +47,8 @@ class Redaction:
     """Filters what one replica tells others. In a run that does not hide its data, it changes nothing."""
 
     def __init__(self, config: RunConfig | None = None) -> None:
-        self._is_on = config is not None and config._hides_data
-        self._site = None if config is None else config._site
+        self._is_on = config is not None and config.hides_data
+        self.site = None if config is None else config.site
         self._paths = [] if config is None else [*listed(config.task.train), *listed(config.task.eval)]
 
     @contextmanager
@@ -62,16 +63,16 @@ class Redaction:
 
     def error(self, error: Exception) -> Exception:
         """Write an error to this machine's log, and return one of its kind that says where to look."""
-        if not self._is_on or (isinstance(error, ZorayError) and error._is_free_of_data):
+        if not self._is_on or (isinstance(error, ZorayError) and error.is_free_of_data):
             return error
         keep_here("".join(traceback.format_exception(error)))
         kind = next((kind for kind in _CAUSES if isinstance(error, kind)), RunError)
         what = f"{_CAUSES[kind]}. The details may quote the data, so they stay on {os.uname().nodename}."
         if kind is DataError and (missing := [path for path in self._paths if not is_uri(path) and not is_here(path)]):
             what += f" It has no file {named(missing)}."
-        preview = "zoray preview FILE" + (f" site={self._site}" if self._site else "")
+        preview = "zoray preview FILE" + (f" site={self.site}" if self.site else "")
         advice = f"on that machine, read {_log_path()}, or run `{preview}`"
-        return kind(what, where=self._site and f"site {self._site}", advice=advice)._free_of_data()
+        return kind(what, where=self.site and f"site {self.site}", advice=advice).free_of_data()
 
     def data_warnings(self, texts: Sequence[str]) -> Sequence[str]:
         """Return warnings about the data. If these are hidden, even whether there are any is not told."""

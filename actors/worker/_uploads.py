@@ -7,8 +7,9 @@ import threading
 import time
 from concurrent.futures import Future, wait
 
-from zoray import snapshot, stores
-from zoray.replica import Replica
+from zoray._core import files as stores
+from zoray._core import snapshot
+from zoray._core.replica import Replica
 
 _log = logging.getLogger(snapshot.__name__)  # warnings of `zoray` reach the run's log
 
@@ -26,7 +27,7 @@ _SLOWEST_RATE = 5e6
 
 
 class Uploads:
-    """Has at most one upload of a process under way. The arguments are those of `zoray.snapshot.save`."""
+    """Has at most one upload of a process under way. The arguments are those of `zoray._core.snapshot.save`."""
 
     def __init__(self, folder: str, replica: Replica, keep: int) -> None:
         self._folder = folder

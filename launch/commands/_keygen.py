@@ -19,7 +19,7 @@ def keygen(
     delta: Annotated[float | None, typer.Option(help="The largest delta. Default with --epsilon: 1e-5.")] = None,
 ) -> None:
     """Make the secret key of a private run. Its folder also counts the budget that is spent."""
-    from zoray._privacy.key import make_key
+    from zoray._core.privacy.key import make_key
 
     sites = list(dict.fromkeys(site or ()))
     _check_sites(sites)
@@ -28,7 +28,7 @@ def keygen(
 
 
 def _check_sites(sites: list[str]) -> None:
-    from zoray.schema._sites import NAME_ADVICE, is_site_name
+    from zoray._core.schema.sites import NAME_ADVICE, is_site_name
 
     for name in sites:
         if not is_site_name(name):
@@ -39,7 +39,7 @@ def _limits(epsilon: float | None, delta: float | None) -> tuple[float | None, f
     """Check the limits as a run file's values. A limit of epsilon means nothing without one of delta."""
     from pydantic import ValidationError
 
-    from zoray.schema._privacy import PrivacyConfig
+    from zoray._core.schema.privacy import PrivacyConfig
 
     given = {name: value for name, value in (("epsilon", epsilon), ("delta", delta)) if value is not None}
     try:

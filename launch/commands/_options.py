@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from zoray import __version__
+from zoray._core import __version__
 
 Config = Annotated[str, typer.Argument(help="The run's YAML file.")]
 Overrides = Annotated[

@@ -21,28 +21,29 @@ from launch.compat.legacy.config import translate
 from launch.compat.legacy.folder import OldRun, Snapshot
 from launch.results.stored import require_model
 from launch.terminal.console import plain_console
-from zoray import stores
-from zoray.config import RunConfig
-from zoray.config.load import from_document
-from zoray.config.yaml12 import Document
-from zoray.data.base import Task
-from zoray.data.load import load_task
+from zoray._core import files as stores
+from zoray._core.config.load import from_document
+from zoray._core.config.yaml12 import Document
+from zoray._core.data.base import Task
+from zoray._core.data.load import load_task
+from zoray._core.evaluation import Evaluation
+from zoray._core.identity import identify, ledger_header
+from zoray._core.ledger.commits import make_commit
+from zoray._core.ledger.header import Header
+from zoray._core.ledger.log import Ledger
+from zoray._core.loading import load_model, make_batches
+from zoray._core.models.merge import merge_lora
+from zoray._core.models.quiet import quiet
+from zoray._core.models.source import find, load_tokenizer
+from zoray._core.recipe import make_recipe
+from zoray._core.replica import Replica, base_digest
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig
+from zoray._core.schema.paths import named
+from zoray._core.schema.trainables import BIAS_AND_NORM
+from zoray._core.snapshot import save
+from zoray._core.step import Worker
 from zoray.errors import DataError, ModelError, RunError, shorten
-from zoray.estimators import make_estimator
-from zoray.evaluation import Evaluation
-from zoray.identity import identify, ledger_header
-from zoray.ledger._header import Header
-from zoray.ledger.commits import make_commit
-from zoray.ledger.log import Ledger
-from zoray.loading import load_model, make_batches
-from zoray.models.merge import merge_lora
-from zoray.models.quiet import quiet
-from zoray.models.source import find, load_tokenizer
-from zoray.replica import Replica, base_digest
-from zoray.runs import RunFolder
-from zoray.schema._paths import named
-from zoray.schema.trainables import BIAS_AND_NORM
-from zoray.snapshot import save
 
 _BASE = "base"
 """Folder of the new run with the model that a snapshot was made into."""
@@ -140,7 +141,7 @@ def _initial_replica(config: RunConfig, task: Task) -> tuple[Replica, Header]:
     model = load_model(config, num_labels=task.num_labels, id2label=task.id2label)
     replica = Replica(model, config.seed, objective=task.objective)
     with quiet():
-        prepared = make_estimator(config).prepare(replica, make_batches(config, task, model).first())
+        prepared = Worker(make_recipe(config), replica, make_batches(config, task, model)).prepare()
     return replica, ledger_header(config, identify(replica, task.digest, config), task, prepared=prepared)
 
 

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 
 from launch.doctor.report import Report
 from launch.doctor.sample import sample_config
-from zoray import stores
-from zoray.config import RunFile
+from zoray._core import files as stores
+from zoray._core.config.load import RunFile
+from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, ResourceError, ZorayError
-from zoray.schema import RunConfig
 
 if TYPE_CHECKING:
     from launch.doctor.machines import Machine

@@ -8,14 +8,13 @@ import time
 import torch
 from torch import distributed
 
-from zoray.devices import driver_cuda_version, has_bfloat16, require_driver, require_gpu
-from zoray.directions.layout import make_layout
-from zoray.directions.random_signs import Directions
+from zoray._core.devices import driver_cuda_version, has_bfloat16, require_driver, require_gpu
+from zoray._core.directions import Directions, make_layout
+from zoray._core.ledger.commits import SketchUpdate, float32, make_commit
+from zoray._core.update.apply import apply_commits, kernel_fault
+from zoray._core.update.digest import tensor_digest
+from zoray._core.update.reference import Shard
 from zoray.errors import NumericsError, ResourceError
-from zoray.ledger.commits import SketchUpdate, float32, make_commit
-from zoray.update.apply import apply_commits, kernel_fault
-from zoray.update.digest import tensor_digest
-from zoray.update.reference import Shard
 
 _UPDATE_DIGEST = 0xF2A808B8FC56F74D
 """The weights have this digest after `check_cpu_update`. The update is exact, so every correct machine gets it."""

@@ -21,12 +21,13 @@ from actors.cluster.failures import as_zoray_error
 from actors.cluster.machines import find_machines
 from actors.cluster.remote import remote_class
 from launch.doctor.report import Report, shareable
-from zoray import __version__, stores
-from zoray._run_stores.bucket import BucketStore
+from zoray._core import __version__
+from zoray._core import files as stores
+from zoray._core.identity import code_digest
+from zoray._core.runs import RunFolder, StorageError
+from zoray._core.schema import RunConfig
+from zoray._core.store.bucket import BucketStore
 from zoray.errors import ResourceError, ZorayError, reason
-from zoray.identity import code_digest
-from zoray.runs import RunFolder, StorageError
-from zoray.schema import RunConfig
 
 _LIBRARIES = ("ray", "torch", "transformers", "peft", "numpy", "triton", "deepspeed", "bitsandbytes")
 _MUST_BE_EQUAL = ("zoray", "python", "ray", "torch", "transformers", "peft")

@@ -7,8 +7,8 @@ from typing import Any
 from actors.replica import HandshakeReply, ReplicaActor
 from launch.doctor.report import shareable
 from launch.doctor.sample import with_local_sample
-from zoray.ledger._header import Header
-from zoray.schema import RunConfig
+from zoray._core.ledger.header import Header
+from zoray._core.schema import RunConfig
 
 
 class TrialProcess(ReplicaActor):
@@ -37,7 +37,7 @@ class TrialProcess(ReplicaActor):
 
     def check_collective(self, rendezvous: str, rank: int, size: int, device: str) -> str:
         """Join the replica's other processes, and gather from them."""
-        from zoray.memory.process_group import join_process_group
+        from zoray._core.memory.process_group import join_process_group
 
         join_process_group(rendezvous, rank, size, accelerator=device == "cuda")
         return self.check_hardware("check_collective", device)
@@ -55,10 +55,8 @@ class TrialProcess(ReplicaActor):
 
     def time_step(self, header: Header) -> str:
         """Time a step, and describe the result. `header` is that of the handshake."""
-        from launch.doctor.timing import time_step
-        from zoray.estimators import make_estimator
+        from launch.doctor._timing import time_worker
 
-        assert self.replica is not None and self._batches is not None
-        estimator = make_estimator(self.config).for_ledger(header)
+        self.worker.follow(header)
         with self._explained("a step"):
-            return time_step(self.replica, estimator, self._batches, self.config.peak_rate)
+            return time_worker(self.worker, self.config.peak_rate)

@@ -14,8 +14,8 @@ from actors.worker.gpus import gpus_to_share
 from launch.doctor.machines import Machine, await_reply
 from launch.doctor.process import TrialProcess
 from launch.doctor.report import Report
+from zoray._core.schema import RunConfig
 from zoray.errors import ResourceError, ZorayError
-from zoray.schema import RunConfig
 
 _TIMEOUT = 300.0
 """Seconds for a check that loads no model."""

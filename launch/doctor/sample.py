@@ -8,10 +8,10 @@ from pathlib import Path
 
 from filelock import FileLock
 
-from zoray import stores
-from zoray.config.load import from_document
-from zoray.config.yaml12 import Document
-from zoray.schema import RunConfig
+from zoray._core import files as stores
+from zoray._core.config.load import from_document
+from zoray._core.config.yaml12 import Document
+from zoray._core.schema import RunConfig
 
 _MODEL = "(sample model)"
 _TEXTS = "(sample texts).jsonl"
@@ -61,7 +61,7 @@ def _write_model(folder: Path) -> None:
     from tokenizers import Tokenizer, models, pre_tokenizers
     from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedTokenizerFast
 
-    from zoray.models.quiet import quiet
+    from zoray._core.models.quiet import quiet
 
     tokens = ["</s>", *sorted(pre_tokenizers.ByteLevel.alphabet())]
     tokenizer = Tokenizer(models.BPE({token: number for number, token in enumerate(tokens)}, []))

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
+import re
+import shlex
 import sys
 
 from launch._status import show_starting, show_status
-from launch.jobs._advice import from_afar
 from launch.jobs._live_status import fetch
 from launch.jobs.job_client import ENDED, Job, JobServer
 from zoray.errors import ResourceError
@@ -28,7 +29,7 @@ def logs(run: str, address: str | None, follow: bool = False) -> None:
     if any("resumed at step" in line or "continuing with step" in line for line in outputs[0]):
         print(f"note: {run} began outside of this head's jobs; log.txt in its folder has it all", file=sys.stderr)
     for lines in outputs[:-1] if follow else outputs:
-        print(from_afar("\n".join(lines), server.address))
+        print(_from_afar("\n".join(lines), server.address))
     if follow:
         print_output(server, job, run, follow=True)
 
@@ -45,7 +46,7 @@ def run_on_head(address: str, command: str, run: str, *words: str, output_dir: s
     if command == "status" and output_dir == "runs" and _show_without_a_job(server, run, as_json):
         return
     output, status = server.run_command(command, server.folder(run, output_dir), *words)
-    print(output if as_json else from_afar(output, server.address), file=sys.stderr if status else sys.stdout)
+    print(output if as_json else _from_afar(output, server.address), file=sys.stderr if status else sys.stdout)
     if status:
         raise SystemExit(status)
 
@@ -116,7 +117,7 @@ def print_output(server: JobServer, job: str, run: str, follow: bool) -> None:
     """Print a run's output until the run ends, or without `follow` until it starts."""
     try:
         for line in server.follow(job):
-            print(from_afar(line, server.address), flush=True)
+            print(_from_afar(line, server.address), flush=True)
             if line.startswith("error: "):
                 follow = True
             elif not follow and not line.startswith(("warning: ", "note: ")):
@@ -130,3 +131,26 @@ def print_output(server: JobServer, job: str, run: str, follow: bool) -> None:
         if ended["driver_exit_code"] is None:
             print(ended["message"], file=sys.stderr)
         raise SystemExit(ended["driver_exit_code"] or 1)
+
+
+# Adapts the commands that a cluster's head advises to a user who reads them on another machine.
+
+
+_COMMAND = re.compile(r"`(zoray (\w+) [^`]+)`|^  (zoray (\w+) .+)$", re.MULTILINE)
+_WITH_ADDRESS = ("resume", "stop", "scale", "status", "watch", "logs")
+_ON_THE_HEAD = ("export", "eval", "verify", "migrate")
+
+
+def _from_afar(output: str, address: str) -> str:
+    """Add `--address` to the commands in a head's output, or say that they must run on the head."""
+
+    def adapted(match: re.Match[str]) -> str:
+        command = match[1] or match[3]
+        verb = match[2] or match[4]
+        if verb in _WITH_ADDRESS and "--address" not in command:
+            return match[0].replace(command, f"{command} --address {shlex.quote(address)}")
+        if verb in _ON_THE_HEAD and "://" not in command:
+            return match[0] + (" on the head" if match[1] else "  # on the head")
+        return match[0]
+
+    return _COMMAND.sub(adapted, output)

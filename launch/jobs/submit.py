@@ -20,10 +20,11 @@ from launch._private_files import hidden_data, private_paths
 from launch.jobs.job_client import ENDED, FOLDER_KEY, JobServer
 from launch.jobs.remote import print_output
 from launch.local_files import paths_relative_to
-from zoray.config import RunConfig, RunFile
+from zoray._core.config.load import RunFile
+from zoray._core.files import exists, is_uri
+from zoray._core.runs import new_name
+from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, RunError, shorten
-from zoray.runs import new_name
-from zoray.stores import exists, is_uri
 
 _HIDDEN_KEY = "zoray_hidden_data"
 """In a job's metadata: the paths of the data that its upload has left out, as JSON. `resume` leaves them out too."""

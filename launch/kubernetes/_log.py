@@ -7,9 +7,9 @@ from subprocess import PIPE
 
 from launch.kubernetes.volume_pod import VolumePod
 from launch.watching._start_error import explaining_absence, read_start_error
-from zoray._run_stores.base import LOG
+from zoray._core.runs import RunFolder
+from zoray._core.store.base import LOG
 from zoray.errors import RunError
-from zoray.runs import RunFolder
 
 
 def read_log(run: str, output_dir: str) -> bytes:

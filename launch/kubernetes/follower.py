@@ -14,9 +14,9 @@ from actors.storage._scaling import scaled
 from launch.control import Run
 from launch.kubernetes.api import RunObjects
 from launch.kubernetes.sizing import pods_for, replicas_on
-from zoray.config import RunConfig
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig
 from zoray.errors import ZorayError
-from zoray.runs import RunFolder
 
 _INTERVAL = 1.0
 

@@ -59,7 +59,7 @@ def run_head(
         with RayNode([*_RAY_OPTIONS, *ray_options]) as node:
             # While Ray starts: these take a second to import.
             from launch.kubernetes.follower import PodFollower
-            from zoray.config import load
+            from zoray._core.config.load import load
 
             follower = PodFollower(objects, load(config_path), pods_per_replica, files.folder / "job", files.publish)
             threading.Thread(target=follower.run, daemon=True).start()
@@ -84,7 +84,7 @@ def _prepare_folder(folder: Path) -> None:
             if not Path(token).read_text():
                 Path(token).write_text(secrets.token_hex(32))
     except OSError as error:
-        from zoray.runs import storage_error
+        from zoray._core.runs import storage_error
 
         raise storage_error(error, folder) from error
 

@@ -95,6 +95,6 @@ def _on_volume() -> Iterator[Path]:
     try:
         yield Path.cwd()
     except OSError as error:
-        from zoray.runs import storage_error
+        from zoray._core.runs import storage_error
 
         raise storage_error(error, Path.cwd()) from error

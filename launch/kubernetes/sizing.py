@@ -7,7 +7,7 @@ import sys
 
 from launch.kubernetes.spot import tolerate
 from launch.kubernetes.templates import Object, container
-from zoray.config import RunConfig
+from zoray._core.schema import RunConfig
 from zoray.errors import ModelError
 
 GPU = "nvidia.com/gpu"
@@ -36,14 +36,14 @@ def replicas_on(pods: int, config: RunConfig, pods_per_replica: int) -> int:
 
 def worker_memory(config: RunConfig, pods_per_replica: int = 1) -> str:
     """Return a worker pod's memory, with 20 % to spare for errors of the estimate and 1 GiB for Ray's processes."""
-    from zoray.planning import host_bytes
+    from zoray._core.memory_plan import host_bytes
 
     replicas = _sharing(config, pods_per_replica) / pods_per_replica
     try:
         need = 1.2 * replicas * host_bytes(config)
     except ModelError as error:
         memory = UNKNOWN_MEMORY
-        if config.gpus_per_replica or config.engine_rule._has_server:
+        if config.gpus_per_replica or config.engine_rule.has_server:
             processes = replicas * max(config.memory.shards, config.needs["GPU"])
             memory = f"{math.ceil(processes * _UNKNOWN_GIB_PER_PROCESS)}Gi"
         print(f"note: --memory is {memory}, because the model cannot be read here: {error.what}", file=sys.stderr)

@@ -17,9 +17,10 @@ from launch.kubernetes import archive
 from launch.kubernetes.templates import VOLUME
 from launch.kubernetes.volume_pod import VolumePod
 from launch.local_files import local_files
-from zoray.config import RunConfig, RunFile
+from zoray._core.config.load import RunFile
+from zoray._core.files import is_uri
+from zoray._core.schema import RunConfig
 from zoray.errors import DataError, ResourceError, RunError, shorten
-from zoray.stores import is_uri
 
 _KILLED = 137
 

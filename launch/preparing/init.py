@@ -7,10 +7,14 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Callable
+import textwrap
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
+from zoray._core.config.conversion import Conversion, convert
+from zoray._core.config.other_trainers.source import in_yaml
+from zoray._core.config.yaml12 import dump_yaml
 from zoray.errors import ConfigError, RunError
 
 _FILES = Path(__file__).parents[1] / "examples"
@@ -55,9 +59,8 @@ def init(example: str, to: Path, source: Path | None = None) -> None:
         if example != "chat":
             advice = "leave one of them out; --to names the folder"
             raise ConfigError(f"Both the example {example!r} and --from are given.", where="zoray init", advice=advice)
-        from launch.preparing._convert import converted
 
-        text, report = converted(source.expanduser(), to.expanduser())
+        text, report = _converted(source.expanduser(), to.expanduser())
         texts = {"run.yaml": text}
     elif example in EXAMPLES:
         texts = _files_of(example)
@@ -100,3 +103,51 @@ def _files_of(example: str) -> dict[str, str]:
     if example == "reward":
         files["rewards.py"] = (_FILES / "rewards.py").read_text("utf-8")
     return files
+
+
+# `zoray init --from`: the text of a converted run file, and the report on what became of its keys.
+
+
+_WIDTH = 116
+
+_HEADINGS = {"to do": "To do before you train:", "differs": "Left out or replaced, which changes the run:"}
+
+
+def _converted(source: Path, folder: Path) -> tuple[str, str]:
+    """Return the text of the run file for `folder`, and the report. The file has the report too, as a comment.
+
+    Raises:
+        ConfigError: The file cannot be converted.
+    """
+    conversion = convert(source, folder)
+    lines = [_printable(f"Converted from {source.name}, read as {conversion.title}."), "", *_report(conversion)]
+    comment = "".join(f"# {line}".rstrip() + "\n" for line in lines[:-1])
+    return f"{comment}\n{dump_yaml(conversion.keys)}", "".join(f"{line}\n" for line in lines)
+
+
+def _report(conversion: Conversion) -> list[str]:
+    """Return the lines of the report. Values that are left out are not shown: they may be tokens."""
+    lines = []
+    for effect, heading in _HEADINGS.items():
+        by_note: dict[str, list[str]] = {}
+        for name, advice in conversion.advised:
+            if advice.effect == effect:
+                by_note.setdefault(advice.note, []).append(name)
+        lines += _section(heading, (f"{', '.join(names)}: {note}" for note, names in by_note.items()))
+    defaults = [f"{name}: {in_yaml(value)}" for name, value in conversion.defaults.items()]
+    lines += _section("Written out, as the other trainer would have chosen:", [", ".join(defaults)] if defaults else [])
+    needless = [name for name, advice in conversion.advised if advice.effect == "same" and not advice.write]
+    return lines + _section("Left out, without effect on what is learned:", [", ".join(needless)] if needless else [])
+
+
+def _section(heading: str, entries: Iterable[str]) -> list[str]:
+    wrapper = textwrap.TextWrapper(
+        _WIDTH, initial_indent="  - ", subsequent_indent="    ", break_long_words=False, break_on_hyphens=False
+    )
+    lines = [line for entry in entries for line in wrapper.wrap(_printable(entry))]
+    return [heading, *lines, ""] if lines else []
+
+
+def _printable(text: str) -> str:
+    """Escape what would end a comment, or steer a terminal."""
+    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)

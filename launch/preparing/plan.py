@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import secrets
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from math import floor, prod
@@ -16,10 +17,16 @@ from rich.console import Console
 from rich.table import Table
 
 from launch.terminal.console import size
-from zoray.config import RunConfig, RunFile
-from zoray.errors import ConfigError, ResourceError
-from zoray.estimators import make_estimator
-from zoray.planning import Needs, Shapes, ledger_bytes, needs, shapes_of
+from zoray._core.config.load import RunFile
+from zoray._core.data.private_rows import PrivateRows
+from zoray._core.gradients.curator import request_of
+from zoray._core.memory_plan import Needs, Shapes, ledger_bytes, needs, shapes_of
+from zoray._core.privacy.account import Account, priced
+from zoray._core.privacy.accounting import spent
+from zoray._core.privacy.key import read_key
+from zoray._core.privacy.randomness import Secret
+from zoray._core.schema import RunConfig
+from zoray.errors import ConfigError, DataError, ResourceError
 
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([KMGT]?)(i?)B?", re.IGNORECASE)
 
@@ -77,9 +84,7 @@ def plan(
     changes = [] if machines else list(_changes_that_fit(config, shapes, machine))
     privacy: dict[str, Any] = {}
     if config.privacy:
-        from launch.preparing._privacy_plan import privacy_facts, privacy_lines  # the accountant needs torch
-
-        privacy = privacy_facts(config)
+        privacy = _privacy_facts(config)
     if as_json:
         facts = {
             "model": config.model,
@@ -95,7 +100,7 @@ def plan(
     else:
         _print(config, shapes, need, machine, replicas)
         if privacy:
-            print(*privacy_lines(privacy), sep="\n")
+            print(*_privacy_lines(privacy), sep="\n")
     if not machines:
         advice = f"add one of: {'; '.join(changes)}" if changes else "use larger machines or a smaller model"
         raise ResourceError("Not one replica fits on such a machine.", where="memory", advice=advice)
@@ -137,7 +142,7 @@ def _changes_that_fit(config: RunConfig, shapes: Shapes, machine: Machine) -> It
     ]
     memories += [{"kind": "streamed", "nvme_path": "/mnt/nvme"}]
     choices: dict[str, Sequence[Any]] = {"memory": memories, "dtype": ["bfloat16"]}
-    choices |= {key: range(size - 1, 0, -1) for key, size in make_estimator(config).pass_sizes.items()}
+    choices |= {key: range(size - 1, 0, -1) for key, size in config.plan.pass_sizes.items()}
     for key, values in choices.items():
         for value in values:
             try:
@@ -154,7 +159,7 @@ def _print(config: RunConfig, shapes: Shapes, need: Needs, machine: Machine, rep
     console = Console(highlight=False, soft_wrap=True)
     weights = sum(map(prod, shapes.values()))
     dtype = "bfloat16 (if the GPU has it)" if config.dtype == "auto" else config.dtype
-    batch = f"{make_estimator(config).rows} examples of up to {config.task.max_length} tokens"
+    batch = f"{config.plan.rows} examples of up to {config.task.max_length} tokens"
     console.print(f"{config.model}: {weights:,} weights in {dtype}, {batch}", markup=False)
     places = {"memory": need.host, "GPU memory": need.device, "disk": need.disk}
     places = {name: sizes for name, sizes in places.items() if sizes}
@@ -174,3 +179,49 @@ def _print(config: RunConfig, shapes: Shapes, need: Needs, machine: Machine, rep
     ledger = ledger_bytes(config, shapes)
     per_step = size(ledger // config.max_steps)
     console.print(f"The ledger grows by {per_step} a step, to {size(ledger)} at the end.", markup=False)
+
+
+# The part of `zoray plan` that shows a private run's noise. It binds the key to nothing.
+
+
+def _privacy_facts(config: RunConfig) -> dict[str, Any]:
+    """Return the values of the ledger's header, the epsilon that they give, and `notes`.
+
+    A plan needs neither the data nor the key, so what is missing or would be refused is only a note.
+    """
+    assert config.privacy is not None
+    notes = []
+    try:
+        rows = PrivateRows(config)
+        request = request_of(config, rows)
+        notes += [_line(fault) for fault in rows.faults]
+        try:
+            key = read_key(config.privacy.key, request.site)
+        except ConfigError as error:
+            notes.append(f"{error.what} The run's count will have other noise, so its values will differ a little.")
+            terms = priced(request.terms, request.count, Secret(secrets.token_bytes(32)))
+        else:
+            terms = Account(key, request).quote()
+        epsilon = spent(terms, terms.steps)
+    except (ConfigError, DataError) as error:
+        # The text of a DataError may quote a cell, and the plan may run where the cluster keeps its output.
+        reason = _line(error) if isinstance(error, ConfigError) else "`zoray preview` says why the data cannot be read."
+        return {"notes": [*notes, f"The noise is not known. {reason}"]}
+    return {**terms.published, "epsilon": epsilon, "delta": terms.delta, "notes": notes + terms.warnings}
+
+
+def _privacy_lines(facts: dict[str, Any]) -> list[str]:
+    """Return `_privacy_facts` as text."""
+    lines = [f"note: {note}" for note in facts["notes"]]
+    if "epsilon" not in facts:
+        return lines
+    return [
+        f"Privacy: {facts['sums']} sums with noise multiplier {facts['noise_multiplier']:.5g} and sampling rate "
+        f"{facts['sampling_rate']:.5g}, and a noised count of {facts['count']} with deviation "
+        f"{facts['count_deviation']:.5g}, spend epsilon {facts['epsilon']:.3g} at delta {facts['delta']:g}.",
+        *lines,
+    ]
+
+
+def _line(error: ConfigError | DataError) -> str:
+    return f"{error.what} {error.advice or ''}".strip()

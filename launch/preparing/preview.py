@@ -20,22 +20,23 @@ from rich.text import Text
 
 from launch.runtime.preflight import _check_prompt
 from launch.terminal.console import plain_console
-from zoray.config import ClassificationTask, GenerationTask, LabelWordsTask, MultipleChoiceTask, RunConfig, RunFile
-from zoray.data._forms import files_by_form
-from zoray.data._one_each import encode_each_alone
-from zoray.data._private_rows import PrivateRows
-from zoray.data.class_labels.classes import Classes, read_classes
-from zoray.data.encoders import make_encoder
-from zoray.data.encoders._useless_rows import counting_faults
-from zoray.data.encoders.base import Encoder
-from zoray.data.encoders.classification import encode_texts
-from zoray.data.parallel import row_chunks
-from zoray.data.source import CONTINUED, Row, find_files
-from zoray.data.tokens import Example, trained_mask
-from zoray.models.source import load_tokenizer
-from zoray.schema._paths import Paths, named
-from zoray.schema.tasks import TaskSection
-from zoray.stores import File
+from zoray._core.config.load import RunFile
+from zoray._core.data.class_labels.classes import Classes, read_classes
+from zoray._core.data.encoders import make_encoder
+from zoray._core.data.encoders.base import Encoder
+from zoray._core.data.encoders.classification import encode_texts
+from zoray._core.data.encoders.useless_rows import counting_faults
+from zoray._core.data.forms import files_by_form
+from zoray._core.data.one_each import encode_each_alone
+from zoray._core.data.parallel import row_chunks
+from zoray._core.data.private_rows import PrivateRows
+from zoray._core.data.source import CONTINUED, Row, find_files
+from zoray._core.data.tokens import Example, trained_mask
+from zoray._core.files import File
+from zoray._core.models.source import load_tokenizer
+from zoray._core.schema import ClassificationTask, GenerationTask, LabelWordsTask, MultipleChoiceTask, RunConfig
+from zoray._core.schema.paths import Paths, named
+from zoray._core.schema.tasks import TaskSection
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

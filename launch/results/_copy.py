@@ -13,13 +13,13 @@ from launch._bucket_inputs import with_inputs_in_bucket
 from launch.results.stored import open_run
 from launch.summary import in_progress
 from launch.terminal.console import plain_console
-from zoray import stores
-from zoray._run_stores.base import LOG, STATE, StorageError
-from zoray._run_stores.manifest import VERSIONS
-from zoray._run_stores.texts import CHUNKS
+from zoray._core import files as stores
+from zoray._core.ledger.log import Ledger
+from zoray._core.runs import RunFolder, Table, table_name
+from zoray._core.store.base import LOG, STATE, StorageError
+from zoray._core.store.manifest import VERSIONS
+from zoray._core.store.texts import CHUNKS
 from zoray.errors import RunError
-from zoray.ledger.log import Ledger
-from zoray.runs import RunFolder, Table, _table
 
 _NOT_AS_FILES = {"config.yaml", "ledger", "metrics", "snapshots", LOG, STATE, VERSIONS, CHUNKS}
 _OF_A_JOB = {"lock", "token", "handover.json"}
@@ -80,7 +80,7 @@ def _copy_texts(source: RunFolder, target: RunFolder, ledger: Ledger) -> None:
                 row["head"] = ledger.hash_before(row["step"]).hex()  # see `RunFolder.agreed_digests`
             yield json.dumps(row) + "\n"
 
-    texts = {_table(table): lines_of(table) for table in get_args(Table)}
+    texts = {table_name(table): lines_of(table) for table in get_args(Table)}
     texts[LOG] = (line.decode(errors="replace").rstrip("\n") + "\n" for line in source.store.lines(LOG))
     for name, lines in texts.items():
         while batch := "".join(islice(lines, _LINES_AT_ONCE)):

@@ -8,17 +8,17 @@ from typing import Any
 
 from launch.results.stored import base_replica, open_for_held_out, open_task, place_of
 from launch.terminal.console import plain_console
-from zoray.config import LabelWordsTask, RewardTask, RunConfig
-from zoray.data.tasks.reward import rows_of
-from zoray.data.tasks.reward_objective import Rewarded
+from zoray._core.data.tasks.reward import rows_of
+from zoray._core.forward.batch import Batch
+from zoray._core.forward.loss import RowLosses
+from zoray._core.forward.objective import Candidates
+from zoray._core.loading import make_batches
+from zoray._core.models.seq2seq import is_seq2seq
+from zoray._core.models.source import load_tokenizer
+from zoray._core.rollouts.rewards import Rewarded
+from zoray._core.schema import LabelWordsTask, RewardTask, RunConfig
+from zoray._core.snapshot import replay
 from zoray.errors import ConfigError
-from zoray.forward.batch import Batch
-from zoray.forward.loss import RowLosses
-from zoray.forward.objective import Candidates
-from zoray.loading import make_batches
-from zoray.models.seq2seq import is_seq2seq
-from zoray.models.source import load_tokenizer
-from zoray.snapshot import replay
 
 
 def show_answers(run: str, count: int, output_dir: str, overrides: Sequence[str] = ()) -> None:

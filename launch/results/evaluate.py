@@ -13,15 +13,13 @@ from rich.progress import track
 from launch.results.stored import open_for_held_out, open_task, place_of, restore
 from launch.terminal._best_step import step_to_load
 from launch.terminal.console import plain_console
+from zoray._core.evaluation import Evaluation
+from zoray._core.forward.batch import Batch
+from zoray._core.forward.loss import RowLosses, evaluate_in_parts
+from zoray._core.loading import make_batches
+from zoray._core.models.source import load_tokenizer
+from zoray._core.recipe import make_recipe
 from zoray.errors import ConfigError
-from zoray.estimators import make_estimator
-from zoray.estimators.backprop import Backprop
-from zoray.evaluation import Evaluation
-from zoray.forward._splitting import evaluate_in_parts
-from zoray.forward.batch import Batch
-from zoray.forward.loss import RowLosses
-from zoray.loading import make_batches
-from zoray.models.source import load_tokenizer
 
 
 def evaluate(run: str, step: int | None, as_json: bool, output_dir: str, overrides: Sequence[str] = ()) -> None:
@@ -46,9 +44,9 @@ def evaluate(run: str, step: int | None, as_json: bool, output_dir: str, overrid
     replica.objective = task.objective
     batches = make_batches(config, task, replica.model, place_of(replica))
     numbers = track(range(task.eval_batches), "evaluating", console=Console(stderr=True), transient=True)
-    estimator = make_estimator(config)
+    estimator = make_recipe(config).estimator
     losses_of: Callable[[Batch], RowLosses] = replica.evaluate
-    if isinstance(estimator, Backprop) and estimator._has_own_evaluation:
+    if estimator.has_own_evaluation:
         losses_of = partial(estimator.for_ledger(ledger.header).evaluate, replica)
     result = Evaluation.total(evaluate_in_parts(batches.of_evaluation(number), losses_of) for number in numbers)
     report = task.objective.report()

@@ -12,22 +12,22 @@ import torch
 from actors.worker._redaction import redacted_unless_terminal
 from launch.terminal.console import plain_console
 from launch.watching.log import open_ledger
-from zoray.compat._rules import versioned
-from zoray.config import LabelWordsTask, RunConfig, changed, fixed_keys
-from zoray.config._file_forms import with_held_out_forms
-from zoray.data.base import Task
-from zoray.data.load import load_task
+from zoray._core.config.file_forms import with_held_out_forms
+from zoray._core.data.base import Task
+from zoray._core.data.load import load_task
+from zoray._core.files import exists
+from zoray._core.ledger.log import Ledger
+from zoray._core.loading import load_model, make_replica
+from zoray._core.memory.disk import loading_to_disk
+from zoray._core.models.checkpoint import device_of
+from zoray._core.models.source import find
+from zoray._core.replica import Replica
+from zoray._core.runs import RunFolder
+from zoray._core.schema import LabelWordsTask, RunConfig, changed, fixed_keys
+from zoray._core.schema.paths import listed, named
+from zoray._core.snapshot import replay
+from zoray._core.versions import versioned
 from zoray.errors import DataError, LedgerError, ModelError, RunError
-from zoray.ledger.log import Ledger
-from zoray.loading import load_model, make_replica
-from zoray.memory.disk import loading_to_disk
-from zoray.models.checkpoint import device_of
-from zoray.models.source import find
-from zoray.replica import Replica
-from zoray.runs import RunFolder
-from zoray.schema._paths import listed, named
-from zoray.snapshot import replay
-from zoray.stores import exists
 
 
 def open_run(

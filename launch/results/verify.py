@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from launch.results.stored import base_replica, open_run
 from launch.terminal.console import plain_console
+from zoray._core.identity import check_base
+from zoray._core.runs import RunFolder
 from zoray.errors import LedgerError, NumericsError
-from zoray.identity import check_base
-from zoray.runs import RunFolder
 
 
 def verify(run: str, output_dir: str, overrides: Sequence[str] = ()) -> None:

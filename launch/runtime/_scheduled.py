@@ -9,7 +9,7 @@ import os
 import sys
 from dataclasses import dataclass
 
-from zoray.runs import RunFolder
+from zoray._core.runs import RunFolder
 
 JOB_VARIABLE = "ZORAY_JOB"
 """Set in the pods of a run to its object's kind and name, as `rayjob/first`."""

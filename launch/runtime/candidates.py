@@ -18,8 +18,8 @@ from actors.cluster.machines import head_node, host_names, worker_nodes
 from actors.cluster.remote import remote_class
 from actors.coordinator import Coordinator
 from actors.storage.lock import Term
-from zoray.config import RunConfig
-from zoray.runs import RunFolder
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig
 
 _HEAD_TIMEOUT = 360.0
 """Seconds for a coordinator's process to start on the head, which is the last resort."""

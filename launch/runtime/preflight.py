@@ -12,15 +12,15 @@ from pathlib import Path
 import psutil
 
 from actors.worker._redaction import redacted_unless_terminal
-from zoray import stores
-from zoray.config import CausalLMTask, GenerationTask, LabelWordsTask, RunConfig
+from zoray._core import files as stores
+from zoray._core.functions import import_function
+from zoray._core.memory_plan import needs, stored_shapes
+from zoray._core.runs import RunFolder, require_writable
+from zoray._core.schema import CausalLMTask, GenerationTask, LabelWordsTask, RunConfig
+from zoray._core.schema.paths import Paths
+from zoray._core.schema.prompt import columns
+from zoray._core.schema.tasks import PromptTask
 from zoray.errors import ConfigError, ResourceError, RunError
-from zoray.functions import import_function
-from zoray.planning import needs, stored_shapes
-from zoray.runs import RunFolder, require_writable
-from zoray.schema._paths import Paths
-from zoray.schema.prompt import columns
-from zoray.schema.tasks import PromptTask
 
 _ROWS = 2000
 """Rows of each data set that are read before a run starts."""
@@ -40,11 +40,11 @@ def check_inputs(config: RunConfig) -> None:
     Raises:
         ModelError, DataError, ConfigError: one of them is missing or does not fit the task.
     """
-    from zoray.models.seq2seq import check_seq2seq, is_seq2seq
-    from zoray.models.source import find
+    from zoray._core.models.seq2seq import check_seq2seq, is_seq2seq
+    from zoray._core.models.source import find
 
     if config.privacy:
-        from zoray._privacy.key import check_key_place, read_key
+        from zoray._core.privacy.key import check_key_place, read_key
 
         check_key_place(config.privacy.key, {"output_dir": config.output_dir, "snapshot_dir": config.snapshot_dir})
         if not config.sites:
@@ -60,7 +60,7 @@ def check_inputs(config: RunConfig) -> None:
             continue
         _check_rows(config, path, held_out)
     if config.privacy and not config.sites:
-        from zoray.data._private_rows import PrivateRows
+        from zoray._core.data.private_rows import PrivateRows
 
         with redacted_unless_terminal(config):
             PrivateRows(config).check()
@@ -71,9 +71,9 @@ def check_inputs(config: RunConfig) -> None:
 
 def _check_rows(config: RunConfig, path: Paths, held_out: bool) -> None:
     """Read the first rows of a data set, and raise DataError if they do not fit the task."""
-    from zoray.data._forms import files_by_form
-    from zoray.data.labels import number_of_label
-    from zoray.data.source import find_files, read_rows
+    from zoray._core.data.forms import files_by_form
+    from zoray._core.data.labels import number_of_label
+    from zoray._core.data.source import find_files, read_rows
 
     rules = config.data_rules
     files = find_files(path, rules=rules, held_out=held_out)

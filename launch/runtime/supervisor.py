@@ -26,11 +26,11 @@ from actors.storage.lock import RunLock
 from actors.storage.run_log import file_logger
 from launch.runtime._scheduled import how_it_goes_on, how_to_continue
 from launch.runtime.candidates import Candidate, Candidates, is_ready
-from zoray._run_stores.bucket import BucketStore
-from zoray.config import RunConfig
+from zoray._core.protocol.messages import Finish
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig
+from zoray._core.store.bucket import BucketStore
 from zoray.errors import LedgerError, ResourceError, StoppedAtStart, ZorayError
-from zoray.protocol.messages import Finish
-from zoray.runs import RunFolder
 
 REPLY_TIMEOUT = 10.0
 """Seconds without a reply after which a coordinator counts as frozen. It doubles with each takeover without a step."""

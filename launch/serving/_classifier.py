@@ -17,10 +17,10 @@ from launch.serving.replies import model_card
 from launch.serving.request import RequestError
 from launch.serving.routes import _MAX_REQUEST_BYTES, _errors_as_json
 from launch.serving.served import Served
-from zoray.config import ClassificationTask, RunConfig
-from zoray.data.encoders.classification import _tokenize
-from zoray.models.source import load_tokenizer
-from zoray.trainables import make_trainable
+from zoray._core.data.encoders.classification import tokenize_texts
+from zoray._core.models.source import load_tokenizer
+from zoray._core.schema import ClassificationTask, RunConfig
+from zoray._core.trainables import make_trainable
 
 
 class _Request(BaseModel):
@@ -82,7 +82,7 @@ class ServedClassifier(Served):
 
     def _predict(self, texts: str | Sequence[str]) -> dict[str, Any]:
         first, *second = [texts] if isinstance(texts, str) else texts
-        encoded = _tokenize(self._tokenizer, [first], second or None, self._task.max_length, self._rules)
+        encoded = tokenize_texts(self._tokenizer, [first], second or None, self._task.max_length, self._rules)
         if not encoded["input_ids"][0]:
             raise RequestError(f"The text {first!r:.40} has no tokens.", "input")
         rows = {

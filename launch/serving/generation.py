@@ -12,8 +12,8 @@ import torch
 
 from launch.serving.prompts import Prompt
 from launch.serving.request import Request
-from zoray.models.seq2seq import generate
-from zoray.models.source import padding_id
+from zoray._core.models.seq2seq import generate
+from zoray._core.models.source import padding_id
 
 _GREEDY_BELOW = 1e-5
 """Dividing logits by a smaller temperature may overflow."""

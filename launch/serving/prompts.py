@@ -8,15 +8,15 @@ from functools import cached_property
 from typing import Any
 
 from launch.serving.request import MAX_CHOICES, Request, RequestError
-from zoray.compat._rules import versioned
-from zoray.data._prompting import for_request, own_template
-from zoray.data.chat.messages import plain_texts, prompt_chat
-from zoray.data.chat.template import ChatTemplate
-from zoray.data.encoders.base import Encoder
-from zoray.data.tokens import prompt_ids, token_ids, without_frame
+from zoray._core.data.chat.messages import plain_texts, prompt_chat
+from zoray._core.data.chat.template import ChatTemplate
+from zoray._core.data.encoders.base import Encoder
+from zoray._core.data.prompting import for_request, own_template
+from zoray._core.data.tokens import prompt_ids, token_ids, without_frame
+from zoray._core.models.checks import max_positions
+from zoray._core.schema import RunConfig
+from zoray._core.versions import versioned
 from zoray.errors import DataError, ModelError
-from zoray.models.checks import max_positions
-from zoray.schema import RunConfig
 
 _DEFAULT_TOKENS = 256
 

@@ -14,9 +14,9 @@ from launch.serving._classifier import ServedClassifier
 from launch.serving.routes import application
 from launch.serving.served import Served, VllmServedModel
 from launch.terminal.console import plain_console
-from zoray.config import ClassificationTask
+from zoray._core.runs import RunFolder
+from zoray._core.schema import ClassificationTask
 from zoray.errors import LedgerError, ResourceError
-from zoray.runs import RunFolder
 
 _POLL_SECONDS = 1.0
 """How often the run's ledger is read."""

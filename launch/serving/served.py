@@ -20,15 +20,15 @@ from launch.serving.replies import EVENTS, JSON, Reply
 from launch.serving.request import Request, RequestError, parse
 from launch.terminal._best_step import step_to_load
 from launch.watching.log import open_ledger
-from zoray.config import RunConfig
-from zoray.data._prompting import for_request, own_template, with_stops
-from zoray.data.chat._renderer import with_fixed_date
-from zoray.engines.vllm_server import VllmServer
+from zoray._core.data.chat.renderer import with_fixed_date
+from zoray._core.data.prompting import for_request, own_template, with_stops
+from zoray._core.engines.vllm_server import VllmServer
+from zoray._core.ledger.header import Prompting
+from zoray._core.models.source import load_tokenizer
+from zoray._core.schema import RunConfig
+from zoray._core.trainables.adapter_files import save_adapter
+from zoray._core.trainables.subspace_layers import subspaces_of
 from zoray.errors import RunError
-from zoray.ledger._header import Prompting
-from zoray.models.source import load_tokenizer
-from zoray.trainables.adapter_files import save_adapter
-from zoray.trainables.subspace_layers import subspaces_of
 
 Pieces = Generator[bytes, None, None]
 """A reply's body. Closing it ends the work on it."""

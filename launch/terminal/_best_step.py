@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 
 from launch.terminal.console import plain_console
-from zoray.config import RunConfig
-from zoray.evaluation import _comparable
-from zoray.runs import RunFolder
+from zoray._core.evaluation import comparable_rows
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig
 
 
 def better_than_last(folder: RunFolder, end: int) -> int | None:
@@ -29,7 +29,7 @@ def step_to_load(folder: RunFolder, config: RunConfig, end: int, asked: int | No
 
 def _losses(folder: RunFolder, end: int) -> dict[int, float]:
     """Return the losses of the evaluations on the same data as the last. As in TRL, the base model is left out."""
-    rows = [row for row in _comparable(folder.rows("evaluations")) if 0 < row["step"] <= end]
+    rows = [row for row in comparable_rows(folder.rows("evaluations")) if 0 < row["step"] <= end]
     comparable = [row for row in rows if len(row["part_losses"]) == len(rows[-1]["part_losses"])]
     return {int(row["step"]): row["loss_sum"] / row["count"] if row["count"] else math.nan for row in comparable}
 

@@ -14,7 +14,7 @@ from actors.reporting.status import RunStatus
 from actors.storage.run_log import LogReader
 from launch.terminal.console import plain_console
 from launch.terminal.view import line, view
-from zoray.runs import RunFolder
+from zoray._core.runs import RunFolder
 
 _LINE_INTERVAL = 10.0
 """Seconds between two lines of progress, if the output is no terminal."""

@@ -11,14 +11,14 @@ from statistics import fmean, stdev
 from typing import Any
 
 from launch.terminal._best_step import better_than_last
-from zoray.evaluation import LOSS, Evaluation, Metric, _comparable
-from zoray.runs import RunFolder
+from zoray._core.evaluation import LOSS, Evaluation, Metric, comparable_rows
+from zoray._core.runs import RunFolder
 
 
 def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
     """Say what training has achieved up to a step: the held-out scores after and before."""
     rows = list(folder.rows("evaluations"))
-    evaluations = {int(row["step"]): _evaluation(row) for row in _comparable(rows)}
+    evaluations = {int(row["step"]): _evaluation(row) for row in comparable_rows(rows)}
     if not evaluations:
         return _training_loss(folder, metric)
     first = evaluations[min(evaluations)]

@@ -11,7 +11,7 @@ from rich.text import Text
 
 from actors.reporting.status import Progress, ReplicaStatus, RunStatus, describe_replicas
 from launch.terminal.console import clock, size
-from zoray._statistics import by_function
+from zoray._core.rollouts.statistics import by_function
 
 _MAX_REPLICAS = 12
 """The table of replicas has at most so many rows."""

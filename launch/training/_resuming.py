@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from launch.terminal.console import plain_console
-from zoray.config import RunConfig, changed
-from zoray.config._uploaded import within_upload
+from zoray._core.config.uploaded import within_upload
+from zoray._core.files import exists
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig, changed
 from zoray.errors import DataError, RunError, shorten
-from zoray.runs import RunFolder
-from zoray.stores import exists
 
 
 def lengthened(begun: RunConfig, config: RunConfig, has_rate: bool) -> RunConfig:

@@ -14,11 +14,12 @@ from launch.terminal.console import plain_console
 from launch.training._resuming import length_advice, lengthened
 from launch.training.train import Stopped, continue_run, train
 from launch.watching._start_error import write_start_error
-from zoray._run_stores.manifest import VERSIONS
-from zoray._run_stores.texts import CHUNKS
-from zoray.config import RunConfig, RunFile, changed, with_rules_of
+from zoray._core.config.load import RunFile
+from zoray._core.runs import RunFolder, StorageError
+from zoray._core.schema import RunConfig, changed, with_rules_of
+from zoray._core.store.manifest import VERSIONS
+from zoray._core.store.texts import CHUNKS
 from zoray.errors import ConfigError, RunError, ZorayError
-from zoray.runs import RunFolder, StorageError
 
 LOCK_TIMEOUT = 180.0
 """Seconds to wait for another process that still has the run, as a pod that is being ended."""
@@ -63,7 +64,7 @@ def train_or_resume(config_path: str, overrides: list[str]) -> None:
     before = folder.read_state()
     try:
         if folder.store.has_ledger():
-            continue_run(folder, _as_begun(folder, config, config_path, overrides, run_file._has_rate))
+            continue_run(folder, _as_begun(folder, config, config_path, overrides, run_file.has_rate))
         else:
             if _is_abandoned(folder):
                 _delete(folder)

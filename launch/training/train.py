@@ -26,15 +26,16 @@ from launch.terminal.view import exchanged
 from launch.training._resuming import check_length, check_upload, length_advice
 from launch.watching._start_error import remove_start_error
 from launch.watching.status import show_summary
-from zoray.config import RunConfig, RunFile, changed
+from zoray._core.config.load import RunFile
+from zoray._core.models.source import needs_download, pin_revision
+from zoray._core.recipe import make_recipe
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig, changed
 from zoray.errors import LedgerError, NumericsError, ResourceError, RunError, StoppedAtStart, ZorayError
-from zoray.estimators import make_estimator
-from zoray.models.source import needs_download, pin_revision
-from zoray.runs import RunFolder
 
 if TYPE_CHECKING:
     from actors.reporting.status import Progress
-    from zoray.protocol.messages import Finish
+    from zoray._core.protocol.messages import Finish
 
 STOPPED = 130
 """Exit status of a run that was stopped and can be resumed, as after Ctrl-C."""
@@ -206,7 +207,7 @@ def _run(folder: RunFolder, config: RunConfig, lock: RunLock, resume: bool = Fal
 
 def _describe_run(config: RunConfig, progress: Progress) -> str:
     trained = "all" if progress.trainable == progress.weights else f"{progress.trainable:,}"
-    step = make_estimator(config).describe()
+    step = make_recipe(config).description
     if config.sites:
         step += f", at each of {len(config.sites)} sites"
     first = f", continuing with step {progress.step}" if progress.step else ""

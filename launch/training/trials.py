@@ -18,10 +18,10 @@ from rich.console import Console
 from actors.cluster.pool import ReplicaPool
 from actors.in_process import run_here
 from launch.training.halving import Losses, Result, Trial
-from zoray.config import RunConfig, changed
+from zoray._core.ledger.log import Ledger
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig, changed
 from zoray.errors import RunError
-from zoray.ledger.log import Ledger
-from zoray.runs import RunFolder
 
 _NOT_IN_TRIALS = {"warmup_steps", "warmup_ratio", "num_train_epochs", "load_best_model_at_end"}
 

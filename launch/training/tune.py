@@ -15,11 +15,12 @@ from launch.runtime.cluster import connect
 from launch.runtime.preflight import check_inputs, check_machine
 from launch.training.halving import Result, Trial, compare, halve
 from launch.training.trials import Search
-from zoray.config import RunConfig, RunFile
-from zoray.config.yaml12 import read_document
+from zoray._core.config.load import RunFile
+from zoray._core.config.yaml12 import read_document
+from zoray._core.files import is_uri
+from zoray._core.models.source import pin_revision
+from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, ZorayError
-from zoray.models.source import pin_revision
-from zoray.stores import is_uri
 
 _FACTORS = (0.03, 0.1, 0.3, 1.0, 3.0, 10.0)
 """Learning rates to try, as multiples of the first guess."""

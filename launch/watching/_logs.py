@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 
 from actors.storage._access import owner_of
-from zoray._run_stores.base import LOG
-from zoray.runs import RunFolder
+from zoray._core.runs import RunFolder
+from zoray._core.store.base import LOG
 
 
 def print_log(run: str, follow: bool) -> None:

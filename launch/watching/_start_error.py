@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 
-from zoray._run_stores.bucket import BucketStore
+from zoray._core.runs import RunFolder, StorageError
+from zoray._core.store.bucket import BucketStore
 from zoray.errors import RunError, ZorayError
-from zoray.runs import RunFolder, StorageError
 
 
 def write_start_error(folder: RunFolder, error: ZorayError, private: bool) -> None:

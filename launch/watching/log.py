@@ -14,12 +14,12 @@ from rich.table import Table
 
 from launch.summary import in_progress, to_json
 from launch.terminal.console import plain_console
+from zoray._core.codecs.slopes import Rounding
+from zoray._core.ledger.attendance import attendance
+from zoray._core.ledger.commits import Commit
+from zoray._core.ledger.log import Ledger
+from zoray._core.runs import RunFolder
 from zoray.errors import RunError
-from zoray.ledger._attendance import attendance
-from zoray.ledger.commits import Commit
-from zoray.ledger.log import Ledger
-from zoray.methods._slope_codec import Codec
-from zoray.runs import RunFolder
 
 _SHOWN = ("step", "loss", "learning_rate", "gradient_rms", "norm", "seconds")
 _METRICS = ("learning_rate", "gradient_rms", "seconds")
@@ -97,7 +97,7 @@ def _rows(ledger: Ledger, start: int, folder: RunFolder) -> Iterator[dict[str, A
 def _coefficients(commit: Commit) -> npt.NDArray[np.integer[Any]]:
     """Return the integers of a commit, in the order of its record: levels of slopes, or sketches and coefficients."""
     if commit.slopes:
-        levels, _ = Codec(commit.slopes.bits).decode(commit.slopes.scales, commit.slopes.packed)
+        levels, _ = Rounding(commit.slopes.bits).decode(commit.slopes.scales, commit.slopes.packed)
         return np.asarray(levels, np.int16).reshape(-1)
     sketched = np.frombuffer(commit.sketches.coefficients if commit.sketches else b"", np.int8)
     return np.concatenate([sketched, np.array(commit.coefficients, np.int8)])

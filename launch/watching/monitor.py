@@ -21,9 +21,9 @@ import yaml
 
 from launch.summary import in_progress
 from launch.terminal.console import plain_console
+from zoray._core.files import is_uri
+from zoray._core.runs import RunFolder
 from zoray.errors import ResourceError
-from zoray.runs import RunFolder
-from zoray.stores import is_uri
 
 SHIPPED = Path(__file__).parents[1] / "monitoring"
 """The rules and dashboards: k8s/monitoring of a checkout, a copy of it in an installed package."""

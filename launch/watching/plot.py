@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from launch.terminal.console import plain_console
-from zoray._statistics import OF_FUNCTION, by_function
+from zoray._core.evaluation import comparable_rows
+from zoray._core.rollouts.statistics import OF_FUNCTION, by_function
+from zoray._core.runs import RunFolder
 from zoray.errors import ConfigError, RunError
-from zoray.evaluation import _comparable
-from zoray.runs import RunFolder
 
 _PHASES = (
     ("probe_seconds", "probe", "#4c78a8"),
@@ -28,7 +28,7 @@ def plot(run: str, to: Path | None, output_dir: str) -> None:
     """
     folder = RunFolder.find(run, output_dir)
     steps = list(folder.rows("steps"))
-    evaluations = _comparable(folder.rows("evaluations"))
+    evaluations = comparable_rows(folder.rows("evaluations"))
     if not steps:
         raise RunError(f"{folder.name} has no step to draw yet.", where=folder.address)
     try:

@@ -18,8 +18,8 @@ from launch.terminal.console import plain_console
 from launch.terminal.display import Display
 from launch.terminal.outcome import outcome
 from launch.watching._start_error import explaining_absence, read_start_error
+from zoray._core.runs import RunFolder
 from zoray.errors import ResourceError, RunError
-from zoray.runs import RunFolder
 
 _POLL_SECONDS = 0.5
 
@@ -154,7 +154,7 @@ def scale(run: str, replicas: int, output_dir: str, memory: str | None = None) -
     plain_console().print(f"{before.run}: {replicas} replicas wanted{earlier} before")
     warn = plain_console(stderr=True).print
     if replicas > len(config.passes):
-        advice = f"in a new run, {config.estimator_rule.more_passes}"
+        advice = f"in a new run, {config.plan.more_passes}"
         warn(f"warning: at most {len(config.passes)} of {replicas} replicas work at a time, one on each pass; {advice}")
     limit = os.environ.get("ZORAY_MAX_REPLICAS", "")
     if limit.isdecimal() and replicas > int(limit):

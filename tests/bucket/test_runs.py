@@ -27,12 +27,12 @@ from tests.integration.conftest import until, until_active
 from tests.integration.test_command import read_until, start, zoray
 from tests.integration.test_elastic import flip
 from tests.unit.run_builder import build_run, write_config
-from zoray._run_stores.objects import Objects
-from zoray._store_cache import local_copy
-from zoray.config import load
-from zoray.data.source import find_files, read_rows
+from zoray._core.config.load import load
+from zoray._core.data.source import find_files, read_rows
+from zoray._core.files import local_copy
+from zoray._core.runs import RunFolder, StorageError
+from zoray._core.store.objects import Objects
 from zoray.errors import RunError
-from zoray.runs import RunFolder, StorageError
 
 pytestmark = pytest.mark.slow
 

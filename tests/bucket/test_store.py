@@ -16,14 +16,14 @@ from actors.storage._access import lock_of, owner_of
 from launch.watching.status import show
 from tests.bucket import seaweed
 from tests.bucket.proxy import Request, error
-from zoray import _store_clients
-from zoray._run_stores import manifest, objects, texts
-from zoray._run_stores.slots import BLOCK
-from zoray.config import RunConfig
+from zoray._core import file_clients as _store_clients
+from zoray._core.ledger.commits import RoundedSlopes, make_commit
+from zoray._core.ledger.log import Ledger
+from zoray._core.runs import RunFolder, StorageError
+from zoray._core.schema import RunConfig
+from zoray._core.store import manifest, objects, texts
+from zoray._core.store.slots import BLOCK
 from zoray.errors import LedgerError, RunError
-from zoray.ledger.commits import RoundedSlopes, make_commit
-from zoray.ledger.log import Ledger
-from zoray.runs import RunFolder, StorageError
 
 pytestmark = pytest.mark.slow
 

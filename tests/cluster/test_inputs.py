@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from tests.cluster.conftest import ROOT, TIMEOUT, Cluster, until
-from zoray.data.sampling import sample_ids
+from zoray._core.data.examples import sample_ids
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -11,8 +11,8 @@ import ray
 from actors.cluster.pool import ReplicaPool
 from actors.cluster.processes import ReplicaProcesses
 from actors.in_process import run_here
-from zoray.config import load
-from zoray.runs import RunFolder
+from zoray._core.config.load import load
+from zoray._core.runs import RunFolder
 
 send = ReplicaProcesses._send
 

@@ -15,7 +15,7 @@ import zoray
 import zoray.rewards
 from actors.reporting.exporter import Exporter
 from launch.cli import app
-from zoray.config import RunConfig
+from zoray._core.schema import RunConfig
 
 
 def interface():

@@ -18,10 +18,10 @@ from launch.results.export import export
 from launch.results.verify import verify
 from launch.summary import summarize
 from launch.terminal.outcome import outcome
-from zoray.config import RunConfig
-from zoray.config.yaml12 import read_document
+from zoray._core.config.yaml12 import read_document
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig
 from zoray.errors import ModelError, RunError
-from zoray.runs import RunFolder
 
 STORED = Path(__file__).with_name("d59b0b2")
 MODEL = Path(__file__).resolve().parents[1] / "model"

@@ -16,13 +16,13 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.local_run import LocalRun
 from launch.results.evaluate import evaluate
 from launch.results.export import export
 from launch.results.stored import base_replica, open_run
 from launch.results.verify import verify
 from tests.compatibility.interface import gone, interface
 from tests.compatibility.names import broken
+from zoray._core.step import LocalRun
 from zoray.data.load import load_task
 from zoray.identity import identify, ledger_header
 from zoray.loading import make_batches

@@ -8,9 +8,9 @@ import pytest
 from tokenizers.processors import TemplateProcessing
 from transformers import AutoTokenizer
 
-from zoray.config import RunConfig
-from zoray.data.encoders.causal import CausalEncoder
-from zoray.data.load import load_task
+from zoray._core.data.encoders.causal import CausalEncoder
+from zoray._core.data.load import load_task
+from zoray._core.schema import RunConfig
 from zoray.errors import DataError
 
 MODEL = str(Path(__file__).resolve().parents[1] / "model")

@@ -9,9 +9,9 @@ from launch.results.verify import verify
 from tests.docs.pages import DOCS, ROOT, code_blocks
 from tests.docs.test_tutorial import shell
 from tests.unit.run_builder import write_data
-from zoray.config import load
+from zoray._core.config.load import load
+from zoray._core.runs import RunFolder
 from zoray.errors import ConfigError, LedgerError
-from zoray.runs import RunFolder
 
 PAGE = (DOCS / "extending.md").read_text("utf-8")
 

@@ -11,7 +11,7 @@ import pytest
 from docs import generate
 from tests.docs.pages import DOCS, PAGES, ROOT, code_blocks, sections
 from zoray import Ledger
-from zoray.ledger.commits import SketchUpdate, make_commit
+from zoray._core.ledger.commits import SketchUpdate, make_commit
 
 README = ROOT / "README.md"
 

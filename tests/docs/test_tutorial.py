@@ -18,7 +18,7 @@ from safetensors.numpy import load_file
 
 from launch.cli import app
 from tests.docs.pages import DOCS, ROOT, sections, tutorial_commands, tutorial_files
-from zoray.runs import RunFolder
+from zoray._core.runs import RunFolder
 
 STEPS = 4
 ON_THE_LAPTOP = ("Preview", "Train", "Export")

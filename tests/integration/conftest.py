@@ -18,8 +18,8 @@ import pytest
 
 from launch.runtime.local_ray import start_local_ray
 from tests.conftest import SENTENCES, make_model
-from zoray.config import RunConfig
-from zoray.runs import RunFolder
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig
 
 LONG = {"max_steps": 24}
 """Keys of a run that is long enough for several faults."""

@@ -15,8 +15,8 @@ import yaml
 
 from actors.cluster.processes import Stage
 from tests.integration.conftest import Inputs
-from zoray.ledger.log import Ledger
-from zoray.runs import RunFolder
+from zoray._core.ledger.log import Ledger
+from zoray._core.runs import RunFolder
 
 ZORAY = [sys.executable, "-m", "zoray"]
 

@@ -19,12 +19,12 @@ from actors.coordinator import Coordinator
 from actors.storage.lock import RunLock
 from benchmarks.liar import negate_slopes
 from tests.integration.conftest import LONG, Inputs, Launch, Ran, after, assert_same_result, kill, until, until_active
+from zoray._core.ledger.log import Ledger
+from zoray._core.protocol import membership
+from zoray._core.protocol.membership import NodeView
+from zoray._core.protocol.messages import Kind
+from zoray._core.runs import RunFolder
 from zoray.errors import ConfigError, DataError, RunError
-from zoray.ledger.log import Ledger
-from zoray.protocol import membership
-from zoray.protocol.membership import NodeView
-from zoray.protocol.messages import Kind
-from zoray.runs import RunFolder
 
 
 def test_replicas_join_and_leave(undisturbed: Ran, inputs: Inputs, launch: Launch) -> None:

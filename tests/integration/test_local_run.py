@@ -15,8 +15,8 @@ import yaml
 
 from launch.runtime.cluster import connect
 from tests.integration.conftest import Inputs, Launch
+from zoray._core.runs import RunFolder
 from zoray.errors import ResourceError
-from zoray.runs import RunFolder
 
 NAMESPACE = ["unshare", "--map-root-user", "--net"]
 

@@ -12,9 +12,9 @@ from launch.summary import summarize
 from launch.terminal.view import facts
 from tests.integration.conftest import after, assert_same_result, kill
 from tests.integration.test_adamw import KEYS, grow_to
-from zoray._privacy.budget import make_key
-from zoray.data.load import load_task
-from zoray.models.source import load_tokenizer
+from zoray._core.data.load import load_task
+from zoray._core.models.source import load_tokenizer
+from zoray._core.privacy.budget import make_key
 
 pytestmark = pytest.mark.slow
 

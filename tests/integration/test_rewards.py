@@ -153,7 +153,7 @@ def test_vllm_samples_for_a_policy_gradient_with_the_current_adapter(inputs, lau
     def compare(actor):
         """Return how far vLLM's log-probabilities are from torch's, with the adapter and without."""
         batch = actor._estimator.loss.batch(actor.replica, 0, actor.task.batch([0, 1]))
-        with actor.replica.sketcher(batch)._inference() as losses_of:
+        with actor.replica.sketcher(batch).inference() as losses_of:
             both = losses_of(batch).by_token, batch["_reference"]
         return [float((costs + batch["_sampled"]).abs().max()) for costs in both]
 

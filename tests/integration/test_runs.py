@@ -21,6 +21,8 @@ from actors.coordinator import Coordinator
 from actors.in_process import run_here
 from tests.conftest import SENTENCES, make_model, make_tokenizer
 from tests.integration.conftest import Inputs, Launch, after
+from zoray._core.ledger.log import Ledger
+from zoray._core.runs import RunFolder
 from zoray.errors import (
     ConfigError,
     DataError,
@@ -30,8 +32,6 @@ from zoray.errors import (
     StoppedAtStart,
     ZorayError,
 )
-from zoray.ledger.log import Ledger
-from zoray.runs import RunFolder
 
 METHODS: dict[str, dict[str, Any]] = {
     "curvature": {},
@@ -86,9 +86,9 @@ def test_the_loop_in_the_docstring_makes_the_same_commits(inputs: Inputs, launch
     from transformers import AutoModelForCausalLM
 
     import zoray
-    from zoray.data.load import load_task
-    from zoray.models.source import load_tokenizer
-    from zoray.trainables.batches import batch_for
+    from zoray._core.batches import batch_for
+    from zoray._core.data.load import load_task
+    from zoray._core.models.source import load_tokenizer
 
     config = inputs.config(
         method="mezo", learning_rate=1e-4, lr_scheduler_type="constant", max_steps=4, directions=16, replicas=2

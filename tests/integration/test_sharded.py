@@ -13,8 +13,8 @@ import pytest
 
 from tests.integration.conftest import LONG, Inputs, Launch, Ran, after, assert_same_result, until_active
 from tests.integration.test_rewards import task
+from zoray._core.protocol.messages import RemoveReplica
 from zoray.errors import ConfigError, ResourceError
-from zoray.protocol.messages import RemoveReplica
 
 pytestmark = pytest.mark.slow
 

@@ -14,8 +14,8 @@ from actors.storage.lock import RunLock
 from launch.control import Run
 from launch.runtime import supervisor as supervising
 from launch.runtime.supervisor import Supervisor
+from zoray._core.runs import RunFolder
 from zoray.errors import ResourceError
-from zoray.runs import RunFolder
 
 pytestmark = pytest.mark.slow
 

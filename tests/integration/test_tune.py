@@ -11,8 +11,8 @@ from rich.console import Console
 from launch.training.halving import Trial, compare, halve
 from launch.training.trials import Search
 from tests.integration.conftest import Inputs, Launch
+from zoray._core.runs import RunFolder
 from zoray.errors import RunError
-from zoray.runs import RunFolder
 
 
 @pytest.mark.slow

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 from actors.coordinator import Coordinator
 from tests.simulation.disk import FOLDER
-from zoray.ledger.commits import Commit
-from zoray.protocol import messages as m
-from zoray.protocol.state import State
-from zoray.runs import RunFolder
+from zoray._core.ledger.commits import Commit
+from zoray._core.protocol import messages as m
+from zoray._core.protocol.state import State
+from zoray._core.runs import RunFolder
 
 if TYPE_CHECKING:
     from tests.simulation.simulator import Process

@@ -8,13 +8,13 @@ import struct
 from dataclasses import dataclass, field, replace
 
 from tests.simulation.disk import empty_ledger
-from zoray.evaluation import Evaluation
-from zoray.ledger.commits import HASH_SIZE, Commit
-from zoray.methods.passes import PassResult
-from zoray.methods.step import MeanLoss, ProbeResult, decide_commit, one_sided_probe, two_sided_probe
-from zoray.protocol.decide import MAX_SKIPPED_STEPS
-from zoray.protocol.messages import DigestValue, Item, Kind, Payload
-from zoray.protocol.state import Settings
+from zoray._core.evaluation import Evaluation
+from zoray._core.ledger.commits import HASH_SIZE, Commit
+from zoray._core.methods.probes import MeanLoss, ProbeResult, decide_commit, one_sided_probe, two_sided_probe
+from zoray._core.protocol.decide import MAX_SKIPPED_STEPS
+from zoray._core.protocol.messages import DigestValue, Item, Kind, Payload
+from zoray._core.protocol.state import Settings
+from zoray._core.records import PassResult
 
 START = 1.5
 """The base model."""

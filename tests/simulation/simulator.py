@@ -20,16 +20,16 @@ from actors.storage.run_ledger import read_end
 from tests.simulation.disk import FOLDER, Disk, PowerCutError
 from tests.simulation.loop import InvariantError, SteppedCoordinator
 from tests.simulation.model import START, Problem, apply, digest, undisturbed
+from zoray._core.ledger.commits import Commit
+from zoray._core.ledger.log import Ledger
+from zoray._core.methods import METHODS
+from zoray._core.protocol import membership
+from zoray._core.protocol import messages as m
+from zoray._core.protocol.handover import Handover
+from zoray._core.protocol.state import Settings, State, initial_state
+from zoray._core.protocol.wire import decode_reply, decode_request, encode_reply, encode_request, missing_commits
+from zoray._core.registry import ESTIMATOR_VARIANTS
 from zoray.errors import LedgerError
-from zoray.ledger.commits import Commit
-from zoray.ledger.log import Ledger
-from zoray.methods import METHODS
-from zoray.protocol import membership
-from zoray.protocol import messages as m
-from zoray.protocol.handover import Handover
-from zoray.protocol.state import Settings, State, initial_state
-from zoray.protocol.wire import decode_reply, decode_request, encode_reply, encode_request, missing_commits
-from zoray.registry import ESTIMATOR_VARIANTS
 
 CALM_AFTER = 600.0
 """Nothing fails after so many seconds, and the run has to end. A pass takes about 10."""

@@ -12,11 +12,11 @@ from tests.simulation.model import Problem
 from tests.simulation.simulator import NEVER, Faults, Simulation
 from tests.simulation.test_schedules import SIX_STEPS
 from tests.unit.test_protocol import Run, of
+from zoray._core.gradients.spsa import TwoSided
+from zoray._core.protocol import messages as m
+from zoray._core.protocol.membership import ScaleRequested
+from zoray._core.protocol.tolerance import Tolerance
 from zoray.errors import NumericsError
-from zoray.estimators.two_sided import TwoSided
-from zoray.protocol import messages as m
-from zoray.protocol.membership import ScaleRequested
-from zoray.protocol.tolerance import Tolerance
 
 MAY_STOP = Faults(computing=20.0, delay=3.0, message_doubled=0.3, stop_every=NEVER / 2)
 

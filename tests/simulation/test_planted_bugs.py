@@ -13,11 +13,11 @@ from actors.storage.lock import Term
 from actors.storage.run_ledger import read_end
 from tests.simulation import simulator
 from tests.simulation.simulator import InvariantError, Simulation, with_a_liar
-from zoray.methods.passes import PassResult
-from zoray.protocol import checks, decide, state_machine
-from zoray.protocol.handover import Handover
-from zoray.protocol.messages import AppendCommit, CommitDurable
-from zoray.protocol.tolerance import Tolerance
+from zoray._core.protocol import checks, decide, state_machine
+from zoray._core.protocol.handover import Handover
+from zoray._core.protocol.messages import AppendCommit, CommitDurable
+from zoray._core.protocol.tolerance import Tolerance
+from zoray._core.records import PassResult
 
 ENOUGH = 100
 accept = state_machine._accept

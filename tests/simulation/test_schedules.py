@@ -14,9 +14,9 @@ import pytest
 
 from tests.simulation.model import Problem
 from tests.simulation.simulator import NEVER, Faults, Simulation, with_a_liar
-from zoray.estimators.two_sided import TwoSided
-from zoray.methods import METHODS
-from zoray.protocol.state import Settings
+from zoray._core.gradients.spsa import TwoSided
+from zoray._core.methods import METHODS
+from zoray._core.protocol.state import Settings
 
 SCHEDULES = int(os.environ.get("ZORAY_SCHEDULES", "100"))
 SEEDS = [int(os.environ["ZORAY_SEED"])] if "ZORAY_SEED" in os.environ else range(SCHEDULES)

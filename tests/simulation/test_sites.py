@@ -7,17 +7,17 @@ import random
 
 import pytest
 
-from actors.settings import settings
-from zoray.config import RunConfig
-from zoray.estimators._sites import ABSENT
-from zoray.evaluation import Evaluation
-from zoray.ledger._attendance import attendance
-from zoray.methods.passes import PassResult
-from zoray.protocol import messages as m
-from zoray.protocol._absence import awaited_sites
-from zoray.protocol._replica_names import site_of
-from zoray.protocol.state import initial_state
-from zoray.protocol.state_machine import transition
+from zoray._core.coordination import settings
+from zoray._core.evaluation import Evaluation
+from zoray._core.ledger.attendance import attendance
+from zoray._core.protocol import messages as m
+from zoray._core.protocol.absence import awaited_sites
+from zoray._core.protocol.replica_names import site_of
+from zoray._core.protocol.state import initial_state
+from zoray._core.protocol.state_machine import transition
+from zoray._core.records import PassResult
+from zoray._core.schema import RunConfig
+from zoray._core.sites import ABSENT
 
 SITES = ["a", "b", "c"]
 STEPS = 6

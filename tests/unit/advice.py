@@ -8,8 +8,9 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from zoray.config import RunConfig, RunFile
-from zoray.config.yaml12 import dump_yaml, parse
+from zoray._core.config.load import RunFile
+from zoray._core.config.yaml12 import dump_yaml, parse
+from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError
 
 ROWS = {

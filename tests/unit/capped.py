@@ -19,8 +19,8 @@ def read_capped(paths):
 
 
 def main():
-    from zoray.config import load
-    from zoray.data.source import find_files, read_rows
+    from zoray._core.config.load import load
+    from zoray._core.data.source import find_files, read_rows
     from zoray.errors import ZorayError
 
     resource.setrlimit(resource.RLIMIT_DATA, (MEMORY, MEMORY))

@@ -7,10 +7,17 @@ import copy
 import torch
 from torch import nn
 
-from zoray.directions.layout import ParamSpec, make_layout, trainable_parameters
-from zoray.directions.random_signs import Address, Bytes, Directions, unpack_signs
-from zoray.ledger.commits import Commit, make_commit
-from zoray.replica import Replica
+from zoray._core.directions import (
+    Address,
+    Bytes,
+    Directions,
+    ParamSpec,
+    make_layout,
+    trainable_parameters,
+    unpack_signs,
+)
+from zoray._core.ledger.commits import Commit, make_commit
+from zoray._core.replica import Replica
 
 
 def commit_of(step: int, coefficients: list[int], eta: float = 2.0**-16, decay: float = 1.0) -> Commit:

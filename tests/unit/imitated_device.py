@@ -15,8 +15,8 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 from torch.utils.checkpoint import set_checkpoint_early_stop
 
-from benchmarks.local_run import LocalRun
-from zoray.config import load
+from zoray._core.config.load import load
+from zoray._core.step import LocalRun
 
 NAME = "imitated"
 aten = torch.ops.aten
@@ -144,7 +144,7 @@ def main(run_files):
     torch.__future__.set_swap_module_params_on_conversion(True)  # tied weights stay tied, as on a GPU
     with (
         Imitation(),
-        patch("zoray.backward._headroom._free_bytes", lambda device: 2**34),
+        patch("zoray._core.backward.sketcher._free_bytes", lambda device: 2**34),
         set_checkpoint_early_stop(False),  # with a backend in Python, an exception in a backward pass aborts
     ):
         print(sorted(name for name, refused in refusals().items() if refused))

@@ -7,11 +7,12 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from zoray.config import RunConfig, load
-from zoray.config.yaml12 import dump_yaml
-from zoray.data.load import load_task
-from zoray.estimators._curator import Curator
-from zoray.models.source import load_tokenizer
+from zoray._core.config.load import load
+from zoray._core.config.yaml12 import dump_yaml
+from zoray._core.data.load import load_task
+from zoray._core.gradients.curator import Curator
+from zoray._core.models.source import load_tokenizer
+from zoray._core.schema import RunConfig
 
 MODEL = Path(__file__).parents[1] / "model"
 

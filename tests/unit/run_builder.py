@@ -12,21 +12,19 @@ import torch
 from torch import nn
 
 from tests.conftest import SENTENCES, make_model
-from zoray.config import RunConfig, load
-from zoray.config.yaml12 import dump_yaml
-from zoray.data.base import Task
-from zoray.data.load import load_task
-from zoray.estimators import make_estimator
-from zoray.evaluation import Evaluation
-from zoray.identity import identify, ledger_header
-from zoray.ledger.log import Ledger
-from zoray.loading import load_model, make_batches, make_replica, make_trainable_file
-from zoray.methods.base import State
-from zoray.models.source import load_tokenizer
-from zoray.replica import Replica
-from zoray.runs import RunFolder
-from zoray.snapshot import save
-from zoray.trainables.batches import Batches
+from zoray._core.batches import Batches
+from zoray._core.config.load import load
+from zoray._core.config.yaml12 import dump_yaml
+from zoray._core.data.base import Task
+from zoray._core.evaluation import Evaluation
+from zoray._core.identity import identify, ledger_header
+from zoray._core.ledger.log import Ledger
+from zoray._core.methods.probes import StepUpdate
+from zoray._core.replica import Replica
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig
+from zoray._core.snapshot import save
+from zoray._core.step import LocalRun
 
 _SPSA = {"directions": 4, "per_direction_batch_size": 2, "learning_rate": 1e-2, "method": "mezo"}
 _BACKPROP = {"batch_size": 4, "per_pass_batch_size": 2, "bytes_per_step": 4000}
@@ -124,19 +122,16 @@ def build_run(
     config = load(path)
     run = RunFolder.create(config, path.stem)
     run.log.write_text("done: all steps are committed\n")
-    task = load_task(config, load_tokenizer(config))
-    loaded = load_model(config, num_labels=task.num_labels, id2label=task.id2label)
-    trainable_file = make_trainable_file(config, loaded, task)
-    run.write_trainable_file(trainable_file)
-    replica = make_replica(config, loaded, trainable_file, task.objective)
-    batches = make_batches(config, task, replica.model)
-    prepared = make_estimator(config).prepare(replica, batches.first())
-    header = ledger_header(config, identify(replica, task.digest, config), task, trainable_file, prepared)
+    local = LocalRun(config)
+    task, replica, batches = local.task, local.replica, local.batches
+    run.write_trainable_file(local.trainable_file)
+    prepared = local.header
+    header = ledger_header(config, identify(replica, task.digest, config), task, local.trainable_file, prepared)
     digests, evaluations = {0: replica.digest()}, {0: _evaluate(run, replica, task, batches)}
-    state: State = ()
     with Ledger.create(run.ledger, header) as ledger:
-        for _ in range(config.max_steps):
-            state = _step(run, config, replica, batches, ledger, state)
+        for update in local.updates(ledger.genesis):
+            ledger.append(update.commit)
+            _record(run, config, update)
             digests[replica.step] = replica.digest()
             if replica.step in snapshots:
                 save(run.snapshots_of(config), replica)
@@ -146,21 +141,12 @@ def build_run(
     return BuiltRun(run, config, digests, replica, evaluations)
 
 
-def _step(run: RunFolder, config: RunConfig, replica: Replica, batches: Batches, ledger: Ledger, state: State) -> State:
-    step, rate = replica.step, config.rate_at(replica.step)
-    estimator = make_estimator(config).for_ledger(ledger.header)
-    results = [
-        estimator.measure(replica, step, part, batches.of_pass(step, part)) for part in range(len(estimator.passes))
-    ]
-    decided = estimator.decide(step, results, learning_rate=rate, previous=ledger.head, state=state)
-    ledger.append(decided.commit)
-    replica.apply(decided.commit)
-    slope = math.sqrt(sum(g * g for g in decided.slopes) / len(decided.slopes))
+def _record(run: RunFolder, config: RunConfig, update: StepUpdate) -> None:
+    step = update.commit.step
+    slope = math.sqrt(sum(g * g for g in update.slopes) / len(update.slopes))
     split = {"seconds": 0.25, "probe_seconds": 0.2, "commit_seconds": 0.01, "wait_seconds": 0.04}
-    run.append(
-        "steps", {"step": step, "loss": decided.commit.loss, "learning_rate": rate, "gradient_rms": slope, **split}
-    )
-    return decided.commit.method_state
+    row = {"step": step, "loss": update.commit.loss, "learning_rate": config.rate_at(step), "gradient_rms": slope}
+    run.append("steps", row | split)
 
 
 def _evaluate(run: RunFolder, replica: Replica, task: Task, batches: Batches) -> Evaluation:

@@ -20,15 +20,15 @@ from torch import distributed, nn
 
 from tests.unit.helpers import commit_of
 from tests.unit.test_memory import batch_of, load
+from zoray._core.forward.loss import RowLosses
+from zoray._core.gradients.backprop import Backprop
+from zoray._core.gradients.hybrid import Hybrid
+from zoray._core.memory.process_group import join_process_group, peer_failed
+from zoray._core.memory.zero3 import Zero3, partitioned_loading
+from zoray._core.models.token_layers import add_token_rows
+from zoray._core.replica import Replica
+from zoray._core.snapshot import load_newest, save
 from zoray.errors import ModelError
-from zoray.estimators.backprop import Backprop
-from zoray.estimators.hybrid import Hybrid
-from zoray.forward.loss import RowLosses
-from zoray.memory.process_group import join_process_group, peer_failed
-from zoray.memory.zero3 import Zero3, partitioned_loading
-from zoray.models._token_layers import add_token_rows
-from zoray.replica import Replica
-from zoray.snapshot import load_newest, save
 
 RANK, SIZE, DEVICE = int(sys.argv[1]), int(sys.argv[2]), sys.argv[5]
 

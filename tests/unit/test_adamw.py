@@ -14,8 +14,6 @@ import torch
 import transformers
 from safetensors.torch import load_file, save_file
 
-from actors.settings import tolerance
-from benchmarks.local_run import LocalRun
 from launch.doctor.timing import time_step
 from launch.results.export import export
 from launch.results.stored import base_replica, open_run
@@ -25,20 +23,21 @@ from tests.conftest import make_model
 from tests.unit.run_builder import build_run, write_config
 from tests.unit.test_quantization import SIZES
 from zoray import Commit, Replica
-from zoray.backward import _headroom
-from zoray.backward.sketcher import Sketcher
-from zoray.config import load
+from zoray._core.backward import sketcher as _headroom
+from zoray._core.backward.sketcher import Sketcher
+from zoray._core.codecs import slopes as _slope_mean
+from zoray._core.codecs.slopes import Arrays, Codec
+from zoray._core.config.load import load
+from zoray._core.coordination import tolerance
+from zoray._core.loading import load_model, make_replica
+from zoray._core.memory.streamed import Streamed
+from zoray._core.memory_plan import ledger_bytes
+from zoray._core.optimizers import adamw as _optimizer_state
+from zoray._core.optimizers.adamw import AdamW, checked_device, trial_digest
+from zoray._core.records import NOT_FINITE
+from zoray._core.snapshot import load_newest
+from zoray._core.step import LocalRun
 from zoray.errors import NumericsError
-from zoray.loading import load_model, make_replica
-from zoray.memory.streamed import Streamed
-from zoray.methods import _slope_mean
-from zoray.methods._slope_codec import Arrays, Codec
-from zoray.methods.passes import NOT_FINITE
-from zoray.optimizers.adamw import AdamW
-from zoray.planning import ledger_bytes
-from zoray.snapshot import load_newest
-from zoray.update import _optimizer_state
-from zoray.update._optimizer_state import checked_device, trial_digest
 
 UNEVEN_ROWS = {"prompt": "the", "max_length": 24}
 CPU = torch.device("cpu")
@@ -92,7 +91,7 @@ class Unrounded(Codec):
 )
 def test_without_rounding_it_is_torchs_adamw(model, keys, tmp_path, monkeypatch):
     monkeypatch.setattr(AdamW, "codec", Unrounded(32))
-    monkeypatch.setattr("zoray.ledger.commits.RoundedSlopes.check", lambda *_: None)
+    monkeypatch.setattr("zoray._core.ledger.commits.RoundedSlopes.check", lambda *_: None)
     run = local_run(tmp_path, model, max_steps=20, batch_size=5, learning_rate=1e-3, **keys)
     config = run.config
     plain = copy.deepcopy(run.model)
@@ -280,8 +279,8 @@ def test_a_gpu_gives_the_bits_of_the_cpu():
 @pytest.mark.parametrize(("kernels", "mkl", "threads"), [("default", "SSE4_2", "1"), ("avx2", "AVX2", "3")])
 def test_other_cpu_kernels_give_the_same_bits(kernels, mkl, threads):
     code = (
-        "import torch; from zoray.optimizers.adamw import AdamW;"
-        "from zoray.update._optimizer_state import trial_digest;"
+        "import torch; from zoray._core.optimizers.adamw import AdamW;"
+        "from zoray._core.optimizers.adamw import trial_digest;"
         "torch.set_flush_denormal(True); torch.set_float32_matmul_precision('medium');"
         "print(trial_digest(AdamW(), torch.device('cpu')))"
     )

@@ -11,10 +11,10 @@ from transformers import AutoTokenizer, GPT2Config, T5Config
 from launch.serving.prompts import Prompts
 from launch.serving.request import Request
 from tests.unit.chat_templates import TEMPLATES
-from zoray.config import RunConfig
-from zoray.data.chat.messages import prompt_chat
-from zoray.data.chat.template import ChatTemplate
-from zoray.data.load import load_task
+from zoray._core.data.chat.messages import prompt_chat
+from zoray._core.data.chat.template import ChatTemplate
+from zoray._core.data.load import load_task
+from zoray._core.schema import RunConfig
 from zoray.errors import DataError
 
 MODEL = str(Path(__file__).parents[1] / "model")
@@ -217,6 +217,6 @@ def test_each_template_knows_its_own_texts(source):
     for messages in ([user("Day?")], [user("Day?"), {"role": "assistant", "content": "Monday."}, user("Time?")]):
         text = tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True)
         for formatted in (text, text + "It is", template.prompt(prompt_chat(messages, {}, ""))):
-            assert template._has_formatted(formatted), formatted
+            assert template.has_formatted(formatted), formatted
     for text in ("", "Day?", "Summarize:\nuser: Day?\nassistant: Monday.", "What are [INST] and [/INST]?"):
-        assert not template._has_formatted(text)
+        assert not template.has_formatted(text)

@@ -5,11 +5,11 @@ import dataclasses
 import pytest
 
 from tests.unit.advice import follow_all, loaded, problems, ways_out, write_inputs
-from zoray.config import RunConfig
-from zoray.config._other_trainers.source import Source
-from zoray.config._other_trainers.table import RULES, rule_for
+from zoray._core.config.other_trainers.source import Source
+from zoray._core.config.other_trainers.table import RULES, rule_for
+from zoray._core.schema import RunConfig
+from zoray._core.schema.spelling import meant
 from zoray.errors import ConfigError
-from zoray.schema._spelling import meant
 
 TEXTS = {"kind": "causal_lm", "train": "texts.jsonl", "text_column": "body"}
 PAIRS = {"kind": "multiple_choice", "train": "pairs.jsonl", "prompt": "{prompt}", "choices": ["chosen", "rejected"]}

@@ -11,7 +11,7 @@ import torch
 import transformers as hf
 
 from tests.unit.helpers import really_perturbed
-from zoray.replica import Replica
+from zoray._core.replica import Replica
 
 TEXT = {"vocab_size": 97, "pad_token_id": 0, "bos_token_id": 1, "eos_token_id": 2}
 SIZE = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4}

@@ -14,10 +14,11 @@ from tests.conftest import make_model
 from tests.unit.run_builder import build_run, write_config
 from tests.unit.test_quantization import SIZES
 from zoray import Ledger
-from zoray.config import changed, dump, fixed_keys, load
+from zoray._core.config.load import dump, load
+from zoray._core.gradients import make_estimator
+from zoray._core.loading import load_model
+from zoray._core.schema import changed, fixed_keys
 from zoray.errors import ConfigError
-from zoray.estimators import make_estimator
-from zoray.loading import load_model
 
 LORA = {"lora": {"r": 4, "target_modules": "all-linear"}}
 WORDS = {"prompt": "{text}", "label_words": {"bad": " dull", "good": " warm"}}

@@ -17,11 +17,12 @@ from launch.serving.request import RequestError, parse
 from launch.serving.served import Served
 from tests.unit.chat_templates import CALLS, CONTENT, SWITCH, SYSTEM, TEMPLATES, TOKENS, template, when
 from tests.unit.run_builder import build_run
-from zoray.config import RunConfig, dump, load
-from zoray.data.chat.messages import prompt_chat
-from zoray.data.encoders import make_encoder
-from zoray.data.load import load_task
-from zoray.data.tokens import trained_mask
+from zoray._core.config.load import dump, load
+from zoray._core.data.chat.messages import prompt_chat
+from zoray._core.data.encoders import make_encoder
+from zoray._core.data.load import load_task
+from zoray._core.data.tokens import trained_mask
+from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, DataError, ModelError
 
 MODEL = Path(__file__).resolve().parents[1] / "model"

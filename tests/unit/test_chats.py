@@ -11,8 +11,8 @@ import pyarrow.parquet as pq
 import pytest
 from transformers import AutoTokenizer
 
-from zoray.config import RunConfig
-from zoray.data.load import load_task
+from zoray._core.data.load import load_task
+from zoray._core.schema import RunConfig
 from zoray.errors import DataError, ModelError
 
 MODEL = Path(__file__).resolve().parents[1] / "model"

@@ -6,13 +6,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from zoray.estimators.two_sided import TwoSided
-from zoray.methods.aggregation import add_sketches, aggregate
-from zoray.methods.passes import NO_SLOPE, PassSketches
-from zoray.protocol import messages as m
-from zoray.protocol.state import Settings, initial_state
-from zoray.protocol.state_machine import transition
-from zoray.protocol.tolerance import Tolerance
+from zoray._core.codecs.sketches import add_sketches, aggregate
+from zoray._core.gradients.spsa import TwoSided
+from zoray._core.protocol import messages as m
+from zoray._core.protocol.state import Settings, initial_state
+from zoray._core.protocol.state_machine import transition
+from zoray._core.protocol.tolerance import Tolerance
+from zoray._core.records import NO_SLOPE, PassSketches
 
 HONEST = m.PassResult((100,), 0.1, 2.0)
 

@@ -20,9 +20,9 @@ from launch.cli import app, main
 from tests.unit.reward_functions import variety
 from tests.unit.run_builder import BuiltRun, build_run, write_config
 from zoray import __version__
+from zoray._core.ledger.log import Ledger
+from zoray._core.runs import RunFolder
 from zoray.errors import RunError, ZorayError
-from zoray.ledger.log import Ledger
-from zoray.runs import RunFolder
 
 ROOT = Path(__file__).parents[2]
 
@@ -94,7 +94,7 @@ def test_version(zoray: Zoray) -> None:
     assert zoray("--version") == (0, f"zoray {__version__}\n", "")
 
 
-HEAVY = ["torch", "ray", "transformers", "numpy", "pyarrow", "safetensors", "matplotlib", "yaml", "zoray.config"]
+HEAVY = ["torch", "ray", "transformers", "numpy", "pyarrow", "safetensors", "matplotlib", "yaml", "zoray._core.config"]
 
 
 @pytest.mark.parametrize(

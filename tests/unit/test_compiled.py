@@ -11,8 +11,8 @@ import torch
 from torch._dynamo.utils import counters
 
 from tests.unit.test_architectures import batch_for, check, make
-from zoray.forward.batch import pad_to_bucket
-from zoray.replica import Replica
+from zoray._core.forward.batch import pad_to_bucket
+from zoray._core.replica import Replica
 
 
 def with_one_block(name: str) -> Any:
@@ -28,7 +28,7 @@ def compiling(monkeypatch: pytest.MonkeyPatch) -> None:
     torch._dynamo.reset()
     monkeypatch.setattr(logging.getLogger("torch.__trace"), "disabled", True)  # it writes thousands of lines
     counters.clear()
-    monkeypatch.setattr("zoray.forward.self_check.worth_compiling", lambda *_: True)
+    monkeypatch.setattr("zoray._core.forward.self_check.worth_compiling", lambda *_: True)
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="eager", fullgraph=True))
 
 
@@ -84,7 +84,7 @@ def test_in_bfloat16_compiled_code_may_round_differently_but_not_be_wrong(
 
         return run
 
-    monkeypatch.setattr("zoray.forward.self_check.worth_compiling", lambda *_: True)
+    monkeypatch.setattr("zoray._core.forward.self_check.worth_compiling", lambda *_: True)
     monkeypatch.setattr(torch, "compile", compile_badly)
     replica.run_self_check(batch, compiled=True)
     replica.probe(0, 0, batch, 1e-3)

@@ -12,20 +12,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from docs.configuration import markdown
-from zoray.config import (
-    CausalLMTask,
-    LabelWordsTask,
-    RunConfig,
-    changed,
-    dump,
-    fixed_keys,
-    load,
-    with_memory,
-    with_rules_of,
-)
-from zoray.config.removed_keys import REMOVED_KEYS
+from zoray._core.config.load import dump, load, with_memory
+from zoray._core.config.removed_keys import REMOVED_KEYS
+from zoray._core.schema import CausalLMTask, LabelWordsTask, RunConfig, changed, fixed_keys, with_rules_of
+from zoray._core.schema.prompt import label_text
 from zoray.errors import ConfigError
-from zoray.schema.prompt import label_text
 
 ROOT = Path(__file__).resolve().parents[2]
 MINIMAL = """\
@@ -316,7 +307,7 @@ def test_documentation_is_up_to_date() -> None:
 
 def test_import_is_light() -> None:
     heavy = "torch, transformers, ray, pyarrow, numpy"
-    code = f"import sys, zoray.config; print([m for m in '{heavy}'.split(', ') if m in sys.modules])"
+    code = f"import sys, zoray._core.config; print([m for m in '{heavy}'.split(', ') if m in sys.modules])"
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"
 

@@ -12,9 +12,9 @@ from launch.cli import app
 from launch.jobs.remote import print_output
 from launch.training import train
 from launch.watching._start_error import read_start_error, write_start_error
-from zoray.config import load
+from zoray._core.config.load import load
+from zoray._core.runs import RunFolder
 from zoray.errors import DataError, ResourceError, RunError
-from zoray.runs import RunFolder
 
 DELETE = "kubectl -n team delete rayjob/a configmap/a"
 

@@ -16,7 +16,7 @@ import pytest
 from actors.reporting.exporter import Exporter
 from actors.reporting.server import serve
 from actors.reporting.status import Progress, RunStatus
-from zoray.runs import RunFolder
+from zoray._core.runs import RunFolder
 
 
 class Coordinator:

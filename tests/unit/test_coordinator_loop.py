@@ -5,12 +5,12 @@ import threading
 import time
 
 from actors.coordinator import Coordinator
-from zoray.config import RunConfig
+from zoray._core.gradients.spsa import Spsa
+from zoray._core.ledger.log import Ledger
+from zoray._core.protocol import messages as m
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig
 from zoray.errors import ResourceError
-from zoray.estimators.spsa import Spsa
-from zoray.ledger.log import Ledger
-from zoray.protocol import messages as m
-from zoray.runs import RunFolder
 
 KEYS = {"model": "m", "task": {"kind": "causal_lm", "train": "t"}, "max_steps": 3, "directions": 1}
 

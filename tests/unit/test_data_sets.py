@@ -15,11 +15,13 @@ from launch.local_files import local_files
 from launch.preparing.preview import preview
 from tests.unit.test_chats import EOS, MODEL
 from tests.unit.test_recognize import TEMPLATE
-from zoray.config import _data_size, dump, fixed_keys, load
-from zoray.data.encoders._answers import choices_of
-from zoray.data.load import load_task
+from zoray._core.config import data_size as _data_size
+from zoray._core.config.load import dump, load
+from zoray._core.data.encoders.answers import choices_of
+from zoray._core.data.load import load_task
+from zoray._core.models.source import load_tokenizer
+from zoray._core.schema import fixed_keys
 from zoray.errors import ConfigError, DataError, ZorayError
-from zoray.models.source import load_tokenizer
 
 CHAT = {"messages": [{"role": "user", "content": "Day?"}, {"role": "assistant", "content": "Monday."}]}
 ALPACA = {"instruction": "Hour?", "output": "Noon.", "text": "formatted"}

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from zoray import devices
-from zoray.backward._determinism import Determinism
-from zoray.engines._gpu_lock import starting_alone
+from zoray._core import devices
+from zoray._core.backward.sketcher import Determinism
+from zoray._core.engines.vllm_server import starting_alone
 from zoray.errors import ResourceError
 
 T4, A100, V100 = (7, 5), (8, 0), (7, 0)

@@ -5,8 +5,7 @@ import numpy.typing as npt
 import torch
 
 from tests.unit.helpers import dense, directions_for, unpack_factors
-from zoray.directions.layout import ParamSpec
-from zoray.directions.random_signs import direction_bytes
+from zoray._core.directions import ParamSpec, direction_bytes
 
 GOLDEN = "dc0d409210fa89d5132d9b6b9425ea18f9ba60a76799a91e52a4bae318383f2c"
 SHAPES = {"a": (300, 40), "b": (7,), "c": (40, 300), "d": (4, 9, 10), "e": (), "f": (300, 40)}

@@ -14,9 +14,9 @@ from launch.doctor.replicas import place_replicas
 from launch.doctor.report import Report
 from launch.doctor.sample import sample_config, with_local_sample
 from launch.jobs.job_client import JobServer
-from zoray.config import load
+from zoray._core.config.load import load
+from zoray._core.loading import load_model
 from zoray.errors import NumericsError, ResourceError, ZorayError
-from zoray.loading import load_model
 
 
 def test_the_report_has_no_secrets(monkeypatch, tmp_path, capsys):
@@ -85,7 +85,7 @@ def test_a_folder_that_is_not_shared_or_not_writable_fails_and_nothing_is_left(t
 
 def test_a_cpu_that_gives_other_bits_fails(monkeypatch):
     hardware.check_cpu_update()
-    monkeypatch.setattr("zoray.update.reference.stochastic_round", lambda values, dtype, *_: values.to(dtype))
+    monkeypatch.setattr("zoray._core.update.reference.stochastic_round", lambda values, dtype, *_: values.to(dtype))
     with pytest.raises(NumericsError):
         hardware.check_cpu_update()
 

@@ -2,7 +2,8 @@
 
 import pytest
 
-from zoray.config import changed, dump, load, with_rules_of
+from zoray._core.config.load import dump, load
+from zoray._core.schema import changed, with_rules_of
 from zoray.errors import ConfigError
 
 

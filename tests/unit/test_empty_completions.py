@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from launch.preparing.preview import preview
-from zoray.config import load
-from zoray.data.encoders._useless_rows import counting_empty
-from zoray.data.load import load_task
-from zoray.models.source import load_tokenizer
+from zoray._core.config.load import load
+from zoray._core.data.encoders.useless_rows import counting_empty
+from zoray._core.data.load import load_task
+from zoray._core.models.source import load_tokenizer
 
 
 def test_the_warning_has_the_number_and_the_first_row(tmp_path, capsys):

@@ -13,9 +13,9 @@ from torch import nn
 
 from launch.results.export import export
 from tests.unit.run_builder import BuiltRun, build_run, weights
+from zoray._core.export import Export
+from zoray._core.loading import load_model
 from zoray.errors import NumericsError, RunError
-from zoray.export import Export
-from zoray.loading import load_model
 
 LORA = {"lora": {"r": 2, "target_modules": ["q_proj", "v_proj"]}}
 
@@ -155,7 +155,7 @@ def test_an_adapter_of_a_tied_head_leaves_the_embeddings(tied: BuiltRun, tmp_pat
 
 
 def test_a_wrong_merge_leaves_no_export(tied: BuiltRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zoray.models.merge._untie_if_adapted", lambda model: None)
+    monkeypatch.setattr("zoray._core.models.merge._untie_if_adapted", lambda model: None)
     with pytest.raises(NumericsError, match="logits"):
         exported(tied, tmp_path / "out")
     assert list((tmp_path / "out").iterdir()) == []

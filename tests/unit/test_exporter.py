@@ -12,11 +12,11 @@ import pytest
 from actors.reporting.exporter import Exporter
 from actors.reporting.step_times import Split
 from tests.unit.test_journal import record
-from zoray.estimators.two_sided import TwoSided
-from zoray.evaluation import REWARD, Evaluation
-from zoray.protocol.membership import Membership, Placement, ReplicaPhase
-from zoray.protocol.messages import Counters
-from zoray.protocol.state import Member, Settings, initial_state
+from zoray._core.evaluation import REWARD, Evaluation
+from zoray._core.gradients.spsa import TwoSided
+from zoray._core.protocol.membership import Membership, Placement, ReplicaPhase
+from zoray._core.protocol.messages import Counters
+from zoray._core.protocol.state import Member, Settings, initial_state
 
 MEMBERS = Membership(2)
 STATE = initial_state(Settings(max_steps=7, estimator=TwoSided(2), learning_rate=lambda step: 0.5), 0, bytes(32))

@@ -9,7 +9,7 @@ import transformers
 from actors.replica import ReplicaActor
 from tests.conftest import VOCABULARY, make_tokenizer
 from tests.unit.run_builder import write_config
-from zoray.config import load
+from zoray._core.config.load import load
 from zoray.errors import ModelError, ResourceError
 
 pytestmark = pytest.mark.slow

@@ -9,14 +9,13 @@ from typing import Any
 import pytest
 import torch
 
-from benchmarks.local_run import LocalRun
 from tests.docs.pages import DOCS
 from tests.unit.families import FAMILIES, TOKEN_IDS, check_exports, load_plain, make_family
 from tests.unit.run_builder import BuiltRun, build_run, write_config
-from zoray.config import load
-from zoray.losses._groups import training_rows
-from zoray.losses._sampling import prompt_tokens, sample, with_samples
-from zoray.models.checkpoint import read_checkpoint
+from zoray._core.config.load import load
+from zoray._core.models.checkpoint import read_checkpoint
+from zoray._core.rollouts.sampling import prompt_tokens, sample, training_rows, with_samples
+from zoray._core.step import LocalRun
 
 pytestmark = pytest.mark.slow
 
@@ -93,7 +92,7 @@ def test_a_policy_gradient_samples_and_trains_with_the_plain_models_probabilitie
     rows = with_samples(run.task.batch([0, 1]), 2, 0, 0)
     completions = sample(run.replica, run.task.objective.generator, rows, 1.0)
     batch = training_rows([(*pair, 1.0) for pair in zip(prompt_tokens(rows), completions, strict=True)])
-    with run.replica.sketcher(batch)._inference() as losses_of:
+    with run.replica.sketcher(batch).inference() as losses_of:
         trained = losses_of(batch).by_token
     plain = run.replica.loss_function(batch)(batch).by_token
     assert torch.allclose(trained, plain, atol=1e-4) and torch.allclose(-batch["_sampled"].double(), plain, atol=1e-4)

@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from tests.unit.test_architectures import MODELS, MORE_MODELS, batch_for, make
-from zoray.memory.blocks import transformer_blocks
-from zoray.replica import Replica
+from zoray._core.memory.blocks import transformer_blocks
+from zoray._core.replica import Replica
 
 
 def with_last_block_trained(name: str) -> Any:

@@ -5,8 +5,8 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from zoray.functions import import_function
-from zoray.reward_process import RewardProcess
+from zoray._core.functions import import_function
+from zoray._core.reward_process import RewardProcess
 
 pytestmark = pytest.mark.slow
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import launch
+from zoray._core.functions import import_function
+from zoray._core.reward_process import RewardProcess
 from zoray.errors import ConfigError
-from zoray.functions import import_function
-from zoray.reward_process import RewardProcess
 
 SOURCE = "from neighbor import VALUE\n\ndef score(completions):\n    return [VALUE] * len(completions)\n"
 

@@ -14,10 +14,10 @@ from tests.conftest import TinyModel
 from tests.unit.helpers import commit_of
 from tests.unit.test_memory import batch_of
 from tests.unit.test_sharded import run_checks
-from zoray.memory.disk import loading_to_disk
-from zoray.memory.streamed import Streamed
-from zoray.replica import Replica
-from zoray.update.apply import has_kernel
+from zoray._core.memory.disk import loading_to_disk
+from zoray._core.memory.streamed import Streamed
+from zoray._core.replica import Replica
+from zoray._core.update.apply import has_kernel
 
 pytestmark = [
     pytest.mark.gpu,

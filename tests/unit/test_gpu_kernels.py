@@ -8,8 +8,8 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from transformers.integrations.sdpa_attention import sdpa_attention_forward
 
-from zoray.data.generator import _draw, _search_floats, _search_integers
-from zoray.forward._packing import _attention
+from zoray._core.forward.packing import _attention
+from zoray._core.rollouts.generator import _search_floats, _search_integers, draw_tokens
 
 
 def test_a_gpu_samples_with_sums_of_integers():
@@ -22,8 +22,8 @@ def test_a_gpu_samples_with_sums_of_integers():
             return function(*args, **(kwargs or {}))
 
     with Sums():
-        _draw(torch.zeros(1, 50, device="meta"), [0, 0], 1.0, [1, 2], 0)
-        _draw(torch.zeros(1, 50), [0, 0], 1.0, [1, 2], 0)
+        draw_tokens(torch.zeros(1, 50, device="meta"), [0, 0], 1.0, [1, 2], 0)
+        draw_tokens(torch.zeros(1, 50), [0, 0], 1.0, [1, 2], 0)
     assert summed == [torch.int64, torch.float32]
 
 
@@ -78,5 +78,5 @@ def test_repeated_keys_change_neither_attention_nor_its_gradient(value_features,
         return output, *torch.autograd.grad(output.square().sum(), inputs)
 
     grouped = results()
-    monkeypatch.setattr("zoray.forward._packing._needs_equal_heads", lambda *_: True)
+    monkeypatch.setattr("zoray._core.forward.packing._needs_equal_heads", lambda *_: True)
     torch.testing.assert_close(results(), grouped)

@@ -14,9 +14,10 @@ from safetensors.torch import load
 
 from actors.worker import _uploads
 from tests.unit.test_snapshot import new_replica
-from zoray import snapshot, stores
-from zoray.ledger.commits import make_commit
-from zoray.replica import Replica
+from zoray._core import files as stores
+from zoray._core import snapshot
+from zoray._core.ledger.commits import make_commit
+from zoray._core.replica import Replica
 
 
 @pytest.fixture

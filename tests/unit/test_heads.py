@@ -14,7 +14,7 @@ from launch.results.export import export
 from tests.conftest import make_model
 from tests.unit.run_builder import build_run
 from tests.unit.test_models import config
-from zoray.models.checkpoint import load_checkpoint
+from zoray._core.models.checkpoint import load_checkpoint
 
 
 @pytest.fixture(scope="module")

@@ -13,13 +13,13 @@ import yaml
 from actors.replica import ReplicaActor
 from actors.worker._redaction import Redaction
 from tests.conftest import SENTENCES, make_model
-from zoray._statistics import CompletionSums
-from zoray.config import dump, load
-from zoray.data.class_labels.classes import read_classes
+from zoray._core.config.load import dump, load
+from zoray._core.data.class_labels.classes import read_classes
+from zoray._core.evaluation import CompletionReport
+from zoray._core.protocol.messages import Failed, Item, Kind
+from zoray._core.protocol.wire import decode_reply, encode_request
+from zoray._core.rollouts.statistics import CompletionSums
 from zoray.errors import ConfigError, DataError
-from zoray.evaluation import CompletionReport
-from zoray.protocol.messages import Failed, Item, Kind
-from zoray.protocol.wire import decode_reply, encode_request
 
 SECRET = "Jane-Roe"
 
@@ -58,7 +58,7 @@ def test_an_error_in_the_data_stays_on_their_machine(configure, actor, tmp_path)
 
 def test_warnings_and_failed_passes_stay_too(configure, actor, tmp_path):
     def fail(*_):
-        logging.getLogger("zoray.data").warning(SECRET)
+        logging.getLogger("zoray._core.data").warning(SECRET)
         raise KeyError(SECRET)
 
     actor.load("r0", configure("site=a"), str(tmp_path))
@@ -117,6 +117,6 @@ def test_a_stored_configuration_gives_each_site_its_files(configure, tmp_path):
     config = configure("sites.b={train: b.csv, eval: c.csv}", "eval_steps=1")
     (tmp_path / "config.yaml").write_text(dump(config))
     assert load(tmp_path / "config.yaml", stored=True) == config
-    assert load(tmp_path / "config.yaml", ["site=b"], stored=True) == config._at_site("b")
-    assert config._at_site("b").task.eval == "c.csv" and config._at_site("a").task.eval is None
+    assert load(tmp_path / "config.yaml", ["site=b"], stored=True) == config.at_site("b")
+    assert config.at_site("b").task.eval == "c.csv" and config.at_site("a").task.eval is None
     assert config.files == [config.model]

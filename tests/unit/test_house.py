@@ -13,7 +13,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("zoray", "actors", "launch")
 
-ONE_MODULE_EACH = {"deepspeed": "zoray/memory/zero3.py", "triton": "zoray/update/triton_kernel.py"}
+ONE_MODULE_EACH = {"deepspeed": "zoray/_core/memory/zero3.py", "triton": "zoray/_core/update/triton_kernel.py"}
 """Libraries that only one module may import."""
 
 

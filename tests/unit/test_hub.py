@@ -15,12 +15,12 @@ from launch.results.verify import verify
 from tests.conftest import make_model
 from tests.unit.run_builder import build_run
 from tests.unit.test_models import config
-from zoray.engines.vllm_server import VllmServer
+from zoray._core.engines.vllm_server import VllmServer
+from zoray._core.loading import load_model
+from zoray._core.models.hub import Snapshot, find_snapshot
+from zoray._core.models.source import pin_revision
+from zoray._core.replica import base_digest
 from zoray.errors import LedgerError, ModelError
-from zoray.loading import load_model
-from zoray.models.hub import Snapshot, find_snapshot
-from zoray.models.source import pin_revision
-from zoray.replica import base_digest
 
 NAME, OLD, NEW = "some/model", "a" * 40, "b" * 40
 VLLM = {"reward": "zoray.rewards:exact", "engine": "vllm", "max_new_tokens": 4}
@@ -50,7 +50,7 @@ def replies(monkeypatch: pytest.MonkeyPatch, *statuses: int) -> None:
         raise error
 
     monkeypatch.setattr("huggingface_hub.HfApi.model_info", model_info)
-    monkeypatch.setattr("zoray.models.hub._RETRY_DELAYS", (0, 0))
+    monkeypatch.setattr("zoray._core.models.hub._RETRY_DELAYS", (0, 0))
 
 
 def test_a_run_keeps_its_commit(repository: Path, tmp_path: Path) -> None:

@@ -12,12 +12,20 @@ import torch
 from torch import nn
 
 from zoray import __version__
-from zoray.config import RunConfig
+from zoray._core.forward.self_check import SelfCheck
+from zoray._core.functions import SOURCE
+from zoray._core.identity import (
+    Identity,
+    check_base,
+    check_header,
+    check_newcomer,
+    code_digest,
+    identify,
+    ledger_header,
+)
+from zoray._core.replica import Replica
+from zoray._core.schema import RunConfig
 from zoray.errors import LedgerError, RunError
-from zoray.forward.self_check import SelfCheck
-from zoray.functions import SOURCE
-from zoray.identity import Identity, check_base, check_header, check_newcomer, code_digest, identify, ledger_header
-from zoray.replica import Replica
 
 
 def config(**keys: Any) -> RunConfig:

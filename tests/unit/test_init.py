@@ -12,10 +12,10 @@ import pytest
 
 from launch.preparing.init import EXAMPLES, init
 from launch.runtime.preflight import check_inputs
-from zoray.config import load
-from zoray.data.load import load_task
+from zoray._core.config.load import load
+from zoray._core.data.load import load_task
+from zoray._core.models.source import load_tokenizer
 from zoray.errors import ConfigError, RunError
-from zoray.models.source import load_tokenizer
 
 ROOT = Path(__file__).resolve().parents[2]
 TEMPLATE = (

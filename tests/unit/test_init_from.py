@@ -11,10 +11,11 @@ from typer.testing import CliRunner
 from launch.cli import app
 from launch.preparing.init import init
 from tests.unit.advice import write_inputs
-from zoray.config import RunConfig, RunFile
-from zoray.config._conversion import convert
-from zoray.config._other_trainers.table import RULES
-from zoray.config.yaml12 import Document, dump_yaml, parse, read_document
+from zoray._core.config.conversion import convert
+from zoray._core.config.load import RunFile
+from zoray._core.config.other_trainers.table import RULES
+from zoray._core.config.yaml12 import Document, dump_yaml, parse, read_document
+from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, RunError
 
 TRL = "model_name_or_path: model\ndataset_name: texts.jsonl\n"

@@ -18,8 +18,8 @@ from launch.jobs.job_client import FOLDER_KEY
 from launch.jobs.remote import listing, logs, run_on_head
 from launch.watching import status
 from tests.unit.test_runs import config
+from zoray._core.runs import RunFolder
 from zoray.errors import ResourceError
-from zoray.runs import RunFolder
 
 
 class Head(HTTPServer):

@@ -10,19 +10,19 @@ from typing import Any
 
 import pytest
 
-from actors.reporting import _goodput
+from actors.reporting import journal as _goodput
 from actors.reporting.describe import first_estimate
 from actors.reporting.exporter import Exporter
 from actors.reporting.journal import Journal
 from actors.reporting.status import Progress
 from actors.reporting.trackers import Trackers
-from zoray.config import RunConfig
-from zoray.estimators.two_sided import TwoSided
-from zoray.evaluation import Evaluation
-from zoray.methods.step import ProbeResult, decide_commit
-from zoray.protocol.messages import Counters, Finish, Kind, StepRecord
-from zoray.protocol.state import Member, Settings, initial_state
-from zoray.runs import RunFolder
+from zoray._core.evaluation import Evaluation
+from zoray._core.gradients.spsa import TwoSided
+from zoray._core.methods.probes import ProbeResult, decide_commit
+from zoray._core.protocol.messages import Counters, Finish, Kind, StepRecord
+from zoray._core.protocol.state import Member, Settings, initial_state
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig
 
 EVALUATION = Evaluation(20.0, 42.0, 10, 4)
 

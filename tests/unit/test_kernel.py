@@ -15,12 +15,11 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from zoray.directions.layout import make_layout
-from zoray.directions.random_signs import Directions
-from zoray.ledger.commits import MAX_SKETCH, Commit, SketchUpdate, float32, make_commit
-from zoray.update.apply import has_kernel
-from zoray.update.reference import Shard, Terms, apply_with_torch
-from zoray.update.sketched import SketchedCommits
+from zoray._core.directions import Directions, make_layout
+from zoray._core.ledger.commits import MAX_SKETCH, Commit, SketchUpdate, float32, make_commit
+from zoray._core.update.apply import has_kernel
+from zoray._core.update.reference import Shard, Terms, apply_with_torch
+from zoray._core.update.sketched import SketchedCommits
 
 ROOT = Path(__file__).resolve().parents[2]
 CPU = torch.device("cpu")
@@ -55,7 +54,7 @@ def commit_of(step: int, draw: random.Random, directions: int = 0, ranks: Any = 
 
 def compare(shapes: dict[str, Any], dtype: torch.dtype, commits: list[Commit], draw: random.Random | None) -> None:
     """Apply commits with a kernel and with torch, to random parts of tensors if there is a `draw`."""
-    from zoray.update.gpu import SketchesOnGpu, TermsOnGpu
+    from zoray._core.update.gpu import SketchesOnGpu, TermsOnGpu
 
     generator = torch.Generator().manual_seed(0)
     tensors = {name: torch.randn(shape, generator=generator).to(dtype) for name, shape in shapes.items()}
@@ -85,7 +84,7 @@ def compare(shapes: dict[str, Any], dtype: torch.dtype, commits: list[Commit], d
 
 
 def compare_in_the_interpreter() -> None:
-    from zoray.update.kernel_check import gives_the_same_bits
+    from zoray._core.update.kernel_check import gives_the_same_bits
 
     draw = random.Random(3)
     for dtype, counts in zip(DTYPES, ((1, 1), (40, 7), (1, 1)), strict=True):
@@ -95,12 +94,12 @@ def compare_in_the_interpreter() -> None:
     # Sums beyond the integers of int16 and float16, in int8 as on an H100 and in float16 as on a T4.
     many = make_commit(0, float32(1e-3), 1.0, 1.0, [127] * 2048, bytes(32))
     for int8 in (True, False):
-        with patch("zoray.update.gpu.has_int8_dot", return_value=int8):
+        with patch("zoray._core.update.gpu.has_int8_dot", return_value=int8):
             compare({"a": (64, 64)}, torch.float32, [many], None)
             compare({"a": (9, 70)}, torch.float16, [commit_of(0, draw, 40), commit_of(1, draw, 3)], draw)
     largest = SketchUpdate(((1024, 32),), (float32(1e-3),), b"\x7f" * MAX_SKETCH)
     commit = make_commit(0, 0.0, 1.0, 1.0, (), bytes(32), sketches=largest)
-    with patch("zoray.directions.random_signs._random_bytes", lambda *call: torch.zeros(8 * call[-1]).byte().numpy()):
+    with patch("zoray._core.directions._random_bytes", lambda *call: torch.zeros(8 * call[-1]).byte().numpy()):
         compare({"a": (1088, 40)}, torch.float32, [commit], random.Random(10))  # all signs are +1: the largest sums
     assert gives_the_same_bits(CPU, torch.bfloat16) and gives_the_same_bits(CPU, torch.bfloat16, sketched=True)
 
@@ -115,7 +114,7 @@ def compiled_for(capability: int, commit: Commit) -> Any:
     from triton.backends.compiler import GPUTarget
     from triton.runtime import driver
 
-    from zoray.update import gpu
+    from zoray._core.update import gpu
 
     class Driver:
         get_current_device = staticmethod(lambda: capability)  # Triton keeps a target for each device

@@ -7,10 +7,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from zoray.config import RunConfig
-from zoray.data.class_labels.classes import read_classes
-from zoray.data.labels import number_of_label
-from zoray.data.load import load_task
+from zoray._core.data.class_labels.classes import read_classes
+from zoray._core.data.labels import number_of_label
+from zoray._core.data.load import load_task
+from zoray._core.schema import RunConfig
 from zoray.errors import DataError
 
 COMPOSED, DECOMPOSED = "n\xe9gatif", "ne\u0301gatif"

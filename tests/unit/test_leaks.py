@@ -34,16 +34,16 @@ from launch.terminal.view import facts, line
 from launch.watching.plot import plot
 from tests.conftest import SENTENCES
 from tests.unit.test_journal import record
-from zoray._privacy.budget import make_key
-from zoray.config import load
-from zoray.data.load import load_task
+from zoray._core.config.load import load
+from zoray._core.data.load import load_task
+from zoray._core.gradients.spsa import TwoSided
+from zoray._core.models.source import load_tokenizer
+from zoray._core.privacy.budget import make_key
+from zoray._core.protocol.messages import Item, Kind
+from zoray._core.protocol.state import Member, Settings, initial_state
+from zoray._core.protocol.wire import decode_reply, encode_request
+from zoray._core.runs import RunFolder
 from zoray.errors import ConfigError, DataError
-from zoray.estimators.two_sided import TwoSided
-from zoray.models.source import load_tokenizer
-from zoray.protocol.messages import Item, Kind
-from zoray.protocol.state import Member, Settings, initial_state
-from zoray.protocol.wire import decode_reply, encode_request
-from zoray.runs import RunFolder
 
 MODEL = str(Path(__file__).parents[1] / "model")
 SECRET = "Jane-Roe"
@@ -270,7 +270,7 @@ def test_one_chat_among_plain_rows_does_not_show_in_the_header(project):
     def prompting(*cells):
         write_rows(project / "data" / "notes [1].jsonl", [*SENTENCES, *cells])
         config = load(project / "run.yaml", [f"task.chat_template={TEMPLATE}"])
-        return load_task(config, load_tokenizer(config))._prompting
+        return load_task(config, load_tokenizer(config)).prompting
 
     assert prompting() == prompting([{"role": "assistant", "content": "a note"}]) is not None
 

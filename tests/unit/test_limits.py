@@ -10,8 +10,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.unit.capped import read_capped
-from zoray.data.readers.limits import MAX_DEPTH, MAX_ROW
-from zoray.data.source import find_files, read_rows
+from zoray._core.data.readers.limits import MAX_DEPTH, MAX_ROW
+from zoray._core.data.source import find_files, read_rows
 
 RUN = "model: m\nmax_steps: 1\ntask: {kind: causal_lm, train: t}\n"
 

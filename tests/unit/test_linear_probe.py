@@ -18,14 +18,14 @@ from launch.results.answers import show_answers
 from launch.results.export import export
 from launch.results.verify import verify
 from tests.unit.run_builder import BuiltRun, build_run
-from zoray.config import RunConfig
-from zoray.data.encoders.choices import prompt_with_examples
-from zoray.data.load import load_task
+from zoray._core.data.encoders.choices import prompt_with_examples
+from zoray._core.data.load import load_task
+from zoray._core.ledger.log import Ledger
+from zoray._core.loading import load_model, make_batches
+from zoray._core.models.source import load_tokenizer
+from zoray._core.schema import RunConfig
+from zoray._core.trainables.linear_probe_scale import measure_scale
 from zoray.errors import ConfigError, DataError, ModelError, RunError
-from zoray.ledger.log import Ledger
-from zoray.loading import load_model, make_batches
-from zoray.models.source import load_tokenizer
-from zoray.trainables.linear_probe_scale import measure_scale
 
 WORDS = {"kind": "classification", "prompt": "{text}", "label_words": {"bad": "bad", "good": "good", "dull": "the"}}
 KINDS = ["gpt2", "llama", "qwen3"]
@@ -176,7 +176,7 @@ def test_prompts_begin_with_few_shot_examples(examples: int | None, tmp_path: Pa
 
 
 def test_a_sorted_file_gives_examples_of_each_label(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zoray.data.encoders.choices._ROWS", 5)
+    monkeypatch.setattr("zoray._core.data.encoders.choices._ROWS", 5)
     run = probe_run(
         tmp_path, task={"prompt": "{text}", "label_words": {"bad": "bad", "good": "good"}, "max_length": 128}
     )

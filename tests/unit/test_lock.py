@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 
 from actors.storage.lock import RunLock, held_by
+from zoray._core.runs import RunFolder
 from zoray.errors import RunError
-from zoray.runs import RunFolder
 
 ROOT = Path(__file__).resolve().parents[2]
 OTHER = {"host": "elsewhere", "pid": 17, "since": "2026-01-02T03:04:05+00:00", "run": "a"}

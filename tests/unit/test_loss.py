@@ -15,11 +15,11 @@ from torch.nn import functional
 
 from tests.unit.helpers import really_perturbed
 from tests.unit.test_architectures import SIZE, TEXT, batch_for, bert, gpt2, mixtral
+from zoray._core.forward.batch import IGNORED, join_batches, resize_batch, split_batch
+from zoray._core.forward.loss import RowLosses
+from zoray._core.forward.model_loss import ModelLoss
+from zoray._core.replica import Replica
 from zoray.errors import ModelError
-from zoray.forward.batch import IGNORED, join_batches, resize_batch, split_batch
-from zoray.forward.loss import RowLosses
-from zoray.forward.model_loss import ModelLoss
-from zoray.replica import Replica
 
 VOCABULARY = 700
 
@@ -57,7 +57,7 @@ def exact(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
 def test_a_slice_of_the_vocabulary_at_a_time_gives_the_losses_of_the_whole(
     shifted: bool, whole: bool, elements: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zoray.forward.token_loss._CPU_LOGITS", elements)
+    monkeypatch.setattr("zoray._core.forward.model_loss._CPU_LOGITS", elements)
     model, data = WithHead(), batch()
     with torch.no_grad():
         found = ModelLoss(model, shifted, None if whole else model.lm_head)(data)
@@ -71,7 +71,7 @@ def test_a_slice_of_the_vocabulary_at_a_time_gives_the_losses_of_the_whole(
 
 @pytest.mark.parametrize("frozen", [None, "lm_head.weight", "lm_head.bias"])
 def test_a_perturbed_head(frozen: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zoray.forward.token_loss._CPU_LOGITS", 1)
+    monkeypatch.setattr("zoray._core.forward.model_loss._CPU_LOGITS", 1)
     model, data = WithHead(), batch()
     if frozen is not None:
         model.get_parameter(frozen).requires_grad_(False)

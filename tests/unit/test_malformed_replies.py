@@ -18,22 +18,22 @@ from actors.reporting.journal import Journal
 from actors.reporting.trackers import Trackers
 from tests.unit.test_journal import CONFIG, journal_of
 from tests.unit.test_protocol import of
+from zoray._core.evaluation import Evaluation
+from zoray._core.gradients.backprop import Backprop
+from zoray._core.gradients.hybrid import Hybrid
+from zoray._core.gradients.policy_gradient import PolicyGradient
+from zoray._core.gradients.spsa import TwoSided
+from zoray._core.methods import METHODS
+from zoray._core.optimizers.adamw import AdamW
+from zoray._core.protocol import messages as m
+from zoray._core.protocol.state import Settings, initial_state
+from zoray._core.protocol.state_machine import transition
+from zoray._core.protocol.tolerance import Tolerance
+from zoray._core.protocol.wire import decode_reply, encode_reply
+from zoray._core.records import NOT_FINITE, PassResult, PassSketches
+from zoray._core.runs import RunFolder
+from zoray._core.sites import Sites
 from zoray.errors import RunError
-from zoray.estimators._sites import Sites
-from zoray.estimators.backprop import Backprop
-from zoray.estimators.hybrid import Hybrid
-from zoray.estimators.two_sided import TwoSided
-from zoray.evaluation import Evaluation
-from zoray.losses.policy_gradient import PolicyGradient
-from zoray.methods import METHODS
-from zoray.methods.passes import NOT_FINITE, PassResult, PassSketches
-from zoray.optimizers.adamw import AdamW
-from zoray.protocol import messages as m
-from zoray.protocol.state import Settings, initial_state
-from zoray.protocol.state_machine import transition
-from zoray.protocol.tolerance import Tolerance
-from zoray.protocol.wire import decode_reply, encode_reply
-from zoray.runs import RunFolder
 
 PLAN = {"ranks": ((2, 3), (20, 10)), "units": (1.0, 1.0)}
 SLOPES = PassResult((5, -7), 0.01, 2.0, 0.1, 3.0)

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from zoray.errors import ConfigError
-from zoray.protocol.handover import Handover
-from zoray.protocol.membership import (
+from zoray._core.protocol.handover import Handover
+from zoray._core.protocol.membership import (
     Cancel,
+    Contact,
     GiveUp,
     Launch,
     Leave,
@@ -25,11 +25,11 @@ from zoray.protocol.membership import (
     ReplicaPhase,
     ScaleRequested,
     StepCommitted,
-    _Contact,
     check_target,
     rebalance,
 )
-from zoray.protocol.messages import Avoid
+from zoray._core.protocol.messages import Avoid
+from zoray.errors import ConfigError
 
 
 @dataclass
@@ -73,29 +73,29 @@ def cut_off():
     run = Run(Membership(1))
     run.see(0, a=4)
     run.join("r0")
-    assert run.feed(_Contact("r0", False)) == [] and run.state._replaced() == []
-    assert run.see(1, a=3, b=1) == [Launch("r1", "b")] and run.state._replaced() == ["r0"]
+    assert run.feed(Contact("r0", False)) == [] and run.state.replaced() == []
+    assert run.see(1, a=3, b=1) == [Launch("r1", "b")] and run.state.replaced() == ["r0"]
     return run
 
 
 def test_a_replica_that_cannot_be_reached_gets_one_successor_on_another_machine():
     run = cut_off()
-    assert run.join("r1") == run.fail("r0") == run.see(2, b=1) == run.feed(_Contact("r0", True)) == []
+    assert run.join("r1") == run.fail("r0") == run.see(2, b=1) == run.feed(Contact("r0", True)) == []
     assert list(run.state.replicas) == ["r1"]
 
 
 def test_the_successor_ends_if_the_replica_replies_again():
-    assert cut_off().feed(_Contact("r0", True)) == [Cancel("r1")]
+    assert cut_off().feed(Contact("r0", True)) == [Cancel("r1")]
     run = cut_off()
     run.join("r1")
-    assert run.feed(_Contact("r0", True)) == [Leave("r1")]
+    assert run.feed(Contact("r0", True)) == [Leave("r1")]
 
 
 def test_a_takeover_keeps_the_successor_unless_the_replica_has_replied():
     run = cut_off()
     handover = Handover(1).with_members(run.state)
     assert list(handover.members(1, run.now).replicas) == ["r1"]
-    run.feed(_Contact("r0", True))
+    run.feed(Contact("r0", True))
     assert list(handover.with_members(run.state).members(1, run.now).replicas) == ["r0"]
 
 

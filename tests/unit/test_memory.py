@@ -13,15 +13,15 @@ from torch import nn
 
 from tests.conftest import TinyModel
 from tests.unit.helpers import commit_of
-from zoray.config import RunConfig
-from zoray.devices import out_of_memory
+from zoray._core.devices import out_of_memory
+from zoray._core.loading import load_model
+from zoray._core.memory.disk import is_on_disk, loading_to_disk
+from zoray._core.memory.shortage import shortage_error
+from zoray._core.memory.streamed import Streamed
+from zoray._core.replica import Replica
+from zoray._core.schema import RunConfig
+from zoray._core.snapshot import load_newest, save
 from zoray.errors import ConfigError, ResourceError
-from zoray.loading import load_model
-from zoray.memory.disk import is_on_disk, loading_to_disk
-from zoray.memory.shortage import shortage_error
-from zoray.memory.streamed import Streamed
-from zoray.replica import Replica
-from zoray.snapshot import load_newest, save
 
 
 def batch_of(seed: int, rows: int = 4, length: int = 9, classes: bool = False) -> dict[str, torch.Tensor]:

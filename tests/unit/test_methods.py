@@ -12,11 +12,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from transformers import get_scheduler
 
+from zoray._core.ledger.commits import Commit
+from zoray._core.methods import METHODS
+from zoray._core.methods.base import Slopes, learning_rate
+from zoray._core.methods.probes import ProbeResult, commit, decide_commit
 from zoray.errors import NumericsError, ZorayError
-from zoray.ledger.commits import Commit
-from zoray.methods import METHODS
-from zoray.methods.base import Slopes, learning_rate
-from zoray.methods.step import ProbeResult, commit, decide_commit
 
 slopes = st.lists(st.floats(-1e6, 1e6, width=32), min_size=1, max_size=20)
 

@@ -13,12 +13,12 @@ from safetensors.torch import load_file, save_file
 
 from tests.unit.families import TOKEN_IDS, check_exports, exported, make_family
 from tests.unit.run_builder import build_run, write_config
-from zoray.config import load
-from zoray.directions.layout import trainable_parameters
+from zoray._core.config.load import load
+from zoray._core.directions import trainable_parameters
+from zoray._core.loading import load_model
+from zoray._core.models.checkpoint import read_checkpoint
+from zoray._core.models.seq2seq import generate
 from zoray.errors import ConfigError, ModelError
-from zoray.loading import load_model
-from zoray.models.checkpoint import read_checkpoint
-from zoray.models.seq2seq import generate
 
 USUAL = ["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"]
 SHORT: dict[str, Any] = {"max_steps": 1, "max_eval_samples": 2}
@@ -105,7 +105,7 @@ def test_names_reach_dense_layers_and_all_experts(family: str, parts: list[str],
 def test_an_export_keeps_what_transformers_does_not_load(
     family: str, name: str, shard_size: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zoray.export._SHARD_SIZE", shard_size)
+    monkeypatch.setattr("zoray._core.export._SHARD_SIZE", shard_size)
     base = make_family(family, tmp_path)
     tensor = torch.randn(3, 5).bfloat16()
     store(base, {name: tensor})

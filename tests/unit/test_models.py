@@ -12,15 +12,15 @@ import torch
 import transformers
 from torch import nn
 
-from zoray.config import RunConfig
-from zoray.data.load import check_tokens, load_task
+from zoray._core.data.load import check_tokens, load_task
+from zoray._core.loading import load_model
+from zoray._core.models.checkpoint import align, meta_model
+from zoray._core.models.checks import check_lengths, max_positions
+from zoray._core.models.source import load_tokenizer, needs_download
+from zoray._core.replica import Replica
+from zoray._core.schema import RunConfig
+from zoray._core.trainables.selection import select
 from zoray.errors import ConfigError, ModelError, ZorayError
-from zoray.loading import load_model
-from zoray.models.checkpoint import align, meta_model
-from zoray.models.checks import check_lengths, max_positions
-from zoray.models.source import load_tokenizer, needs_download
-from zoray.replica import Replica
-from zoray.trainables.selection import select
 
 LORA = {"lora": {"r": 2, "target_modules": "all-linear"}}
 

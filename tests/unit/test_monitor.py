@@ -15,9 +15,9 @@ from actors.storage.lock import RunLock
 from launch.watching import monitor
 from launch.watching.monitor import SHIPPED, Server, find_prometheus, write_settings, write_targets
 from tests.unit.run_builder import write_config
-from zoray.config import load
+from zoray._core.config.load import load
+from zoray._core.runs import RunFolder
 from zoray.errors import ResourceError
-from zoray.runs import RunFolder
 
 ROOT = Path(__file__).parents[2]
 

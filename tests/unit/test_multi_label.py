@@ -13,12 +13,13 @@ from tests.conftest import SENTENCES
 from tests.unit.run_builder import build_run
 from tests.unit.test_chats import MODEL
 from tests.unit.test_labels import write
-from zoray.config import RunConfig, load
-from zoray.data.class_labels.classes import read_classes
-from zoray.data.load import load_task
+from zoray._core.config.load import load
+from zoray._core.data.class_labels.classes import read_classes
+from zoray._core.data.load import load_task
+from zoray._core.forward.batch import pad_to_bucket
+from zoray._core.models.source import load_tokenizer
+from zoray._core.schema import RunConfig
 from zoray.errors import DataError
-from zoray.forward.batch import pad_to_bucket
-from zoray.models.source import load_tokenizer
 
 SETS = [[0], [0, 1], [1, 2], []]
 TABLE = "text,label\nthe film,a\ngood good,a#b\nend,c#b\na,\n"

@@ -13,13 +13,13 @@ from transformers import AutoTokenizer
 from tests.conftest import make_model
 from tests.unit.families import TOKEN_IDS, check_exports, exported, load_plain, logits
 from tests.unit.run_builder import BuiltRun, build_run, write_config
-from zoray.config import load
+from zoray._core.config.load import load
+from zoray._core.loading import load_model
+from zoray._core.memory.streamed import Streamed
+from zoray._core.models.token_layers import add_token_rows
+from zoray._core.replica import Replica
+from zoray._core.trainables.new_tokens import untrained_rows
 from zoray.errors import ConfigError
-from zoray.loading import load_model
-from zoray.memory.streamed import Streamed
-from zoray.models._token_layers import add_token_rows
-from zoray.models._untrained_rows import untrained_rows
-from zoray.replica import Replica
 
 TRAINED_MODEL = Path(__file__).parents[1] / "model"
 SHORT: dict[str, Any] = {"max_steps": 1, "max_eval_samples": 2}

@@ -13,11 +13,11 @@ import torch
 from tests.unit.helpers import really_perturbed
 from tests.unit.scores import last_logit, length, margin
 from tests.unit.test_architectures import batch_for, make
+from zoray._core.forward.loss import RowLosses
+from zoray._core.forward.objective import Candidates, Objective, Text
+from zoray._core.forward.score import ACCURACY, Score, load_function
+from zoray._core.replica import Replica
 from zoray.errors import ConfigError, NumericsError, RunError, ZorayError
-from zoray.forward.loss import RowLosses
-from zoray.forward.objective import Candidates, Objective, Text
-from zoray.forward.score import ACCURACY, Score, load_function
-from zoray.replica import Replica
 
 EPSILON = 0.05
 

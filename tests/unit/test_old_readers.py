@@ -14,9 +14,9 @@ import transformers
 from tests.conftest import SENTENCES, make_model
 from tests.unit.families import FAMILIES, exported, load_plain, logits
 from tests.unit.run_builder import build_run
-from zoray.config import RunConfig
-from zoray.models._base_settings import save_model
-from zoray.models.checkpoint import read_checkpoint
+from zoray._core.models.base_settings import save_model
+from zoray._core.models.checkpoint import read_checkpoint
+from zoray._core.schema import RunConfig
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # the first test may install, and trains all cases
 

@@ -7,9 +7,9 @@ import torch
 
 from launch.results.evaluate import evaluate
 from tests.unit.run_builder import build_run
-from zoray.estimators import make_estimator
-from zoray.forward.loss import RowLosses
-from zoray.losses.likelihood import Likelihood
+from zoray._core.forward.loss import RowLosses
+from zoray._core.gradients import make_estimator
+from zoray._core.gradients.losses import Likelihood
 
 
 def sevens(loss, replica, batch):

@@ -15,11 +15,11 @@ from transformers.models.llama.modeling_llama import LlamaRMSNorm
 from transformers.pytorch_utils import Conv1D
 
 from tests.unit.helpers import bits, dense, really_perturbed
-from zoray.forward.layers import CopiedModule, EmbeddingLayer, LinearLayer, NormLayer
-from zoray.forward.perturbed_model import PerturbedModel
-from zoray.forward.rows import FEW, MORE, RowsUnclear, find_rows, recorded_calls
-from zoray.forward.slots import Point
-from zoray.replica import Replica
+from zoray._core.forward.layers import CopiedModule, EmbeddingLayer, LinearLayer, NormLayer
+from zoray._core.forward.perturbed_model import PerturbedModel
+from zoray._core.forward.rows import FEW, MORE, RowsUnclear, find_rows, recorded_calls
+from zoray._core.forward.slots import Point
+from zoray._core.replica import Replica
 
 ROWS, EPSILON = 3, 0.05
 

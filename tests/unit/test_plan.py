@@ -12,10 +12,10 @@ from typer.testing import CliRunner
 
 from launch.cli import app
 from launch.preparing.plan import Machine
-from zoray import planning
-from zoray.config import RunConfig
+from zoray._core import memory_plan as planning
+from zoray._core.memory_plan import host_bytes, needs, shapes_of
+from zoray._core.schema import RunConfig
 from zoray.errors import ResourceError
-from zoray.planning import host_bytes, needs, shapes_of
 
 GIB = 1 << 30
 SHAPES = {"embed.weight": (32000, 4096)}

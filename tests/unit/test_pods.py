@@ -18,9 +18,9 @@ from typer.testing import CliRunner
 from actors.storage._scaling import record_scaling
 from launch.cli import app
 from launch.kubernetes import archive, follower
-from zoray.config import RunConfig
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig
 from zoray.errors import DataError, ResourceError, RunError
-from zoray.runs import RunFolder
 
 KUBECTL = """#!/bin/sh
 shift

@@ -8,16 +8,16 @@ import pytest
 import torch
 from pydantic import ValidationError
 
-from actors.reporting._rewards import RewardWatch
-from benchmarks.local_run import LocalRun
+from actors.reporting.journal import _RewardWatch
 from tests.unit.test_prompts import TOKENIZER, opened
 from tests.unit.test_rewards import FUNCTIONS, ROWS, TASK
-from zoray._statistics import CompletionSums
-from zoray.config import RunConfig
-from zoray.losses._sampling import prompt_tokens, sample, with_samples
-from zoray.methods.passes import PassSketches
-from zoray.protocol.messages import Item, Kind, Reply
-from zoray.protocol.wire import decode_reply, encode_reply
+from zoray._core.protocol.messages import Item, Kind, Reply
+from zoray._core.protocol.wire import decode_reply, encode_reply
+from zoray._core.records import PassSketches
+from zoray._core.rollouts.sampling import prompt_tokens, sample, with_samples
+from zoray._core.rollouts.statistics import CompletionSums
+from zoray._core.schema import RunConfig
+from zoray._core.step import LocalRun
 
 
 def start(folder, task=(), **keys):
@@ -61,7 +61,7 @@ def test_the_gradient_is_that_of_each_sample_alone_in_plain_torch(keys, tmp_path
     prompts = run.task.batch([0, 3])
     batch = run.estimator.loss.batch(run.replica, 1, prompts)
     rows = with_samples(prompts, 8, 0, 1)
-    completions = run.task.objective.generator._complete(run.model, rows, temperature)
+    completions = run.task.objective.generator.complete(run.model, rows, temperature)
     assert run.estimator.packed and [each.text for each in completions] == run.task.objective.completions
     assert {each.is_cut for each in completions} == {False, True}
 
@@ -165,14 +165,14 @@ def test_samples_depend_on_run_step_and_prompt_and_not_on_the_batch(run, monkeyp
 
     alone = texts([1])
     assert len({*alone, *texts([1], seed=1), *texts([1], step=1)}) == 12
-    monkeypatch.setattr("zoray.forward._prefix_tree._QUERIES", 2)
+    monkeypatch.setattr("zoray._core.forward.prefix_tree._QUERIES", 2)
     assert texts([0, 2, 1])[8:] == alone
 
 
 @pytest.mark.parametrize(("ratio", "factor"), [(0.5, 0.5), (100, 2)])
 def test_another_engines_samples_count_by_a_capped_ratio(run, ratio, factor):
     batch = run.estimator.loss.batch(run.replica, 0, run.task.batch([0]))
-    with run.replica.sketcher(batch)._inference() as losses_of:
+    with run.replica.sketcher(batch).inference() as losses_of:
         sampled = -losses_of(batch).by_token - math.log(ratio)
     assert distance(gradient(run, {**batch, "_sampled": sampled})[1], factor * gradient(run, batch)[1]) < 1e-4
 
@@ -201,7 +201,7 @@ def test_equal_rewards_cost_no_backward_pass_and_change_no_weight(optimizer, tmp
     run = start(tmp_path, {"reward": f"{FUNCTIONS}:same"}, optimizer=optimizer)
     assert run.estimator.ranks
     before = run.replica.memory.digest()
-    monkeypatch.delattr("zoray.backward.taps.Taps.backward")
+    monkeypatch.delattr("zoray._core.backward.taps.Taps.backward")
     commit = next(run.steps())
     assert commit.applied and commit.loss == pytest.approx(-0.1) and run.replica.memory.digest() == before
 
@@ -250,7 +250,7 @@ def test_keys_that_do_not_fit_are_refused(keys, named):
 
 @pytest.mark.parametrize(("answers", "has_collapsed"), [(["yes", "yes"], True), (["yes", "no"], False)])
 def test_one_answer_for_all_prompts_is_a_collapse(answers, has_collapsed):
-    watch = RewardWatch(["f"])
+    watch = _RewardWatch(["f"])
     for step in range(20, 30):
         sums = CompletionSums(groups=1, silent_groups=1)
         sums.count_texts([answers[step % 2]] * 8)

@@ -19,10 +19,10 @@ from launch.results.verify import verify
 from tests.conftest import make_model
 from tests.unit.run_builder import build_run
 from tests.unit.test_models import config
+from zoray._core.loading import load_model
+from zoray._core.models.initial import UniformKernel
+from zoray._core.replica import base_digest
 from zoray.errors import DataError, LedgerError, ModelError, RunError
-from zoray.loading import load_model
-from zoray.models.initial import UniformKernel
-from zoray.replica import base_digest
 
 LORA = {"lora": {"r": 2}}
 

@@ -13,14 +13,14 @@ import pytest
 import torch
 
 from actors.worker._data_facts import data_facts
-from benchmarks.local_run import LocalRun
 from tests.conftest import SENTENCES
 from tests.unit.run_builder import write_config
-from zoray._privacy.accounting import Terms, calibrated
-from zoray._privacy.budget import make_key
-from zoray._privacy.clipped_sum import RADIUS, clipped_sum
-from zoray._privacy.randomness import Secret
-from zoray.config import load
+from zoray._core.config.load import load
+from zoray._core.gradients.curator import RADIUS, clipped_sum
+from zoray._core.privacy.accounting import Terms, calibrated
+from zoray._core.privacy.budget import make_key
+from zoray._core.privacy.randomness import Secret
+from zoray._core.step import LocalRun
 from zoray.errors import ConfigError, DataError
 
 SPSA = {"optimizer": None, "batch_size": None, "per_pass_batch_size": None, "learning_rate": 0.01}
@@ -140,7 +140,7 @@ def test_spsa_commits_slopes_with_that_noise(tmp_path):
 def test_repeated_sums_are_free_and_all_others_are_charged(tmp_path, monkeypatch):
     first = list(islice(LocalRun(configure(tmp_path)).steps(), 3))
     with monkeypatch.context() as patch:  # as a copy or a repaired run, perhaps on other hardware
-        patch.delattr("zoray.estimators._curator.noised_sum")
+        patch.delattr("zoray._core.gradients.curator.noised_sum")
         assert list(islice(LocalRun(configure(tmp_path)).steps(), 3)) == first
 
     rolled_back = LocalRun(configure(tmp_path))

@@ -12,13 +12,13 @@ from actors.worker._data_facts import data_facts
 from launch.cli import app
 from launch.runtime.preflight import check_inputs
 from tests.unit.private_runs import configure, curator_of, notes, write_rows
-from zoray._privacy.accounting import Terms, spent
-from zoray._privacy.key import check_key_place, make_key
-from zoray._privacy.randomness import Secret
-from zoray.data.load import load_task
+from zoray._core.data.load import load_task
+from zoray._core.identity import Identity
+from zoray._core.models.source import load_tokenizer
+from zoray._core.privacy.accounting import Terms, spent
+from zoray._core.privacy.key import check_key_place, make_key
+from zoray._core.privacy.randomness import Secret
 from zoray.errors import ConfigError
-from zoray.identity import Identity
-from zoray.models.source import load_tokenizer
 
 OLD_KEY = bytes(range(32))
 OLD_NOISE = 0.5
@@ -26,7 +26,7 @@ OLD_NOISE = 0.5
 
 @pytest.fixture(autouse=True)
 def _no_search_for_noise(monkeypatch):
-    monkeypatch.setattr("zoray._privacy.account.calibrated", lambda terms: replace(terms, multiplier=1.0))
+    monkeypatch.setattr("zoray._core.privacy.account.calibrated", lambda terms: replace(terms, multiplier=1.0))
 
 
 @pytest.fixture

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 import torch
 
-from benchmarks.local_run import LocalRun
 from tests.conftest import SENTENCES, VOCABULARY
 from tests.unit.families import FAMILIES, make_family
 from tests.unit.run_builder import write_config
-from zoray._privacy.clipped_sum import RADIUS, clipped_sum
-from zoray.config import load
-from zoray.forward.batch import Batch
+from zoray._core.config.load import load
+from zoray._core.forward.batch import Batch
+from zoray._core.gradients.curator import RADIUS, clipped_sum
+from zoray._core.step import LocalRun
 
 pytestmark = pytest.mark.slow
 

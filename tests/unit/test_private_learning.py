@@ -13,18 +13,18 @@ import pytest
 import torch
 from transformers import AutoModelForSequenceClassification
 
-from benchmarks.local_run import LocalRun
 from launch.serving._classifier import ServedClassifier
 from tests.conftest import SENTENCES, make_model
 from tests.unit.families import check_exports, exported
 from tests.unit.run_builder import build_run, write_config
-from zoray._privacy.budget import make_key
-from zoray._privacy.clipped_sum import RADIUS, clipped_sum, noised_sum
-from zoray._privacy.randomness import Secret
-from zoray.config import RunConfig, changed, fixed_keys, load
-from zoray.config.load import dump
+from zoray._core.config.load import dump, load
+from zoray._core.gradients.curator import RADIUS, clipped_sum, noised_sum
+from zoray._core.loading import load_model, make_trainable_file
+from zoray._core.privacy.budget import make_key
+from zoray._core.privacy.randomness import Secret
+from zoray._core.schema import RunConfig, changed, fixed_keys
+from zoray._core.step import LocalRun
 from zoray.errors import ConfigError
-from zoray.loading import load_model, make_trainable_file
 
 WORDS = {"prompt": "{text} a", "label_words": {"0": "dull", "1": "good"}}
 
@@ -32,8 +32,8 @@ WORDS = {"prompt": "{text} a", "label_words": {"0": "dull", "1": "good"}}
 @pytest.fixture(autouse=True)
 def _no_accountant(monkeypatch: pytest.MonkeyPatch) -> None:
     """Take a usual noise: searching for it takes seconds, and test_privacy.py checks that."""
-    monkeypatch.setattr("zoray._privacy.account.calibrated", lambda terms: replace(terms, multiplier=1.0))
-    monkeypatch.setattr("zoray._privacy.budget.spent", lambda terms, sums: terms.epsilon * sums / terms.steps)
+    monkeypatch.setattr("zoray._core.privacy.account.calibrated", lambda terms: replace(terms, multiplier=1.0))
+    monkeypatch.setattr("zoray._core.privacy.budget.spent", lambda terms, sums: terms.epsilon * sums / terms.steps)
 
 
 def write_rows(path: Path, count: int, shift: int = 0, multi_label: bool = False) -> str:

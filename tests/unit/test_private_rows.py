@@ -9,23 +9,22 @@ from functools import partial
 import pytest
 import torch
 
-from benchmarks.local_run import LocalRun
 from launch.preparing.preview import preview
 from tests.unit.private_runs import configure, curator_of, notes, run_file, write_rows
-from zoray._privacy.clipped_sum import RADIUS, clipped_sum
-from zoray._privacy.key import make_key
-from zoray._privacy.randomness import Secret
-from zoray.config import fixed_keys
-from zoray.data._private_rows import PrivateRows
+from zoray._core.data.private_rows import PrivateRows
+from zoray._core.gradients.curator import RADIUS, Curator, clipped_sum
+from zoray._core.privacy.key import make_key
+from zoray._core.privacy.randomness import Secret
+from zoray._core.schema import fixed_keys
+from zoray._core.step import LocalRun
 from zoray.errors import DataError
-from zoray.estimators._curator import Curator
 
 SPSA = {"optimizer": None, "batch_size": None, "per_direction_batch_size": 1000, "learning_rate": 0.01}
 
 
 @pytest.fixture(autouse=True)
 def _no_search_for_noise(monkeypatch):
-    monkeypatch.setattr("zoray._privacy.account.calibrated", lambda terms: replace(terms, multiplier=1.0))
+    monkeypatch.setattr("zoray._core.privacy.account.calibrated", lambda terms: replace(terms, multiplier=1.0))
 
 
 @pytest.fixture
@@ -102,7 +101,7 @@ def test_units_are_counted_however_they_are_spelled_and_read(folder):
     config = configure(folder, {"unit": "patient"}, {"train": ["rows.jsonl", "rows.jsonl"]})
     curator = curator_of(config)
     assert curator.budget.account.request.count == 3
-    assert sorted(unit.tolist() for unit in curator._task._units) == [
+    assert sorted(unit.tolist() for unit in curator._task.units) == [
         [0, 1, 2, 3, 4, 7, 8, 9, 10, 11],
         [5, 12],
         [6, 13],

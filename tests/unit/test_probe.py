@@ -12,9 +12,9 @@ from torch.nn.utils import parameters_to_vector
 
 from tests.unit.helpers import commit_of, dense
 from tests.unit.test_architectures import batch_for, make
-from zoray.forward.loss import RowLosses
-from zoray.methods.step import commit
-from zoray.replica import Replica
+from zoray._core.forward.loss import RowLosses
+from zoray._core.methods.probes import commit
+from zoray._core.replica import Replica
 
 
 def squared(model: nn.Module, batch: dict[str, torch.Tensor]) -> RowLosses:

@@ -10,14 +10,14 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from zoray.config import RunConfig
-from zoray.data.load import load_task
+from zoray._core.data.load import load_task
+from zoray._core.evaluation import Evaluation
+from zoray._core.loading import load_model
+from zoray._core.replica import Replica
+from zoray._core.schema import RunConfig
+from zoray._core.schema.templates import TEMPLATES
 from zoray.errors import DataError
-from zoray.evaluation import Evaluation
-from zoray.loading import load_model
-from zoray.replica import Replica
 from zoray.rewards import exact, overlap
-from zoray.schema.templates import TEMPLATES
 
 MODEL = Path(__file__).parents[1] / "model"
 """A small GPT-2 with a real byte-level tokenizer."""

@@ -10,13 +10,12 @@ from typing import Any, TypeVar
 
 import pytest
 
-from zoray.evaluation import Evaluation
-from zoray.methods import METHODS
-from zoray.methods.mezo import Mezo
-from zoray.methods.passes import NO_SLOPE, PassResult
-from zoray.methods.step import ProbeResult
-from zoray.protocol.assign import deadline
-from zoray.protocol.messages import (
+from zoray._core.evaluation import Evaluation
+from zoray._core.methods import METHODS
+from zoray._core.methods.descent import Mezo
+from zoray._core.methods.probes import ProbeResult
+from zoray._core.protocol.assign import deadline
+from zoray._core.protocol.messages import (
     Action,
     AppendCommit,
     Assign,
@@ -38,9 +37,10 @@ from zoray.protocol.messages import (
     StopRequested,
     Tick,
 )
-from zoray.protocol.state import Member, Settings, State, initial_state
-from zoray.protocol.state_machine import transition
-from zoray.registry import ESTIMATOR_VARIANTS
+from zoray._core.protocol.state import Member, Settings, State, initial_state
+from zoray._core.protocol.state_machine import transition
+from zoray._core.records import NO_SLOPE, PassResult
+from zoray._core.registry import ESTIMATOR_VARIANTS
 
 T = TypeVar("T", bound=Action)
 
@@ -379,7 +379,9 @@ def test_work_for_an_answer_does_not_grow_with_the_replicas() -> None:
 
 
 def test_kernel_imports_neither_torch_nor_ray() -> None:
-    code = "import sys, zoray.protocol.state_machine; assert not {'torch', 'ray', 'transformers'} & set(sys.modules)"
+    code = (
+        "import sys, zoray._core.protocol.state_machine; assert not {'torch', 'ray', 'transformers'} & set(sys.modules)"
+    )
     subprocess.run([sys.executable, "-c", code], check=True)
 
 

@@ -9,7 +9,7 @@ import pytest
 from actors.cluster.pool import ReplicaPool
 from actors.cluster.provisioning import Provisioning
 from tests.unit.test_journal import CONFIG, journal_of
-from zoray.protocol.membership import Membership, Placement, ReplicaPhase
+from zoray._core.protocol.membership import Membership, Placement, ReplicaPhase
 
 
 def test_the_log_says_soon_and_regularly_that_replicas_are_missing(

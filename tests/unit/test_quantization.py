@@ -11,9 +11,9 @@ from launch.results.export import export
 from launch.results.verify import verify
 from tests.conftest import make_model
 from tests.unit.run_builder import build_run, write_config
-from zoray.config import load
-from zoray.loading import load_model
-from zoray.replica import base_digest
+from zoray._core.config.load import load
+from zoray._core.loading import load_model
+from zoray._core.replica import base_digest
 
 SIZES = {
     "hidden_size": 64,

@@ -18,14 +18,15 @@ from transformers import AutoModelForCausalLM
 from benchmarks.quantized import ROOT, write_model, write_python
 from tests.conftest import SENTENCES, make_model
 from tests.unit.run_builder import build_run, write_config
-from zoray.config import RunConfig, load
-from zoray.data.load import load_task
+from zoray._core.config.load import load
+from zoray._core.data.load import load_task
+from zoray._core.loading import load_model, make_trainable_file
+from zoray._core.models.placement import split_across_devices
+from zoray._core.models.quantized import QuantizedLinear, dequantize, load_quantized
+from zoray._core.models.source import load_tokenizer
+from zoray._core.schema import RunConfig
+from zoray._core.trainables.subspace_layers import add_subspaces, subspaces_of
 from zoray.errors import ModelError
-from zoray.loading import load_model, make_trainable_file
-from zoray.models.placement import split_across_devices
-from zoray.models.quantized import QuantizedLinear, dequantize, load_quantized
-from zoray.models.source import load_tokenizer
-from zoray.trainables.subspace_layers import add_subspaces, subspaces_of
 
 SIZES = {
     "hidden_size": 128,

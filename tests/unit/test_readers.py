@@ -18,8 +18,8 @@ import pyarrow.feather
 import pyarrow.parquet as pq
 import pytest
 
-from zoray.data.readers import json_rows, plain_text
-from zoray.data.source import CONTINUED, find_files, read_rows
+from zoray._core.data.readers import json_rows, plain_text
+from zoray._core.data.source import CONTINUED, find_files, read_rows
 from zoray.errors import DataError
 
 COLUMNS = {"text": "text", "label": "label"}
@@ -303,7 +303,7 @@ def _use_the_library(folder):
     """In a process of its own, because `datasets` reads its environment once."""
     import datasets
 
-    from zoray.data.source import class_names
+    from zoray._core.data.source import class_names
 
     folder = Path(folder)
     for split in ("train", "validation", "test"):

@@ -13,10 +13,10 @@ import pytest
 
 from launch.preparing.preview import preview
 from tests.unit.test_chats import EOS, MODEL, SHAREGPT, TWO_TURNS, assistant
-from zoray.config import dump, load
-from zoray.data.load import load_task
+from zoray._core.config.load import dump, load
+from zoray._core.data.load import load_task
+from zoray._core.models.source import load_tokenizer
 from zoray.errors import ConfigError
-from zoray.models.source import load_tokenizer
 
 TEMPLATE = (
     "{% for m in messages %}[{{ m.role }}]\n{{ m.content }}{{ eos_token }}{% endfor %}"

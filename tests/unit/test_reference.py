@@ -8,15 +8,15 @@ from typing import Any
 import pytest
 import torch
 
-import zoray.loading
+import zoray._core.loading
 from actors.replica import HandshakeReply, ReplicaActor
 from tests.conftest import make_model
 from tests.unit.run_builder import write_config
-from zoray.config import load
+from zoray._core.config.load import load
+from zoray._core.forward import model_loss
+from zoray._core.memory.base import own_part
+from zoray._core.replica import Replica
 from zoray.errors import ModelError
-from zoray.forward import model_loss
-from zoray.memory.partitioned import own_part
-from zoray.replica import Replica
 
 LORA = {"lora": {"r": 1}}
 
@@ -63,7 +63,7 @@ def test_damage_by_a_check_stops_the_start(
 
 @pytest.mark.slow
 def test_damage_that_the_rounding_of_a_loss_hides(base: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(zoray.loading, "align", lambda model: scale(model, 1.01))
+    monkeypatch.setattr(zoray._core.loading, "align", lambda model: scale(model, 1.01))
     with pytest.raises(ModelError, match=r"changed: model\.layers\.1\.mlp\.down_proj\.weight"):
         start(tmp_path, base=base, dtype="bfloat16")
 

@@ -16,7 +16,8 @@ from typer.testing import CliRunner
 
 from launch.cli import app
 from launch.kubernetes.volume_pod import VolumePod
-from zoray.config import RunConfig, load
+from zoray._core.config.load import load
+from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, DataError
 
 ROOT = Path(__file__).resolve().parents[2]

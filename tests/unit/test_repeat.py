@@ -13,9 +13,10 @@ from actors.storage.lock import RunLock
 from launch.training import repeat, train
 from launch.training.train import Stopped
 from tests.unit.run_builder import BuiltRun, build_run, write_config
-from zoray.config import RunConfig, changed, load
+from zoray._core.config.load import load
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig, changed
 from zoray.errors import ConfigError, DataError, RunError
-from zoray.runs import RunFolder
 
 
 @pytest.fixture(scope="module")

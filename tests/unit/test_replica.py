@@ -12,11 +12,11 @@ from torch.nn import functional
 
 from tests.unit.helpers import bits, commit_of
 from tests.unit.test_architectures import batch_for, make
+from zoray._core.forward.loss import RowLosses
+from zoray._core.methods.probes import commit
+from zoray._core.replica import Replica, base_digest
+from zoray._core.update.apply import CommitGroup
 from zoray.errors import NumericsError
-from zoray.forward.loss import RowLosses
-from zoray.methods.step import commit
-from zoray.replica import Replica, base_digest
-from zoray.update.apply import CommitGroup
 
 
 @pytest.mark.parametrize("name", ["gpt2", "mixtral", "t5"])

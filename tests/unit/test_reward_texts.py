@@ -6,9 +6,9 @@ from pydantic import ValidationError
 from tests.unit.test_prompts import opened
 from tests.unit.test_rewards import FUNCTIONS, ROWS, TASK
 from zoray import rewards
-from zoray._statistics import CompletionSums, by_function, step_columns
-from zoray.evaluation import REWARD
-from zoray.loading import load_model
+from zoray._core.evaluation import REWARD
+from zoray._core.loading import load_model
+from zoray._core.rollouts.statistics import CompletionSums, by_function, step_columns
 
 DIFFERENT = """
 C++|C#|C  x > 5|x < 5|x >= 5|x 5  1,5|15|1.5|1/5|1-5|1:5  1, 2|12  5%|5|$5|€5|5°|5!|-5|.5|5'|5"|~5  2^3|23|2³|2*3|2+3
@@ -71,7 +71,7 @@ def test_functions_are_weighted_and_none_means_that_one_does_not_apply(tmp_path)
     names = [f"{FUNCTIONS}:same", f"{FUNCTIONS}:long_ones"]
     _, task = opened(tmp_path, ROWS, {**TASK, "reward": names, "reward_weights": [10, 0.5]})
     assert task.objective.score_completions(["a", "bb", "cccc"], task.batch([0, 1, 2])).sums.tolist() == [-1, -2, -3]
-    columns = step_columns([CompletionSums.of(task.objective._take_statistics())], names)
+    columns = step_columns([CompletionSums.of(task.objective.take_statistics())], names)
     assert by_function(columns) == pytest.approx({names[0]: 0.1, names[1]: 3})
     assert not task.objective.report().reasons
     with pytest.raises(ValidationError, match=r"\[1.0\]"):

@@ -30,14 +30,14 @@ from tests.unit.reward_functions import (
 )
 from tests.unit.test_prompts import TOKENIZER, opened
 from zoray import rewards
-from zoray.config import RunConfig
-from zoray.data.generator import _Completion
-from zoray.data.load import load_task
-from zoray.engines.vllm_prober import VllmProber
-from zoray.engines.vllm_server import VllmServer
+from zoray._core.data.load import load_task
+from zoray._core.engines.vllm_prober import VllmProber
+from zoray._core.engines.vllm_server import VllmServer
+from zoray._core.loading import load_model, make_batches
+from zoray._core.reward_process import RewardProcess, rate
+from zoray._core.rollouts.generator import Completion
+from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, DataError, ModelError, RunError
-from zoray.loading import load_model, make_batches
-from zoray.reward_process import RewardProcess, rate
 
 SCHEMA = {"type": "object", "properties": {"age": {"type": "integer"}}, "required": ["age"]}
 FUNCTIONS = "tests.unit.reward_functions"
@@ -122,7 +122,7 @@ def test_a_function_that_returns_no_rewards_is_refused(function: Any, words: str
     ],
 )
 def test_a_reward_that_fails_is_missing(function: Any, expected: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zoray.reward_process._GRACE_SECONDS", 10.0 if function is not hangs else 0.0)
+    monkeypatch.setattr("zoray._core.reward_process._GRACE_SECONDS", 10.0 if function is not hangs else 0.0)
     call = RewardProcess(f"{FUNCTIONS}:{function.__name__}", 0.5)
     for _ in range(2):  # the function can be called again
         assert call({"answers": ["a", "", "cc"], "prompts": ["p"] * 3}) == expected
@@ -298,11 +298,11 @@ def test_vllm_gets_an_adapter_for_each_direction_and_sign(tmp_path: Path) -> Non
     class Server:
         folder = tmp_path
 
-        def _completions(self, adapters: Any, rows: Any, *_: Any) -> Any:
+        def completions(self, adapters: Any, rows: Any, *_: Any) -> Any:
             sizes = [
                 sum(float(x.norm()) for x in load_file(at / "adapter_model.safetensors").values()) for at in adapters
             ]
-            return [_Completion(f"{sizes[adapter]:.6f}", [7], [], False) for adapter, _, _ in rows]
+            return [Completion(f"{sizes[adapter]:.6f}", [7], [], False) for adapter, _, _ in rows]
 
     config, task = opened(tmp_path, ROWS, TASK, trainable={"lora": {"r": 1}}, method="evolution")
     objective, model = task.objective, load_model(config)

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from zoray.update.rounding import random_words, rounding_key, stochastic_round
+from zoray._core.update.rounding import random_words, rounding_key, stochastic_round
 
 HALVES = [torch.bfloat16, torch.float16]
 VALUES = [1.0003, -1.0003, 0.3333, -7.77e-3, 123.456, 3.1e-5, -5.9e-8, 2.5e-8, 6.1e-5, 0.0, -0.25]

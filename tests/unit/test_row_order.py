@@ -10,10 +10,10 @@ from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from zoray import Replica
+from zoray._core.forward.batch import join_batches
+from zoray._core.forward.self_check.trials import EPSILON, POINTS
+from zoray._core.memory.blocks import transformer_blocks
 from zoray.errors import RunError
-from zoray.forward.batch import join_batches
-from zoray.forward.self_check.trials import EPSILON, POINTS
-from zoray.memory.blocks import transformer_blocks
 
 aten = torch.ops.aten
 WIDTH, TOKENS = 128, 12

@@ -2,7 +2,7 @@
 
 import pytest
 
-from zoray.config import RunFile, load
+from zoray._core.config.load import RunFile, load
 from zoray.errors import ConfigError
 
 

@@ -8,7 +8,8 @@ from launch.doctor.sample import sample_config
 from launch.jobs.submit import train_command
 from launch.training.tune import _load
 from tests.unit.advice import write_inputs
-from zoray.config import RunFile, changed, dump, load
+from zoray._core.config.load import RunFile, dump, load
+from zoray._core.schema import changed
 from zoray.errors import ConfigError
 
 TEXTS = "model: model\noptimizer: adamw\ntask: {train: texts.jsonl, eval: texts.jsonl}\n"

@@ -2,12 +2,12 @@
 
 import pytest
 
-from benchmarks.local_run import LocalRun
 from tests.unit.test_prompts import opened
 from tests.unit.test_rewards import ROWS, TASK
-from zoray.forward._splitting import in_parts
-from zoray.losses._sampling import with_samples
-from zoray.trainables.batches import Batches
+from zoray._core.batches import Batches
+from zoray._core.forward.batch import in_parts
+from zoray._core.rollouts.sampling import with_samples
+from zoray._core.step import LocalRun
 
 SPSA_TASK = {**TASK, "temperature": 1.0, "samples": 2}
 RUNS = {

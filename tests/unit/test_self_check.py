@@ -10,8 +10,8 @@ from torch import nn
 from torch.nn import functional
 
 from tests.unit.helpers import dense, really_perturbed
-from zoray.forward.loss import RowLosses
-from zoray.replica import Replica
+from zoray._core.forward.loss import RowLosses
+from zoray._core.replica import Replica
 
 ROWS, WIDTH, CLASSES = 4, 16, 5
 

@@ -17,13 +17,13 @@ from tests.conftest import SENTENCES, make_model
 from tests.unit.run_builder import build_run
 from tests.unit.test_models import config
 from tests.unit.test_reference import start
-from zoray.data.load import load_task
-from zoray.data.seq2seq import encode_pairs
+from zoray._core.data.load import load_task
+from zoray._core.data.seq2seq import encode_pairs
+from zoray._core.loading import load_model
+from zoray._core.models.seq2seq import generate
+from zoray._core.models.source import load_tokenizer
+from zoray._core.replica import Replica
 from zoray.errors import ConfigError
-from zoray.loading import load_model
-from zoray.models.seq2seq import generate
-from zoray.models.source import load_tokenizer
-from zoray.replica import Replica
 
 PAIRS = [(text, " ".join(text.split()[1 : 3 + number % 3])) for number, text in enumerate(SENTENCES)]
 LABEL_WORDS = {"prompt": "{text}", "label_words": {"bad": "dull", "good": "warm"}}

@@ -32,8 +32,8 @@ from launch.summary import summarize
 from launch.watching.status import next_commands
 from tests.conftest import make_model
 from tests.unit.run_builder import BuiltRun, build_run
+from zoray._core.ledger.log import Ledger
 from zoray.errors import RunError
-from zoray.ledger.log import Ledger
 
 VLLM = Path(__file__).parents[2] / ".venv-vllm" / ".stamp"
 STEPS = 4

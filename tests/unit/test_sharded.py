@@ -12,9 +12,9 @@ import pytest
 
 from actors.replica import ReplicaActor
 from tests.conftest import TinyModel
-from zoray.config import RunConfig
+from zoray._core.memory.process_group import Rendezvous, peer_failed
+from zoray._core.schema import RunConfig
 from zoray.errors import ModelError, ResourceError
-from zoray.memory.process_group import Rendezvous, peer_failed
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -74,7 +74,7 @@ def test_a_model_is_not_blamed_for_a_lost_process_or_a_lack_of_memory(
     def fail(config: RunConfig) -> None:
         raise ModelError("The tokenizer cannot be loaded.") from cause
 
-    monkeypatch.setattr("zoray.models.source.load_tokenizer", fail)
+    monkeypatch.setattr("zoray._core.models.source.load_tokenizer", fail)
     monkeypatch.setattr("torch.set_num_threads", lambda count: None)
     task, memory = {"kind": "causal_lm", "train": "t"}, {"kind": "zero3", "shards": 2}
     config = RunConfig.model_validate({"model": "m", "max_steps": 1, "task": task, "memory": memory})

@@ -9,16 +9,13 @@ import torch
 import yaml
 
 from actors.cluster.autoscaler import _request
-from benchmarks.local_run import LocalRun
 from benchmarks.sites import SitesRun
 from tests.conftest import SENTENCES, make_model
 from tests.unit.helpers import commit_of
 from tests.unit.test_render import render
-from zoray.config import RunConfig
-from zoray.errors import ConfigError
-from zoray.ledger._attendance import attendance, with_attendance
-from zoray.ledger.commits import Commit
-from zoray.protocol.membership import (
+from zoray._core.ledger.attendance import attendance, with_attendance
+from zoray._core.ledger.commits import Commit
+from zoray._core.protocol.membership import (
     Launch,
     Leave,
     Membership,
@@ -28,6 +25,9 @@ from zoray.protocol.membership import (
     ScaleRequested,
     rebalance,
 )
+from zoray._core.schema import RunConfig
+from zoray._core.step import LocalRun
+from zoray.errors import ConfigError
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,7 @@ from zoray.protocol.membership import (
 )
 def test_steps_equal_those_on_all_rows_in_one_place(size, keys, tmp_path, monkeypatch):
     # The gradient of two rows has a low rank, and Muon would blow its rounding noise up.
-    monkeypatch.setattr("zoray.methods.muon.orthogonalize", lambda matrices: matrices)
+    monkeypatch.setattr("zoray._core.optimizers.muon.orthogonalize", lambda matrices: matrices)
     rows = {"a": [{"text": SENTENCES[0], "label": 0}], "b": [{"text": SENTENCES[1], "label": 1}] * 3}
     paths = {site: tmp_path / f"{site}.jsonl" for site in rows}
     for site, path in paths.items():
@@ -73,7 +73,7 @@ def test_each_site_has_its_replicas_on_its_own_machines():
     nodes = (NodeView("head", 9), NodeView("x", 9, sites=("a",)), NodeView("y", 1, sites=("b",)))
     members, actions = rebalance(Membership(2, sites=("a", "b", "c")), NodesSeen(nodes, 0.0), 0.0)
     assert actions == (Launch("r0@a", "x"), Launch("r1@a", "x"), Launch("r2@b", "y"))
-    assert members._missing() == {"b": 1, "c": 2}
+    assert members.unfilled() == {"b": 1, "c": 2}
     for action in actions:
         members, _ = rebalance(members, ReplicaJoined(action.name), 1.0)
     assert rebalance(members, ScaleRequested(1), 2.0)[1] == (Leave("r1@a"),)
@@ -101,7 +101,7 @@ def test_only_a_sites_own_pods_have_its_volume_and_its_keys(tmp_path):
         assert group["labels"] == pod["nodeSelector"] == {"zoray.io/site": site} and group["maxReplicas"] == 3
         assert str(job).count(f"zoray-site-{site}") == str(pod).count(f"zoray-site-{site}") > 0
         assert ("zoray-site" in str(pod["volumes"])) == (site == "a")
-    assert RunConfig.model_validate(keys)._at_site("a").task.train == "/site/a.csv"
+    assert RunConfig.model_validate(keys).at_site("a").task.train == "/site/a.csv"
     for word, where in (("--plain", "--plain"), ("sites.a.eval=/zoray/a.csv", "sites.a")):
         with pytest.raises(ConfigError, match=where):
             render(str(path), word)

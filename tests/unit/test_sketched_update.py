@@ -10,18 +10,17 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zoray.directions.layout import make_layout
-from zoray.directions.random_signs import Directions
+from zoray._core.directions import Directions, make_layout
+from zoray._core.gradients.backprop import Backprop
+from zoray._core.ledger.commits import MAX_SKETCH, Commit, SketchUpdate, make_commit
+from zoray._core.optimizers.muon import orthogonalize
+from zoray._core.protocol.messages import Item, Kind, Reply
+from zoray._core.protocol.wire import decode_reply, encode_reply
+from zoray._core.records import PassResult, PassSketches
+from zoray._core.update.apply import apply_commits
+from zoray._core.update.reference import Shard
+from zoray._core.update.sketched import split_for_tf32
 from zoray.errors import LedgerError, NumericsError
-from zoray.estimators.backprop import Backprop
-from zoray.ledger.commits import MAX_SKETCH, Commit, SketchUpdate, make_commit
-from zoray.methods.muon import orthogonalize
-from zoray.methods.passes import PassResult, PassSketches
-from zoray.protocol.messages import Item, Kind, Reply
-from zoray.protocol.wire import decode_reply, encode_reply
-from zoray.update.apply import apply_commits
-from zoray.update.reference import Shard
-from zoray.update.sketched import split_for_tf32
 
 SHAPES = {"bias": (70,), "lower": (9, 11), "thin": (3, 70), "wide": (37, 70)}
 RANKS = ((1, 5), (0, 0), (3, 6), (4, 7))

@@ -9,12 +9,12 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from tests.conftest import make_model
 from zoray import Replica
-from zoray.backward.products import Products
-from zoray.backward.selection import freeze_all_but_matrices
-from zoray.directions.layout import make_layout
+from zoray._core.backward.selection import freeze_all_but_matrices
+from zoray._core.backward.taps import Products
+from zoray._core.codecs.sketch_shapes import plan_sketches, share_slopes
+from zoray._core.directions import make_layout
+from zoray._core.memory.streamed import Streamed
 from zoray.errors import ConfigError, ModelError
-from zoray.memory.streamed import Streamed
-from zoray.optimizers.sketch_plan import plan_sketches, share_slopes
 
 SMALL = {"vocab_size": 128, "hidden_size": 32, "num_hidden_layers": 2}
 ATTENTION = {**SMALL, "intermediate_size": 48, "num_attention_heads": 4, "num_key_value_heads": 2, "head_dim": 8}
@@ -94,7 +94,7 @@ def test_products_in_batches_as_on_a_gpu_give_the_same_sketches(kind, tmp_path, 
     replica = Replica(model_of(kind, tmp_path), 5)
     batch, (ranks, _) = batch_for(replica.model), plan_sketches(replica, 256 + 48 * len(replica.layout.specs))
     expected = replica.sketcher(batch).backward(3, batch, ranks)[1].sketches
-    monkeypatch.setattr("zoray.backward.taps.Products", lambda batched: Products(batched=True))
+    monkeypatch.setattr("zoray._core.backward.taps.Products", lambda batched: Products(batched=True))
     actual = replica.sketcher(batch).backward(3, batch, ranks)[1].sketches
     torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-5 * float(expected.abs().max()))
 

@@ -4,9 +4,8 @@ import numpy as np
 import pytest
 import torch
 
-from zoray.directions.layout import make_layout
-from zoray.methods._slope_codec import LARGEST, Codec, rotations
-from zoray.update._blocks import Blocks
+from zoray._core.codecs.slopes import LARGEST, Blocks, Codec, rotations
+from zoray._core.directions import make_layout
 
 
 def heavy_tailed(blocks):

@@ -17,12 +17,12 @@ from torch import nn
 
 from actors.worker import _uploads
 from tests.conftest import S3
-from zoray import stores
+from zoray._core import files as stores
+from zoray._core.ledger.commits import make_commit
+from zoray._core.ledger.log import Ledger
+from zoray._core.replica import Replica
+from zoray._core.snapshot import Agreed, load_newest, replay, save
 from zoray.errors import LedgerError, RunError
-from zoray.ledger.commits import make_commit
-from zoray.ledger.log import Ledger
-from zoray.replica import Replica
-from zoray.snapshot import Agreed, load_newest, replay, save
 
 
 def new_replica(dtype: torch.dtype = torch.float32) -> Replica:

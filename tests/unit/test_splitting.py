@@ -8,18 +8,18 @@ from statistics import fmean, pstdev
 import pytest
 import torch
 
-from benchmarks.local_run import LocalRun
 from tests.unit.run_builder import write_config
 from tests.unit.test_dpo import configure
 from tests.unit.test_policy_gradient import start
-from zoray.config import load
+from zoray._core.config.load import load
+from zoray._core.forward.loss import evaluate_in_parts
+from zoray._core.gradients.backprop import _pooled
+from zoray._core.gradients.losses import PassLoss
+from zoray._core.memory.shortage import shortage_error
+from zoray._core.protocol.messages import Failed, Item, Kind
+from zoray._core.protocol.wire import decode_reply, encode_reply
+from zoray._core.step import LocalRun
 from zoray.errors import ConfigError
-from zoray.estimators._accumulation import _pooled
-from zoray.forward._splitting import evaluate_in_parts
-from zoray.losses.base import PassLoss
-from zoray.memory.shortage import shortage_error
-from zoray.protocol.messages import Failed, Item, Kind
-from zoray.protocol.wire import decode_reply, encode_reply
 
 UNEVEN_ROWS = {"prompt": "the", "max_length": 24}
 TWO_ROWS_EACH = {"prompt": "{text}", "label_words": {"bad": "the a", "good": "the the"}, "max_length": 24}

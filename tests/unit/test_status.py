@@ -23,9 +23,9 @@ from launch.terminal.outcome import outcome
 from launch.terminal.view import chart
 from launch.watching import status as commands
 from tests.unit.run_builder import BuiltRun, build_run
+from zoray._core.evaluation import Evaluation
+from zoray._core.runs import RunFolder
 from zoray.errors import ResourceError, RunError
-from zoray.evaluation import Evaluation
-from zoray.runs import RunFolder
 
 BEFORE, AFTER = Evaluation(40.0, 170.0, 10, 5, 0.0, (4.1, 3.9)), Evaluation(30.0, 95.0, 10, 8, 0.0, (3.1, 2.9))
 PROGRESS = Progress(

@@ -18,10 +18,11 @@ import pytest
 from launch._bucket_inputs import _Input
 from tests.bucket.proxy import Proxy, Reply, Request, error, serving
 from tests.conftest import S3
-from zoray import _store_clients, stores
-from zoray._run_stores import objects
-from zoray._run_stores.base import StorageError
-from zoray._run_stores.objects import Objects
+from zoray._core import file_clients as _store_clients
+from zoray._core import files as stores
+from zoray._core.store import objects
+from zoray._core.store.base import StorageError
+from zoray._core.store.objects import Objects
 
 pytestmark = pytest.mark.slow
 

@@ -14,12 +14,12 @@ import pytest
 from launch.results.export import export
 from tests.conftest import S3, SENTENCES
 from tests.unit.run_builder import build_run
-from zoray import stores
-from zoray.config import RunConfig
-from zoray.data.source import find_files, read_rows
+from zoray._core import files as stores
+from zoray._core.data.source import find_files, read_rows
+from zoray._core.files import StoreError
+from zoray._core.models.source import find
+from zoray._core.schema import RunConfig
 from zoray.errors import DataError, ModelError
-from zoray.models.source import find
-from zoray.stores import StoreError
 
 
 def config(model: str, train: str = "t") -> RunConfig:

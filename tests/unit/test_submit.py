@@ -17,7 +17,8 @@ from hypothesis import strategies as st
 
 from launch.jobs.job_client import FOLDER_KEY, JobServer
 from launch.jobs.submit import resume, train_command
-from zoray.config import RunConfig, dump, load
+from zoray._core.config.load import dump, load
+from zoray._core.schema import RunConfig
 from zoray.errors import ResourceError
 
 

@@ -17,14 +17,15 @@ from launch.results.verify import verify
 from tests.conftest import make_model
 from tests.unit.run_builder import BuiltRun, build_run, write_config
 from tests.unit.test_architectures import MODELS, MORE_MODELS
-from zoray.config import RunConfig, SubspaceConfig, load
-from zoray.data.load import load_task
+from zoray._core.config.load import load
+from zoray._core.data.load import load_task
+from zoray._core.loading import load_model
+from zoray._core.models.source import load_tokenizer
+from zoray._core.replica import Replica
+from zoray._core.schema import RunConfig, SubspaceConfig
+from zoray._core.trainables.subspace_bases import allocate_ranks, count_basis_examples, find_bases
+from zoray._core.trainables.subspace_layers import add_subspaces, subspaces_of
 from zoray.errors import ConfigError, DataError
-from zoray.loading import load_model
-from zoray.models.source import load_tokenizer
-from zoray.replica import Replica
-from zoray.trainables.subspace_bases import allocate_ranks, count_basis_examples, find_bases
-from zoray.trainables.subspace_layers import add_subspaces, subspaces_of
 
 
 def subspace_run(folder: Path, model: str = "llama", **settings: Any) -> BuiltRun:

@@ -14,14 +14,14 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zoray.config import RunConfig
-from zoray.data import sampling
-from zoray.data.base import Task
-from zoray.data.examples import open_examples
-from zoray.data.load import load_task
+from zoray._core.batches import batch_for
+from zoray._core.data import examples as sampling
+from zoray._core.data.base import Task
+from zoray._core.data.examples import open_examples
+from zoray._core.data.load import load_task
+from zoray._core.forward.batch import IGNORED
+from zoray._core.schema import RunConfig
 from zoray.errors import DataError
-from zoray.forward.batch import IGNORED
-from zoray.trainables.batches import batch_for
 
 MODEL = Path(__file__).resolve().parents[1] / "model"
 Rows = list[dict[str, Any]]
@@ -126,7 +126,7 @@ def test_directions_have_batches_of_their_own_or_share_one(method: str, batches:
         def longest_first(self, ids: Any) -> Any:
             return np.sort(ids)
 
-        def _divisible_batch(self, ids: Any, step: int) -> Any:
+        def divisible_batch(self, ids: Any, step: int) -> Any:
             return tuple(ids.tolist())
 
     run = config({"kind": "causal_lm", "train": "t"}, directions=3, method=method, learning_rate=1.0)

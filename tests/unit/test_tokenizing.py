@@ -11,8 +11,8 @@ import pytest
 
 from tests.unit.test_chats import PLAIN, TOKENIZER, assistant, opened, user
 from tests.unit.test_tasks import config, jsonl
-from zoray.data import parallel
-from zoray.data.load import load_task
+from zoray._core.data import parallel
+from zoray._core.data.load import load_task
 from zoray.errors import DataError
 
 CHATS = {"kind": "causal_lm", "text_column": "messages"}
@@ -50,7 +50,7 @@ def test_other_processes_do_the_work() -> None:
 def test_a_document_in_pieces_has_the_tokens_of_the_whole(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tiny_tokenizer: Any, style: str
 ) -> None:
-    monkeypatch.setattr("zoray.data.encoders.documents._PIECE", 100)
+    monkeypatch.setattr("zoray._core.data.encoders.documents._PIECE", 100)
     tokenizer = TOKENIZER if style == "bytes" else tiny_tokenizer(style)
     text = "".join(f"the quick {i} fox,\n\n    a good   film. " for i in range(60)) + "名前,\n" * 90
     (tmp_path / "a.txt").write_text(text, "utf-8")

@@ -11,11 +11,11 @@ import pytest
 from accelerate import tracking
 
 from actors.reporting.trackers import Trackers, chosen, require
-from zoray.config import RunConfig
+from zoray._core.evaluation import Evaluation
+from zoray._core.protocol.messages import Counters
+from zoray._core.runs import RunFolder
+from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError
-from zoray.evaluation import Evaluation
-from zoray.protocol.messages import Counters
-from zoray.runs import RunFolder
 
 
 def config(report_to: Any) -> RunConfig:

@@ -2,7 +2,8 @@
 
 import pytest
 
-from zoray.config import RunConfig, changed, dump, fixed_keys, load
+from zoray._core.config.load import dump, load
+from zoray._core.schema import RunConfig, changed, fixed_keys
 from zoray.errors import ConfigError
 
 TEXT = "{kind: causal_lm, train: t}"

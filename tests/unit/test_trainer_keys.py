@@ -13,10 +13,11 @@ from launch.serving.served import Served
 from launch.summary import summarize
 from launch.watching.status import show_summary
 from tests.unit.run_builder import build_run
-from zoray.config import changed, dump, fixed_keys, load
+from zoray._core.config.load import dump, load
+from zoray._core.gradients import make_estimator
+from zoray._core.gradients.backprop import _dealt
+from zoray._core.schema import changed, fixed_keys
 from zoray.errors import ConfigError
-from zoray.estimators import make_estimator
-from zoray.estimators.backprop import _dealt
 
 
 @pytest.fixture

@@ -12,12 +12,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.unit.helpers import bits, commit_of, dense, directions_for
-from zoray.directions.random_signs import Directions
-from zoray.ledger.commits import MAX_DIRECTIONS, Commit, float32
-from zoray.update import reference
-from zoray.update.apply import apply_commits
-from zoray.update.reference import Shard
-from zoray.update.rounding import rounding_key, stochastic_round
+from zoray._core.directions import Directions
+from zoray._core.ledger.commits import MAX_DIRECTIONS, Commit, float32
+from zoray._core.update import reference
+from zoray._core.update.apply import apply_commits
+from zoray._core.update.reference import Shard
+from zoray._core.update.rounding import rounding_key, stochastic_round
 
 DTYPES = [torch.float32, torch.bfloat16, torch.float16]
 SHAPES = {"matrix": (17, 9), "wide": (3, 31), "vector": (30,), "cube": (2, 3, 4), "scalar": ()}
@@ -140,7 +140,7 @@ def test_blocks_shards_and_groups_of_commits_do_not_matter(
             part = tensors[spec.name].reshape(-1)[start:stop].clone()
             for commits in (MIXED[:first], MIXED[first:]):
                 with pytest.MonkeyPatch.context() as patch:
-                    patch.setattr("zoray.update.reference._CPU_BLOCK", block)
+                    patch.setattr("zoray._core.update.reference._CPU_BLOCK", block)
                     apply_commits(directions, [Shard(spec, part, start)], commits)
             parts.append(part)
         assert torch.equal(bits(torch.cat(parts)), bits(expected[spec.name].reshape(-1))), spec.name

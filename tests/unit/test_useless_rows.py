@@ -8,13 +8,13 @@ import pytest
 from transformers import AutoTokenizer
 
 from actors.worker._redaction import Redaction
-from benchmarks.local_run import LocalRun
 from launch.preparing.preview import preview
 from launch.results.answers import show_answers
 from launch.results.evaluate import evaluate
 from tests.unit.run_builder import build_run
-from zoray.config import load
-from zoray.data.load import load_task
+from zoray._core.config.load import load
+from zoray._core.data.load import load_task
+from zoray._core.step import LocalRun
 from zoray.errors import ConfigError, DataError
 
 MODEL = str(Path(__file__).parents[1] / "model")

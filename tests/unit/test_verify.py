@@ -11,9 +11,9 @@ import pytest
 
 from launch.results.verify import verify
 from tests.unit.run_builder import BuiltRun, build_run
+from zoray._core.ledger.log import Ledger
+from zoray._core.runs import RunFolder
 from zoray.errors import LedgerError, NumericsError, ZorayError
-from zoray.ledger.log import Ledger
-from zoray.runs import RunFolder
 
 REWARD = {"prompt": "{text}", "reward": "tests.unit.reward_functions:variety", "max_new_tokens": 5, "max_length": 32}
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from zoray.config import RunConfig
-from zoray.engines.vllm_command import server_program
-from zoray.engines.vllm_server import VllmServer
+from zoray._core.engines.vllm_command import server_program
+from zoray._core.engines.vllm_server import VllmServer
+from zoray._core.schema import RunConfig
 from zoray.errors import ModelError
 
 MODEL = Path(__file__).parents[1] / "model"

@@ -6,13 +6,13 @@ import math
 
 import pytest
 
+from zoray._core.evaluation import Evaluation
+from zoray._core.ledger.commits import Commit, make_commit
+from zoray._core.methods.probes import ProbeResult
+from zoray._core.protocol.messages import DigestValue, Failed, Item, Kind, Reply
+from zoray._core.protocol.wire import decode_reply, decode_request, encode_reply, encode_request, missing_commits
+from zoray._core.records import NO_SLOPE, PassResult
 from zoray.errors import LedgerError, RunError
-from zoray.evaluation import Evaluation
-from zoray.ledger.commits import Commit, make_commit
-from zoray.methods.passes import NO_SLOPE, PassResult
-from zoray.methods.step import ProbeResult
-from zoray.protocol.messages import DigestValue, Failed, Item, Kind, Reply
-from zoray.protocol.wire import decode_reply, decode_request, encode_reply, encode_request, missing_commits
 
 PASS = Item(Kind.PASS, 2**32 - 1, 15)
 ANSWERS = [

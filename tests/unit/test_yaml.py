@@ -3,8 +3,8 @@
 import pytest
 import yaml
 
-from zoray.config import dump, load
-from zoray.config.yaml12 import dump_yaml, parse
+from zoray._core.config.load import dump, load
+from zoray._core.config.yaml12 import dump_yaml, parse
 from zoray.errors import ConfigError
 
 RUN = "model: m\nmax_steps: 1\ntask:\n  kind: classification\n  train: t\n"

@@ -14,7 +14,7 @@ import torch
 
 from actors.worker import yielding
 from actors.worker.yielding import Yielding, is_serving, serving_request
-from zoray.protocol.messages import Kind
+from zoray._core.protocol.messages import Kind
 
 RUN = os.urandom(32)
 

@@ -1,18 +1,18 @@
-"""The class `zoray.data.load.Batches` of release 0.2.0."""
+"""The class `zoray._core.data.load.Batches` of release 0.2.0."""
 
 from __future__ import annotations
 
 from torch import nn
 
-from zoray.data.base import Task
-from zoray.forward.batch import Batch
-from zoray.loading import make_batches
-from zoray.schema import RunConfig
-from zoray.trainables import batches
+from zoray._core import batches
+from zoray._core.data.base import Task
+from zoray._core.forward.batch import Batch
+from zoray._core.loading import make_batches
+from zoray._core.schema import RunConfig
 
 
 class Batches(batches.Batches):
-    """Wraps what `zoray.loading.make_batches` returns, whose class depends on the run's trainable."""
+    """Wraps what `zoray._core.loading.make_batches` returns, whose class depends on the run's trainable."""
 
     def __init__(self, config: RunConfig, task: Task, model: nn.Module, device: str = "cpu") -> None:
         super().__init__(config, task, device)

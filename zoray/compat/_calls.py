@@ -7,10 +7,8 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from zoray.evaluation import LOSS, REWARD
-from zoray.methods.base import Method
-from zoray.methods.mezo import Mezo
-from zoray.registry import ESTIMATOR_VARIANTS
+from zoray._core.evaluation import LOSS, REWARD
+from zoray._core.methods.base import Method
 
 Function = Callable[..., Any]
 
@@ -52,11 +50,14 @@ def settings_with_directions(current: Function) -> Function:
         rewards: bool = False,
         compiles: bool = False,
     ) -> None:
+        from zoray._core.methods.descent import Mezo
+        from zoray.compat._estimators import ESTIMATOR_VARIANTS
+
         method = method or Mezo()
         current(
             self,
             max_steps=max_steps,
-            estimator=ESTIMATOR_VARIANTS[method.estimator](directions, directions_per_pass, method),
+            committer=ESTIMATOR_VARIANTS[method.estimator](directions, directions_per_pass, method),
             learning_rate=learning_rate,
             weight_decay=weight_decay,
             eval_steps=eval_steps,
@@ -69,3 +70,8 @@ def settings_with_directions(current: Function) -> Function:
         )
 
     return either(earlier, current, when=lambda given: isinstance(given["directions"], int))
+
+
+def engine_of(objective: object) -> Any:
+    """Return `Objective.engine`, which a program may set in place of the argument `engine` of a `Replica`."""
+    return getattr(objective, "engine", None)

@@ -21,10 +21,15 @@ from pkgutil import resolve_name
 from types import ModuleType
 from typing import Any
 
-from zoray.evaluation import LOSS, REWARD
+from zoray._core.evaluation import LOSS, REWARD
 
 TABLE: dict[str, dict[str, Any]] = tomllib.loads(Path(__file__).with_suffix(".toml").read_text("utf-8"))
-_MOVED: dict[str, str] = tomllib.loads(Path(__file__).with_name("moved.toml").read_text("utf-8"))
+_PENDING = [tomllib.loads(path.read_text("utf-8")) for path in Path(__file__).parent.glob("pending-*.toml")]
+for _table in _PENDING:
+    for _name, _entry in _table.items():
+        for _kind, _values in _entry.items() if _name != "moved" else ():
+            _old = TABLE.setdefault(_name, {}).get(_kind)
+            TABLE[_name][_kind] = _old | _values if isinstance(_old, dict) else _values
 _ROOT = Path(__file__).parents[2]
 
 
@@ -36,27 +41,70 @@ def install() -> None:
         _add_aliases(sys.modules[name])
 
 
+@functools.cache
+def _moved() -> dict[str, str]:
+    """Return moved.toml, which only programs with old names need."""
+    moved = tomllib.loads(Path(__file__).with_name("moved.toml").read_text("utf-8"))
+    for table in _PENDING:
+        moved |= table.get("moved", {})
+    return {old: new for old, new in moved.items() if new}
+
+
+def former_submodule(package: str, name: str) -> ModuleType:
+    """Return a module that was an attribute of its package once anything had imported it."""
+    if not name.startswith("_") and any(f"{package}.{name}" in table for table in (_moved(), TABLE)):
+        return import_module(f"{package}.{name}")
+    raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
+
 class _Finder:
     @staticmethod
     def find_spec(name: str, path: Sequence[str] | None = None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name not in _MOVED and name not in TABLE:
+        top = name.partition(".")[0]
+        if path is None or top not in ("zoray", "actors", "launch"):
             return None
-        package = (_ROOT / name.partition(".")[0]).resolve()
-        if not any(Path(folder).resolve().is_relative_to(package) for folder in path or ()):
-            return None  # a program's own package `launch` or `actors`
-        if name in _MOVED:
-            return ModuleSpec(name, _MovedModule())
         spec = PathFinder.find_spec(name, path)
-        if spec is None or spec.origin is None:
+        is_present = spec is not None and spec.origin is not None  # an old folder may be left, with its bytecode
+        if name not in TABLE and (is_present or name not in _moved()):
+            return None
+        if not any(Path(folder).resolve().is_relative_to((_ROOT / top).resolve()) for folder in path):
+            return None  # a program's own package `launch` or `actors`
+        if spec is not None and spec.origin is not None:
+            spec.loader = _PresentModule(name, spec.origin)
+            return spec
+        if name not in _moved():
             return ModuleSpec(name, _FormerModule())
-        spec.loader = _PresentModule(name, spec.origin)
+        if not any(old.startswith(f"{name}.") for old in _moved()):
+            return ModuleSpec(name, _MovedModule())
+        spec = ModuleSpec(name, _MovedPackage(), is_package=True)
+        spec.submodule_search_locations = [str(_ROOT.joinpath(*name.split(".")))]
         return spec
 
 
 class _MovedModule(Loader):
     def exec_module(self, module: ModuleType) -> None:
         # Python hands out what is in `sys.modules` afterwards. So a patch under the old name reaches the real module.
-        sys.modules[module.__name__] = import_module(_MOVED[module.__name__])
+        sys.modules[module.__name__] = import_module(_moved()[module.__name__])
+
+
+class _Package(ModuleType):
+    """Stands for a package that has moved. It is an object of its own, because its modules may now be anywhere."""
+
+    def __getattr__(self, name: str) -> Any:
+        value = getattr(import_module(_moved()[self.__name__]), name, self)
+        return former_submodule(self.__name__, name) if isinstance(value, ModuleType) else value
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        home = import_module(_moved()[self.__name__])
+        if not isinstance(value, ModuleType):
+            setattr(home, name, value)
+        elif isinstance(vars(home).get(name, value), ModuleType):  # `zoray.config.load` stays the function
+            super().__setattr__(name, value)
+
+
+class _MovedPackage(Loader):
+    def exec_module(self, module: ModuleType) -> None:
+        module.__class__ = _Package
 
 
 class _FormerModule(Loader):
@@ -146,7 +194,8 @@ def _with_old_arguments(function: Callable[..., Any], renamed: dict[str, str]) -
     def call(*arguments: Any, **keywords: Any) -> Any:
         if "metric" not in parameters and renamed.keys().isdisjoint(keywords):
             return function(*arguments, **keywords)
-        keywords = {renamed.get(name, name): value for name, value in keywords.items()}
+        # `dataclasses.replace` adds today's name to an old one, which must win.
+        keywords = {renamed.get(name, name): keywords[name] for name in sorted(keywords, key=renamed.__contains__)}
         positional = [*map(converted, parameters, arguments), *arguments[len(parameters) :]]
         return function(*positional, **{name: converted(name, value) for name, value in keywords.items()})
 
@@ -170,6 +219,11 @@ _DERIVED: dict[str, Any] = {
     "estimator from flags": classmethod(_estimator_from_flags),
     "metric is REWARD": property(lambda self: self.metric == REWARD),
     "engine is vLLM": property(lambda self: self.task.engine_name == "vllm"),
+    "optimizer with moments": property(lambda self: self.optimizer if self.optimizer.fingerprint else None),
+    "estimator of the keys": property(lambda self: resolve_name("zoray.compat._estimators:make_estimator")(self)),
+    "rounded sketches": lambda self, step, batch, ranks, checkpointing=True: resolve_name(
+        "zoray.compat._optimizers:rounded_pass"
+    )(self, step, batch, ranks, checkpointing),
 }
 """Members that are computed from today's."""
 
@@ -180,11 +234,6 @@ def with_old_keys(items: list[tuple[str, Any]]) -> dict[str, Any]:
     if "metric" in fields:
         fields["rewards"] = fields["metric"]["name"] == REWARD.name
     return fields
-
-
-def engine_of(objective: object) -> Any:
-    """Return `Objective.engine`, which a program may set in place of the argument `engine` of a `Replica`."""
-    return getattr(objective, "engine", None)
 
 
 NO_LEARNING_RATE = "depends on the model, and none is given"

@@ -6,9 +6,9 @@ from copy import deepcopy
 from typing import Any
 
 from launch.compat.legacy import OLD_COMMIT
-from zoray.config.yaml12 import Document
+from zoray._core.config.yaml12 import Document
+from zoray._core.schema.prompt import columns
 from zoray.errors import RunError
-from zoray.schema.prompt import columns
 
 _DROPPED: dict[str, Any] = {
     "attn_implementation": None,

@@ -25,13 +25,13 @@ from typing import Any, NamedTuple
 import torch
 from safetensors import SafetensorError, safe_open
 
-from zoray import stores
-from zoray.config.yaml12 import Document, read_document
-from zoray.directions.layout import Layout
+from zoray._core import files as stores
+from zoray._core.config.yaml12 import Document, read_document
+from zoray._core.directions import Layout
+from zoray._core.ledger.commits import HASH_SIZE, HEADER_SIZE, check_hash, read_header
+from zoray._core.runs import RunFolder
+from zoray._core.update.digest import tensor_digest
 from zoray.errors import LedgerError, RunError, reason
-from zoray.ledger.commits import HASH_SIZE, HEADER_SIZE, check_hash, read_header
-from zoray.runs import RunFolder
-from zoray.update.digest import tensor_digest
 
 _MAGIC = b"ZORAYLG1"
 _START = struct.Struct("<8sII")

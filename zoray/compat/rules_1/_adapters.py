@@ -9,10 +9,10 @@ import numpy as np
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from zoray.identity import has_base
-from zoray.ledger.log import Ledger
-from zoray.replica import Replica
-from zoray.schema import RunConfig
+from zoray._core.identity import has_base
+from zoray._core.ledger.log import Ledger
+from zoray._core.replica import Replica
+from zoray._core.schema import RunConfig
 
 
 def as_recorded(load: Callable[[], Replica], config: RunConfig, ledger: Ledger) -> Replica:

@@ -6,17 +6,17 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 from typing import Any
 
+from zoray._core.data.class_labels.class_numbering import Numbering, class_positions, not_a_class_number, numerals
+from zoray._core.data.class_labels.classes import Classes, with_rows
+from zoray._core.data.class_labels.label_counts import MAX_CLASSES, LabelCount, count_labels
+from zoray._core.data.source import Row
+from zoray._core.files import File
+from zoray._core.schema import ClassificationTask, RunConfig
+from zoray._core.schema.paths import Paths, listed, named
+from zoray._core.schema.prompt import ENVIRONMENT, fill_template, label_text
+from zoray._core.schema.tasks import CellKind
 from zoray.compat.rules_1 import reader
-from zoray.data.class_labels.class_numbering import Numbering, _not_a_class_number, _positions, numerals
-from zoray.data.class_labels.classes import Classes, _with_rows
-from zoray.data.class_labels.label_counts import MAX_CLASSES, LabelCount, count_labels
-from zoray.data.source import Row
 from zoray.errors import ConfigError
-from zoray.schema import ClassificationTask, RunConfig
-from zoray.schema._paths import Paths, listed, named
-from zoray.schema.prompt import _ENVIRONMENT, _fill, label_text
-from zoray.schema.tasks import CellKind
-from zoray.stores import File
 
 
 def find_files(path: Paths, **_: object) -> list[File]:
@@ -31,12 +31,12 @@ def read_rows(files: list[File], columns: Mapping[str, CellKind], others: bool =
 
 def render(prompt: str, cells: Mapping[str, Any], place: str, rules: int) -> str:
     """Fill in a prompt. Lists and objects are written as Python writes them."""
-    return str(_fill(_template(prompt), prompt, cells, place))
+    return str(fill_template(_template(prompt), prompt, cells, place))
 
 
 @cache
 def _template(text: str) -> Callable[..., str]:
-    return _ENVIRONMENT.from_string(text).render
+    return ENVIRONMENT.from_string(text).render
 
 
 def whole_text(text: str, max_length: int, rules: int) -> str:
@@ -67,15 +67,15 @@ def read_classes(config: RunConfig) -> Classes:
     if task.labels:
         raise ConfigError("data_rules 1 has no task.labels.", where="task.labels", advice="Leave data_rules out.")
     labels = count_labels(find_files(task.train), task, rules=1)
-    return _with_rows(by_rules_1(labels), labels, f"{named(task.train)}, column {task.label_column}", rules=1)
+    return with_rows(by_rules_1(labels), labels, f"{named(task.train)}, column {task.label_column}", rules=1)
 
 
 def by_rules_1(labels: list[LabelCount]) -> Numbering:
     """Take integers for the numbers of the classes, and number all other labels in alphabetical order."""
     for label in labels:
         if label.text.removeprefix("-").isdecimal() and not 0 <= int(label.text) < MAX_CLASSES:
-            raise _not_a_class_number(label)
+            raise not_a_class_number(label)
     names = sorted(label.text for label in labels)
     if all(name.isdecimal() and str(int(name)) == name for name in names):
         names = numerals(max(1, *map(int, names)) + 1)
-    return Numbering(names, _positions(names))
+    return Numbering(names, class_positions(names))

@@ -8,22 +8,22 @@ from functools import cache
 from os.path import commonprefix
 from typing import Any
 
+from zoray._core.data.chat.messages import Chat, completed
+from zoray._core.data.class_labels.classes import Classes
+from zoray._core.data.encoders.base import Encoder, Pair
+from zoray._core.data.encoders.causal import CausalEncoder
+from zoray._core.data.encoders.choices import ChoicesEncoder
+from zoray._core.data.encoders.documents import Documents
+from zoray._core.data.encoders.reward import RewardEncoder
+from zoray._core.data.seq2seq import encode_pairs
+from zoray._core.data.source import Cells, Row
+from zoray._core.data.tokens import Example, chunks, encode_answers, token_ids
+from zoray._core.files import File
+from zoray._core.schema.prompt import label_text
+from zoray._core.schema.tasks import CellKind
 from zoray.compat.rules_1._data import read_rows, render
 from zoray.compat.rules_2._template import in_template
-from zoray.data.chat.messages import Chat, completed
-from zoray.data.class_labels.classes import Classes
-from zoray.data.encoders.base import Encoder, Pair
-from zoray.data.encoders.causal import CausalEncoder
-from zoray.data.encoders.choices import ChoicesEncoder
-from zoray.data.encoders.documents import Documents
-from zoray.data.encoders.reward import RewardEncoder
-from zoray.data.seq2seq import encode_pairs
-from zoray.data.source import Cells, Row
-from zoray.data.tokens import Example, chunks, encode_answers, token_ids
 from zoray.errors import DataError, reason
-from zoray.schema.prompt import label_text
-from zoray.schema.tasks import CellKind
-from zoray.stores import File
 
 
 @cache

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from zoray.ledger._header import Header
-from zoray.schema import RunConfig, trainables
+from zoray._core.ledger.header import Header
+from zoray._core.schema import RunConfig, trainables
 
 
 def leave_to_library(*_: object) -> None:
@@ -24,9 +24,9 @@ def trainable_name(value: Any, *, classifies: bool, model_rules: Any) -> str:
 
 def unquantized_modules(config: RunConfig) -> list[str] | None:
     """Name the head under a classifier's linear probe, and otherwise leave the choice to `transformers`."""
-    from zoray.models.bnb import _PLAIN_HEADS
+    from zoray._core.models.bnb import PLAIN_HEADS
 
-    return _PLAIN_HEADS if config.task.architecture == "classifier" and config.trainable_rule.is_linear_probe else None
+    return PLAIN_HEADS if config.task.architecture == "classifier" and config.trainable_rule.is_linear_probe else None
 
 
 def machine_advice(header: Header, model_rules: object) -> str:

@@ -17,11 +17,11 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet
 
-from zoray import stores
-from zoray.data.readers.columns import Cells
+from zoray._core import files as stores
+from zoray._core.data.readers.columns import Cells
+from zoray._core.files import File
+from zoray._core.schema.tasks import CellKind
 from zoray.errors import DataError, reason
-from zoray.schema.tasks import CellKind
-from zoray.stores import File
 
 _COMPRESSED = (".gz", ".bz2", ".zst")
 _EMPTY_ADVICE = "Check task.train and task.eval."

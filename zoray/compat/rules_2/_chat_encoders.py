@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
-from zoray.data.chat.messages import _HAS_ROLE
-from zoray.data.chat.template import Rendered
-from zoray.data.encoders.base import Encoder
-from zoray.data.encoders.documents import Documents
-from zoray.data.tokens import Example, _clipped_chat, _truncate, common_tokens, require_unicode, token_ids
-from zoray.schema import RunConfig
+from zoray._core.data.chat.messages import HAS_ROLE
+from zoray._core.data.chat.template import Rendered
+from zoray._core.data.encoders.base import Encoder
+from zoray._core.data.encoders.documents import Documents
+from zoray._core.data.tokens import Example, clipped_chat, common_tokens, require_unicode, token_ids, truncate_pair
+from zoray._core.schema import RunConfig
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 def has_role(text: str, rules: int) -> bool:
     """Return whether a text has a role in lower case, without spaces around it."""
-    return bool(_HAS_ROLE.search(text))
+    return bool(HAS_ROLE.search(text))
 
 
 def keep_range_flags(messages: object, rules: int) -> None:
@@ -55,7 +55,7 @@ def encode_chats(
     """
     if not texts:
         return []
-    chats = [_clipped_chat(rendered, max_length) for rendered, _ in texts]
+    chats = [clipped_chat(rendered, max_length) for rendered, _ in texts]
     for chat, (_, place) in zip(chats, texts, strict=True):
         require_unicode(chat.text, place)
     encoded = tokenizer(
@@ -78,6 +78,6 @@ def encode_chats(
                 boundaries[-1] = last
             else:
                 boundaries += [first, last]
-        example = _truncate(tokens, boundaries, place, tokenizer.bos_token_id, max_length)
+        example = truncate_pair(tokens, boundaries, place, tokenizer.bos_token_id, max_length)
         examples.append(example if chat is whole else {**example, "cut": [1]})
     return examples

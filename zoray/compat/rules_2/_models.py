@@ -8,9 +8,9 @@ from typing import Any
 
 from torch import nn
 
-from zoray.memory.blocks import listed_modules
-from zoray.schema import RunConfig
-from zoray.schema.trainables import BIAS_AND_NORM
+from zoray._core.memory.blocks import listed_modules
+from zoray._core.schema import RunConfig
+from zoray._core.schema.trainables import BIAS_AND_NORM
 
 
 def no_multimodal_class(config: RunConfig, settings: Any) -> None:

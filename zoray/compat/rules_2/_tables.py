@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from zoray.data.readers.columns import Cells, Warn
-from zoray.data.readers.streams import suffix
-from zoray.data.source import _READERS
+from zoray._core.data.readers.columns import Cells, Warn
+from zoray._core.data.readers.streams import suffix
+from zoray._core.data.source import READERS
 
 
 def numbered_rows(path: str, wanted: list[str], warn: Warn, rules: int) -> Iterator[tuple[int, Cells]]:
     """Return the rows as the file's reader gives them."""
-    return enumerate(_READERS[suffix(path)](path, wanted, warn), start=1)
+    return enumerate(READERS[suffix(path)](path, wanted, warn), start=1)
 
 
 def unchecked(*_: object) -> None:

@@ -13,14 +13,14 @@ from functools import lru_cache
 from itertools import chain, product
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from zoray._core.data.chat.messages import Chat
+from zoray._core.data.chat.template import Rendered
+from zoray._core.data.chat.turns import Turn
+from zoray._core.schema import RunConfig
 from zoray.compat.rules_2._template_checks import check_turns
 from zoray.compat.rules_2._template_renderer import Renderer, apply_template
 from zoray.compat.rules_2._template_spans import SpecialTokens, trained_spans
-from zoray.data.chat.messages import Chat
-from zoray.data.chat.template import Rendered
-from zoray.data.chat.turns import Turn
 from zoray.errors import ConfigError, DataError, ModelError
-from zoray.schema import RunConfig
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

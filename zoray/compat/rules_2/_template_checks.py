@@ -10,8 +10,8 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from zoray._core.data.chat.turns import Message, Turn
 from zoray.compat.rules_2._template_renderer import Renderer, with_function
-from zoray.data.chat.turns import Message, Turn
 
 _REASONING = "reasoning"
 

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from zoray.data.chat.messages import Chat
-from zoray.data.chat.turns import Message
+from zoray._core.data.chat.messages import Chat
+from zoray._core.data.chat.turns import Message
 from zoray.errors import DataError, reason
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from os.path import commonprefix
 from typing import TYPE_CHECKING
 
+from zoray._core.data.chat.turns import Message, Span, Turn
 from zoray.compat.rules_2._template_renderer import Renderer, with_function
-from zoray.data.chat.turns import Message, Span, Turn
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from zoray.schema import RunConfig
+    from zoray._core.schema import RunConfig
 
 
 def no_defaults(given: dict[str, Any], rules: Any) -> dict[str, Any]:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from zoray.data.chat.messages import Chat, prompt_chat
-from zoray.data.encoders.base import Encoder
-from zoray.data.encoders.documents import Documents
-from zoray.data.encoders.generation import GenerationEncoder
-from zoray.data.encoders.reward import RewardEncoder
-from zoray.data.source import Cells
+from zoray._core.data.chat.messages import Chat, prompt_chat
+from zoray._core.data.encoders.base import Encoder
+from zoray._core.data.encoders.documents import Documents
+from zoray._core.data.encoders.generation import GenerationEncoder
+from zoray._core.data.encoders.reward import RewardEncoder
+from zoray._core.data.source import Cells
 from zoray.errors import DataError
 
 if TYPE_CHECKING:

@@ -1,0 +1,66 @@
+"""Which parameters a backward pass trains."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import takewhile
+
+from torch import nn
+
+from zoray._core.directions import shape_of
+from zoray._core.memory.blocks import text_blocks
+from zoray._core.versions import versioned
+from zoray.errors import ConfigError
+
+
+def freeze_all_but_matrices(model: nn.Module, new: Sequence[str]) -> None:
+    """Freeze embeddings, the head over the vocabulary, norms and biases, unless they are new."""
+    head = getattr(model, "get_output_embeddings", lambda: None)()
+    tables = [module for module in model.modules() if isinstance(module, nn.Embedding) or module is head]
+    in_tables = {parameter for module in tables for parameter in module.parameters()}
+    for name, parameter in model.named_parameters():
+        if name not in new and (len(shape_of(parameter)) < 2 or parameter in in_tables):
+            parameter.requires_grad_(False)
+
+
+def lower_parameters(model: nn.Module, top_blocks: int | None, rules: int = 3) -> dict[str, nn.Parameter]:
+    """Return the trained parameters that come before the top blocks, by name, or none if `top_blocks` is None.
+
+    Args:
+        rules: is the run's `model_rules`.
+
+    Raises:
+        ConfigError: no trained block lies below so many.
+    """
+    if top_blocks is None:
+        return {}
+    blocks = [block for block in _blocks(model, rules) if any(p.requires_grad for p in block.parameters())]
+    if top_blocks >= len(blocks):
+        what = f"The model has {len(blocks)} blocks with trained weights, so none lies below the top {top_blocks}."
+        raise ConfigError(what, where="backprop_blocks", advice="Give fewer, or leave the key out to train all blocks.")
+    lower = _below(model, blocks[-top_blocks:], rules)
+    return {
+        name: parameter
+        for name, parameter in model.named_parameters()
+        if parameter.requires_grad and parameter in lower
+    }
+
+
+@versioned("rules", rules_2="_models:blocks")
+def _blocks(model: nn.Module, rules: int) -> list[nn.Module]:
+    return text_blocks(model)
+
+
+@versioned("rules", rules_2="_models:below")
+def _below(model: nn.Module, top: list[nn.Module], rules: int) -> set[nn.Parameter]:
+    """Return all parameters but those of the top blocks, and of the final norm and the head after them."""
+    upper = {parameter for block in top for parameter in block.parameters()}
+    before = set(takewhile(lambda parameter: parameter not in upper, model.parameters()))
+    # A model may register matrices after its blocks that it runs before them, such as Gemma's inputs for each layer.
+    stack = next(
+        parent for parent in model.modules() if any(top[-1] in child.children() for child in parent.children())
+    )
+    beside = (
+        set() if stack is model else {parameter for parameter in stack.parameters() if len(shape_of(parameter)) > 1}
+    )
+    return (before | beside) - upper

@@ -1,0 +1,333 @@
+"""One forward and one backward pass, from a batch to the sketches of its gradient. Weights are only read.
+
+With checkpointing, the forward keeps the input of each block and nothing else. The backward pass runs the block again,
+and only then are its weights needed. So streamed and sharded weights come one block at a time, in both directions.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from copy import copy
+from functools import cached_property, partial
+from typing import Any, NamedTuple, TypeVar
+
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+from zoray._core.backward.fused import FusedLayers
+from zoray._core.backward.taps import TappedLinear, Taps, is_linear, tapped_parameters, unpack_on_device
+from zoray._core.devices import device_failed, free_host_bytes
+from zoray._core.directions import SketchLayout, shape_of
+from zoray._core.forward.batch import Batch, batch_device
+from zoray._core.forward.loss import RowLosses
+from zoray._core.forward.model_loss import ModelLoss
+from zoray._core.forward.modules import replaced_forwards
+from zoray._core.forward.objective import Objective
+from zoray._core.forward.packing import PackedLoss, keeps_rows_apart
+from zoray._core.forward.prefix_tree import TreeLoss, follows_trees
+from zoray._core.ledger.commits import Ranks
+from zoray._core.memory.base import WeightStore
+from zoray._core.memory.blocks import listed_modules
+from zoray._core.memory.process_group import peer_failed
+from zoray.errors import ModelError, reason, shorten
+
+_USE_SPSA = "set estimator to spsa, which needs forward passes only"
+
+
+class _Part(NamedTuple):
+    """Modules, and the parameters that no other part uses."""
+
+    modules: list[nn.Module]
+    parameters: list[nn.Parameter]
+
+
+class Sketcher:
+    """Runs the backward passes of a replica.
+
+    Args:
+        losses: runs the model on a batch.
+
+    Attributes:
+        fused: gives LoRA layers a faster forward.
+        packed: runs the rows of a batch as one; `can_pack` must have said that the model allows it.
+        as_tree: lets packed rows share the tokens that they begin with.
+    """
+
+    fused = False
+    packed = False
+    as_tree = False
+
+    def __init__(
+        self, model: nn.Module, memory: WeightStore, losses: Callable[[Batch], RowLosses], objective: Objective
+    ) -> None:
+        self._model = model
+        self._memory = memory
+        self._losses = losses
+        self._objective = objective
+        self._blocks, self._rest = _parts(model)
+        self._modules = list(model.modules())
+        self._signs_of: tuple[int, tuple[Ranks, ...]] | None = None
+        self._signs = torch.empty(0)
+        self.determinism = Determinism()
+
+    @cached_property
+    def headroom(self) -> Headroom:
+        """Return what tells whether a pass needs checkpointing."""
+        return Headroom(self._model)
+
+    def can_pack(self, batch: Batch) -> bool:
+        """Try whether the model gives packed rows the outputs of padded ones."""
+        if self.as_tree:
+            with self.inference():
+                is_causal = isinstance(self._losses, ModelLoss) and self._losses.shifted
+                return is_causal and follows_trees(self._model, batch)
+        with self._running(None, checkpointing=False):
+            return keeps_rows_apart(self._losses, batch)
+
+    def backward(
+        self, step: int, batch: Batch, ranks: Sequence[Ranks], checkpointing: bool = True
+    ) -> tuple[RowLosses, Taps]:
+        """Return the losses of a batch, and the tap of each parameter that has a sketch of their sum's gradient.
+
+        Args:
+            ranks: Ranks of each trained parameter, in the order of the layout. (0, 0) means no sketch.
+            checkpointing: Whether to save memory. Without it the bits are the same, but weights must be resident.
+        """
+
+        def run() -> tuple[RowLosses, Taps]:
+            with self.recording(step, batch_device(batch), ranks, checkpointing) as (forward, taps):
+                losses = forward(batch)
+                taps.backward(losses.sums.sum())
+            return RowLosses(losses.sums.detach(), losses.counts), taps
+
+        return self.determinism.run(batch_device(batch), run)
+
+    @contextmanager
+    def recording(
+        self, step: int, device: torch.device, ranks: Sequence[Ranks], checkpointing: bool
+    ) -> Iterator[tuple[Callable[[Batch], RowLosses], Taps]]:
+        """Yield a function from a batch to its examples' losses, and the taps. Call `Taps.backward` in the block."""
+        taps = self.new_taps(step, ranks, device)
+        losses_of = self._loss_function(checkpointing)
+        with torch.enable_grad(), self._running(taps, checkpointing):
+            yield (lambda batch: self._objective.by_example(losses_of(batch), batch)), taps
+
+    def evaluate(self, batch: Batch) -> RowLosses:
+        """Return the losses of held-out examples, computed with the shortcuts of a pass."""
+
+        def losses() -> RowLosses:
+            with self._running(None, checkpointing=False):
+                return self._loss_function(checkpointing=False)(batch)
+
+        with torch.no_grad(), self._memory.forwards():
+            return self._objective.evaluate(self._model, batch, losses)
+
+    def check(self, batch: Batch, ranks: Sequence[Ranks], checkpointing: bool = True) -> None:
+        """Try a backward pass, and warn of trained parameters that it does not reach.
+
+        Raises:
+            ModelError: the model has no backward pass.
+        """
+        try:
+            _, taps = self.backward(0, batch, ranks, checkpointing)
+        except (RuntimeError, TypeError) as error:
+            if device_failed(error) or peer_failed(error):
+                raise
+            what = f"The model cannot be backpropagated: {reason(error)}."
+            raise ModelError(what, where="estimator", advice=_USE_SPSA) from error
+        missed = [tap.spec.name for tap in taps.values() if not tap.reached]
+        if missed:
+            text = "the first example gives no gradient for %d of the trained parameters: %s"
+            logging.getLogger(__name__).warning(text, len(missed), shorten(missed))
+
+    @contextmanager
+    def inference(self) -> Iterator[Callable[[Batch], RowLosses]]:
+        """Let the model run with the shortcuts of a pass and without gradients. Yield what gives the rows' losses."""
+        with torch.no_grad(), self._running(None, checkpointing=False):
+            yield self._loss_function(checkpointing=False)
+
+    def _loss_function(self, checkpointing: bool) -> Callable[[Batch], RowLosses]:
+        plain = self._losses
+        if not isinstance(plain, ModelLoss):
+            return plain
+        packing = TreeLoss if self.as_tree else PackedLoss
+        losses = packing(plain.model, plain.shifted, plain.head) if self.packed else copy(plain)
+        losses.checkpointing = checkpointing
+        return losses
+
+    @contextmanager
+    def _running(self, taps: Taps | None, checkpointing: bool) -> Iterator[None]:
+        """Let the model run block by block, with its gradients going to the taps if there are any."""
+        with (
+            self._memory.forwards(),
+            self._entered(self._rest, taps),
+            replaced_forwards(self._forwards(taps, checkpointing)),
+        ):
+            yield
+
+    @contextmanager
+    def _entered(self, part: _Part, taps: Taps | None) -> Iterator[None]:
+        tapping = nullcontext() if taps is None else tapped_parameters(self._unfused(part.modules), taps)
+        with self._memory.held(part.parameters), tapping:
+            yield
+
+    @cached_property
+    def _fused_layers(self) -> FusedLayers:
+        return FusedLayers(self._model)
+
+    def _unfused(self, modules: list[nn.Module]) -> list[nn.Module]:
+        return [module for module in modules if module not in self._fused_layers.inside] if self.fused else modules
+
+    def new_taps(self, step: int, ranks: Sequence[Ranks], device: torch.device) -> Taps:
+        """Return empty sketches. The bases are unpacked once for all passes of a step."""
+        directions = self._memory.directions
+        layout = SketchLayout(directions, ranks)
+        if self._signs_of != (step, tuple(ranks)):
+            # A CPU saves memory and converts at each use. On a GPU that would be a kernel launch each time.
+            dtype = torch.int8 if device.type == "cpu" else directions.layout.main_dtype
+            self._signs = unpack_on_device(layout.packed_bases(step), device, dtype)
+            self._signs_of = step, tuple(ranks)
+        return Taps(layout, self._memory.parameters, self._signs)
+
+    def _forwards(self, taps: Taps | None, checkpointing: bool) -> dict[nn.Module, Callable[..., Any]]:
+        """Return what linear layers and blocks run in place of their own forward."""
+        forwards = self._fused_layers.forwards(taps) if self.fused else {}
+        for module in self._unfused(self._modules):
+            weight = module._parameters.get("weight")
+            if taps is not None and is_linear(module) and weight is not None and weight in taps:
+                forwards[module] = TappedLinear(module, taps[weight], taps)
+
+        def run(part: _Part, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+            with self._entered(part, taps):
+                return forward(*args, **kwargs)
+
+        def run_block(part: _Part, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+            if taps is None or not checkpointing:
+                return run(part, forward, args, kwargs)
+            return checkpoint(
+                partial(run, part, forward),
+                args,
+                kwargs,
+                use_reentrant=False,
+                preserve_rng_state=False,
+                context_fn=lambda: (taps.before_recomputation(), nullcontext()),
+            )
+
+        for block, part in self._blocks.items():
+            forwards[block] = partial(run_block, part, forwards.get(block, block.forward))
+        return forwards
+
+
+def _parts(model: nn.Module) -> tuple[dict[nn.Module, _Part], _Part]:
+    """Return the model's blocks and the rest: embeddings, the head, and parameters that blocks share."""
+    blocks = list(dict.fromkeys(listed_modules(model)))
+    inside = {module for block in blocks for module in block.modules()}
+    outside = [module for module in model.modules() if module not in inside]
+    in_rest = {parameter for module in outside for parameter in module.parameters(recurse=False)}
+    users = Counter(parameter for block in blocks for parameter in block.parameters())
+    in_rest |= {parameter for parameter, count in users.items() if count > 1}
+    parts = {
+        block: _Part(list(block.modules()), [p for p in block.parameters() if p not in in_rest]) for block in blocks
+    }
+    return parts, _Part(outside, [parameter for parameter in model.parameters() if parameter in in_rest])
+
+
+# Makes backward passes repeatable on GPUs, where fused attention by default adds in the order of its threads.
+
+
+_T = TypeVar("_T")
+_REFUSAL = " does not have a deterministic implementation"
+
+
+class Determinism:
+    """Runs the passes of one model with torch's deterministic algorithms, unless torch has none for it."""
+
+    def __init__(self) -> None:
+        self._refused = False
+
+    def run(self, device: torch.device, work: Callable[[], _T]) -> _T:
+        """Run a forward and a backward pass. They are run again if torch refuses one of their operations."""
+        if device.type == "cpu" or self._refused:
+            return work()
+        try:
+            with _deterministic_algorithms():
+                return work()
+        except RuntimeError as error:
+            operation, refusal, _ = str(error).partition(_REFUSAL)
+            if not refusal:
+                raise
+        self._refused = True
+        text = "torch has no deterministic %s, so another run will write another ledger; the replicas still agree"
+        logging.getLogger(f"{__name__}.determinism").warning(text, operation)  # it tells nothing of the data
+        return work()
+
+
+@contextmanager
+def _deterministic_algorithms() -> Iterator[None]:
+    settings: Any = torch.utils.deterministic
+    was_enabled = torch.are_deterministic_algorithms_enabled()
+    warned_only = torch.is_deterministic_algorithms_warn_only_enabled()
+    filled = settings.fill_uninitialized_memory
+    torch.use_deterministic_algorithms(True)  # with `warn_only`, attention stays as it is
+    settings.fill_uninitialized_memory = False  # it would cost a kernel for each allocation
+    try:
+        yield
+    finally:
+        settings.fill_uninitialized_memory = filled
+        torch.use_deterministic_algorithms(was_enabled, warn_only=warned_only)
+
+
+# Decides whether a backward pass has the memory to keep all its activations, and so need not run its blocks twice.
+
+
+_KEPT_PER_FEATURE = 2
+"""Autograd keeps at most about so many numbers for each input and output feature of a block's matrices."""
+
+
+class Headroom:
+    """Compares a generous estimate of a pass's activations with the memory that is free at that moment."""
+
+    def __init__(self, model: nn.Module) -> None:
+        blocks = list(listed_modules(model))
+        features = sum(_features(module) for block in blocks for module in block.modules())
+        number_bytes = max(parameter.element_size() for parameter in model.parameters())
+        head = getattr(model, "get_output_embeddings", lambda: None)()
+        self._token_bytes = _KEPT_PER_FEATURE * features * number_bytes + 8 * getattr(head, "out_features", 0)
+        settings = getattr(model, "config", None)
+        has_attention_weights = getattr(settings, "_attn_implementation", "eager") == "eager"
+        heads = getattr(settings, "num_attention_heads", 32) if has_attention_weights else 1
+        self._pair_bytes = 8 * len(blocks) * heads
+        self._too_large = float("inf")
+
+    def fits(self, batch: Batch, share: float) -> bool:
+        """Return whether the batch's activations take at most this share of the free memory."""
+        needed = self._bytes(batch)
+        return needed < self._too_large and needed <= share * _free_bytes(batch_device(batch))
+
+    def did_not_fit(self, batch: Batch) -> None:
+        """Remember that the estimate was too low for a batch of this size."""
+        self._too_large = self._bytes(batch)
+
+    def _bytes(self, batch: Batch) -> int:
+        rows, width = max((tensor.shape[:2] for tensor in batch.values() if tensor.dim() > 1), default=(1, 1))
+        return rows * width * (self._token_bytes + width * self._pair_bytes)
+
+
+def _features(module: Any) -> int:
+    """Return the inputs plus the outputs of a module's own matrices. All experts count, and adapters do not."""
+    shapes = [shape_of(parameter) for parameter in module.parameters(recurse=False)]
+    if shapes and hasattr(module, "in_features"):  # a quantized weight has another shape
+        shapes = [(module.out_features, module.in_features)]
+    matrices = [shape for shape in shapes if len(shape) > 1 and 64 * min(shape[-2:]) >= max(shape[-2:])]
+    return sum(sum(shape[-2:]) * (shape[0] if len(shape) > 2 else 1) for shape in matrices)
+
+
+def _free_bytes(device: torch.device) -> int:
+    if device.type == "cpu":
+        return free_host_bytes()
+    cached = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
+    return torch.cuda.mem_get_info(device)[0] + cached

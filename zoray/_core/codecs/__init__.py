@@ -1,0 +1,10 @@
+"""Stage 4, the codec: a pass's gradient as a message of a byte or less for each slope, and the sum of such messages.
+
+| codec | a message holds | for |
+|---|---|---|
+| `slopes.SlopeCodec` | an adapter's whole gradient, in a few bits a weight | AdamW |
+| `sketches.SketchCodec` | a small sketch of each matrix's gradient, in bytes | Muon |
+| `scalars.ScalarCodec` | one byte for each direction | SPSA |
+
+The coordinator imports these modules too, so they import torch only inside of what replicas call.
+"""

@@ -1,0 +1,74 @@
+"""The codec of SPSA: one byte for each direction, and a scale for each pass."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from zoray._core.codecs.base import Codec, is_size
+from zoray._core.ledger.commits import float32
+from zoray._core.methods.base import total
+from zoray._core.methods.probes import ProbeResult, quantize
+from zoray._core.records import NO_SLOPE, PassResult
+
+if TYPE_CHECKING:
+    from zoray._core.replica import Replica
+
+_RECORD_BYTES = 109
+"""Bytes of a commit besides its coefficients, with the largest state that a method has."""
+
+
+@dataclass(frozen=True)
+class ScalarCodec(Codec[list[ProbeResult], list[ProbeResult]]):
+    """Sends the slopes of a step with `directions` directions."""
+
+    directions: int
+
+    def encode(self, replica: Replica, step: int, measured: list[ProbeResult]) -> PassResult:
+        """Round the slopes to bytes."""
+        return PassResult.of(measured)
+
+    def defect(self, result: PassResult, members: range) -> str | None:
+        """Require one slope for each of the pass's directions."""
+        if result.sketches is not None:
+            return "the result of a backward pass"
+        if len(result.slopes) != len(members):
+            return f"{len(result.slopes)} slopes for {len(members)} directions"
+        return None if is_size(result.scale) else f"the scale {result.scale}"
+
+    def combine(self, step: int, results: Sequence[PassResult], shares: Sequence[float] = ()) -> list[ProbeResult]:
+        """Return the slope along each of the step's directions."""
+        if shares:
+            passes = len(results) // len(shares)
+            results = [mean_pass(results[part::passes], shares) for part in range(passes)]
+        probes: list[ProbeResult] = []
+        for result in results:
+            probes += result.probes(step, len(probes))
+        return probes
+
+    def commit_bytes(self, weights: int) -> int:
+        """Return the size of a commit, which has one byte for each direction."""
+        return _RECORD_BYTES + self.directions
+
+
+def mean_pass(results: Sequence[PassResult], shares: Sequence[float]) -> PassResult:
+    """Return the weighted mean of results for the same directions. A slope that any of them lacks is left out."""
+
+    def weighted(values: Sequence[float]) -> list[float]:
+        return [share * value for share, value in zip(shares, values, strict=True)]
+
+    by_direction = zip(*(result.probes(0, 0) for result in results), strict=True)
+    slopes = [total(weighted([probe.slope for probe in probes])) for probes in by_direction]
+    factors, scale = quantize([slope if math.isfinite(slope) else 0.0 for slope in slopes])
+    noises = weighted([result.noise for result in results])
+    return PassResult(
+        slopes=tuple(
+            factor if math.isfinite(slope) else NO_SLOPE for factor, slope in zip(factors, slopes, strict=True)
+        ),
+        scale=float32(scale),
+        loss=float32(total(weighted([result.loss for result in results]))),
+        noise=float32(math.sqrt(total([noise * noise for noise in noises]))),
+        curvature=float32(total(weighted([result.curvature for result in results]))),
+    )

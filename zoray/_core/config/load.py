@@ -1,0 +1,395 @@
+"""Reading and writing configuration files."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Sequence
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+from pydantic import ValidationError
+from pydantic_core import ErrorDetails
+
+from zoray._core.config.other_trainers.table import follow
+from zoray._core.config.recognize import fill_in_stand_ins, recognize
+from zoray._core.config.uploaded import follow_upload
+from zoray._core.config.validation_errors import config_error, error_keys, to_config_error
+from zoray._core.config.wrong_keys import wrong_keys
+from zoray._core.config.yaml12 import Document, Keys, dump_yaml, parse, read_document
+from zoray._core.files import exists
+from zoray._core.schema.epochs import MAX_DEFAULT_STEPS, steps_for
+from zoray._core.schema.fixed import UNRECORDED, fixed_keys
+from zoray._core.schema.grpo_keys import other_names
+from zoray._core.schema.run import RunConfig
+from zoray._core.schema.tasks.chat import is_jinja
+from zoray._core.schema.trainables import CORE
+from zoray.errors import ConfigError, ModelError, reason
+
+_PATHS: tuple[Keys, ...] = (
+    ("model",),
+    ("task", "train"),
+    ("task", "prompts"),
+    ("task", "eval"),
+    ("task", "functions_dir"),
+    ("privacy", "key"),
+    ("task", "chat_template"),
+    ("trainable", "subspace", "file"),
+    ("trainable", CORE, "file"),
+)
+
+
+class RunFile:
+    """A run file that is checked as far as that needs neither the data nor the model. `complete` looks into them.
+
+    So a misspelled key is reported before a data set is downloaded. The arguments are those of `load`.
+
+    Raises:
+        ConfigError: the file is wrong, whatever the data are.
+    """
+
+    def __init__(self, path: str | os.PathLike[str], overrides: Sequence[str] = ()) -> None:
+        self._document = read_document(Path(path))
+        self._folders = _apply(self._document, Path(path).resolve().parent, overrides)
+        self.has_rate = self._document.data.get("learning_rate") is not None
+        check_without_data(self._document, self._folders)
+
+    def complete(self) -> RunConfig:
+        """Find the keys that the file leaves to its data, and return the configuration.
+
+        Raises:
+            ConfigError: the data do not tell a key, or the file's keys do not fit what they tell.
+            DataError: the data cannot be read.
+        """
+        _recognize(self._document, self._folders)
+        return validate_keys(self._document)
+
+
+def load(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, stored: bool = False) -> RunConfig:
+    """Read a configuration file, complete it from its data, and check it. `RunFile` does so in two steps.
+
+    Args:
+        path: is a YAML file.
+        overrides: are `a.b=value`, the value in YAML; they win over the file.
+        stored: says whether the file is the config.yaml of a run, in which a missing key means what it meant then.
+
+    Relative paths of the model and the data are looked up beside the file, then in the working directory. For those
+    given as overrides it is the other way round. What exists in neither place stays as written: it may be a name on the
+    hub.
+
+    Raises:
+        ConfigError: all that is wrong with the file, with keys, lines and the nearest right spelling.
+    """
+    document = read_document(Path(path))
+    if stored:
+        document.data.update(UNRECORDED | follow_upload(document.data))
+    return from_document(document, Path(path).resolve().parent, overrides, complete=stored)
+
+
+def from_document(document: Document, folder: Path, overrides: Sequence[str], *, complete: bool) -> RunConfig:
+    """Return the configuration of a file in `folder`, as `load` describes it.
+
+    Unless the document is `complete`, keys that it leaves out are found from the columns of the data.
+    """
+    settled = {name: document.data.get(name) for name in ("max_steps", "num_train_epochs")}
+    folders = _apply(document, folder, overrides)
+    _refuse_wrong_keys(document, folders)
+    if not complete:
+        _recognize(document, folders)
+    elif document.data.get("max_steps") is None or ("max_steps",) not in document.overrides:
+        _keep_or_count_steps(document, settled["max_steps"], settled["num_train_epochs"])
+    return validate_keys(document)
+
+
+def _keep_or_count_steps(document: Document, steps: Any, epochs: Any) -> None:
+    """Give a complete document the steps that it had, or those of other epochs if its length may change."""
+    data = document.data
+    if steps is None:
+        return
+    data["max_steps"] = steps
+    if data.get("num_train_epochs") in (None, epochs):
+        return
+    config = validate_keys(document)
+    is_counted = epochs is not None or steps < MAX_DEFAULT_STEPS  # for the default length, counting stops at its limit
+    if config.expected_examples and is_counted and "max_steps" not in fixed_keys(config):
+        data["max_steps"] = steps_for(config, config.expected_examples)
+        data["num_train_epochs"] = epochs  # the ledger records those of the start
+
+
+def check_without_data(document: Document, folders: Sequence[Path]) -> None:
+    """Raise ConfigError if the document is wrong whatever its data are."""
+    _refuse_wrong_keys(document, folders)
+    draft = deepcopy(document)
+    if not _stand_in(draft, folders):
+        validate_keys(draft)
+    elif errors := _errors_of_single_keys(draft):
+        raise config_error({}, errors, draft)
+
+
+def _refuse_wrong_keys(document: Document, folders: Sequence[Path]) -> None:
+    """Raise ConfigError if there are unknown keys. It has the other errors that remain once those are replaced."""
+    if wrong := wrong_keys(document):
+        draft = deepcopy(document)
+        follow(draft.data, {keys: key.advice for keys, key in wrong.items()})
+        if isinstance(task := draft.data.get("task"), dict):
+            task.pop("chat_template", None)  # one that the advice names has not been read
+        _stand_in(draft, folders)
+        raise config_error(wrong, _errors_of_single_keys(draft), document)
+
+
+def _stand_in(draft: Document, folders: Sequence[Path]) -> bool:
+    """Put valid values in place of those that the data will tell. Return whether any was needed."""
+    task = draft.data.get("task")
+    if isinstance(task, dict) and "reward" in task:
+        task.setdefault("kind", "reward")  # it decides which keys the top level has
+    return fill_in_stand_ins(draft.data, folders)
+
+
+def _recognize(document: Document, folders: Sequence[Path]) -> None:
+    """Fill in the keys that the data tell. That needs valid keys, so spellings are restored first."""
+    draft = deepcopy(document)
+    _stand_in(draft, folders)
+    _errors_of_single_keys(draft)
+    for keys in document.spellings.keys() - draft.spellings.keys():
+        _respell(document, keys)
+    for keys in list(document.spellings):
+        # A stand-in may have taken the task's place.
+        if keys[0] == "task" and (keys[-1].endswith("_column") or keys[1:-1] == ("label_words",)):
+            _respell_number(document, keys)
+    recognize(document.data, folders, document.where)
+
+
+def _apply(document: Document, folder: Path, overrides: Sequence[str]) -> list[Path]:
+    """Write the overrides and absolute paths into the document, and return the folders that paths are relative to."""
+    for name in [name for name in document.data if "." in name and name.split(".")[0] in RunConfig.model_fields]:
+        _nest(document, name)
+    for text in overrides:
+        _override(document, text)
+    if document.data.get("max_steps") == -1:  # transformers' way to leave it to the epochs
+        document.data["max_steps"] = None
+    for keys in list(document.spellings):
+        if keys in _PATHS or keys[:-1] in _PATHS:
+            _respell_number(document, keys)
+    folders = [folder, Path.cwd()]
+    for keys in _PATHS:
+        overridden = any(keys[: len(given)] == given for given in document.overrides)
+        _resolve(document.data, keys, folders[::-1] if overridden else folders)
+    read_chat_template(document)
+    return folders
+
+
+def with_memory(config: RunConfig, text: str) -> RunConfig:
+    """Return the configuration with another section `memory`, given as YAML.
+
+    Raises:
+        ConfigError: it is not a valid section.
+    """
+    document = Document("the configuration", config.model_dump(mode="json"))
+    _override(document, f"memory={text}")
+    return validate_keys(document)
+
+
+def dump(config: RunConfig) -> str:
+    """Return the configuration as YAML, with every key that is settled.
+
+    `load` reads it back to an equal configuration.
+    """
+    return dump_yaml(config.model_dump(mode="json"))
+
+
+def validate_keys(document: Document) -> RunConfig:
+    try:
+        return RunConfig.model_validate(document.data)
+    except ValidationError as error:
+        if _keep_spellings(error, document):
+            return validate_keys(document)
+        raise to_config_error(error, document) from None
+
+
+def _errors_of_single_keys(draft: Document) -> list[ErrorDetails]:
+    """Return the errors of keys that are wrong by themselves. Whether keys fit cannot be judged with stand-ins."""
+    try:
+        RunConfig.model_validate(draft.data)
+    except ValidationError as error:
+        if _keep_spellings(error, draft):
+            return _errors_of_single_keys(draft)
+        return [details for details in error.errors() if details["loc"]]
+    return []
+
+
+def _keep_spellings(error: ValidationError, document: Document) -> bool:
+    """Restore the spelling of texts that YAML read as numbers (`run_name: 1.10`). Return whether there were any."""
+    kept = False
+    for details in error.errors():
+        keys = error_keys(details["loc"], document.data)
+        if details["type"] != "string_type" or keys not in document.spellings or keys == ("trainable",):
+            continue
+        # `snapshot_dir: false` does not mean a folder of that name.
+        if type(details["input"]) in (int, float) or (type(details["input"]) is bool and "label_words" in keys):
+            _respell(document, keys)
+            kept = True
+    return kept
+
+
+def _respell(document: Document, keys: Keys) -> None:
+    """Replace a value by the text that it was written as."""
+    section: Any = document.data
+    for key in keys:
+        parent = section
+        index = int(key) if isinstance(section, list) else key
+        section = parent[index]
+    parent[index] = document.spellings.pop(keys)
+
+
+def _respell_number(document: Document, keys: Keys) -> None:
+    if document.spellings[keys][-1:].isdigit():
+        _respell(document, keys)
+
+
+def _override(document: Document, text: str) -> None:
+    """Write one `a.b=value` into the document."""
+    name, separator, value = text.partition("=")
+    keys = tuple(name.strip().split("."))
+    if not separator or not all(keys):
+        advice = "Write key=value or a.b=value."
+        raise ConfigError(f"{text!r} is not an override.", where="the command line", advice=advice)
+    for other in other_names(keys, document.data):
+        (document.data["task"] if len(other) > 1 else document.data).pop(other[-1], None)
+        document.spellings = {known: text for known, text in document.spellings.items() if known[: len(other)] != other}
+    section, keys = _section_of(document, keys, repr(text), "the command line")
+    is_template = keys[-1] in ("prompt", "choice_text") and value.startswith("{")  # for YAML this begins a mapping
+    is_template |= keys[-1] == "chat_template" and "{" in value and value[0] not in "\"'"
+    is_name = keys == ("run_name",) and value != "null"  # which may look like a number or a date
+    is_separator = keys[-1] == "label_separator" and len(value) == 1  # for YAML, # begins a comment
+    as_typed = is_template or is_name or is_separator
+    document.spellings = {known: text for known, text in document.spellings.items() if known[: len(keys)] != keys}
+    section[keys[-1]] = value if as_typed else parse(value, f"the command line, {text}", document, keys)
+    document.lines = {known: line for known, line in document.lines.items() if known[: len(keys)] != keys}
+    document.overrides[keys] = text
+
+
+def _nest(document: Document, name: str) -> None:
+    """Move a key that a file spells as an override does, `task.max_length`, into its section."""
+    where = document.where((name,))
+    section, keys = _section_of(document, tuple(name.split(".")), name, where)
+    if keys[-1] in section:
+        places = f"{where}, and {document.where(keys)}"
+        raise ConfigError(f"The key {name} is given twice.", where=places, advice="Keep one of them.")
+    section[keys[-1]] = document.data.pop(name)
+
+    def moved(old: Keys) -> Keys:
+        return (*keys, *old[1:]) if old[:1] == (name,) else old
+
+    document.lines = {moved(old): line for old, line in document.lines.items()}
+    document.spellings = {moved(old): text for old, text in document.spellings.items()}
+
+
+def _section_of(document: Document, keys: Keys, subject: str, where: str) -> tuple[dict[str, Any], Keys]:
+    """Return the section of a key, which is made if it is missing, and the key as that section spells it."""
+    section = document.data
+    if keys[0] == "trainable" and len(keys) > 1:
+        keys = _open_trainable(section, keys)
+    for depth, key in enumerate(keys[:-1], start=1):
+        if section.get(key) is None:  # config.yaml has `quantization: null`
+            section[key] = {}
+            document.spellings.pop(keys[:depth], None)
+        inner = section[key]
+        if not isinstance(inner, dict):
+            outer = ".".join(keys[:depth])
+            raise ConfigError(
+                f"{subject} sets a key inside {outer}, which is {inner!r} and has no keys.",
+                where=f"{where}, and {document.where(keys[:depth])}",
+                advice=f"Give the whole of it: {outer}='{{{'.'.join(keys[depth:])}: ...}}'.",
+            )
+        section = inner
+    return section, keys
+
+
+def _open_trainable(data: dict[str, Any], keys: Keys) -> Keys:
+    """Prepare for `trainable.NAME.KEY=...` where the file has the name alone, or its other spelling."""
+    spellings = ("subspace", CORE) if keys[1] in ("subspace", CORE) else (keys[1],)
+    if data.get("trainable") in spellings:
+        data["trainable"] = {}
+    trainable = data.get("trainable")
+    name = next((name for name in spellings if isinstance(trainable, dict) and name in trainable), keys[1])
+    return ("trainable", name, *keys[2:])
+
+
+def _resolve(data: dict[str, Any], keys: Keys, folders: Sequence[Path]) -> None:
+    """Make the path at `keys` absolute if it exists in one of the folders."""
+    *sections, name = keys
+    for section in sections:
+        data = data.get(section) if isinstance(data.get(section), dict) else {}  # type: ignore[assignment]
+    value = data.get(name)
+    if isinstance(value, list):
+        data[name] = [_absolute(element, folders) for element in value]
+    elif value is not None:
+        data[name] = _absolute(value, folders)
+
+
+def _absolute(value: Any, folders: Sequence[Path]) -> Any:
+    if not isinstance(value, str) or not value:
+        return value
+    for folder in folders:
+        path = folder / os.path.expanduser(value)
+        if exists(path):  # `path` itself raises an error in another user's closed folder
+            # A link to a file keeps its own name, whose suffix tells the format.
+            return str(path.parent.resolve() / path.name)
+    return value
+
+
+# Replaces the name in `task.chat_template` by the template's text, so that a run never needs that file again.
+
+
+_FILES = ("chat_template.jinja", "chat_template.json", "tokenizer_config.json")
+
+
+def read_chat_template(document: Document) -> None:
+    """Put the text of the template that a run file names into its keys.
+
+    Raises:
+        ConfigError: there is no such template.
+    """
+    task = document.data.get("task")
+    if not isinstance(task, dict):
+        return
+    name = task.get("chat_template")
+    if not isinstance(name, str) or is_jinja(name):
+        return
+    try:
+        text = _of_file(Path(name)) if Path(name).is_file() else _of_model(name)
+        if not is_jinja(text):
+            raise ValueError("it has no Jinja template")
+    except (OSError, ValueError, TypeError, KeyError, ModelError) as error:
+        cause = error.what if isinstance(error, ModelError) else f"{reason(error)}."
+        raise ConfigError(
+            f"The chat template {name!r} cannot be read: {cause}",
+            where=document.where(("task", "chat_template")),
+            advice="Name a Jinja file in UTF-8, or an instruct model: its folder, or OWNER/NAME on the hub.",
+        ) from error
+    task["chat_template"] = text
+
+
+def _of_file(path: Path) -> str:
+    text = path.read_text("utf-8-sig")
+    if path.suffix != ".json":
+        return text
+    template = dict(json.loads(text)).get("chat_template") or ""
+    if isinstance(template, list):
+        template = {entry["name"]: entry["template"] for entry in template}["default"]
+    return str(template)
+
+
+def _of_model(name: str) -> str:
+    from zoray._core.models.source import find, model_file
+
+    if Path(name).is_dir():
+        source = {"pretrained_model_name_or_path": name}
+    elif "/" not in name or re.search(r"\.(jinja2?|j2|json|txt)$", name):
+        raise ValueError("there is no such file or folder")
+    else:
+        source = find(RunConfig.model_construct(model=name), weights=False)
+    paths = (model_file(source, file) for file in _FILES)
+    return next((_of_file(path) for path in paths if path), "")

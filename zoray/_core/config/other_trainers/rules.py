@@ -1,0 +1,372 @@
+"""The rules of the table that compute our value from theirs, or that depend on the file's other keys."""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import Any, get_args
+
+from zoray._core.config.column_forms import identifier
+from zoray._core.config.other_trainers.data_sets import has_held_out
+from zoray._core.config.other_trainers.source import (
+    ON_PAIRS,
+    ON_REWARDS,
+    Advice,
+    Rule,
+    Source,
+    is_number,
+    is_on,
+    items,
+    mapping,
+)
+from zoray._core.methods.base import Schedule
+from zoray._core.schema.keys import TrackerName
+from zoray._core.schema.spelling import meant
+from zoray._core.schema.tasks import FUNCTION
+from zoray._core.schema.tasks.chat import is_jinja
+
+PROMPT_TOKENS = 512
+"""Beside a completion, a prompt gets so many tokens unless the file says more."""
+
+ALL_WEIGHTS = (
+    "adamw trains LoRA adapters, of rank 2 unless trainable.lora.r is higher, and needs another learning_rate than the "
+    "model's own weights do. For labels, `optimizer: muon` trains all weights (docs/backprop.md)."
+)
+
+_DTYPES = {
+    **dict.fromkeys(("bf16", "bfloat16"), "bfloat16"),
+    **dict.fromkeys(("fp16", "half", "float16"), "float16"),
+    **dict.fromkeys(("fp32", "float", "float32"), "float32"),
+    "auto": "auto",
+}
+
+_TRL_REWARDS = ("accuracy_reward", "reasoning_accuracy_reward", "think_format_reward")
+"""TRL's script takes these functions of `trl.rewards` by their bare names."""
+
+
+def renamed(ours: str) -> Rule:
+    """Return the rule for a key that we have under another name."""
+    return lambda value, source: Advice({ours: value})
+
+
+def needless(why: str = "") -> Rule:
+    """Return the rule for a key that does not decide what is learned."""
+    return lambda value, source: Advice(note=why)
+
+
+def lost(what: str, *neutral: object) -> Rule:
+    """Return the rule for something that Zoray lacks. Nothing is lost if it is off, or has a `neutral` value."""
+    return lambda value, source: Advice({}, what, "differs") if is_on(value) and value not in neutral else Advice()
+
+
+def always(what: str) -> Rule:
+    """Return the rule for a switch that is always on in Zoray."""
+    return lambda value, source: Advice() if is_on(value) else Advice({}, what, "differs")
+
+
+def switch(ours: str, on: object) -> Rule:
+    """Return the rule for a switch that stands for a value of one of our keys."""
+    return lambda value, source: Advice({ours: on} if is_on(value) and value != "auto" else {})
+
+
+def unsupported(what: str) -> Rule:
+    """Return the rule for a key that only the files of another method have."""
+    return lambda value, source: _refused(what) if is_on(value) else Advice()
+
+
+def _refused(what: str) -> Advice:
+    return Advice({}, f"Zoray has no {what}. It trains on texts and chats, on pairs by DPO, and on rewards.", "refused")
+
+
+def model(value: Any, source: Source) -> Advice:
+    """Advise on the model."""
+    return Advice({"model": value} | _unnamed_optimizer(source))
+
+
+def beta(value: Any, source: Source) -> Advice:
+    """Advise on the weight of the reference model."""
+    return Advice({"beta": value} | _unnamed_optimizer(source))
+
+
+def _unnamed_optimizer(source: Source) -> dict[str, Any]:
+    """Return the optimizer that a file takes for granted. Without the key, it would become a run of SPSA."""
+    return {"optimizer": "adamw"} if source.optimizer == "adamw" and source.get("optim", "optimizer") is None else {}
+
+
+def method(value: Any, source: Source) -> Advice:
+    """Advise on Axolotl's `rl` and LLaMA-Factory's `stage`."""
+    write = _unnamed_optimizer(source)
+    if not is_on(value) or value in ("sft", "pt", "grpo"):
+        return Advice(write)
+    if value in ON_REWARDS:
+        return Advice(write, "Rewards are added up before they are compared within a group, as in GRPO.", "differs")
+    if value not in ON_PAIRS:
+        return _refused(repr(value))
+    write["loss"] = "dpo"
+    if value == "dpo":
+        return Advice(write)
+    return Advice(write, f"The pairs are trained with DPO's sigmoid loss, and not with {value}.", "differs")
+
+
+def loss_type(value: Any, source: Source) -> Advice:
+    """Advise on the variant of a loss."""
+    if source.method == "GRPO":
+        what = "A policy gradient sums the tokens of each completion, as dr_grpo does, and clips nothing."
+        return lost(what, "dr_grpo")(value, source)
+    what = "Pairs are trained with DPO's sigmoid loss, and texts with the negative log-likelihood."
+    return lost(what, "sigmoid", ["sigmoid"], "nll", "chunked_nll")(value, source)
+
+
+def optimizer(value: Any, source: Source) -> Advice:
+    """Advise on the name of an optimizer of transformers or Axolotl."""
+    if source.optimizer is None:
+        return Advice({}, "This run uses SPSA, whose update is chosen by the key method.", "differs")
+    write = {"optimizer": source.optimizer}
+    if source.optimizer == "muon":
+        what = "adamw is for adapters. The learning_rate of muon is relative to the weights: leave that out too."
+        return Advice(write, what, "differs", replaces=True)
+    if re.fullmatch(r"(paged_)?adamw?(_(torch|hf|bnb|apex|anyprecision|fused|\d+bit|fp8))*", str(value).lower()):
+        return Advice(write, replaces=True)
+    what = f"The run gets AdamW in place of {value!r}, so check learning_rate. Or name a class: package.module:Class."
+    return Advice(write, what, "differs", replaces=True)
+
+
+def schedule(value: Any, source: Source) -> Advice:
+    """Advise on the name of a schedule of the learning rate."""
+    name = meant(value, get_args(Schedule))
+    if name or value == "polynomial":  # whose default power is 1
+        return Advice({"lr_scheduler_type": name or "linear"})
+    nearest = "cosine" if re.search("cos|cycle", str(value).lower()) else "linear"
+    what = f"There is no schedule {value!r}. {nearest} falls once, to 0 at the last step."
+    return Advice({"lr_scheduler_type": nearest}, what, "differs")
+
+
+def dtype(value: Any, source: Source) -> Advice:
+    """Advise on the name of a data type."""
+    name = str(value).lower().removeprefix("torch.")
+    if known := _DTYPES.get(name) or meant(name, _DTYPES.values()):
+        return Advice({} if known == "auto" else {"dtype": known})
+    return Advice({}, "Weights have 32 or 16 bits, or fewer with the key quantization.", "differs")
+
+
+def trackers(value: Any, source: Source) -> Advice:
+    """Advise on `report_to`."""
+    names = {str(name): meant(name, (*get_args(TrackerName), "all")) for name in items(value) if is_on(name)}
+    known = [name for name in names.values() if name]
+    write = {"report_to": "all" if "all" in known else known} if known else {}
+    if missing := [repr(given) for given, name in names.items() if not name]:
+        return Advice(write, f"Nothing is reported to {', '.join(missing)}.", "differs")
+    return Advice({"report_to": known[0]} if len(known) == 1 else write)
+
+
+def batch(value: Any, source: Source) -> Advice:
+    """Advise on the size of a device's batch and on gradient accumulation, which together make a step."""
+    rows = source.count("per_device_train_batch_size", "micro_batch_size") or source.trainer.rows_per_device
+    devices = source.count("num_processes", "ray_num_workers", "num_workers")
+    in_step = rows * (source.count("gradient_accumulation_steps") or 1) * (devices or 1)
+    group = 1
+    note = "batch_size counts the examples of a step on all replicas together"
+    if source.method == "GRPO":
+        group = source.count("num_generations", "samples") or (8 if source.optimizer else 1)
+        note = (
+            f"GRPO counts completions, {group} for each prompt. batch_size counts the prompts of all replicas together"
+        )
+    if source.optimizer is None:
+        what = "A step of SPSA reads directions times so many examples. To train as TRL does, set optimizer to adamw."
+        return Advice({"per_direction_batch_size": max(1, rows // group)}, what, "differs")
+    write = {"batch_size": math.ceil(in_step / group), "per_pass_batch_size": max(1, rows // group)}
+    if devices:
+        return Advice(write, f"{note}.")
+    return Advice(write, f"{note}: if the other trainer ran on several GPUs, multiply it by their number.", "to do")
+
+
+def eps(value: Any, source: Source) -> Advice:
+    """Advise on `eps`, which is SPSA's perturbation in MeZO, and a part of AdamW in torch."""
+    return Advice({"adam_epsilon" if source.optimizer else "epsilon": value})
+
+
+def clip_range(value: Any, source: Source) -> Advice:
+    """Advise on GRPO's limits of the probability ratio."""
+    return Advice(note="Each sample is used once, at the weights that generated it, so there is nothing to clip.")
+
+
+def epsilon(value: Any, source: Source) -> Advice:
+    """Advise on `epsilon`, which is a clip range in GRPO, and the size of a perturbation in SPSA."""
+    return clip_range(value, source) if source.method == "GRPO" and source.optimizer else Advice({"epsilon": value})
+
+
+def max_length(value: Any, source: Source) -> Advice:
+    """Advise on the length of a sequence. With rewards, it must leave room for a prompt beside the completion."""
+    completion = source.count("max_completion_length", "max_new_tokens")
+    if source.method == "GRPO" and completion and is_number(value) and value <= completion:
+        return Advice({"task.max_length": value + completion}, "It counts the prompt and its completion together.")
+    return Advice({"task.max_length": value})
+
+
+def prompt_length(value: Any, source: Source) -> Advice:
+    """Advise on `max_prompt_length`."""
+    if source.method == "GRPO" and is_number(value):
+        completion = source.count("max_completion_length", "max_new_tokens") or 512
+        return Advice({"task.max_length": value + completion}, "It counts the prompt and its completion together.")
+    return Advice({}, "A prompt is cut only if it does not fit into task.max_length with its answer.", "differs")
+
+
+def completion_length(value: Any, source: Source) -> Advice:
+    """Advise on `max_completion_length`, which limits the answers of DPO too."""
+    if source.method == "GRPO":
+        return Advice({"task.max_new_tokens": value})
+    return Advice({}, "An answer is cut only if it does not fit into task.max_length.", "differs")
+
+
+def chat_template(value: Any, source: Source) -> Advice:
+    """Advise on a template's text, its file, or the name under which another trainer has it built in."""
+    if isinstance(value, str) and (is_jinja(value) or re.search(r"/|\.(jinja2?|j2)$", value)):
+        return Advice({"task.chat_template": value})
+    if value in ("jinja", "tokenizer_default"):
+        return Advice()
+    what = (
+        f"Chats get the model's own template, and not {value!r}. For a base model without one, name an instruct model "
+        "or a Jinja file in task.chat_template."
+    )
+    return Advice({}, what, "differs")
+
+
+def prompt_column(value: Any, source: Source) -> Advice:
+    """Advise on the column of a reward's prompts."""
+    return Advice({"task.prompt": f"{{{identifier(str(value))}}}"} if source.method == "GRPO" else {})
+
+
+def reward_functions(value: Any, source: Source) -> Advice:
+    """Advise on `reward_funcs`: import paths, the names that TRL knows, or those of a script's own registry."""
+    functions = []
+    missing = []
+    for name in map(str, items(value)):
+        if re.fullmatch(FUNCTION, name):
+            functions.append(name)
+        elif "." in name:
+            functions.append(":".join(name.rsplit(".", 1)))
+        elif name in _TRL_REWARDS:
+            functions.append(f"trl.rewards:{name}")
+        else:
+            functions.append(f"rewards:{identifier(name)}")
+            missing.append(identifier(name))
+    if not functions:
+        return Advice()
+    write = {"task.reward": functions if len(functions) > 1 else functions[0]}
+    if not missing:
+        return Advice(write)
+    what = f"Put the functions {', '.join(missing)} into rewards.py, beside the run file (docs/reward.md)."
+    return Advice(write, what, "to do")
+
+
+def adapter(value: Any, source: Source) -> Advice:
+    """Advise on the keys that choose between LoRA and the model's own weights."""
+    if source.asks_for_lora:
+        has_rank = source.get("r", "lora_r", "lora_rank") is not None
+        return Advice({} if has_rank else {"trainable.lora.r": source.lora_rank})
+    if source.optimizer == "adamw":
+        return Advice({}, ALL_WEIGHTS, "differs")
+    return Advice({}, "The key trainable says what is trained; by default, all weights.")
+
+
+def lora_alpha(value: Any, source: Source) -> Advice:
+    """Advise on `lora_alpha`."""
+    alpha = source.lora_alpha if source.count("lora_alpha") else value
+    note = "" if alpha == value else "That is multiplied by the root of r already, in place of use_rslora."
+    return Advice({"trainable.lora.lora_alpha": alpha}, note)
+
+
+def rank_stabilized(value: Any, source: Source) -> Advice:
+    """Advise on `use_rslora`."""
+    if not is_on(value):
+        return Advice()
+    write = {"trainable.lora.r": source.lora_rank, "trainable.lora.lora_alpha": source.lora_alpha}
+    return Advice(write, "lora_alpha times the root of r gives the adapters the same scale.", replaces=True)
+
+
+def target_modules(value: Any, source: Source) -> Advice:
+    """Advise on the layers that get adapters."""
+    is_pattern = isinstance(value, str) and not re.fullmatch(r"[\w., -]*", value)
+    names = value if is_pattern else items(value)
+    if names in (["all"], ["all-linear"]) or is_on(source.get("lora_target_linear")):
+        names = "all-linear"
+    return Advice({"trainable.lora.target_modules": names} if names else {})
+
+
+def quantization(bits: int | None) -> Rule:
+    """Return the rule for a switch to so many bits; with None, for a key whose value is the bits."""
+
+    def rule(value: Any, source: Source) -> Advice:
+        if not is_on(value):
+            return Advice()
+        if (bits or value) not in (4, 8):
+            return Advice({}, "The key quantization has 4 or 8 bits. The model is loaded as it is stored.", "differs")
+        advice = _on_frozen_weights({"quantization.bits": bits or value}, source)
+        if advice.write.get("quantization.bits") == 4:
+            return Advice(advice.write, "4 bits are FP4, not NF4. A model that comes in NF4 needs no key.", "differs")
+        return advice
+
+    return rule
+
+
+def vllm(value: Any, source: Source) -> Advice:
+    """Advise on `use_vllm`."""
+    if not is_on(value):
+        return Advice()
+    if _is_quantized(source) or mapping(source.data.get("memory")).get("kind") not in (None, "resident"):
+        return Advice({}, "With quantized or sharded weights, transformers samples, which is slower.", "differs")
+    return _on_frozen_weights({"task.engine": "vllm"}, source, "Each replica starts a server (docs/reward.md).")
+
+
+def _on_frozen_weights(write: dict[str, Any], source: Source, note: str = "") -> Advice:
+    trainable = source.data.get("trainable")
+    if isinstance(trainable, str) and trainable not in ("lora", "head", "core", "subspace"):
+        return Advice({}, "It needs adapters, and trainable names weights of the model itself.", "differs")
+    if trainable is None and source.optimizer != "adamw":
+        write["trainable.lora.r"] = source.lora_rank
+    return Advice(write, note)
+
+
+def _is_quantized(source: Source) -> bool:
+    switches = (source.get(name) for name in ("load_in_4bit", "load_in_8bit", "quantization_bit"))
+    return any(map(is_on, switches)) or "bits" in mapping(source.data.get("quantization"))
+
+
+def deepspeed(value: Any, source: Source) -> Advice:
+    """Advise on a configuration of DeepSpeed, of which only the third stage shards the weights."""
+    stage = mapping(mapping(value).get("zero_optimization")).get("stage")
+    if stage == 3 or (isinstance(value, str) and re.search(r"(z|zero|stage|ds)[-_]?3", value.lower())):
+        return sharding(value, source)
+    return Advice(note="Each replica has all weights. The key memory shards them, if they do not fit (docs/memory.md).")
+
+
+def sharding(value: Any, source: Source) -> Advice:
+    """Advise on ZeRO-3 and FSDP."""
+    if not is_on(value):
+        return Advice()
+    checkpointing = source.data.get("gradient_checkpointing", "auto")
+    if _is_quantized(source) or is_on(source.get("use_vllm")) or not is_on(checkpointing) or "memory" in source.data:
+        what = "The weights are not sharded: that excludes quantization, vLLM, and `gradient_checkpointing: false`."
+        return Advice({}, f"{what} `zoray plan` says whether they fit.", "to do")
+    what = "`zoray plan` says how many shards the model needs."
+    return Advice({"memory.kind": "zero3", "memory.shards": 2}, what, "to do")
+
+
+def evaluations_per_epoch(value: Any, source: Source) -> Advice:
+    """Advise on `evals_per_epoch`."""
+    if not is_number(value) or value * source.epochs <= 1:
+        return Advice(note="A run is evaluated at its start and its end, and every eval_steps.")
+    share = math.floor(1e6 / (value * source.epochs)) / 1e6 or 1  # rounded up, it could add a step to each interval
+    if not has_held_out(source):
+        what = f"There are no held-out data. Name some in task.eval, and set eval_steps to {share:g}."
+        return Advice({}, what, "differs")
+    return Advice({"eval_steps": share}, "Below 1, it is a share of all steps.")
+
+
+def evaluation_strategy(value: Any, source: Source) -> Advice:
+    """Advise on `eval_strategy` and `do_eval`."""
+    if is_on(value) and not has_held_out(source):
+        return Advice({}, "There are no held-out data. Name some in task.eval, and set eval_steps.", "differs")
+    if value == "epoch":
+        return evaluations_per_epoch(1, source)
+    return Advice(note="A run with task.eval is evaluated at its start and its end, and every eval_steps.")

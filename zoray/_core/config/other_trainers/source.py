@@ -1,0 +1,262 @@
+"""A run file with keys of another trainer: whose they are, what they train, and the form of advice for one of them."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+
+from zoray._core.config.recognize import from_keys
+from zoray._core.config.yaml12 import Keys, parse
+from zoray._core.registry import OPTIMIZERS
+from zoray._core.schema.defaults import unused_keys
+from zoray._core.schema.tasks import TaskSection, section_of
+
+Effect = Literal["same", "differs", "to do", "refused"]
+"""Whether the run learns the same, learns something else, needs more from the user, or cannot be had at all."""
+
+
+@dataclass(frozen=True)
+class Advice:
+    """What to write in place of a key.
+
+    Attributes:
+        write: Our keys, as `task.max_length`, with their values. If it is empty, the key is left out.
+        note: Whole sentences on what changes, or on why nothing does.
+        replaces: Whether `write` is meant to change values that the file has.
+    """
+
+    write: Mapping[str, Any] = field(default_factory=dict)
+    note: str = ""
+    effect: Effect = "same"
+    replaces: bool = False
+
+    def words(self, value: object) -> str:
+        """Return the advice of an error about a key that has this value."""
+        if list(self.write.values()) == [value] and type(*self.write.values()) is type(value):
+            action = f"Did you mean {next(iter(self.write))}?"
+        elif self.write:
+            action = "Write " + " and ".join(f"`{name}: {in_yaml(new)}`" for name, new in self.write.items()) + "."
+        elif self.effect == "refused":
+            action = ""
+        else:
+            action = "Leave it out." if self.effect == "same" else "It has no counterpart, so leave it out."
+        return f"{action} {self.note}".strip()
+
+
+class Trainer(NamedTuple):
+    """A trainer, with what it does if a file is silent. `lora_alpha` None is twice the rank."""
+
+    name: str
+    rows_per_device: int
+    epochs: int
+    max_length: int
+    lr_scheduler_type: str
+    lora_rank: int
+    lora_alpha: int | None
+
+
+TRL = Trainer("TRL", 8, 3, 1024, "linear", 16, 32)
+AXOLOTL = Trainer("Axolotl", 1, 1, 512, "cosine", 8, 16)
+LLAMA_FACTORY = Trainer("LLaMA-Factory", 8, 3, 2048, "linear", 8, None)
+
+THEIR_SECTIONS = ("trl", "peft_config", "model_init_kwargs")
+"""Sections of other trainers whose keys mean what they mean at the top."""
+
+_OF_LLAMA_FACTORY = {"stage", "finetuning_type", "cutoff_len", "lora_rank", "lora_target", "dataset_dir"}
+_OF_SPSA = {"method", "directions", "directions_per_pass", "per_direction_batch_size", "objective", "zo_eps"}
+_OF_GRPO = {"reward_funcs", "reward_model_name_or_path", "num_generations", "max_completion_length", "use_vllm"}
+_OF_DPO = {"beta", "max_prompt_length", "precompute_ref_log_probs", "ref_model", "rpo_alpha", "f_divergence_type"}
+_BETAS = ("rl_beta", "dpo_beta", "pref_beta")
+
+ON_REWARDS = ("grpo", "gdpo")
+ON_PAIRS = ("dpo", "ipo", "orpo", "simpo", "sppo_hard", "nca_pair")
+"""These two list the values of Axolotl's `rl` and LLaMA-Factory's `stage` by the data that they train on."""
+
+
+@dataclass(frozen=True)
+class Source:
+    """The keys of a file, none of which has been checked. They may be ours, another trainer's, or both.
+
+    Attributes:
+        is_converted: Whether the user has said that the file is another trainer's.
+    """
+
+    data: Mapping[str, Any]
+    path: Path
+    is_converted: bool = False
+
+    @cached_property
+    def values(self) -> dict[Keys, Any]:
+        """Return the value of each key, also of those in the task, in `trainable.lora` and in their sections."""
+        values: dict[Keys, Any] = {}
+        for name, value in self.data.items():
+            if name in (*THEIR_SECTIONS, "task") and isinstance(value, dict) and value:
+                values |= {(name, inner): of_inner for inner, of_inner in value.items()}
+            elif name == "trainable" and isinstance(value, dict) and list(value) == ["lora"] and self._lora:
+                values |= {(name, "lora", inner): of_inner for inner, of_inner in self._lora.items()}
+            else:
+                values[name,] = value
+        return values
+
+    def get(self, *names: str) -> Any:
+        """Return the value of the first of these keys that the file sets, in any section."""
+        given = (value for name in names for keys, value in self.values.items() if keys[-1] == name)
+        return next((value for value in given if value is not None), None)
+
+    def count(self, *names: str) -> int | None:
+        """Return `get` if it is a positive whole number."""
+        value = self.get(*names)
+        return int(value) if is_number(value) and value >= 1 and value == int(value) else None
+
+    @property
+    def task(self) -> Mapping[str, Any]:
+        """Return our section `task`, or nothing."""
+        return mapping(self.data.get("task"))
+
+    @property
+    def is_foreign(self) -> bool:
+        """Return whether the file is wholly another trainer's, so that their defaults apply to it."""
+        return not self.task and (self.is_converted or self.get("model_name_or_path", "base_model") is not None)
+
+    @property
+    def trainer(self) -> Trainer:
+        """Return the trainer that the keys belong to."""
+        if self.data.keys() & {"base_model", "micro_batch_size", "sequence_len"}:
+            return AXOLOTL
+        return LLAMA_FACTORY if self.data.keys() & _OF_LLAMA_FACTORY else TRL
+
+    @cached_property
+    def method(self) -> Literal["SFT", "DPO", "GRPO"]:
+        """Return what is trained. A file of TRL does not say it, because each method has a script of its own."""
+        named = self.get("rl", "stage")
+        if named in ON_REWARDS or self.task.get("kind") == "reward" or "reward" in self.task:
+            return "GRPO"
+        if self.task.get("kind") is None and self.get("reward_funcs"):
+            return "GRPO"
+        if named in ON_PAIRS or self.data.get("loss") == "dpo":
+            return "DPO"
+        if not self.is_foreign:
+            may_have_pairs = self.task.get("kind") in (None, "multiple_choice")
+            return "DPO" if may_have_pairs and self.get(*_BETAS) is not None else "SFT"
+        if self.trainer != TRL:
+            return "SFT"
+        names = {name for name, value in self.data.items() if is_on(value)}
+        words = set() if "sft" in self.words_of_name else self.words_of_name
+        if names & _OF_GRPO or "grpo" in words:
+            return "GRPO"
+        return "DPO" if names & _OF_DPO or "dpo" in words or "sigmoid" in str(self.get("loss_type")) else "SFT"
+
+    @property
+    def words_of_name(self) -> set[str]:
+        """Return the words in the names of the file and of its output."""
+        return set(re.findall("[a-z]+", f"{self.path.stem} {self.data.get('output_dir')}".lower()))
+
+    @property
+    def optimizer(self) -> str | None:
+        """Return our optimizer once all advice is followed; None with SPSA."""
+        named = self.data.get("optimizer")
+        if self.data.get("estimator") == "spsa":
+            return None
+        if isinstance(named, str) and (named in OPTIMIZERS or ":" in named) and not self.is_foreign:
+            return named
+        is_asked = self.get("optimizer", "optim", "rl", "stage", *_BETAS) is not None or self.is_foreign
+        if self.data.get("estimator") == "backprop" or self.data.get("loss") is not None or named is not None:
+            return "adamw" if is_asked and self.data.get("trainable") != "full" else "muon"
+        if not is_asked or self.data.keys() & _OF_SPSA or self.data.get("trainable") in ("head", "core", "subspace"):
+            return None
+        return "muon" if self.data.get("trainable") == "full" else "adamw"
+
+    @property
+    def asks_for_lora(self) -> bool:
+        """Return whether the other trainer would train LoRA adapters, and not the model's own weights."""
+        kind = self.get("finetuning_type", "adapter")
+        if kind is not None:
+            return kind in ("lora", "qlora")
+        return is_on(self.get("use_peft")) or "peft_config" in self.data or self.trainer == LLAMA_FACTORY
+
+    @property
+    def lora_rank(self) -> int:
+        """Return the rank of the adapters."""
+        return self.count("r", "lora_r", "lora_rank") or self.trainer.lora_rank
+
+    @property
+    def lora_alpha(self) -> int:
+        """Return the `lora_alpha` that scales adapters as the file does. Rank-stabilized LoRA divides by √r, not r."""
+        alpha = self.count("lora_alpha") or self.trainer.lora_alpha or 2 * self.lora_rank
+        is_stabilized = is_on(self.get("use_rslora", "peft_use_rslora"))
+        return round(alpha * math.sqrt(self.lora_rank)) if is_stabilized else alpha
+
+    @property
+    def epochs(self) -> float:
+        """Return the epochs of the run."""
+        epochs = self.get("num_train_epochs", "num_epochs", "epochs")
+        if is_number(epochs) and epochs > 0:
+            return float(epochs)
+        return self.trainer.epochs if self.is_foreign else 1
+
+    def accepts(self, name: str) -> bool:
+        """Return whether one of our keys, such as `task.samples`, applies to this run once all advice is followed."""
+        kind = {"GRPO": "reward", "DPO": "multiple_choice", "SFT": "causal_lm"}[self.method]
+        task = dict(self.task)
+        if task.get("kind") is None and "template" not in task:
+            task["kind"] = from_keys(task).get("kind", kind)
+        section, _, inner = name.partition(".")
+        with suppress(ValueError):  # a wrong name of a task, an optimizer or a loss has an error of its own
+            if section == "task" and inner:
+                of_kind = section_of(task)
+                return of_kind is TaskSection or inner in of_kind.model_fields
+            loss = self.data.get("loss") or ("dpo" if self.method == "DPO" else None)
+            estimator = "backprop" if self.optimizer else "spsa"
+            run = {**self.data, "task": task, "estimator": estimator, "optimizer": self.optimizer, "loss": loss}
+            return section not in unused_keys(run)
+        return True
+
+    @property
+    def _lora(self) -> Mapping[str, Any]:
+        return mapping(mapping(self.data.get("trainable")).get("lora"))
+
+
+Rule = Callable[[Any, Source], Advice]
+"""Returns the advice for a key's value, which is not null, in its file."""
+
+
+def is_on(value: object) -> bool:
+    """Return whether a value switches something on. Other trainers read YAML 1.1, in which `no` is false."""
+    return bool(value) and str(value).lower() not in ("no", "off", "false", "none")
+
+
+def is_number(value: object) -> bool:
+    """Return whether a value is a finite number, and no truth value."""
+    return isinstance(value, int | float) and not isinstance(value, bool) and abs(value) < 2**63
+
+
+def mapping(value: object) -> Mapping[str, Any]:
+    """Return the value if it is a mapping, or else an empty one."""
+    return value if isinstance(value, dict) else {}
+
+
+def items(value: object) -> list[Any]:
+    """Return the items of a list or of a text with commas, or the value as the only item."""
+    if isinstance(value, str):
+        return [part.strip() for part in value.split(",") if part.strip()]
+    if value is None:
+        return []
+    return value if isinstance(value, list) else [value]
+
+
+def in_yaml(value: object) -> str:
+    """Return a value as YAML of one line."""
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{in_yaml(name)}: {in_yaml(inner)}" for name, inner in value.items()) + "}"
+    if isinstance(value, list):
+        return "[" + ", ".join(map(in_yaml, value)) + "]"
+    if isinstance(value, str) and re.fullmatch(r"[\w/][\w./-]*", value) and parse(value, "") == value:
+        return value
+    return json.dumps(value, ensure_ascii=not str(value).isprintable(), default=str)

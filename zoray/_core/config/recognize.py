@@ -1,0 +1,309 @@
+"""What a run file may leave out because its data say it: the kind of task, the columns, and the number of steps.
+
+`load` fills these keys in before it checks the file. A run's config.yaml has them, and so never needs the data.
+The readers are imported late, because a complete run file does not need pyarrow.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from pydantic import ValidationError
+
+from zoray._core.config.column_forms import CHAT_OPTION_COLUMNS, TaskKeys, identifier
+from zoray._core.config.yaml12 import Keys
+from zoray._core.data.chat.messages import is_chat
+from zoray._core.files import File, exists
+from zoray._core.functions import has_module
+from zoray._core.registry import TASKS
+from zoray._core.schema.epochs import MAX_DEFAULT_STEPS, steps_for
+from zoray._core.schema.hidden_data import hiding_key
+from zoray._core.schema.paths import Paths, listed
+from zoray._core.schema.run import RunConfig
+from zoray._core.schema.sites import AT_SITES
+from zoray._core.schema.tasks import ClassificationTask, LabelWordsTask
+from zoray.errors import ConfigError, DataError, ModelError, shorten
+
+_log = logging.getLogger(__name__)
+
+_KIND_OF_KEY = {
+    "reward": "reward",
+    "label_words": "classification",
+    "label_column": "classification",
+    "labels": "classification",
+    "choices": "multiple_choice",
+    "answer": "generation",
+}
+_NAMING_KEYS = {
+    "causal_lm": {"text_column"},
+    "classification": {"text_column", "prompt", "label_words"},
+    "multiple_choice": {"choices", "prompt"},
+}
+"""With these keys, a run file of each kind names its columns itself."""
+
+_KINDS = ", ".join(repr(kind) for kind in TASKS if kind != "prompted")
+_NOT_HERE_ADVICE = (
+    "Check task.train. If only the cluster has the data, as may be with `zoray submit` and `zoray render`,"
+)
+
+Where = Callable[[Keys], str]
+
+
+def recognize(data: dict[str, Any], folders: Sequence[Path], where: Where) -> None:
+    """Fill in the keys that a run file leaves out, and log them.
+
+    Args:
+        data: holds the keys of the file, with absolute paths. They are changed in place.
+        folders: says where the user's functions are looked for.
+        where: is the place of a key, for messages.
+
+    Raises:
+        ConfigError: a key is needed, and the data are not on this machine or have no known form.
+        DataError: the data cannot be read.
+    """
+    task = data.get("task")
+    if not isinstance(task, dict):
+        return
+    _find_functions(data, folders)
+    if hiding_key(data):
+        _do_without_data(data, where)
+    elif "train" in task and not _are_paths(task["train"]) and "template" not in task:
+        task |= {"kind": "causal_lm"} | from_keys(task) | task  # `load` reports the path, and not the kind
+    elif "template" not in task:
+        _fill_in_task(data, where)
+    if data.get("max_steps") is None:
+        _fill_in_steps(data, where)
+    elif data.get("num_train_epochs") is not None and data.get("expected_examples") is None:
+        _log.warning("the run has %s steps: max_steps wins over num_train_epochs", data["max_steps"])
+    if data.get("learning_rate") is None:
+        _fill_in_rate(data, where)
+
+
+def _do_without_data(data: dict[str, Any], where: Where) -> None:
+    """Ask for the keys that hidden data must not tell."""
+    task = data["task"]
+    why = f"and with {hiding_key(data)} it is not taken from the data"
+    if "template" not in task:
+        task |= from_keys(task)
+        if task.get("kind") is None:
+            advice = f"Give one of {_KINDS}, and name the columns (docs/tasks.md)."
+            raise ConfigError(f"The key task.kind is missing, {why}.", where=where(("task",)), advice=advice)
+    if data.get("max_steps") is None:
+        raise ConfigError(f"The key max_steps is missing, {why}.", where=where(("max_steps",)), advice="Give it.")
+
+
+def _find_functions(data: dict[str, Any], folders: Sequence[Path]) -> None:
+    """Record the folder of the user's code, so that the run finds it from any working directory."""
+    task = data["task"]
+    rewards = task["reward"] if isinstance(task.get("reward"), list) else [task.get("reward")]
+    values = (*rewards, task.get("kind"), *map(data.get, ("objective", "loss", "optimizer")))
+    names = [name for name in values if isinstance(name, str) and ":" in name]
+    folder = next((folder for folder in folders for name in names if has_module(folder, name)), None)
+    if folder is not None and task.get("functions_dir") is None:
+        task["functions_dir"] = str(folder)
+
+
+def _fill_in_task(data: dict[str, Any], where: Where) -> None:
+    task = data["task"]
+    given = set(task)
+    task |= from_keys(task)
+    inferred, samples = _from_columns(task, data.get("data_rules", 4), where)
+    task |= inferred | task
+    task |= _from_labels(data, was_read=bool(samples))
+    if "kind" not in given and "max_length" not in task and (length := _shorter_length(data)):
+        task["max_length"] = length
+    if added := [f"task.{name}: {value!r}" for name, value in task.items() if name not in given]:
+        _log.warning("recognized: %s", ", ".join(added))
+        if unread := {name: None for cells in samples for name in _unread_columns(cells, task)}:
+            _log.warning("columns that are not read: %s", shorten(list(unread)))
+    if "choices" in task.keys() - given and data.get("optimizer") == "adamw" and data.get("loss") is None:
+        data["loss"] = "dpo"
+        _log.warning("preference pairs are trained with loss: dpo; loss: likelihood learns the chosen answers alone")
+
+
+def _from_labels(data: dict[str, Any], was_read: bool) -> TaskKeys:
+    """Return the keys of a classification whose cells have several labels. Remote data are not fetched for that."""
+    with suppress(ValidationError, DataError):  # the run reports it
+        config = RunConfig.model_validate({**data, "max_steps": 1})
+        task = config.task
+        if not isinstance(task, ClassificationTask) or task.multi_label is False or task.label_separator:
+            return {}
+        if was_read or _is_local(task.train):
+            from zoray._core.config.label_columns import multi_label_keys
+
+            return multi_label_keys(config) or {}
+    return {}
+
+
+def fill_in_stand_ins(data: dict[str, Any], folders: Sequence[Path]) -> bool:
+    """Do as `recognize` does, with a valid value in place of each look into the data. Return whether one was needed."""
+    task = data.get("task")
+    if not isinstance(task, dict):
+        return False
+    _find_functions(data, folders)
+    stand_ins: dict[str, Any] = {"max_steps": 1} if data.get("max_steps") is None else {}
+    naming = _NAMING_KEYS.get(str(task.get("kind")))
+    if "template" not in task and (task.get("kind") is None or (naming and naming.isdisjoint(task))):
+        stand_ins["task"] = {"kind": "causal_lm", "train": AT_SITES, "functions_dir": task.get("functions_dir")}
+    data.update(stand_ins)
+    return bool(stand_ins)
+
+
+def _unread_columns(cells: dict[str, Any], task: TaskKeys) -> list[str]:
+    """Return the columns that no key names, and that are no part of a chat."""
+    values = " ".join(
+        str(value) for name, value in task.items() if name.endswith(("prompt", "_column", "choices", "_forms"))
+    )
+    named = set(re.findall(r"\w+", values.lower()))
+    if "text_column" not in task:
+        named.add("text")
+    if task.get("kind") == "classification" and "label_column" not in task:
+        named.add("label")
+    if task.get("chat") or any(map(is_chat, cells.values())):
+        named.update(CHAT_OPTION_COLUMNS)
+    return [name for name in cells if identifier(name).lower() not in named]
+
+
+def from_keys(task: TaskKeys) -> TaskKeys:
+    """Return the kind that the other keys imply."""
+    kinds = [kind for name, kind in _KIND_OF_KEY.items() if name in task]
+    return {"kind": kinds[0]} if kinds and "kind" not in task else {}
+
+
+def _from_columns(task: TaskKeys, rules: int, where: Where) -> tuple[TaskKeys, list[dict[str, Any]]]:
+    """Return the keys for the forms of the data, and the cells that they were recognized from."""
+    kind = task.get("kind")
+    if not _are_paths(task.get("train")):
+        return {}, []
+    naming = _NAMING_KEYS.get(str(kind))
+    if kind is not None and not (naming and naming.isdisjoint(task) and _is_local(task["train"])):
+        return {}, []  # the columns have defaults, and remote data are not fetched to see whether others are meant
+    from zoray._core.config.file_forms import forms_of, joined
+    from zoray._core.data.forms import fits
+
+    try:
+        forms = forms_of(_files_for_kind(task, where), task, rules)
+    except DataError:
+        if kind is None:
+            raise
+        return {}, []  # the run reports it
+    first = forms[0]
+    if kind is not None and first.keys.get("kind") != kind:
+        return {}, []
+    if not first.keys:
+        what = f"The key task.kind is missing, and the columns are of no known form: {shorten(list(first.cells))}."
+        advice = (
+            f"Give task.kind, one of {_KINDS}, and name the columns (docs/tasks.md). docs/chats.md lists the forms."
+        )
+        raise ConfigError(what, where=f"{where(('task',))}, and {first.file.path}", advice=advice)
+    if task.keys() & {"prompt", "text_column", "label_column", "other_forms"}:
+        return first.keys, [first.cells]
+    held_out = []
+    if _are_paths(task.get("eval")) and _is_local(task["eval"]):
+        with suppress(DataError, ConfigError):  # the run reports it
+            files = [file for file in _files(task["eval"], held_out=True) if not fits(first.section, file)]
+            held_out = forms_of(files, task, rules) if files else []
+    return joined(forms, held_out), [form.cells for form in forms]
+
+
+def _files_for_kind(task: TaskKeys, where: Where) -> list[File]:
+    try:
+        return _files(task["train"])
+    except DataError as error:
+        if _is_local(task["train"]):
+            raise
+        what = f"The key task.kind is missing, and the data that would tell it cannot be opened here. {error.what}"
+        advice = f"{_NOT_HERE_ADVICE} give max_steps, the columns, and task.kind: one of {_KINDS}."
+        raise ConfigError(what, where=where(("task", "train")), advice=advice) from error
+
+
+def _are_paths(value: Any) -> bool:
+    return bool(value) and isinstance(value, str | list) and all(isinstance(path, str) for path in listed(value))
+
+
+def _is_local(paths: Paths) -> bool:
+    return all(map(exists, listed(paths)))
+
+
+def _shorter_length(data: dict[str, Any]) -> int | None:
+    """Return the model's limit on tokens, if it is below the default of `task.max_length`."""
+    from zoray._core.models.source import read_config
+
+    with suppress(ValidationError, ModelError):  # the run reports it
+        config = RunConfig.model_validate({**data, "max_steps": 1})
+        described = read_config(config)
+        limit = described.get("max_position_embeddings", described.get("n_positions"))
+        if isinstance(limit, int) and 2 <= limit < config.task.max_length:
+            return limit
+    return None
+
+
+def _fill_in_steps(data: dict[str, Any], where: Where) -> None:
+    with suppress(ValidationError):
+        if RunConfig.model_validate(data).num_train_epochs is None:
+            return  # the trainable has a default of its own
+    try:
+        config = RunConfig.model_validate({**data, "max_steps": 1})
+    except ValidationError:
+        data["max_steps"] = 1  # it is not missing
+        return  # `load` reports all that is wrong
+    try:
+        files = _files(config.task.train)
+    except DataError as error:
+        if _is_local(config.task.train):
+            raise
+        what = f"The key max_steps is missing, and the data that would tell it cannot be opened here. {error.what}"
+        advice = f"{_NOT_HERE_ADVICE} give max_steps."
+        if isinstance(config.task, LabelWordsTask):
+            advice += " Or set trainable to head: it learns to choose between labels soonest, in 100 steps."
+        raise ConfigError(what, where=where(("max_steps",)), advice=advice) from error
+    from zoray._core.config.data_size import count_examples
+
+    per_step = config.plan.distinct_examples
+    epochs = config.num_train_epochs
+    limit = MAX_DEFAULT_STEPS * per_step
+    examples, is_estimate = count_examples(config, files, limit if epochs is None else math.inf)
+    data["expected_examples"] = max(1, math.ceil(examples))
+    data["max_steps"] = steps_for(config, data["expected_examples"])
+    if epochs is not None:
+        about = "about " if is_estimate else ""
+        _log.warning("%d steps are %s%g epochs, at %d examples per step", data["max_steps"], about, epochs, per_step)
+        return
+    epoch = "about one epoch" if is_estimate else "one epoch"
+    if examples > limit:
+        epoch = "the default's limit, and less than one epoch"
+    _log.warning("max_steps is not given: %d is %s, at %d examples per step", data["max_steps"], epoch, per_step)
+
+
+def _fill_in_rate(data: dict[str, Any], where: Where) -> None:
+    """Fill in a learning rate that follows from the model. If only the cluster has the model, that happens there."""
+
+    def hidden_size() -> int:
+        from zoray._core.models.source import read_config
+
+        described = read_config(config)
+        described |= described.get("text_config") or {}
+        sizes = [described.get(name) for name in ("hidden_size", "n_embd", "d_model", "dim", "n_embed", "model_dim")]
+        size = next((size for size in sizes if isinstance(size, int) and size > 0), None)
+        if size is None:
+            what = f"The default learning rate needs a hidden size, and the config.json of {config.model} names none."
+            raise ConfigError(what, where=where(("learning_rate",)), advice="Give learning_rate, such as 2.0e-4.")
+        return size
+
+    with suppress(ValidationError, ModelError):  # the run reports it
+        config = RunConfig.model_validate(data)
+        if config.learning_rate is None and (rate := config.recipe_rules.rate_for_model(config, hidden_size)):
+            data["learning_rate"] = rate
+            _log.warning("learning_rate is not given: %g is the default for this model", rate)
+
+
+def _files(paths: Paths, held_out: bool = False) -> list[File]:
+    from zoray._core.data.source import find_files
+
+    return find_files(paths, held_out=held_out)

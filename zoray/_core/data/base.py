@@ -1,0 +1,321 @@
+"""What all kinds of tasks share: examples that are tokenized once, and batches that are a function of their number."""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Iterator, Sequence
+from copy import copy
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Generic, Self
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch.nn.utils.rnn import pad_sequence
+from typing_extensions import TypeVar
+
+from zoray._core.data.encoders import make_encoder
+from zoray._core.data.encoders.base import Encoder
+from zoray._core.data.encoders.useless_rows import counting_faults
+from zoray._core.data.examples import Examples, fingerprint, fixed_sample, open_examples, permutation, sample_ids
+from zoray._core.data.forms import files_by_form
+from zoray._core.data.one_each import encode_each_alone
+from zoray._core.data.parallel import encode_all
+from zoray._core.data.private_rows import PrivateRows, whole_rows
+from zoray._core.data.prompting import template_inputs
+from zoray._core.data.seq2seq import split_batch
+from zoray._core.data.source import Row, find_files
+from zoray._core.data.tokens import Example
+from zoray._core.files import File
+from zoray._core.forward.batch import IGNORED, Batch, Divisible
+from zoray._core.forward.objective import Objective
+from zoray._core.forward.score import ACCURACY, F1, Score
+from zoray._core.functions import import_function, source_digests
+from zoray._core.ledger.header import Prompting
+from zoray._core.models.source import padding_id
+from zoray._core.schema.epochs import size_warnings
+from zoray._core.schema.paths import Paths, named
+from zoray._core.schema.tasks import TaskSection
+from zoray.errors import DataError, ModelError
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+    from zoray._core.schema import RunConfig
+
+WeightedBatch = tuple[Batch, torch.Tensor]
+"""A batch, and the weight of each example's loss in the gradient."""
+
+_Section = TypeVar("_Section", bound=TaskSection, default=Any)
+
+
+class Task(ABC, Generic[_Section]):
+    """Training data and held-out data. `batch` and `eval_batch` are pure functions of their arguments.
+
+    A kind of task says how a row becomes an example (`encode`) and how examples become a batch (`collate`).
+
+    Attributes:
+        encoder: turns rows into examples.
+        settings: is the section `task` of the configuration.
+        objective: is what training minimizes and evaluations measure.
+        num_labels, id2label: are the classes of a classification with a head, and their names if the data have names.
+        prefix_length: counts the tokens of the few-shot prefix that all prompts share. Truncation keeps it.
+        warnings: holds what the user should know about the data.
+        eval_size: is the number of held-out examples that are evaluated, or 0 without held-out data.
+    """
+
+    num_labels: int | None = None
+    id2label: dict[int, str] | None = None
+
+    def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
+        self.encoder: Encoder[_Section] = make_encoder(config, tokenizer)
+        self.settings = self.encoder.task
+        self._config = config
+        self.prefix_length = self.encoder.prefix_length
+        self.tokenizer = tokenizer
+        self.pad_id = padding_id(tokenizer)
+        self.objective = Objective(score_of(config.objective, config.task.functions_dir))
+        self.warnings: list[str] = []
+        train_limit = eval_limit = None
+        if config.trainable_rule.is_linear_probe and config.privacy is None:
+            # It reads few examples, and each only once. So the others are not tokenized.
+            train_limit = len(config.passes) * config.per_direction_batch_size
+            eval_limit = config.max_eval_samples
+        self._train = self._open(config.task.train, train_limit, config.seed)
+        self._held_out = None if config.task.eval is None else self._open(config.task.eval, eval_limit, held_out=True)
+        self._eval_ids = fixed_sample(len(self._held_out or ()), config.max_eval_samples)
+        if self._held_out is not None:
+            # Batches of equal length need little padding.
+            sizes = self._held_out.sizes("tokens", self._eval_ids)
+            self._eval_ids = self._eval_ids[np.argsort(sizes, kind="stable")]
+        self._eval_batch_size = config.rows_read
+        self.train_size = len(self._train)
+        self.eval_size = len(self._eval_ids)
+        self.warnings += size_warnings(config, self.train_size)
+
+    def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
+        """Turn rows into examples with the columns that `collate` needs.
+
+        `cut` is [1] where text did not fit into max_length.
+
+        It is called for each chunk of rows, perhaps in another process, and must keep nothing between calls.
+        """
+        return self.encoder.encode(rows)
+
+    @abstractmethod
+    def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:
+        """Return the batch of some examples, for training or for an evaluation."""
+
+    @property
+    def eval_batches(self) -> int:
+        """Return the number of batches in an evaluation. It does not depend on the number of replicas."""
+        return math.ceil(self.eval_size / self._eval_batch_size)
+
+    @property
+    def digest(self) -> str:
+        """Return the SHA-256 (hex) of the tokenized training data."""
+        return self._train.digest
+
+    @property
+    def prompting(self) -> Prompting | None:
+        """Return how the training data went through the chat template, if they did."""
+        variables = self._train._variables
+        if self._config.privacy and hasattr(self.settings, "chat_template_kwargs") and self.encoder.has_template:
+            # Whether any row is a chat is a fact of the data, so the header is the same in both cases.
+            try:
+                return {
+                    "stop_tokens": self.encoder.template.stop_tokens,
+                    "chat_template_kwargs": getattr(self.settings, "chat_template_kwargs", None) or {},
+                }
+            except (DataError, ModelError):  # no chat can go through this template
+                return None
+        if variables is None:
+            return None
+        if self._config.hides_data:
+            variables = getattr(self.settings, "chat_template_kwargs", None) or {}
+        return {"stop_tokens": self.encoder.template.stop_tokens, "chat_template_kwargs": variables}
+
+    @property
+    def eval_digest(self) -> str:
+        """Return a digest (hex) of what evaluations measure: their examples, and the function that scores them."""
+        if self._held_out is None:
+            return ""
+        measured = f"{self._held_out.digest} {self.eval_size} {self.objective.identity}"
+        return hashlib.sha256(measured.encode()).hexdigest()[:16]
+
+    @cached_property
+    def private_rows(self) -> PrivateRows:
+        """Return what a private run's key must know of the rows, and add its warnings to the task's."""
+        rows = PrivateRows(self._config)
+        self.warnings += rows.warnings
+        return rows
+
+    @cached_property
+    def units(self) -> list[npt.NDArray[np.int64]]:
+        """Return the indices of the training examples of each `privacy.unit`."""
+        hashes = self._train.column("unit").numpy().reshape(-1, 2)
+        _, numbers, sizes = np.unique(hashes, axis=0, return_inverse=True, return_counts=True)
+        return np.split(np.argsort(numbers.ravel(), kind="stable"), np.cumsum(sizes)[:-1])
+
+    @property
+    def largest_token(self) -> int:
+        """Return the largest token id of both splits. The model needs an embedding for it."""
+        splits = [split for split in (self._train, self._held_out) if split is not None]
+        return max(self.pad_id, *(int(split.column("tokens").max()) for split in splits))
+
+    @property
+    def tokens_per_example(self) -> float:
+        """Estimate from a sample how many tokens an example has in a training batch, without padding."""
+        sample = fixed_sample(self.train_size, 256)
+        return float(self.batch(sample)["attention_mask"].sum()) / len(sample)
+
+    def tokens_among(self, candidates: Sequence[int]) -> list[int]:
+        """Return those of some tokens that the training data have."""
+        tokens = self._train.column("tokens")
+        unseen = np.array(candidates)
+        for part in np.array_split(tokens, 1 + len(tokens) // 2**22):
+            unseen = unseen[~np.isin(unseen, part)]
+        return sorted(set(candidates) - set(unseen.tolist()))
+
+    def of_step(self, seed: int, step: int, count: int) -> npt.NDArray[np.int64]:
+        """Return the indices of the training examples of a step, in a run that reads `count` in each."""
+        return sample_ids(seed, self.train_size, step, count)
+
+    def longest_first(self, ids: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+        """Return the indices of training examples, sorted by their number of tokens."""
+        return ids[np.argsort(-self._train.sizes("tokens", ids), kind="stable")]
+
+    def first(self, start: int, count: int) -> npt.NDArray[np.int64]:
+        """Return `count` indices from `start` on, of a shuffle of the training data that every run shares."""
+        return permutation(0, self.train_size, 0)[start : start + count]
+
+    def batch(self, ids: Iterable[int], step: int = 0) -> Batch:
+        """Return the training examples of those indices, in that order. Sampling seeds depend on the step."""
+        return self.collate(self._train, [int(index) for index in ids], training=True)
+
+    def divisible_batch(self, ids: npt.NDArray[np.int64], step: int = 0) -> Batch:
+        """Return `batch`, in a form that a replica can split if it does not fit into memory."""
+        return Divisible(lambda part: self.batch(part, step), ids)
+
+    def gradient_batches(self, model: Any, ids: npt.NDArray[np.int64], rows: int) -> list[WeightedBatch]:
+        """Return the batches of `rows` examples whose weighted losses have the task's gradient.
+
+        `rows` divides `len(ids)`.
+        """
+        return [(self.batch(group), torch.ones(rows)) for group in self.longest_first(ids).reshape(-1, rows)]
+
+    def no_gradient(self) -> DataError:
+        """Return the error for `gradient_batches` whose gradient is 0 or not finite."""
+        what = "The first examples give no bases for subspace adapters: their loss does not change, or is not finite."
+        return DataError(what, where="task.train", advice="Check the data. With float16, try dtype: bfloat16.")
+
+    def eval_batch(self, shard: int) -> Batch:
+        """Return batch number `shard` of the evaluation, 0 <= shard < eval_batches.
+
+        They are equally large, or nearly so.
+        """
+        if self._held_out is None or not 0 <= shard < self.eval_batches:
+            raise IndexError(f"evaluation batch {shard} of {self.eval_batches}")
+        start = self.eval_size * shard // self.eval_batches
+        end = self.eval_size * (shard + 1) // self.eval_batches
+        held_out = self._held_out
+        return Divisible(lambda ids: self.collate(held_out, ids.tolist(), training=False), self._eval_ids[start:end])
+
+    def padded(self, rows: Sequence[torch.Tensor], starts: torch.Tensor) -> Batch:
+        """Make a batch of rows of tokens, padded on the right. Labels are the tokens from `starts` (rows,) on."""
+        if self.encoder.seq2seq:
+            return split_batch(rows, starts, self.pad_id)
+        ids = self.pad(rows, self.pad_id)
+        lengths = torch.tensor([len(row) for row in rows])
+        positions = torch.arange(ids.shape[1])
+        mask = positions < lengths[:, None]
+        labels = ids.where(mask & (positions >= starts[:, None]), IGNORED)
+        return {"input_ids": ids, "attention_mask": mask.long(), "labels": labels}
+
+    def prompts(self, rows: Sequence[torch.Tensor]) -> Batch:
+        """Return `prompt_ids` and `prompt_mask`, padded on the left so that text can follow on the right."""
+        flipped = [row.flip(0) for row in rows]
+        return {
+            "prompt_ids": self.pad(flipped, self.pad_id).flip(1),
+            "prompt_mask": self.pad([torch.ones_like(row) for row in flipped], 0).flip(1),
+        }
+
+    def pad(self, rows: Sequence[torch.Tensor], value: int) -> torch.Tensor:
+        """Pad rows on the right to the length of the longest."""
+        return pad_sequence(list(rows), batch_first=True, padding_value=value).long()
+
+    def _open(self, path: Paths, count: int | None, seed: int = 0, held_out: bool = False) -> Examples:
+        """Return the examples of all rows, or of at most `count`, taken at random because files are often sorted."""
+        encoder = self.encoder
+        files = find_files(path, rules=encoder.rules, held_out=held_out, warn=self._warn)
+        privacy = None if held_out else self._config.privacy
+        is_private = privacy is not None
+        unit = privacy.unit if privacy else None
+        warnings: list[str] = []
+
+        def rows(reader: Self, files: list[File]) -> Iterator[Row]:
+            read = reader.encoder.read(files, warnings.append, held_out)
+            has_prompt = getattr(reader.settings, "prompt", None) is not None  # or else text is packed, and refused
+            return whole_rows(read) if is_private and has_prompt and encoder.rules >= 4 else read
+
+        def make() -> Iterator[Example]:
+            parts = [(self._for_form(form), of_form) for form, of_form in files_by_form(self.settings, files)]
+            ids = None
+            if count is not None:
+                total = sum(1 for part in parts for _ in rows(*part))
+                ids = set(permutation(seed, total, 0)[:count].tolist())
+            numbers = itertools.count()
+            for reader, of_form in parts:
+                chosen = (row for row in rows(reader, of_form) if ids is None or next(numbers) in ids)
+                encode = (
+                    partial(encode_each_alone, reader.encode, reader.encoder, unit) if is_private else reader.encode
+                )
+                examples = encode_all(encode, chosen, named(path))
+                yield from reader.encoder.finish(counting_faults(examples, warnings.append, held_out, encoder.rules))
+
+        settings = self.settings.model_dump(exclude={"template", "train", "eval", "functions_dir"})
+        settings |= {"beginning": self.prefix_length, "classes": self.id2label, "count": self.num_labels}
+        settings |= {"rows": count, "seed": seed if count else None}
+        settings |= {"data_rules": encoder.rules, "seq2seq": encoder.seq2seq, "private": is_private}
+        settings["held_out"] = held_out
+        if unit:
+            settings["unit"] = unit
+        settings["eos_tokens"] = template_inputs(encoder._config, self.tokenizer)
+        for source in source_digests({"task.kind": self.settings.kind}, self.settings.functions_dir):
+            settings["kind"] = source  # an edit of the user's task makes its cached tokens stale
+        examples = open_examples(
+            fingerprint(files, self.tokenizer, settings), make, warnings, private=self._config.hides_data
+        )
+        for warning in examples.warnings:
+            self._warn(warning)
+        if cut := int(examples.column("cut").sum()):
+            self._warn(f"{named(path)}: {cut} of {len(examples)} examples were cut to task.max_length.")
+        return examples
+
+    def _for_form(self, form: _Section) -> Self:
+        """Return a task that encodes the rows of one of `task.forms`."""
+        if form is self.settings:
+            return self
+        task = copy(self)
+        task.encoder = make_encoder(self._config.model_copy(update={"task": form}), self.tokenizer)
+        task.settings = task.encoder.task
+        return task
+
+    def _warn(self, text: str) -> None:
+        if text not in self.warnings:
+            self.warnings.append(text)
+
+
+def score_of(objective: str, folder: str | None = None) -> Score | None:
+    """Return the score that a configuration names, or None for the loss. `folder` is `task.functions_dir`.
+
+    Raises:
+        ConfigError: a function that cannot be imported.
+    """
+    if ":" in objective:
+        function, identity = import_function(objective, "objective", folder)
+        return Score(objective, function, 0.0, identity)
+    return {"accuracy": ACCURACY, "f1": F1}.get(objective)

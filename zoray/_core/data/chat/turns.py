@@ -1,0 +1,212 @@
+"""Parses one message of a chat, in the formats of OpenAI, ShareGPT, Axolotl and `transformers`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from zoray._core.data.chat.json_cells import as_list, as_object, chat_error, excerpt
+from zoray._core.versions import versioned
+
+Message = dict[str, Any]
+"""`role` and `content`, a text; perhaps `tool_calls`, `reasoning_content`, and keys that a template knows."""
+
+Span = tuple[int, int]
+"""Start and end of a part of a text, or of a row of tokens."""
+
+ROLES = {
+    "system": "system",
+    "developer": "developer",
+    "user": "user",
+    "human": "user",
+    "prompter": "user",
+    "assistant": "assistant",
+    "gpt": "assistant",
+    "chatgpt": "assistant",
+    "model": "assistant",
+    "bot": "assistant",
+    "ai": "assistant",
+    "function_call": "assistant",
+    "tool_call": "assistant",
+    "tool": "tool",
+    "function": "tool",
+    "observation": "tool",
+    "ipython": "tool",
+    "tool_response": "tool",
+    "function_response": "tool",
+}
+"""The role in a chat template, by its name in a data set."""
+
+MEDIA_KEYS = ("image", "images", "audio", "audios", "video", "videos")
+
+_TRAIN_FLAGS = ("weight", "train", "training", "loss", "loss_mask")
+"""Keys that exclude a message or a part of it from the loss when they are 0 or false."""
+
+_FLAG_TEXTS = {"0": False, "0.0": False, "false": False, "1": True, "1.0": True, "true": True, "": None}
+"""A spreadsheet or a JSON writer may turn flags into texts."""
+
+MESSAGES = 'Write [{"role": "user", "content": "..."}, {"role": "assistant", "content": "..."}].'
+
+_RANGE_KEYS = ("train_detail", "training_detail")
+"""Axolotl's ranges of characters, each with `train`."""
+
+REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
+_TEXT_TYPES = ("text", "input_text", "output_text")
+
+_MESSAGE_KEYS = ("role", "from", "content", "value", "tool_calls", "function_call", "refusal")
+_PARSED_KEYS = {*_MESSAGE_KEYS, *_TRAIN_FLAGS, *_RANGE_KEYS, "masked"}
+"""All other keys are passed on to the template."""
+
+
+@dataclass(frozen=True, slots=True)
+class Turn:
+    """A message with its loss mask.
+
+    Attributes:
+        message: has the form that a chat template takes.
+        trained: says whether the loss is on it. Only the assistant's messages can be.
+        excluded: holds the character ranges of its content that are not trained.
+    """
+
+    message: Message
+    trained: bool = False
+    excluded: tuple[Span, ...] = ()
+
+
+def parse_turn(raw: Any, place: str) -> Turn:
+    """Return the turn of a message as a data set has it.
+
+    Raises:
+        DataError: it is malformed, or has something other than text.
+    """
+    if not isinstance(raw, dict):
+        raise chat_error(f"The message is {excerpt(raw)}; it must be an object with role and content.", place, MESSAGES)
+    # Arrow gives every message the keys of all others, as nulls.
+    raw = {name: value for name, value in raw.items() if value is not None}
+    raw_role = str(raw.get("role", raw.get("from", ""))).strip().lower()
+    if raw_role not in ROLES:
+        what = f"The role {raw_role!r} is unknown." if raw_role else f"The message {excerpt(raw)} has no role."
+        raise chat_error(what, place, 'Set "role" to system, user, assistant or tool.')
+    role = ROLES[raw_role]
+    content = raw.get("content", raw.get("value", raw.get("refusal")))
+    calls = raw.get("tool_calls") or raw.get("function_call")
+    if raw_role in ("function_call", "tool_call") and not calls:  # ShareGPT has the call as the content
+        calls = content
+        content = None
+    if content is None and not calls:
+        raise chat_error(f"The message {excerpt(raw)} has no content.", place, 'Put its text under "content".')
+
+    text, excluded = _parse_content(content, role, place)
+    message: Message = {"role": role, "content": text}
+    if calls:
+        message["tool_calls"] = [_parse_tool_call(call, place) for call in as_list(calls, "tool calls", place)]
+    message |= _extra_keys(raw, place)
+    if role == "assistant":
+        excluded += _untrained_ranges(raw, len(text), place)
+        return Turn(message, _is_trained(raw, place), tuple(excluded))
+    if marks := [name for name in ("train", "training") if _flag(raw.get(name))]:
+        what = f"A message of the role {role} has {marks[0]}: true, and only the assistant's can be trained."
+        raise chat_error(what, place, f"Remove its key {marks[0]}.")
+    return Turn(message)
+
+
+def _extra_keys(raw: Message, place: str) -> Message:
+    """Return a message's reasoning, and keys that only a template may know."""
+    extra = {}
+    for name, value in raw.items():
+        if name in _PARSED_KEYS or value in ("", [], {}):
+            continue
+        if name in MEDIA_KEYS:
+            what = f"The message has {name}, {excerpt(value)}, and Zoray trains on text alone."
+            raise chat_error(what, place, "Remove that key, or the row.")
+        if name in REASONING_KEYS and not isinstance(value, str):
+            raise chat_error(f"The message's {name} is {excerpt(value)}; it must be a text.", place, "Write it as one.")
+        extra["reasoning_content" if name in REASONING_KEYS else name] = value
+    return extra
+
+
+def _flag(value: Any) -> Any:
+    return _FLAG_TEXTS.get(value.strip().lower(), value) if isinstance(value, str) else value
+
+
+def _is_trained(raw: Mapping[str, Any], place: str) -> bool:
+    """Return whether the flags of a message, or of a part of its content, put the loss on it."""
+    flags = {name: _flag(raw[name]) for name in (*_TRAIN_FLAGS, "masked") if name in raw}
+    flags = {name: flag for name, flag in flags.items() if flag is not None}
+    for name, flag in flags.items():
+        if flag not in (0, 1):
+            what = f"{name} is {excerpt(flag)}, and a message is either trained or not."
+            raise chat_error(what, place, "Write 0 or 1, false or true.")
+    masked = flags.pop("masked", False)
+    return not masked and all(flags.values())
+
+
+@versioned("rules", rules_2="_chat_encoders:keep_range_flags")
+def read_range_flags(messages: Any, rules: int) -> None:
+    """Replace texts such as "false" in the flags of Axolotl's ranges. `parse_turn` reports what is malformed."""
+    for message in messages if isinstance(messages, list) else [messages]:
+        for name in message.keys() & _RANGE_KEYS if isinstance(message, dict) else ():
+            with suppress(KeyError, TypeError):
+                message[name] = [{**part, "train": _flag(part["train"])} for part in message[name]]
+
+
+def _untrained_ranges(raw: Message, length: int, place: str) -> list[Span]:
+    """Return the gaps between Axolotl's trained ranges, whose `end_offset` is inclusive."""
+    ranges = next((raw[name] for name in _RANGE_KEYS if raw.get(name)), None)
+    if ranges is None:
+        return []
+    try:
+        trained = sorted((int(part["begin_offset"]), int(part["end_offset"]) + 1) for part in ranges if part["train"])
+    except (KeyError, TypeError, ValueError) as error:
+        advice = 'Write [{"begin_offset": 0, "end_offset": 9, "train": true}].'
+        raise chat_error(f"The train_detail {excerpt(ranges)} is no list of ranges.", place, advice) from error
+    gap_starts = [0] + [end for _, end in trained]
+    gap_ends = [start for start, _ in trained] + [length]
+    return [(start, end) for start, end in zip(gap_starts, gap_ends, strict=True) if start < end]
+
+
+def _parse_content(content: Any, role: str, place: str) -> tuple[str, list[Span]]:
+    """Return the text of a content, which may be a list of parts, and the ranges of it that are not trained."""
+    if content is None or isinstance(content, str):
+        return content or "", []
+    parts = content if isinstance(content, list) else [content]
+    if role == "tool" and not (parts and all(isinstance(part, dict) and part.get("type") == "text" for part in parts)):
+        return json.dumps(content, ensure_ascii=False, default=str), []
+    text = ""
+    excluded = []
+    for part in parts:
+        if type(part) in (str, int, float):
+            part = {"text": str(part)}
+        piece = _text_of_part(part, place)
+        if not _is_trained(part, place):
+            excluded.append((len(text), len(text) + len(piece)))
+        text += piece
+    return text, excluded
+
+
+def _text_of_part(part: Any, place: str) -> str:
+    unsupported = None
+    if isinstance(part, dict):
+        kind = part.get("type") or "text"
+        text = next((part[name] for name in ("text", "content", "value") if part.get(name) is not None), None)
+        if kind not in _TEXT_TYPES:
+            unsupported = f"a part of type {kind}"
+        elif isinstance(text, str):
+            return text
+    what = f"The content has {unsupported or excerpt(part)}, and Zoray trains on text alone."
+    raise chat_error(what, place, "Write the content as a text, or remove the row.")
+
+
+def _parse_tool_call(raw: Any, place: str) -> dict[str, Any]:
+    """Return a call as `transformers` has it: its arguments are an object, where OpenAI has a JSON text."""
+    function = (raw.get("function") or raw) if isinstance(raw, dict) else None
+    if not isinstance(function, dict) or not isinstance(function.get("name"), str):
+        raise chat_error(
+            f"The tool call {excerpt(raw)} names no function.", place, 'Write {"name": ..., "arguments": ...}.'
+        )
+    arguments = as_object(function.get("arguments") or function.get("parameters") or {}, "arguments", place)
+    call = {"type": "function", "function": {"name": function["name"], "arguments": arguments}}
+    return {"id": raw["id"], **call} if raw.get("id") else call

@@ -1,0 +1,114 @@
+"""Counts the rows of each label in the training data. That reads all rows, so each machine caches the result."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from zoray._core import files as stores
+from zoray._core.data.class_labels.label_sets import as_flags, split_labels
+from zoray._core.data.forms import files_by_form
+from zoray._core.data.labels import label_key
+from zoray._core.data.source import read_rows
+from zoray._core.schema import ClassificationTask
+from zoray._core.schema.prompt import label_text
+from zoray._core.versions import versioned
+from zoray.errors import DataError
+
+MAX_CLASSES = 1 << 16
+
+_CACHE_VERSION = 2
+"""Increase it whenever the same files give other counts, so that machines do not reuse cached ones."""
+
+
+@dataclass
+class LabelCount:
+    """A label as the data spell it, the number of its rows, and the place of the first."""
+
+    text: str
+    rows: int
+    place: str
+
+
+def count_labels(files: list[stores.File], task: ClassificationTask, rules: int) -> list[LabelCount]:
+    """Return the labels of some files, in the order of their first rows.
+
+    With `task.multi_label`, the rows without a label are counted under the empty text.
+
+    Raises:
+        DataError: the files cannot be read or have too many labels, or the cache cannot be written.
+    """
+    forms = [(form.columns, form.label_separator) for form in task.forms]
+    key = hashlib.sha256(json.dumps([_CACHE_VERSION, files, forms, rules]).encode()).hexdigest()[:32]
+    cached = stores.cache_root() / f"labels-{os.getuid()}" / f"{key}.json"
+    if cached.exists():
+        return [LabelCount(**label) for label in json.loads(cached.read_text())]
+    counts: dict[str, LabelCount] = {}
+    for text, place, column in _labels(files, task, rules):
+        if text not in counts:
+            counts[text] = LabelCount(text, 0, f"{place}, column {column}")
+            if _too_many(len(counts), rules):
+                what = f"There are more than {MAX_CLASSES:,} different labels, such as {text!r:.60}."
+                raise DataError(what, where=counts[text].place, advice="Name a column of classes in task.label_column.")
+        counts[text].rows += 1
+    _write_cache(cached, json.dumps([asdict(label) for label in counts.values()]))
+    return list(counts.values())
+
+
+def _labels(files: list[stores.File], task: ClassificationTask, rules: int) -> Iterator[tuple[str, str, str]]:
+    """Yield each label of each row, with the row's place and the column."""
+    width = vector_width(files, task) if task.multi_label else None
+    for form, of_form in files_by_form(task, files):
+        column = form.label_column
+        # All of the task's columns are asked for, because they decide which sheet of a workbook is read.
+        for cells, place in read_rows(of_form, form.columns, rules=rules):
+            if not task.multi_label:
+                yield label_text(cells[column]), place, column
+                continue
+            for text in label_set_of(cells[column], form, width, place) or [""]:
+                yield text, place, column
+
+
+def label_set_of(cell: Any, form: ClassificationTask, width: int | None, place: str) -> list[str]:
+    """Return the different labels of a cell. `width` is that of `vector_width`."""
+    where = f"{place}, column {form.label_column}"
+    labels = split_labels(cell, form.label_separator, where)
+    if width is None:
+        return list({label_key(label): label for label in labels}.values())
+    flags = as_flags(labels)
+    if flags is None or len(flags) != width:
+        what = f"The cell is {cell!r:.60}, and the training data have a 0 or 1 for each of {width} classes."
+        raise DataError(what, where=where, advice="Write this row's labels in the same way, or remove the row.")
+    return [str(number) for number, flag in enumerate(flags) if flag]
+
+
+def vector_width(files: list[stores.File], task: ClassificationTask) -> int | None:
+    """Return the number of classes if the cells are multi-hot vectors, and None if they list their labels."""
+    form, of_form = files_by_form(task, files)[0]
+    for cells, place in read_rows(of_form, form.columns):
+        flags = as_flags(split_labels(cells[form.label_column], form.label_separator, place))
+        if flags is None:
+            return None
+        if sorted(flags) != [False, True]:  # [0, 1] may be either
+            return len(flags)
+    return 2
+
+
+@versioned("rules", rules_1="_data:too_many_labels")
+def _too_many(labels: int, rules: int) -> bool:
+    return labels > MAX_CLASSES
+
+
+def _write_cache(path: Path, text: str) -> None:
+    try:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # the labels may be those of private rows
+        with stores.new_files(str(path.parent)) as folder:
+            (folder / path.name).write_text(text)
+    except OSError as error:
+        advice = "Set ZORAY_CACHE to a folder with room."
+        raise DataError(f"The labels cannot be cached: {error}.", where=str(path.parent), advice=advice) from error

@@ -1,0 +1,285 @@
+"""`kind: multiple_choice`, and `kind: classification` with a prompt: a prompt with each of its choices."""
+
+from __future__ import annotations
+
+import math
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from os.path import commonprefix
+from typing import TYPE_CHECKING, Any, cast
+
+from zoray._core.data.chat.messages import Chat, alternatives, is_chat, parsed_chat
+from zoray._core.data.encoders.answers import choices_of
+from zoray._core.data.encoders.base import Encoder, Pair, Verbatim, with_end
+from zoray._core.data.encoders.useless_rows import (
+    ALL_EQUAL,
+    EMPTY_CHOICE,
+    FAULT,
+    SAME_AFTER_CUT,
+    SAME_TEXT,
+    SAME_TOKENS,
+    TIE,
+    fault_note,
+    says_nothing,
+)
+from zoray._core.data.labels import find_label, number_of_label
+from zoray._core.data.prompting import VARIABLES
+from zoray._core.data.source import Cells, Row, find_files
+from zoray._core.data.tokens import Example, chunks, clipped, common_tokens, cut_to, join, token_ids
+from zoray._core.schema import (
+    LabelWordsTask,
+    MultipleChoiceTask,
+    RunConfig,
+)
+from zoray._core.versions import versioned
+from zoray.errors import DataError
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+_ROWS = 2000
+"""Rows among which few-shot examples are chosen. More are read only while a label has too few."""
+
+_TWO_WORDS = re.compile(r"[^\sĠ▁Ċčĉ][ Ġ▁]+[^\sĠ▁Ċčĉ]")
+"""Finds tokens such as `of▁the`. In vocabularies, Ġ and ▁ are spaces, and Ċ, č and ĉ are other white space."""
+
+
+class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
+    """An example has all choices of a row, one after the other, with the `length`, `start` and `correct` of each.
+
+    If label words begin with different tokens, these are its `words`, and only the right word has tokens.
+    The choices of a multiple choice have the same tokens before their `start`. Preferences end with a stop token.
+    """
+
+    def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
+        super().__init__(config, tokenizer)
+        self._has_words = isinstance(config.task, LabelWordsTask)
+        self._shares_prompt = _shares_prompt(config) and not self.seq2seq
+        self._are_answers = self._shares_prompt and _has_preferences(config)
+        self._eos = str(tokenizer.eos_token or "") if self._are_answers else ""
+        if isinstance(self.task, LabelWordsTask):
+            prompt = prompt_with_examples(config, tokenizer)
+            few_shot_prefix = prompt.removesuffix(self.task.prompt)
+            # The last token may be another one where text follows.
+            self.prefix_length = max(0, len(tokenizer(few_shot_prefix)["input_ids"]) - 1)
+            self.task = self.task.model_copy(update={"prompt": prompt})
+
+    @property
+    def reads_all_columns(self) -> bool:
+        """Return whether rows keep all columns. A chat takes its system prompt and its tools from them."""
+        return not self._has_words or super().reads_all_columns
+
+    def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
+        """Yield an example for each row."""
+        # A long prompt is cut to the same length for all label words, even if some have more tokens than others.
+        # After a line break, a word has no space before it and may be other tokens.
+        words = self.task.label_words.values() if isinstance(self.task, LabelWordsTask) else ()
+        spellings = [f"{before}{word}" for word in words for before in " \n"]
+        reserved = max(map(len, token_ids(self.tokenizer, spellings)), default=0)
+        for chunk in chunks(rows):
+            parsed = [self._items(cells, place) for cells, place in chunk]
+            all_items = [item for items, _ in parsed for item in self._as_answers(items)]
+            encoded = iter(self.encode_mixed(all_items, reserved, self._tokens_stay_in_words))
+            for (items, right), (_, place) in zip(parsed, chunk, strict=True):
+                whole = [_single_turn(next(encoded), place) for _ in items]
+                choices = self._after_one_prompt(whole, items[0], place) if self._shares_prompt else whole
+                example = self._concatenate(choices, right)
+                fault = _fault(items, whole, choices, right)
+                yield {**example, FAULT: fault_note(*fault, place)} if fault else example
+
+    @property
+    def _cut_length(self) -> int:
+        """Leave choices whole that `_after_one_prompt` cuts together."""
+        return sys.maxsize if self._shares_prompt else self.task.max_length
+
+    def _as_answers(self, items: Sequence[Pair | Chat]) -> Sequence[Pair | Chat]:
+        """Give a row's chats the same switch for reasoning, and its preferences in plain text the EOS token."""
+        chats = [item for item in items if isinstance(item, Chat)]
+        if len(chats) == len(items) and self._shares_prompt:
+            return self.template.in_one_mode(chats)
+        return items if chats else [with_end(pair, self._eos) for pair in cast(Sequence[Pair], items)]
+
+    def _after_one_prompt(self, choices: list[Example], first: Pair | Chat, place: str) -> list[Example]:
+        """Cut the choices of a row to `max_length`. All keep as much of the prompt as the longest has room for."""
+        rows = [choice["tokens"] for choice in choices]
+        starts = [choice["start"][0] for choice in choices]
+        start = min(starts)  # an answer in plain text may merge with the prompt's last token
+        if isinstance(first, Chat):
+            self._require_one_prompt([row[:end] for row, end in zip(rows, starts, strict=True)], place)
+        elif self.task.prompt is None and not first[0]:  # a script without spaces has no words to split off
+            start = min(common_tokens(row[:-1], rows[0]) for row in rows)
+        length = self.task.max_length
+        longest = min(max(map(len, rows)) - start, length - min(start, length // 2))
+        bos = self.tokenizer.bos_token_id
+        return [cut_to({**choice, "start": [start]}, place, bos, length, longest) for choice in choices]
+
+    def _require_one_prompt(self, prompts: list[Sequence[int]], place: str) -> None:
+        for prompt in prompts[1:]:
+            if prompt != prompts[0]:
+                shared = common_tokens(prompts[0], prompt)
+                one, other = (self.tokenizer.decode(list(row[shared : shared + 20])) for row in (prompts[0], prompt))
+                what = f"The choices answer different prompts: one has {one!r} where another has {other!r}."
+                raise DataError(what, where=place, advice="Let the choices differ only in their last message.")
+
+    @cached_property
+    def _tokens_stay_in_words(self) -> bool:
+        """Return whether no token has parts of two words."""
+        return not any(map(_TWO_WORDS.search, self.tokenizer.get_vocab()))
+
+    def _items(self, cells: Cells, place: str) -> tuple[Sequence[Pair | Chat], set[int]]:
+        """Return the prompt with each choice, and the indices of the right ones."""
+        task = self.task
+        if isinstance(task, LabelWordsTask):
+            right = {number_of_label(task, cells, place, self.rules)}
+            prompt = self.text(task.prompt, cells, place)
+            return [(prompt, word, place) for word in task.label_words.values()], right
+        choices, right = choices_of(task, cells, place, self.rules)
+        choices = [self._continuation(task.choice_text, choice, cells, place) for choice in choices]
+        question = None if task.prompt is None else self.prompt(cells, place)
+        has_messages = not all(isinstance(part, str) for part in (question or "", *choices))
+        is_plain = not (has_messages or task.chat)
+        if question is None and not has_messages:
+            is_plain = is_plain or self._is_formatted(choices[0])
+            question, choices = _split_off_prompt(choices)
+        if is_plain:
+            prompt = question or ""
+            if self._are_answers and self._is_continued(prompt):
+                return [Verbatim(prompt, choice, place) for choice in choices], right
+            return [(prompt, choice, place) for choice in choices], right
+        chats = alternatives(question or None, choices, self.other_cells(cells), place)
+        return [self.without_template(chat, required=has_messages) or chat for chat in chats], right
+
+    def _continuation(self, choice_text: str, choice: Any, cells: Cells, place: str) -> Any:
+        """Return what continues the prompt for a choice: a text, or messages."""
+        if is_chat(choice, self.rules) and choice_text == "{choice}":
+            return parsed_chat(choice, place)
+        return self.text(choice_text, {**cells, "choice": choice}, place)
+
+    def _concatenate(self, choices: list[Example], right: set[int]) -> Example:
+        """Return the example of a row, from those of its choices."""
+        starts = [choice["start"][0] for choice in choices]
+        rows = [choice["tokens"] for choice in choices]
+        comparable = self._has_words and not self.seq2seq and len(set(starts)) == 1
+        position = _first_difference(rows, starts[0]) if comparable else 0
+        words: list[int] = []
+        if position > 0 and len({row[position] for row in rows}) == len(choices):
+            # One token tells all label words apart, so the right word's row serves for all.
+            words = [row[position] for row in rows]
+            starts = [position] * len(choices)
+            rows = [row[: position + 1] if i in right else [] for i, row in enumerate(rows)]
+        return {
+            "tokens": [token for row in rows for token in row],
+            "length": [len(row) for row in rows],
+            "start": starts,
+            "correct": [int(i in right) for i in range(len(choices))],
+            "words": words,
+            "cut": [max(choice["cut"][0] for choice in choices)],
+            VARIABLES: choices[0].get(VARIABLES, ()),
+        }
+
+
+@versioned("config.data_rules", rules_2="_chat_encoders:shares_prompt")
+def _shares_prompt(config: RunConfig) -> bool:
+    """Return whether a row's choices are cut together. Label words reserve the same room in all rows instead."""
+    return isinstance(config.task, MultipleChoiceTask)
+
+
+def _has_preferences(config: RunConfig) -> bool:
+    """Return whether choices are whole answers: the loss is DPO's, or the right one is always in the same column."""
+    task = config.task
+    assert isinstance(task, MultipleChoiceTask)
+    is_fixed = isinstance(task.choices, list) and (task.answer in task.choices or task.answer.isdecimal())
+    return is_fixed or config.loss == "dpo"
+
+
+def _fault(
+    items: Sequence[Pair | Chat], whole: list[Example], choices: list[Example], right: set[int]
+) -> tuple[str, str] | None:
+    """Return what is wrong with a row's choices, and the cause. `whole` has them before they are cut together."""
+    first = min(right)
+    twins = [i for i, choice in enumerate(choices) if i != first and choice["tokens"] == choices[first]["tokens"]]
+    fault = ALL_EQUAL
+    if len(twins) < len(choices) - 1:
+        fault = TIE
+        twins = [i for i in twins if i not in right]
+    if not twins:
+        item = items[first]
+        is_empty = says_nothing(item.messages[-1]) if isinstance(item, Chat) else not item[1].strip()
+        return (EMPTY_CHOICE, "") if is_empty else None
+    if all(items[i] == items[first] for i in twins):
+        return fault, SAME_TEXT
+    is_cut = any(whole[i]["cut"][0] or whole[i]["tokens"] != whole[first]["tokens"] for i in twins)
+    return fault, SAME_AFTER_CUT if is_cut else SAME_TOKENS
+
+
+def _single_turn(examples: list[Example], place: str) -> Example:
+    """Return the example of a choice, up to the end of what is trained."""
+    example = examples[0]
+    boundaries = example["start"]
+    if len(examples) > 1 or len(boundaries) > 2:
+        what = "A choice has several turns of the assistant, and choices are compared by one."
+        raise DataError(what, where=place, advice="Let the choices differ only in their last message.")
+    return example if len(boundaries) == 1 else {**example, "tokens": example["tokens"][: boundaries[1]]}
+
+
+def _split_off_prompt(texts: list[str]) -> tuple[str, list[str]]:
+    """Return the whole words that all texts begin with, and the rest of each."""
+    shared = commonprefix([text[:-1] for text in texts])  # noqa: RUF071 (no paths)
+    size = max(0, shared.rfind(" "), shared.rfind("\n"))
+    return shared[:size], [text[size:] for text in texts]
+
+
+def prompt_with_examples(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> str:
+    """Return the task's prompt, after `task.examples` few-shot examples.
+
+    Every label gets equally many, rounded up. They take at most half of `max_length`.
+    """
+    task = config.task
+    assert isinstance(task, LabelWordsTask)
+    count = task.examples if task.examples is not None else config.trainable_rule.few_shot_examples
+    per_label = math.ceil(count / len(task.label_words))
+    pools = _few_shot_pools(config, tokenizer, per_label) if count else []
+
+    def fits(text: str) -> bool:
+        (tokens,) = token_ids(tokenizer, [clipped(text, task.max_length)])
+        return len(tokens) <= config.task.max_length // 2
+
+    prefix = ""
+    for shot in range(per_label):
+        # Of each label a rather short row, or the shortest if those do not fit.
+        for quantile in (1 / 3, 0):
+            texts = [pool[(int(len(pool) * quantile) + shot) % len(pool)] for pool in pools if len(pool) > shot]
+            if fits(prefix + "".join(texts)):
+                prefix += "".join(texts)
+                break
+        else:
+            break
+    return f"{prefix}{task.prompt}"
+
+
+def _few_shot_pools(config: RunConfig, tokenizer: PreTrainedTokenizerBase, per_label: int) -> list[list[str]]:
+    """Return for each label its training rows as prompt and label word, the shortest first."""
+    task = config.task
+    assert isinstance(task, LabelWordsTask)
+    reader = Encoder(config, tokenizer)
+    rows = reader.read(find_files(task.train, rules=reader.rules), warn=lambda warning: None)
+    pools: dict[str, list[str]] = {label: [] for label in task.label_words}
+    for number, (cells, place) in enumerate(rows):
+        if number >= _ROWS and all(len(pool) >= per_label for pool in pools.values()):
+            break
+        label = find_label(cells[task.label_column], tuple(task.label_words), reader.rules)
+        if label is not None and (number < _ROWS or len(pools[label]) < per_label):
+            pools[label].append(join(reader.text(task.prompt, cells, place), task.label_words[label]) + "\n\n")
+    # A brace would be read as part of the template.
+    usable = [{text for text in pool if "{" not in text} for pool in pools.values()]
+    return [sorted(pool, key=lambda text: (len(text), text)) for pool in usable]
+
+
+def _first_difference(rows: Sequence[Sequence[int]], start: int) -> int:
+    """Return the first position from `start` on where the rows have different tokens, or 0 if one ends before."""
+    for position, tokens in enumerate(zip(*rows, strict=False)):
+        if position >= start and len(set(tokens)) > 1:
+            return position
+    return 0

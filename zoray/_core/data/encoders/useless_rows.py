@@ -1,0 +1,144 @@
+"""Counts the rows that teach nothing, or nothing that was meant, and warns of each cause."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+
+from zoray._core.data.cells import is_blank
+from zoray._core.data.chat.messages import completed, conversation, is_chat
+from zoray._core.data.chat.turns import Message
+from zoray._core.data.source import CONTINUED, Cells, Row
+from zoray._core.data.tokens import Example
+from zoray._core.versions import versioned
+from zoray.errors import DataError
+
+Warn = Callable[[str], None]
+
+FAULT = "\0fault"
+"""A key of the examples that have one: see `fault_note`. It is counted, and not stored."""
+
+SAME_TEXT = "the texts are equal"
+SAME_AFTER_CUT = "they differ only beyond task.max_length"
+SAME_TOKENS = "the tokenizer or the chat template removes the difference"
+
+ALL_EQUAL = "the same tokens in all choices"
+TIE = "the same tokens in the right choice and in a wrong one"
+EMPTY_CHOICE = "an empty right choice"
+
+_SAYS_NOTHING = "They teach the model to say nothing: remove them, unless you mean that."
+
+_ADVICE = {
+    ALL_EQUAL: "No choice can be preferred to another: correct or remove them",
+    TIE: "The right choice cannot win: correct or remove them",
+    EMPTY_CHOICE: _SAYS_NOTHING.removesuffix("."),
+}
+
+_BLANK_VALUE = re.compile(r""":\s*(["'](\s|\\[nrt])*["']|None|null|\[\])""")
+"""A chat without such a value need not be parsed here, before the rows are spread over processes."""
+
+
+def fault_note(fault: str, cause: str, place: str) -> tuple[int, ...]:
+    """Return the `FAULT` of an example. As all of its values, it consists of integers."""
+    return tuple(json.dumps([fault, cause, place]).encode())
+
+
+def counting_faults(examples: Iterable[Example], warn: Warn, held_out: bool, rules: int) -> Iterator[Example]:
+    """Yield examples without their `FAULT`. Warn when they end, or when the caller has read enough.
+
+    Held-out examples whose choices are all equal are left out: they would score the same for every model.
+
+    Raises:
+        DataError: No example is left.
+    """
+    left_out = _not_evaluated(rules) if held_out else None
+    counts: dict[str, Counter[str]] = {}
+    places: dict[str, str] = {}
+    read = 0
+    try:
+        for example in examples:
+            read += 1
+            if FAULT not in example:
+                yield example
+                continue
+            fault, cause, place = json.loads(bytes(iter(example[FAULT])))
+            counts.setdefault(fault, Counter())[cause] += 1
+            places.setdefault(fault, place)
+            if fault != left_out:
+                yield {name: values for name, values in example.items() if name != FAULT}
+    finally:
+        for fault, causes in counts.items():
+            what = f"{causes.total():,} of {read:,} rows have {fault}{_listed(causes)}; the first is {places[fault]}."
+            warn(f"{what} {_advice(fault, causes)}{' Evaluations leave them out.' if fault == left_out else ''}")
+    if left_out in counts and counts[left_out].total() == read:
+        what = f"All held-out rows have {left_out}{_listed(counts[left_out])}."
+        raise DataError(what, where=places[left_out], advice=_advice(left_out, counts[left_out]))
+
+
+@versioned("rules", rules_3="_texts:not_evaluated")
+def _not_evaluated(rules: int) -> str | None:
+    return ALL_EQUAL
+
+
+def _listed(causes: Counter[str]) -> str:
+    parts = [f"in {count:,}, {cause}" for cause, count in causes.items() if cause]
+    return f" ({'; '.join(parts)})" if parts else ""
+
+
+def _advice(fault: str, causes: Counter[str]) -> str:
+    return _ADVICE[fault] + (", or raise task.max_length." if SAME_AFTER_CUT in causes else ".")
+
+
+def counting_empty(rows: Iterator[Row], column: str, has_prompt: bool, warn: Warn) -> Iterator[Row]:
+    """Yield the rows unchanged, and warn of empty completions."""
+    what = f"an empty completion in the column {column}"
+    return _counting(rows, lambda cells, place: _is_empty(cells[column], has_prompt, place), what, _SAYS_NOTHING, warn)
+
+
+def counting_blank(rows: Iterator[Row], columns: Sequence[str], warn: Warn) -> Iterator[Row]:
+    """Yield the rows unchanged, and warn of those that have nothing in any of some columns."""
+    what = f"no text in the column {' or '.join(columns)}"
+    advice = "Fill them in or remove them, unless you mean that."
+    return _counting(rows, lambda cells, _: all(is_blank(cells.get(name)) for name in columns), what, advice, warn)
+
+
+def says_nothing(reply: Message) -> bool:
+    """Return whether a message has neither words nor calls."""
+    return not reply.get("tool_calls") and not str(reply["content"] or "").strip()
+
+
+def _counting(
+    rows: Iterator[Row], is_faulty: Callable[[Cells, str], bool], what: str, advice: str, warn: Warn
+) -> Iterator[Row]:
+    """Warn when the rows end, or when the caller has read enough. A document that comes in pieces is one row."""
+    read = 0
+    faulty = 0
+    first = ""
+    is_continued = False
+    try:
+        for cells, place in rows:
+            is_piece = is_continued or CONTINUED in cells
+            read += not is_continued
+            is_continued = bool(cells.get(CONTINUED))
+            if not is_piece and is_faulty(cells, place):
+                faulty += 1
+                first = first or place
+            yield cells, place
+    finally:
+        if faulty:
+            warn(f"{faulty:,} of {read:,} rows have {what}; the first is {first}. {advice}")
+
+
+def _is_empty(cell: Any, has_prompt: bool, place: str) -> bool:
+    if not is_chat(cell):
+        return has_prompt and isinstance(cell, str) and not cell.strip()
+    if not _BLANK_VALUE.search(str(cell)):
+        return False
+    with suppress(DataError):  # the encoder reports it
+        chat = completed("?", cell, {}, place) if has_prompt else conversation(cell, {}, place)
+        return any(says_nothing(turn.message) for turn in chat.turns if turn.trained)
+    return False

@@ -1,0 +1,182 @@
+"""CSV and TSV, as spreadsheets and people write them."""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from operator import itemgetter
+from typing import Any, NamedTuple
+
+from zoray._core.data.readers.columns import HEADER_ROWS, Cells, Warn, find_header, short, table_rows, warn_of_title
+from zoray._core.data.readers.limits import MAX_ROW, row_too_long
+from zoray._core.data.readers.streams import open_text, suffix
+from zoray.errors import DataError
+
+DELIMITERS = ",;\t|"
+_LONGEST_HEADER = 1 << 20
+SEPARATOR_LINE = re.compile(r'"?sep=(.)"?[,;\t]*\r?\n?', re.IGNORECASE)
+"""Excel's way to name the delimiter."""
+
+_QUOTED = re.compile(r'"(?:[^"]|"")*+"')
+_QUOTING_ADVICE = 'Put a cell that has quotation marks in quotation marks, and double its own: """Jaws"" is fine".'
+
+
+class _Layout(NamedTuple):
+    """`skipped` is the number of lines above the header; `spaced`, whether a space follows each delimiter."""
+
+    delimiter: str
+    skipped: int
+    spaced: bool
+
+
+def read_delimited(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]:
+    """Yield the rows of a file whose header has the names of the columns."""
+    csv.field_size_limit(1 << 30)  # `_Lines` limits whole rows
+    layout = _find_layout(path, columns, warn)
+    by_line = layout.delimiter == "\t" and _has_a_row_per_line(path, layout.skipped)
+    with open_text(path, newline="") as text:
+        lines = _Lines(text, path)
+        quoting: Any = csv.QUOTE_NONE if by_line else csv.QUOTE_MINIMAL
+        below_titles = islice(lines, layout.skipped, None)
+        reader = csv.reader(
+            below_titles, delimiter=layout.delimiter, quoting=quoting, skipinitialspace=layout.spaced, strict=True
+        )
+        lines.done = layout.skipped
+        records = _records(reader, lines, layout, warn)
+        if by_line:
+            records = ([_unquoted(cell) if cell[:1] == '"' else cell for cell in row] for row in records)
+        try:
+            yield from table_rows(next(records, []), records, columns, lines.place, warn)
+        except csv.Error as error:
+            unclosed = "end of data" in str(error)
+            what = "is never closed" if unclosed else "is closed before the end of the cell"
+            raise DataError(
+                f"A quotation mark at the start of a cell {what}: {short(lines.first.strip(), 60)}.",
+                where=lines.place(),
+                advice=_QUOTING_ADVICE,
+            ) from error
+
+
+class _Lines:
+    """The lines of a file, which refuse a row that is too long.
+
+    Attributes:
+        count: counts the lines that were read.
+        done: counts the lines that belong to earlier rows.
+        length: is the characters of the current row.
+        first: is the first line of the current row.
+    """
+
+    def __init__(self, text: io.TextIOWrapper, path: str) -> None:
+        self._text = text
+        self._path = path
+        self.count = self.done = self.length = 0
+        self.first = ""
+
+    def __iter__(self) -> Iterator[str]:
+        while line := self._text.readline(MAX_ROW + 1):
+            if self.count == self.done:
+                self.first = line
+            self.count += 1
+            self.length += len(line)
+            if self.length > MAX_ROW:
+                error = row_too_long(self.place())
+                if self.count > self.done + 1:
+                    error.advice = f"A quotation mark may not be closed. {_QUOTING_ADVICE}"
+                raise error
+            yield line
+
+    def place(self) -> str:
+        first = self.done + 1
+        return f"{self._path}, " + (f"lines {first} to {self.count}" if self.count > first else f"line {first}")
+
+
+def _records(reader: Iterator[list[str]], lines: _Lines, layout: _Layout, warn: Warn) -> Iterator[list[str]]:
+    """Yield the cells of each row. Warns of the first one that seems to be several rows between two stray quotes."""
+    # In prose, a space follows a comma.
+    separator = re.compile(re.escape(layout.delimiter) + ("" if layout.spaced else "(?! )"))
+    warned = False
+    for row in reader:
+        if lines.count > lines.done + 1 and len(row) > 1 and not warned:
+            parts = filter(str.strip, layout.delimiter.join(row).splitlines())
+            if all(len(separator.findall(part)) >= len(row) - 1 for part in parts):
+                warned = True
+                warn(
+                    f"{lines.place()} look like rows, but were read as one, because a cell runs from one quotation "
+                    f"mark to the next. {_QUOTING_ADVICE}"
+                )
+        yield row
+        lines.done = lines.count
+        lines.length = 0
+
+
+def _find_layout(path: str, columns: Sequence[str], warn: Warn) -> _Layout:
+    """Find the line that names the columns, and its delimiter. Without one, the first line is the header."""
+    with open_text(path, newline="") as text:
+        lines = enumerate(lines_near_header(text))
+        top = list(islice(((number, line) for number, line in lines if line.strip()), HEADER_ROWS))
+    delimiters = DELIMITERS
+    declaration = SEPARATOR_LINE.fullmatch(top[0][1]) if top else None
+    if declaration:
+        delimiters = declaration[1]
+        del top[0]
+    top = [(number, line) for number, line in top if line.strip().strip(delimiters)]
+    if not top:
+        return _Layout(",", 0, False)
+    # A header of one column has no delimiter to go by.
+    default = "\t" if suffix(path) != ".csv" and len(delimiters) > 1 else delimiters[0]
+    candidates = []
+    for delimiter in delimiters:
+        rows = [next(csv.reader([line], delimiter=delimiter, skipinitialspace=True)) for _, line in top]
+        index = find_header(rows, columns)
+        if index is not None:
+            # The earliest header wins, then the widest, then that with the default delimiter.
+            rank = (index, -len(rows[index]), delimiter != default)
+            candidates.append((rank, index, delimiter))
+    _, first_line = top[0]
+    index = 0
+    if candidates:
+        _, index, delimiter = min(candidates, key=itemgetter(0))
+    elif default == "\t" and default in first_line:
+        delimiter = default
+    else:
+        delimiter = max(default + delimiters, key=first_line.count)
+    if index:
+        warn_of_title(first_line, path, warn)
+    number, header = top[index]
+    return _Layout(delimiter, number, f"{delimiter} " in header)
+
+
+def lines_near_header(text: io.TextIOWrapper) -> Iterator[str]:
+    """Yield lines up to the beginning of the first very long one. That is data, so no header follows it."""
+    while line := text.readline(_LONGEST_HEADER):
+        yield line
+        if len(line) == _LONGEST_HEADER:
+            return
+
+
+def _has_a_row_per_line(path: str, skipped: int) -> bool:
+    """Return whether all lines have the same number of tabs, and at least one.
+
+    Such files often have unpaired quotation marks in their texts, which CSV's rules would read as one long cell.
+    """
+    with open_text(path, newline="") as text:
+        lines = _Lines(text, path)
+        expected = 0
+        for line in islice(lines, skipped, None):
+            lines.done = lines.count
+            lines.length = 0
+            if not line.isspace():
+                tabs = line.count("\t")
+                expected = expected or tabs
+                if not tabs or tabs != expected:
+                    return False
+    return True
+
+
+def _unquoted(cell: str) -> str:
+    """Return the text of a cell that is quoted by CSV's rules. Any other cell stays as it is."""
+    return cell[1:-1].replace('""', '"') if _QUOTED.fullmatch(cell) else cell

@@ -1,0 +1,99 @@
+"""Excel workbooks. Cells are read as text, as they would be from a CSV file of the sheet."""
+
+from __future__ import annotations
+
+import datetime
+import warnings
+import zipfile
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from itertools import islice
+from typing import IO, Any
+
+from zoray._core import files as stores
+from zoray._core.data.readers.columns import HEADER_ROWS, Cells, Warn, find_header, table_rows, warn_of_title
+from zoray._core.data.readers.limits import MAX_ROW, check_expansion, row_too_long
+from zoray.errors import DataError, shorten
+
+
+def read_workbook(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]:
+    """Yield the rows of the first visible sheet that has the columns."""
+    with open_sheets(path) as sheets:
+        if not sheets:
+            return
+        chosen = next((sheet for sheet in sheets if find_header(sheet.top, columns) is not None), sheets[0])
+        if others := [repr(sheet.name) for sheet in sheets if sheet is not chosen]:
+            warn(f"{path}: only the sheet {chosen.name!r} was read; left out: {shorten(others)}.")
+        index = find_header(chosen.top, columns) or 0
+        if index:
+            warn_of_title(" ".join(chosen.top[0]), path, warn)
+        rows = islice(chosen.rows(), index, None)
+        yield from table_rows(next(rows), rows, columns, chosen.place, warn)
+
+
+@contextmanager
+def open_sheets(path: str) -> Iterator[list[_Sheet]]:
+    """Yield the visible sheets that are not empty."""
+    import openpyxl  # slow to import, and rarely needed
+
+    with stores.open_file(path) as file:
+        _check_archive(file, path)
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # of styles and extensions
+            book = openpyxl.load_workbook(file, read_only=True, data_only=True)
+        with closing(book):
+            sheets = [_Sheet(sheet, path) for sheet in book.worksheets if sheet.sheet_state == "visible"]
+            yield [sheet for sheet in sheets if sheet.top]
+
+
+def _check_archive(file: IO[bytes], path: str) -> None:
+    try:
+        with zipfile.ZipFile(file) as archive:
+            # `zipfile` reads no more of a part than its stated size.
+            for part in archive.infolist():
+                check_expansion(part.compress_size, part.file_size, path)
+    except zipfile.BadZipFile as error:
+        advice = "Save it as .xlsx without a password, or as 'CSV UTF-8'."
+        raise DataError("This is no Excel workbook, or an encrypted one.", where=path, advice=advice) from error
+
+
+class _Sheet:
+    """A worksheet. `top` has its first rows that are not blank."""
+
+    def __init__(self, sheet: Any, path: str) -> None:
+        sheet.reset_dimensions()  # some programs state a wrong size, and rows beyond it would be lost
+        self.name: str = sheet.title
+        self._sheet = sheet
+        self._path = path
+        self._number = 0
+        self.top = list(islice(self.rows(), HEADER_ROWS))
+
+    def rows(self) -> Iterator[list[str]]:
+        """Yield the rows that are not blank, at least as wide as all before them.
+
+        A file leaves out empty cells at the end.
+        """
+        width = 0
+        for number, values in enumerate(self._sheet.iter_rows(values_only=True), start=1):
+            self._number = number
+            row = [_text(value) for value in values]
+            if sum(map(len, row)) > MAX_ROW:
+                raise row_too_long(self.place())
+            if any(map(str.strip, row)):
+                width = max(width, len(row))
+                yield row + [""] * (width - len(row))
+
+    def place(self) -> str:
+        return f"{self._path}, sheet {self.name!r}, row {self._number}"
+
+
+def _text(value: Any) -> str:
+    if isinstance(value, str):
+        from openpyxl.utils.escape import unescape
+
+        return unescape(value)  # a carriage return is stored as _x000D_
+    if isinstance(value, float):
+        return f"{value:.15g}"  # the digits that Excel shows
+    if isinstance(value, datetime.datetime) and value.time() == datetime.time():
+        return value.date().isoformat()
+    return "" if value is None else str(value)

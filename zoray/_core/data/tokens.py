@@ -1,0 +1,245 @@
+"""Tokenizes and truncates prompts, completions and chats. Memory does not grow with the length of a text."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice, takewhile
+from typing import TYPE_CHECKING, Any
+
+from zoray._core.data.chat.template import Rendered
+from zoray._core.versions import versioned
+from zoray.errors import DataError
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+Example = Mapping[str, Sequence[int]]
+"""A list of integers (int32) for each column, such as `tokens`. All examples of a file have the same columns."""
+
+_CHARACTERS_PER_TOKEN = 32
+"""An upper bound: no text has so many on average."""
+
+
+def chunks(rows: Iterator[Any]) -> Iterator[list[Any]]:
+    """Yield the rows in lists: tokenizers are faster with many texts at a time."""
+    while chunk := list(islice(rows, 1024)):
+        yield chunk
+
+
+def clipped(text: str, max_length: int) -> str:
+    """Return the beginning of a text, with far more than `max_length` tokens.
+
+    Tokenizing all of it may exhaust the memory.
+    """
+    return text[: _max_characters(max_length)]
+
+
+def clipped_prompt(text: str, max_length: int) -> str:
+    """Return the beginning and the end of a prompt, each with far more than `max_length` tokens."""
+    limit = _max_characters(max_length)
+    return text if len(text) <= 2 * limit else text[:limit] + text[-limit:]
+
+
+def _max_characters(max_length: int) -> int:
+    return max(1 << 16, _CHARACTERS_PER_TOKEN * max_length)
+
+
+def token_ids(tokenizer: PreTrainedTokenizerBase, texts: list[str], special: bool = False) -> list[list[int]]:
+    """Return the tokens of texts; with `special`, also those that the tokenizer puts around each."""
+    if not texts:
+        return []
+    encoded = tokenizer(texts, add_special_tokens=special, return_attention_mask=False, verbose=False)
+    return list(encoded["input_ids"])
+
+
+def without_second_bos(tokenizer: PreTrainedTokenizerBase, tokens: list[int]) -> list[int]:
+    """Drop the BOS token that the tokenizer adds to a text which spells one out."""
+    return tokens[1:] if tokens[:2] == [tokenizer.bos_token_id] * 2 else tokens
+
+
+def closes_texts(tokenizer: PreTrainedTokenizerBase) -> bool:
+    """Return whether the tokenizer ends every text with a token of its own, after which nothing could follow."""
+    return tokenizer("a")["input_ids"][-1] in (tokenizer.eos_token_id, tokenizer.sep_token_id)
+
+
+def prompt_ids(tokenizer: PreTrainedTokenizerBase, texts: list[str]) -> list[list[int]]:
+    """Return the tokens of plain texts that a decoder continues: with one BOS token at most, and without an end."""
+    rows = token_ids(tokenizer, texts, special=True)
+    if closes_texts(tokenizer):
+        rows = [row[:-1] for row in rows]
+    return [without_second_bos(tokenizer, row) for row in rows]
+
+
+@versioned("rules", rules_3="_texts:with_frame")
+def without_frame(
+    tokenizer: PreTrainedTokenizerBase, texts: list[str], rules: int, argument: str = "text"
+) -> list[str]:
+    """Remove from the ends of texts the special tokens that the tokenizer puts there, such as `[CLS]` and `[SEP]`.
+
+    Args:
+        argument: The tokenizer's argument that will take the texts: `text` or `text_target`.
+    """
+    sample: dict[str, Any] = {argument: "a"}
+    encoded = tokenizer(**sample, return_special_tokens_mask=True)
+    tokens = tokenizer.convert_ids_to_tokens(encoded["input_ids"])
+    is_added = encoded["special_tokens_mask"]
+    leading = sum(takewhile(bool, is_added))
+    trailing = sum(takewhile(bool, reversed(is_added)))
+
+    def bare(text: str) -> str:
+        for token in tokens[:leading]:
+            if text.lstrip().startswith(token):
+                text = text.lstrip().removeprefix(token).lstrip()
+        for token in tokens[::-1][:trailing]:
+            if text.rstrip().endswith(token):
+                text = text.rstrip().removesuffix(token).rstrip()
+        return text
+
+    return [bare(text) for text in texts]
+
+
+def common_tokens(one: Sequence[int], other: Sequence[int]) -> int:
+    """Return the length of the common prefix of two rows of tokens."""
+    if one == other[: len(one)]:
+        return len(one)
+    return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(one, other, strict=False)))
+
+
+def join(prompt: str, answer: str) -> str:
+    """Join a prompt and its answer, with a space between them unless there is white space."""
+    if not prompt or prompt[-1].isspace() or answer[:1].isspace():
+        return prompt + answer
+    return f"{prompt} {answer}"
+
+
+def encode_answers(
+    tokenizer: PreTrainedTokenizerBase,
+    texts: Sequence[tuple[str, str, str]],
+    max_length: int,
+    reserved: int = 0,
+    beginning: int = 0,
+    templated: bool = False,
+    whole_words: bool = False,
+    one_bos: bool = False,
+    spaced: bool = True,
+) -> list[Example]:
+    """Return the `tokens` of each prompt with its answer, the `start` of the answer, and whether they were `cut`.
+
+    Both are tokenized together, with a space between them unless the prompt ends in white space. The answer begins with
+    the first token that the prompt alone does not have. A long prompt loses what comes first, but not the
+    BOS token; a long answer loses its end, and leaves the prompt half of the tokens.
+
+    Args:
+        texts: has the prompt, answer, and the place of the row for messages.
+        max_length: is the most tokens of an example.
+        reserved: counts the tokens that must remain free behind the prompt.
+        beginning: is the length of the few-shot prefix, which is never cut.
+        templated: says whether texts come from a chat template, which has put in all spaces and special tokens.
+        whole_words: says whether no token has parts of two words. So an answer is tokenized once for all prompts that
+            end in the same word.
+        one_bos: means that a prompt that spells out the BOS token does not get a second one.
+        spaced: Whether a space comes between a prompt and its answer where they have none.
+
+    Raises:
+        DataError: an answer has no token that could be predicted.
+    """
+    prompts = list(dict.fromkeys(prompt for prompt, _, _ in texts))  # every label word has the same prompt
+    # What the tokens of an answer may depend on. One prompt stands for all with the same context.
+    contexts = {prompt: _last_word(prompt) if whole_words else prompt for prompt in prompts}
+    representatives = {(contexts[prompt], answer): prompt for prompt, answer, _ in texts}
+    joined = [
+        join(prompt, answer) if spaced and not templated else prompt + answer
+        for (_, answer), prompt in representatives.items()
+    ]
+    prompt_rows = token_ids(tokenizer, prompts, special=not templated)
+    joined_rows = token_ids(tokenizer, joined, special=not templated)
+    if not templated and closes_texts(tokenizer):
+        prompt_rows = [row[:-1] for row in prompt_rows]
+        joined_rows = [row[:-1] for row in joined_rows]
+    bos = tokenizer.bos_token_id
+    if one_bos and any(row[:2] == [bos, bos] for row in prompt_rows):
+        prompt_rows = [without_second_bos(tokenizer, row) for row in prompt_rows]
+        joined_rows = [without_second_bos(tokenizer, row) for row in joined_rows]
+    prompt_tokens = dict(zip(prompts, prompt_rows, strict=True))
+
+    # An answer may merge with the prompt's last tokens: how many of them it replaces, and by which.
+    endings = {}
+    for (key, prompt), row in zip(representatives.items(), joined_rows, strict=True):
+        start = common_tokens(prompt_tokens[prompt], row)
+        endings[key] = (len(prompt_tokens[prompt]) - start, row[start:])
+    examples = []
+    for prompt, answer, place in texts:
+        replaced, answer_tokens = endings[contexts[prompt], answer]
+        start = len(prompt_tokens[prompt]) - replaced
+        tokens = prompt_tokens[prompt][:start] + answer_tokens
+        examples.append(truncate_pair(tokens, [start], place, bos, max_length, reserved, beginning))
+    return examples
+
+
+def _last_word(text: str) -> str:
+    """Return the last word of a text, with the white space on both sides of it."""
+    parts = text.rsplit(None, 1)
+    return text[len(parts[0]) :] if len(parts) == 2 else text
+
+
+def require_unicode(text: str, place: str) -> None:
+    """Raise DataError if a text has an unpaired surrogate."""
+    try:
+        text.encode()
+    except UnicodeEncodeError as error:
+        what = f"The text has an unpaired surrogate: {text[max(0, error.start - 20) : error.end]!a}."
+        raise DataError(what, where=place, advice="Remove that last character.") from error
+
+
+def clipped_chat(chat: Rendered, max_length: int) -> Rendered:
+    start = chat.spans[0][0]
+    prompt = clipped_prompt(chat.text[:start], max_length)
+    text = prompt + clipped(chat.text[start:], max_length)
+    if len(text) == len(chat.text):
+        return chat
+    shift = start - len(prompt)
+    spans = [(first - shift, min(last - shift, len(text))) for first, last in chat.spans if first - shift < len(text)]
+    return Rendered(text, tuple(spans))
+
+
+def truncate_pair(
+    tokens: list[int],
+    boundaries: list[int],
+    place: str,
+    bos: int | None,
+    max_length: int,
+    reserved: int = 0,
+    prefix_length: int = 0,
+) -> Example:
+    """Return an example of at most `max_length` tokens. The prompt is what comes before the first boundary."""
+    start = boundaries[0]
+    answer_room = max_length - min(start, max_length // 2)
+    answer = tokens[start : start + answer_room]
+    room = max_length - max(len(answer), reserved)
+    kept = tokens[:start]
+    if start > room:
+        head = min(room, max(prefix_length, int(tokens[0] == bos)))
+        kept = tokens[:head] + tokens[start - room + head : start]
+    if not answer:
+        raise DataError("The answer has no token to learn.", where=place, advice="Remove the row, or complete it.")
+    if len(kept) + len(answer) < 2:
+        what = "The answer has no token to learn: the prompt is empty, and a first token is never predicted."
+        raise DataError(what, where=place, advice="Remove the row, complete it, or give task.prompt a fixed text.")
+    starts = [len(kept) + boundary - start for boundary in boundaries if boundary - start < len(answer)]
+    return {"tokens": kept + answer, "start": starts, "cut": [int(len(kept) + len(answer) < len(tokens))]}
+
+
+def cut_to(example: Example, place: str, bos: int | None, max_length: int, reserved: int = 0) -> Example:
+    """Truncate an example. It keeps its other columns, and the mark of an earlier cut."""
+    length = len(example["tokens"])
+    starts = [start for start in example["start"] if start < length]
+    if starts and 2 <= length <= max_length - reserved:
+        return {**example, "start": starts}
+    kept = truncate_pair(list(example["tokens"]), list(example["start"]), place, bos, max_length, reserved)
+    return {**example, **kept, "cut": [example["cut"][0] or kept["cut"][0]]}
+
+
+def trained_mask(length: int, boundaries: Sequence[int]) -> list[bool]:
+    """Return which tokens of an example are trained, from its `start`."""
+    return [bisect_right(boundaries, position) % 2 == 1 for position in range(length)]

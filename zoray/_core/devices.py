@@ -1,0 +1,166 @@
+"""Whether this process can compute on a GPU, in which dtype, and which errors are the device's.
+
+Torch is imported on first use.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+import re
+import socket
+from contextlib import suppress
+from pathlib import Path
+from typing import Literal
+
+import psutil
+
+from zoray.errors import ResourceError, reason
+
+Dtype = Literal["float32", "bfloat16", "float16"]
+
+_FIRST_DRIVERS = {12: 525, 13: 580}
+"""The oldest NVIDIA driver for each major version of CUDA."""
+
+_OLDER_TORCH = (
+    "install torch for CUDA 12 from https://download.pytorch.org/whl/cu126 "
+    "(for the image, give that address as --build-arg TORCH_INDEX=...)"
+)
+
+_OUT_OF_MEMORY = re.compile(r"can't allocate memory|out of memory|_ALLOC_FAILED|std::bad_alloc")
+"""How torch's CPU allocator, C++, CUDA, Triton, NCCL, cuBLAS and cuDNN say it. Its GPU allocator has a class."""
+
+_GPU_FAULT = re.compile(r"(CUDA|HIP) (driver )?error|CUBLAS_STATUS_|CUDNN_STATUS_")
+
+
+def driver_cuda_version() -> tuple[int, int] | None:
+    """Return the newest CUDA that this machine's NVIDIA driver runs, as (major, minor), or None without a driver."""
+    try:
+        driver = ctypes.CDLL("libcuda.so.1")
+    except OSError:
+        return None
+    version = ctypes.c_int()
+    if driver.cuDriverGetVersion(ctypes.byref(version)) != 0:
+        return None
+    return version.value // 1000, version.value % 1000 // 10
+
+
+def require_driver() -> None:
+    """Check that torch is built for GPUs, and that the machine's driver is new enough for it.
+
+    Ray counts a GPU whatever its driver is, so a replica can be placed on one that torch cannot use.
+
+    Raises:
+        ResourceError: one of them does not fit.
+    """
+    import torch
+
+    if torch.version.hip:  # AMD's GPUs have another driver
+        return
+    if torch.version.cuda is None:
+        what = f"torch {torch.__version__} is built for CPUs only."
+        raise _unusable(what, "install torch for CUDA, or set gpus_per_replica=0")
+    available = driver_cuda_version()
+    if available is None:
+        advice = "install it; a container needs the NVIDIA container toolkit, and a pod a limit of nvidia.com/gpu"
+        raise _unusable("There is no NVIDIA driver (libcuda.so.1).", advice)
+    # Within a major version, newer CUDA libraries run on older drivers.
+    needed = int(torch.version.cuda.partition(".")[0])
+    if available[0] < needed:
+        what = (
+            f"The NVIDIA driver is too old: it runs CUDA up to {available[0]}.{available[1]}, "
+            f"and torch {torch.__version__} needs CUDA {needed}."
+        )
+        driver = f"{_FIRST_DRIVERS[needed]} or newer" if needed in _FIRST_DRIVERS else f"one for CUDA {needed}"
+        alternative = f", or {_OLDER_TORCH}" if available[0] == 12 else ""
+        raise _unusable(what, f"update the driver to {driver}{alternative}")
+
+
+def require_gpu() -> None:
+    """Check that torch can compute on this process's GPU.
+
+    Raises:
+        ResourceError: it cannot.
+    """
+    import torch
+
+    require_driver()
+    try:
+        major, minor = torch.cuda.get_device_capability()
+    except RuntimeError as error:
+        advice = "see whether `nvidia-smi` lists it, and whether CUDA_VISIBLE_DEVICES hides it"
+        raise _unusable(f"torch cannot use the GPU: {reason(error)}.", advice) from error
+    built_for = [int(number) for number in re.findall(r"sm_(\d+)", " ".join(torch.cuda.get_arch_list()))]
+    if built_for and 10 * major + minor < min(built_for):
+        what = (
+            f"The {torch.cuda.get_device_name()} has compute capability {major}.{minor}, "
+            f"and torch {torch.__version__} has kernels from {min(built_for) / 10} on."
+        )
+        raise _unusable(what, f"use a newer GPU, or {_OLDER_TORCH}")
+
+
+def has_bfloat16() -> bool:
+    """Return whether this process's GPU computes in bfloat16 on tensor cores: NVIDIA's do from Ampere on."""
+    import torch
+
+    return bool(torch.cuda.is_bf16_supported(including_emulation=False))
+
+
+def best_dtype(needs_16_bits: bool = False) -> Dtype:
+    """Return bfloat16 if this process's GPU has it.
+
+    Otherwise prefer float32 if that will do: many models overflow in float16.
+
+    Raises:
+        ResourceError: see `require_gpu`.
+    """
+    require_gpu()
+    if has_bfloat16():
+        return "bfloat16"
+    return "float16" if needs_16_bits else "float32"
+
+
+def prepare_gpu(dtype: str) -> None:
+    """Check and set up this process's GPU before a model is loaded, and warn if it is slow in the run's dtype.
+
+    Raises:
+        ResourceError: see `require_gpu`.
+    """
+    import torch
+
+    require_gpu()
+    # torch prefers cuDNN's attention from Hopper on. It builds a plan for each width of a batch, and widths vary.
+    torch.backends.cuda.enable_cudnn_sdp(False)
+    if dtype == "bfloat16" and not has_bfloat16():
+        text = "the %s on %s has no tensor cores for the run's bfloat16, so its passes are slow"
+        logging.getLogger(__name__).warning(text, torch.cuda.get_device_name(), socket.gethostname())
+
+
+def out_of_memory(error: BaseException) -> bool:
+    """Return whether an error says that the host or the GPU has too little memory."""
+    import torch
+
+    if isinstance(error, MemoryError | torch.OutOfMemoryError):
+        return True
+    return isinstance(error, RuntimeError) and _OUT_OF_MEMORY.search(str(error)) is not None
+
+
+def device_failed(error: BaseException) -> bool:
+    """Return whether an error is a lack of memory or a fault of the GPU, and so says nothing about the model."""
+    return out_of_memory(error) or (isinstance(error, RuntimeError) and _GPU_FAULT.search(str(error)) is not None)
+
+
+def free_host_bytes() -> int:
+    """Return how much more memory this process can take, within the limit of its container."""
+    free: int = psutil.virtual_memory().available
+    # The files of cgroup v2, and of v1.
+    for folder, limit, used in (("", "memory.max", "anon"), ("memory", "memory.limit_in_bytes", "total_rss")):
+        cgroup = Path("/sys/fs/cgroup", folder)
+        with suppress(OSError, ValueError):  # no container, or "max"
+            statistics = dict(line.split() for line in (cgroup / "memory.stat").read_text().splitlines())
+            free = min(free, int((cgroup / limit).read_text()) - int(statistics.get(used, 0)))
+    return free
+
+
+def _unusable(what: str, advice: str) -> ResourceError:
+    return ResourceError(what, where=f"gpus_per_replica, on {socket.gethostname()}", advice=advice)

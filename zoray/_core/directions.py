@@ -1,0 +1,292 @@
+"""Which bits of a direction belong to which trained parameter.
+
+A direction is one string of bits, and each parameter owns a fixed range of it. So every machine,
+and every shard of a parameter, reads the same signs for the same weights. The layout depends only
+on names, shapes and dtypes.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from zoray._core.ledger.commits import Ranks
+from zoray.errors import ModelError
+
+BLOCK_BYTES = 32
+"""One block of the random generator. Every factor of a direction starts at a multiple of it."""
+
+
+@dataclass(frozen=True, slots=True)
+class ParamSpec:
+    """One trained parameter, viewed as a matrix of `rows` x `cols` in row-major order.
+
+    Attributes:
+        factored: says whether the direction of this parameter is an outer product of a left factor (one sign per row)
+            and a right factor (one sign per column). Otherwise it has one sign per element, and `rows` is 1.
+        offset: says where the parameter's bytes begin in a direction: first the left factor, then the right one.
+        row_bytes, col_bytes: are the length of the two factors; `row_bytes` is 0 if not factored.
+    """
+
+    name: str
+    shape: tuple[int, ...]
+    dtype: str
+    rows: int
+    cols: int
+    factored: bool
+    offset: int
+    row_bytes: int
+    col_bytes: int
+
+    @property
+    def numel(self) -> int:
+        """Return the number of elements."""
+        return self.rows * self.cols
+
+    @property
+    def end(self) -> int:
+        """Return where the parameter's bytes end in a direction."""
+        return self.offset + self.row_bytes + self.col_bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """All trained parameters, sorted by name, and the number of bytes in a direction."""
+
+    specs: tuple[ParamSpec, ...]
+    total_bytes: int
+
+    @property
+    def numel(self) -> int:
+        """Return the number of trained weights."""
+        return sum(spec.numel for spec in self.specs)
+
+    @property
+    def main_dtype(self) -> torch.dtype:
+        """Return the dtype of the largest parameter."""
+        dtype: torch.dtype = getattr(torch, max(self.specs, key=lambda spec: spec.numel).dtype)
+        return dtype
+
+    @property
+    def identity(self) -> str:
+        """Return the digest (hex) of the layout. Replicas can share a ledger only if theirs are equal."""
+        description = json.dumps([asdict(spec) for spec in self.specs], sort_keys=True)
+        return hashlib.sha256(description.encode()).hexdigest()[:32]
+
+
+def trainable_parameters(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
+    """Return the parameters that require a gradient, sorted by name. A tied parameter appears once."""
+    return dict(sorted((name, p) for name, p in model.named_parameters() if p.requires_grad))
+
+
+def make_layout(parameters: Mapping[str, torch.Tensor]) -> Layout:
+    """Give each parameter its range of a direction's bytes.
+
+    Raises:
+        ModelError: there is no parameter, or one is not float32, bfloat16 or float16.
+    """
+    if not parameters:
+        raise ModelError("The model has no trainable parameter.", advice="check `trainable` in the configuration")
+    specs: list[ParamSpec] = []
+    offset = 0
+    for name, tensor in sorted(parameters.items()):
+        if tensor.dtype not in (torch.float32, torch.bfloat16, torch.float16):
+            raise ModelError(
+                f"Parameter {name!r} is {tensor.dtype}; only float32, bfloat16 and float16 can be trained.",
+                advice="choose another dtype, or leave this parameter out of `trainable`",
+            )
+        shape = shape_of(tensor)
+        rows, cols = matrix_view(shape)
+        factored = rows + cols <= rows * cols
+        if not factored:
+            rows, cols = 1, math.prod(shape)
+        row_bytes = _aligned_bytes(rows) if factored else 0
+        dtype = str(tensor.dtype).removeprefix("torch.")
+        spec = ParamSpec(name, shape, dtype, rows, cols, factored, offset, row_bytes, _aligned_bytes(cols))
+        specs.append(spec)
+        offset = spec.end
+    return Layout(tuple(specs), offset)
+
+
+def shape_of(tensor: torch.Tensor) -> tuple[int, ...]:
+    """Return the shape of a parameter. One that ZeRO-3 has partitioned is empty, and has its shape as `ds_shape`."""
+    return tuple(getattr(tensor, "ds_shape", tensor.shape))
+
+
+def matrix_view(shape: tuple[int, ...]) -> tuple[int, int]:
+    """Group the dimensions into two, as equal as possible: (2, 3, 4) -> (6, 4), (5,) -> (1, 5)."""
+    splits = [(math.prod(shape[:i]), math.prod(shape[i:])) for i in range(len(shape) + 1)]
+    return min(splits, key=lambda split: (split[0] + split[1], split[0]))
+
+
+def _aligned_bytes(bits: int) -> int:
+    """Return the bytes that hold so many bits, rounded up to whole blocks."""
+    return -(-bits // (8 * BLOCK_BYTES)) * BLOCK_BYTES
+
+
+# Random directions, made from their address wherever they are needed: never sent or stored.
+#
+# The address is (run seed, step, index). The bits are the raw stream of NumPy's Philox 4x64 counter
+# generator (Salmon et al. 2011), which NumPy guarantees not to change. The run seed is the key and
+# the address is the counter, so no two directions of a run share a block of bits.
+#
+# The direction of a matrix is z = a b^T with random signs a and b, and that of a vector is random
+# signs. Both have E[z z^T] = I (Spall 1992; Sarkar et al. 2025, EGGROLL).
+#
+# A backward pass measures the slopes of all a_i b_j^T of a few vectors a_i and b_j, the bases. Their address is (run
+# seed, step, parameter). It sets the second word of the counter, which is 0 for all other directions.
+
+
+Bytes = npt.NDArray[np.uint8]
+Signs = npt.NDArray[np.int8]
+Bases = tuple[Signs | None, Signs | None]
+PackedBases = tuple[Bytes, Bytes]
+Address = tuple[int, int]
+"""(step, index) of a direction."""
+
+_KEY = 0x5A6F_7261_7901
+"""Second half of the generator's key: keeps directions apart from other uses of the run seed."""
+
+
+def direction_bytes(run_seed: int, step: int, index: int, start: int, stop: int) -> Bytes:
+    """Return bytes [start, stop) of a direction, both multiples of `BLOCK_BYTES`; 0 <= run_seed < 2^64."""
+    return _random_bytes(run_seed, (start // BLOCK_BYTES, 0, index, step), (stop - start) // 8)
+
+
+def _random_bytes(run_seed: int, counter: tuple[int, int, int, int], count: int) -> Bytes:
+    """Return the bytes of `count` 64-bit words."""
+    key = np.array([run_seed, _KEY], dtype=np.uint64)
+    words = np.random.Philox(counter=np.array(counter, dtype=np.uint64), key=key).random_raw(count)
+    return words.astype("<u8", copy=False).view(np.uint8)
+
+
+def unpack_signs(packed: Bytes, count: int) -> npt.NDArray[np.int8]:
+    """Return the first `count` signs of each row of packed bytes: bit 0 is +1, bit 1 is -1."""
+    bits = np.unpackbits(packed, axis=-1, count=count, bitorder="little").view(np.int8)
+    signs: npt.NDArray[np.int8] = 1 - 2 * bits
+    return signs
+
+
+def vector_bytes(rank: int, length: int) -> int:
+    """Return the bytes of each vector of a basis: whole 64-bit words.
+
+    A basis of full rank is the identity, and has none.
+    """
+    return 0 if rank == length else 8 * -(-length // 64)
+
+
+class Directions:
+    """The directions of one run.
+
+    Args:
+        layout: describes the trained parameters.
+        run_seed: seeds the directions, with 0 <= run_seed < 2^64.
+    """
+
+    def __init__(self, layout: Layout, run_seed: int) -> None:
+        self.layout = layout
+        self.run_seed = run_seed
+        self._newest_bases: dict[tuple[str, tuple[int, int]], tuple[int, PackedBases]] = {}
+
+    def read(self, addresses: Sequence[Address], start: int, stop: int) -> Bytes:
+        """Return bytes [start, stop) of several directions, shape (len(addresses), stop - start)."""
+        rows = [direction_bytes(self.run_seed, step, index, start, stop) for step, index in addresses]
+        return np.stack(rows) if rows else np.zeros((0, stop - start), np.uint8)
+
+    def bases(self, step: int, spec: ParamSpec, ranks: tuple[int, int]) -> Bases:
+        """Return A^T (ranks[0], rows) and B^T (ranks[1], cols) of a parameter in a step.
+
+        None stands for the identity.
+        """
+        left, right = self.packed_bases(step, spec, ranks)
+        return (
+            unpack_signs(left, spec.rows) if left.size else None,
+            unpack_signs(right, spec.cols) if right.size else None,
+        )
+
+    def packed_bases(self, step: int, spec: ParamSpec, ranks: tuple[int, int]) -> PackedBases:
+        """Return the bits of `bases`, shape (rank, `vector_bytes`) each. They must not be written to.
+
+        The newest bases of each parameter are kept, because all passes of a step and its update need them.
+        """
+
+        def basis(side: int, length: int) -> Bytes:
+            rank = ranks[side]
+            size = vector_bytes(rank, length)
+            return _random_bytes(self.run_seed, (0, 1 + spec.offset, side, step), rank * size // 8).reshape(rank, size)
+
+        newest = self._newest_bases.get((spec.name, ranks))
+        if newest is None or newest[0] != step:
+            newest = step, (basis(0, spec.rows), basis(1, spec.cols))
+            self._newest_bases[spec.name, ranks] = newest
+        return newest[1]
+
+
+# Where each parameter's sketch and bases lie in flat arrays, so that those of all reach a GPU in one copy.
+
+
+@dataclass(frozen=True, slots=True)
+class SketchSpec:
+    """The sketch C = A^T G B of one parameter.
+
+    Attributes:
+        index: is the parameter's position in the layout.
+        ranks: are the rows and columns of C.
+        entries: says where C is among the entries of all sketches.
+        left, right: say where A^T and B^T are among the bytes of all bases; empty for the identity.
+    """
+
+    parameter: ParamSpec
+    index: int
+    ranks: Ranks
+    entries: slice
+    left: slice
+    right: slice
+
+
+class SketchLayout:
+    """The sketches of all parameters that have one.
+
+    Args:
+        ranks: gives the ranks of each parameter of the layout, or (0, 0) if it has no sketch.
+
+    Attributes:
+        specs: describes each sketch by its parameter's name, in the order of the layout.
+        entries: counts the numbers in all sketches.
+        basis_bytes: counts the bytes of all bases of one step.
+    """
+
+    def __init__(self, directions: Directions, ranks: Sequence[Ranks]) -> None:
+        self._directions = directions
+        self.specs: dict[str, SketchSpec] = {}
+        self.entries = 0
+        self.basis_bytes = 0
+        for index, (parameter, (left_rank, right_rank)) in enumerate(zip(directions.layout.specs, ranks, strict=True)):
+            if not (left_rank and right_rank):
+                continue
+            entries = _span(self.entries, left_rank * right_rank)
+            left = _span(self.basis_bytes, left_rank * vector_bytes(left_rank, parameter.rows))
+            right = _span(left.stop, right_rank * vector_bytes(right_rank, parameter.cols))
+            self.specs[parameter.name] = SketchSpec(parameter, index, (left_rank, right_rank), entries, left, right)
+            self.entries = entries.stop
+            self.basis_bytes = right.stop
+
+    def packed_bases(self, step: int) -> Bytes:
+        """Return the bits of all bases of a step."""
+        packed = np.empty(self.basis_bytes, np.uint8)
+        for spec in self.specs.values() if self.basis_bytes else ():
+            left, right = self._directions.packed_bases(step, spec.parameter, spec.ranks)
+            packed[spec.left] = left.reshape(-1)
+            packed[spec.right] = right.reshape(-1)
+        return packed
+
+
+def _span(start: int, size: int) -> slice:
+    return slice(start, start + size)

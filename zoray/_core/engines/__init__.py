@@ -1,0 +1,13 @@
+"""What runs a model's forward passes: `transformers` in the replica's process, or a vLLM server beside it."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from zoray._core.engines.base import Engine
+from zoray._core.schema import RunConfig
+
+
+def make_engine(config: RunConfig) -> Engine:
+    """Return the engine of a run."""
+    return cast(Engine, config.engine_rule)

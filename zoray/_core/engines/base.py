@@ -1,0 +1,46 @@
+"""The default engine, which is also the interface of the others."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from zoray._core.schema import RunConfig
+from zoray._core.schema.rules import EngineRules
+
+if TYPE_CHECKING:
+    import psutil
+    from torch import nn
+
+    from zoray._core.forward.objective import Objective
+    from zoray._core.models.checkpoint import Checkpoint
+    from zoray._core.replica import MakeProber
+
+
+class Engine(EngineRules[RunConfig]):
+    """Runs the model with `transformers`, in the replica's own process."""
+
+    def load_base(self, labels: Mapping[str, Any]) -> Checkpoint:
+        """Load the base model, as far as a replica has it. `labels` are the arguments of `load_checkpoint`."""
+        from zoray._core.models.checkpoint import load_checkpoint
+
+        return load_checkpoint(self.config, **labels)
+
+    def release_base(self, model: nn.Module) -> None:
+        """Drop what a replica does not need of the base model, once the trained parameters are chosen."""
+
+    def runnable_model(self, model: nn.Module) -> nn.Module:
+        """Return a replica's model in a form that this process can run, also backward."""
+        return model
+
+    @property
+    def make_prober(self) -> MakeProber | None:
+        """Return the argument `engine` of a `Replica`, or None if the replica runs its model itself."""
+        return None
+
+    def processes(self) -> list[psutil.Process]:
+        """Return the other processes that compute for this replica."""
+        return []
+
+    def equip(self, objective: Objective | None) -> None:
+        """Give a task's objective the sampler of this engine, if it has one."""

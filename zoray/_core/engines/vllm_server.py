@@ -1,0 +1,271 @@
+"""Starts a vLLM server for a run's base model, and talks to it."""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from http.client import HTTPResponse
+from itertools import count
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from urllib.error import HTTPError, URLError
+from urllib.request import ProxyHandler, Request, build_opener
+
+import psutil
+
+from zoray._core.engines.vllm_command import server_arguments, server_program
+from zoray._core.models.weight_files import weight_files
+from zoray._core.schema import RunConfig
+from zoray.errors import EngineEnded, ModelError
+
+if TYPE_CHECKING:
+    from zoray._core.rollouts.generator import Completion, Generator
+
+
+_START_SECONDS = 900.0
+_REQUEST_SECONDS = 3600.0
+
+_LOGGED_ERROR = re.compile(r"^(?!.* WARNING ).*?(\w*([Ee]rror|Exception): .+(\n +.*)?)", re.MULTILINE)
+"""`SomeError: message` in a line that is no warning, and the next line if it is indented."""
+
+_without_proxy = build_opener(ProxyHandler({}))
+"""An HTTP proxy from the environment cannot reach this machine's loopback address."""
+
+_UNTIL_PARENT_ENDS = """
+(while kill -0 "$0"; do sleep 1; done; rm -rf "$1"; kill -9 -$$) 2>/dev/null &
+shift
+exec "$@"
+"""
+"""A shell script with the arguments PID FOLDER COMMAND... that runs the command.
+
+When process PID is gone, it deletes the folder and kills its own process group: a killed replica cannot clean up.
+"""
+
+Row = tuple[int, list[int], int]
+"""A request for one completion: the index of its adapter, the prompt's tokens, and the seed for sampling."""
+
+
+class VllmServer:
+    """A vLLM server for one model, on this machine.
+
+    Args:
+        config: is the run's configuration.
+        adapters: says how many run at a time.
+        length: is the longest prompt with its completion, in tokens; "auto": what the model and the memory allow.
+        layers: are the names of the layers that have adapters, so that vLLM skips other kinds. Default: all.
+
+    Attributes:
+        address: locates its OpenAI-compatible API.
+        folder: receives the adapters.
+        sampling: holds the sampling parameters of every request.
+
+    Raises:
+        ModelError: vLLM is missing, or does not start.
+    """
+
+    def __init__(self, config: RunConfig, adapters: int, length: int | str, layers: Iterable[str] = ()) -> None:
+        task: Any = config.task
+        port = _free_port()
+        self.address = f"http://127.0.0.1:{port}"
+        self.folder = Path(tempfile.mkdtemp(prefix="zoray-", dir=_shared_memory_folder()))
+        self.sampling = {
+            "max_tokens": task.max_new_tokens,
+            "temperature": task.temperature,
+            "stop": task.stop,
+            # These override the model's generation_config.json.
+            "top_p": 1,
+            "top_k": 0,
+            "min_p": 0,
+            "repetition_penalty": 1,
+        }
+        self._names = count()
+        self._log = self.folder / "vllm.log"
+        program = server_program()
+        with suppress(ModelError):  # vLLM also reads formats that transformers does not
+            weight_files(config)  # download them now, or that would count toward the startup timeout
+        watchdog = ["sh", "-c", _UNTIL_PARENT_ENDS, str(os.getpid()), str(self.folder)]
+        model, *options = server_arguments(config, adapters, length, layers)
+        arguments = [model, "--host=127.0.0.1", f"--port={port}", *options]
+        with starting_alone(config.gpus_per_replica), self._log.open("wb") as log:
+            self._process = subprocess.Popen(
+                [*watchdog, *program, *arguments],
+                env=_environment(config, program[0]),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+            self._wait_until_ready()
+
+    def generate(self, adapters: Sequence[Path], rows: Sequence[Row]) -> tuple[list[str], int]:
+        """Generate a completion for each row. Returns their texts, and the number of generated tokens.
+
+        Args:
+            adapters: are the folders of the adapters that the rows refer to.
+        """
+        replies = self.complete(adapters, rows, {})
+        texts = [reply["choices"][0]["text"].strip() for reply in replies]
+        return texts, sum(reply["usage"]["completion_tokens"] for reply in replies)
+
+    def completions(
+        self, adapters: Sequence[Path], rows: Sequence[Row], generator: Generator, model: Any, **options: Any
+    ) -> list[Completion]:
+        """Return completions that the generator has decoded. vLLM's own text can differ by a leading space."""
+        end_tokens = generator.end_tokens_of(model)
+        replies = self.complete(adapters, rows, {"stop_token_ids": end_tokens, "return_token_ids": True, **options})
+        choices = [reply["choices"][0] for reply in replies]
+        return [
+            generator.completion(choice["token_ids"], (choice["logprobs"] or {}).get("token_logprobs", []), end_tokens)
+            for choice in choices
+        ]
+
+    def complete(self, adapters: Sequence[Path], rows: Sequence[Row], options: Mapping[str, Any]) -> list[Any]:
+        """Return vLLM's reply for each row. The options win over `sampling`."""
+        # vLLM's prefix cache is keyed by the adapter's name, so a reused name would get stale keys and values.
+        names = [f"adapter-{next(self._names)}" for _ in adapters]
+
+        def generate(row: Row) -> Any:
+            adapter, prompt, seed = row
+            body = {"model": names[adapter], "prompt": prompt, "seed": seed % (1 << 31), **self.sampling, **options}
+            return json.loads(self._call("/v1/completions", body))
+
+        with ThreadPoolExecutor(len(rows)) as pool:
+            list(pool.map(self.load, adapters, names))
+            try:
+                return list(pool.map(generate, rows))
+            finally:
+                list(pool.map(self.unload, names))
+
+    def load(self, adapter: Path, name: str) -> None:
+        """Load the adapter of a folder under a name that no other has had."""
+        self._call("/v1/load_lora_adapter", {"lora_name": name, "lora_path": str(adapter)})
+
+    def unload(self, name: str) -> None:
+        """Forget an adapter."""
+        self._call("/v1/unload_lora_adapter", {"lora_name": name})
+
+    def send(self, path: str, body: Mapping[str, Any]) -> HTTPResponse:
+        """Send a request. Return the open response.
+
+        Raises:
+            ModelError: vLLM refuses it.
+            ResourceError: vLLM has ended.
+        """
+        request = Request(self.address + path, json.dumps(body).encode(), {"Content-Type": "application/json"})
+        try:
+            return _without_proxy.open(request, timeout=_REQUEST_SECONDS)  # type: ignore[no-any-return]
+        except HTTPError as error:
+            text = error.read().decode(errors="replace")
+            with suppress(ValueError, KeyError, TypeError):
+                text = json.loads(text)["error"]["message"]
+            raise ModelError(f"vLLM refuses a request: {text[:300]}", where=f"task.engine, {path}") from error
+        except (URLError, OSError) as error:
+            raise EngineEnded(f"vLLM has ended: {self._first_error()}", where="task.engine") from error
+
+    def close(self) -> None:
+        """End the server and all that it has started, and delete its files."""
+        shutil.rmtree(self.folder, ignore_errors=True)  # the watchdog cannot do it: it is killed next
+        with suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signal.SIGKILL)
+        self._process.wait()
+
+    def __del__(self) -> None:
+        """End the server with its last user."""
+        if hasattr(self, "_process"):
+            self.close()
+
+    def _wait_until_ready(self) -> None:
+        deadline = time.monotonic() + _START_SECONDS
+        while self._process.poll() is None and time.monotonic() < deadline:
+            with suppress(URLError, OSError), _without_proxy.open(f"{self.address}/health", timeout=5):
+                return
+            time.sleep(0.5)
+        if self._process.poll() is None:
+            last_line = self._log.read_text().strip().rpartition("\n")[2]
+            why = f"it was not ready after {_START_SECONDS:g} s; the last line of its log: {last_line[:200]}"
+        else:
+            why = self._first_error()
+        self.close()
+        raise ModelError(f"vLLM does not start: {why}", where="task.engine", advice="see dtype and task.engine_args")
+
+    def _first_error(self) -> str:
+        """Return the first error in vLLM's log. Later ones only say that another of its processes has ended."""
+        match = _LOGGED_ERROR.search(self._log.read_text())
+        return " ".join(match[1].split())[:300] if match else "its log has no error"
+
+    def _call(self, path: str, body: Mapping[str, Any]) -> bytes:
+        with self.send(path, body) as response:
+            return response.read()
+
+
+def engine_processes() -> list[psutil.Process]:
+    """Return the processes that compute for this process's vLLM server.
+
+    vLLM names them `VLLM::EngineCore` and the like.
+    """
+    engines = []
+    for process in psutil.Process().children(recursive=True):
+        with suppress(psutil.NoSuchProcess):
+            if process.name().startswith("VLLM::"):
+                engines.append(process)
+    return engines
+
+
+def _environment(config: RunConfig, python: str) -> dict[str, str]:
+    # On CPUs vLLM would take all cores and half of the memory, and several servers may share a machine.
+    defaults = {"VLLM_CPU_OMP_THREADS_BIND": "nobind", "VLLM_CPU_KVCACHE_SPACE": "2"}
+    defaults["VLLM_HOST_IP"] = "127.0.0.1"  # all its processes are on this machine
+    # That sampler is compiled at the start, which takes the CUDA toolkit. Requests with a seed never use it.
+    defaults["VLLM_USE_FLASHINFER_SAMPLER"] = "0"
+    programs = os.path.dirname(os.path.abspath(shutil.which(python) or python))
+    required = {
+        "PATH": os.pathsep.join([programs, *os.get_exec_path()]),  # vLLM runs `ninja` from its own environment
+        "VLLM_ALLOW_RUNTIME_LORA_UPDATING": "True",
+        "VLLM_NO_USAGE_STATS": "1",
+        "OMP_NUM_THREADS": str(config.threads_per_replica),
+        "PYTHONPATH": "",
+    }
+    return {**defaults, **os.environ, **required}
+
+
+def _free_port() -> int:
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        return int(listener.getsockname()[1])
+
+
+def _shared_memory_folder() -> str | None:
+    """Return /dev/shm, if it has room for adapters. In Docker it has only 64 MB."""
+    has_room = os.access("/dev/shm", os.W_OK) and shutil.disk_usage("/dev/shm").free > 2**31
+    return "/dev/shm" if has_room else None
+
+
+# Lets the vLLM servers of one GPU start in turn: each counts what others allocate during its start as its own.
+
+
+@contextmanager
+def starting_alone(gpus: float) -> Iterator[None]:
+    """Keep others with a share of this process's GPU out of the block. A process that is killed frees the lock."""
+    if not 0 < gpus < 1:
+        yield
+        return
+    device = hashlib.sha256(os.environ.get("CUDA_VISIBLE_DEVICES", "0").encode()).hexdigest()[:16]
+    path = os.path.join(tempfile.gettempdir(), f"zoray-vllm-{os.getuid()}-{device}.lock")
+    file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(file)

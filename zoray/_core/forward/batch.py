@@ -1,0 +1,235 @@
+"""Batches: joining, splitting and padding their rows."""
+
+from __future__ import annotations
+
+import gc
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TypeVar
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch.nn import functional
+
+from zoray._core.devices import out_of_memory
+from zoray._core.forward.rows import RowsUnclear
+from zoray.errors import DataError
+
+Batch = Mapping[str, torch.Tensor]
+"""input_ids and attention_mask (rows, width), labels (rows, width) or (rows,); all int64.
+
+A multi-label classification has labels (rows, classes), float32.
+"""
+
+TEMPERATURE = "_temperature"
+"""The name of a batch's scalar that divides the logits. Names that begin with `_` do not reach the model."""
+
+IGNORED = -100
+"""The label of rows and tokens that are no targets, as in `torch` and `transformers`."""
+
+
+def count_rows(batch: Batch) -> int:
+    """Count the rows of a batch: those of `labels`, or of the first tensor if it has none."""
+    if not batch:
+        raise DataError("The batch is empty.")
+    return len(batch["labels"] if "labels" in batch else next(iter(batch.values())))
+
+
+def batch_device(batch: Batch) -> torch.device:
+    """Return where a batch's tensors are."""
+    return next(iter(batch.values())).device
+
+
+def has_rows(tensor: torch.Tensor, rows: int) -> bool:
+    """Return whether a tensor of a batch has an entry for each row. Otherwise all rows share it."""
+    return tensor.dim() > 0 and len(tensor) == rows
+
+
+def join_batches(batches: Sequence[Batch], padding: int = 0) -> Batch:
+    """Concatenate the rows of all batches.
+
+    Shorter rows are padded: tokens with `padding`, labels with -100, and the rest with zeros.
+
+    Raises:
+        RowsUnclear: the batches differ in a tensor that has no rows.
+    """
+    first = batches[0]
+    if len(batches) == 1:
+        return first
+    joined = {}
+    for name, tensor in first.items():
+        tensors = [batch[name] for batch in batches]
+        if has_rows(tensor, count_rows(first)):
+            joined[name] = _concatenate(name, tensors, padding)
+        elif all(torch.equal(tensor, other) for other in tensors[1:]):
+            joined[name] = tensor
+        else:
+            raise RowsUnclear("batches differ in what all of their rows share")
+    return joined
+
+
+def split_batch(batch: Batch, sizes: Sequence[int]) -> list[Batch]:
+    """Split a batch into parts of so many rows. This undoes `join_batches`, but for the padding."""
+    parts = {
+        name: torch.split(tensor, list(sizes)) if has_rows(tensor, sum(sizes)) else [tensor] * len(sizes)
+        for name, tensor in batch.items()
+    }
+    return [{name: part[number] for name, part in parts.items()} for number in range(len(sizes))]
+
+
+def resize_batch(batch: Batch, count: int) -> Batch:
+    """Return the batch's first `count` rows. Missing ones are made of the tokens of others."""
+    rows = count_rows(batch)
+
+    def row(tensor: torch.Tensor, index: int) -> torch.Tensor:
+        source = tensor[index % rows]
+        # The first half with each token twice, the first third with each three times, ...
+        return source[torch.arange(len(source)) // (index // rows + 1)] if source.dim() else source
+
+    return {
+        name: torch.stack([row(tensor, index) for index in range(count)]) if has_rows(tensor, rows) else tensor
+        for name, tensor in batch.items()
+    }
+
+
+def pad_to_width(name: str, tensor: torch.Tensor, width: int, padding: int = 0) -> torch.Tensor:
+    """Pad the second dimension of a batch's tensor to this size. Prompts are padded on the left.
+
+    Args:
+        padding: fills up tokens. A mask hides it, but a classifier over a decoder looks for the last token before it.
+    """
+    missing = width - tensor.shape[1]
+    if not missing:
+        return tensor
+    edge = (missing, 0) if name.startswith("prompt") else (0, missing)
+    value = {"input_ids": padding, "labels": IGNORED}.get(name, 0)
+    return functional.pad(tensor, (0, 0) * (tensor.dim() - 2) + edge, value=value)
+
+
+def pad_to_bucket(batch: Batch, padding: int, longest: int | None = None) -> Batch:
+    """Pad the batch's rows to the next of 8, 12, 16, 24, 32, 48, ..., because each width is compiled by itself.
+
+    Args:
+        padding: is the token to pad with.
+        longest: is the most tokens that the model takes.
+    """
+    if "attention_mask" not in batch:
+        return batch
+    tokens = batch["attention_mask"].shape[1]
+    padded = dict(batch)
+    for name, tensor in batch.items():
+        # The labels of an encoder-decoder model have a width of their own. `words` has a column for each label word.
+        is_as_wide = tensor.dim() > 1 and tensor.shape[1] == tokens and name != "words"
+        if are_tokens(tensor) if name == "labels" else is_as_wide:
+            padded[name] = pad_to_width(name, tensor, _bucket(tensor.shape[1], longest), padding)
+    return padded
+
+
+def are_tokens(labels: torch.Tensor) -> bool:
+    return labels.dim() == 2 and not labels.is_floating_point()
+
+
+def _concatenate(name: str, tensors: list[torch.Tensor], padding: int) -> torch.Tensor:
+    if tensors[0].dim() > 1:
+        width = max(tensor.shape[1] for tensor in tensors)
+        tensors = [pad_to_width(name, tensor, width, padding) for tensor in tensors]
+    return torch.cat(tensors)
+
+
+def _bucket(tokens: int, longest: int | None) -> int:
+    width = 8
+    while width < tokens:
+        is_power_of_two = width.bit_count() == 1
+        width += width // 2 if is_power_of_two else width // 3
+    return max(tokens, min(width, longest or width))
+
+
+# Runs a batch in parts if it does not fit into memory.
+#
+# A part is collated anew from its examples, so the rows of an example stay together, and short ones lose the padding
+# of a long one. Nothing is remembered: a batch that fits gives the same bits as on a machine where all do.
+
+
+_T = TypeVar("_T")
+Indices = npt.NDArray[np.int64]
+
+
+class Divisible(dict[str, torch.Tensor]):
+    """A batch that knows how it was made.
+
+    Attributes:
+        collate: returns the batch of some examples.
+        ids: The indices of its examples. In a matrix they are the first column, and the others are for `collate`.
+        max_tokens: is the key `memory.max_tokens`.
+    """
+
+    def __init__(self, collate: Callable[[Indices], Batch], ids: Indices) -> None:
+        super().__init__(collate(ids))
+        self.collate = collate
+        self.ids = ids
+        self.max_tokens: int | None = None
+        self._device: str | None = None
+
+    def place(self, device: str | None, max_tokens: int | None) -> Divisible:
+        """Move the batch and its future parts to a device, give them a limit, and return the batch."""
+        self._device = device
+        self.max_tokens = max_tokens
+        self.update({name: tensor.to(device) for name, tensor in self.items()})
+        return self
+
+    def halves(self) -> Iterator[Divisible]:
+        """Yield the batches of the first and the second half of the examples."""
+        for ids in np.array_split(self.ids, 2):
+            yield Divisible(self.collate, ids).place(self._device, self.max_tokens)
+
+
+def in_parts(batch: Batch, work: Callable[[Batch], _T]) -> Iterator[_T]:
+    """Yield `work(batch)`, or else the results of its halves in their order, which are split again if they must be."""
+    if not isinstance(batch, Divisible):
+        yield work(batch)
+    elif len(batch.ids) == 1:
+        yield _alone(batch, work)
+    elif (result := if_it_fits([batch], lambda: work(batch))) is not None:
+        yield result
+    else:
+        for half in batch.halves():
+            yield from in_parts(half, work)
+
+
+def if_it_fits(batches: Sequence[Batch], work: Callable[[], _T]) -> _T | None:
+    """Do some work that runs all these batches at once. Return None if they are too large, and can be split."""
+    first = batches[0]
+    if not isinstance(first, Divisible):
+        return work()
+    if first.max_tokens is not None:
+        rows, widths = zip(*map(_shape, batches), strict=True)
+        if sum(rows) * max(widths) > first.max_tokens:
+            return None
+    try:
+        return work()
+    except Exception as error:
+        if not out_of_memory(error.__cause__ or error):
+            raise
+    gc.collect()  # not in the handler, whose traceback holds the activations
+    logging.getLogger(__name__).warning(
+        "a batch does not fit into memory, and is split. Its result can differ by rounding from that on a larger "
+        "machine; memory.max_tokens splits alike everywhere, and saves the failed attempts"
+    )
+    return None
+
+
+def _alone(batch: Divisible, work: Callable[[Batch], _T]) -> _T:
+    try:
+        return work(batch)
+    except Exception as error:
+        cause = error.__cause__ or error
+        if out_of_memory(cause):
+            cause.add_note(f"Example {batch.ids.flat[0] + 1}, of {_shape(batch)[1]} tokens, does not fit even alone.")
+        raise
+
+
+def _shape(batch: Batch) -> tuple[int, int]:
+    """Return the rows and the width of a batch's tokens."""
+    tokens = batch["input_ids"] if "input_ids" in batch else next(iter(batch.values()))
+    return len(tokens), tokens[0].numel()

@@ -1,0 +1,265 @@
+"""How modules compute their output with perturbed parameters.
+
+Linear layers, embeddings and norms read a direction and a sign for each row from the pass's slots. Their weights are
+not copied: in a matrix, the direction a b^T is a rank-1 term of the output. Any other module runs with perturbed copies
+of its parameters, which exist only during its call. Then all rows must have the same direction and sign.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn import functional
+from torch.utils._pytree import tree_flatten, tree_map, tree_unflatten
+
+from zoray._core.directions import ParamSpec, shape_of
+from zoray._core.forward.modules import is_conv1d
+from zoray._core.forward.rows import RowsInFront, RowsUnclear
+from zoray._core.forward.slots import Slots
+from zoray._core.memory.base import gathered
+
+Specs = Mapping[nn.Parameter, ParamSpec]
+
+
+class Layer:
+    """A module that uses trained parameters.
+
+    Args:
+        slots: holds what the pass adds to the weights.
+        name: is the module's name in the model.
+        specs: describe the trained parameters that it uses.
+
+    Attributes:
+        by_row: says whether each row may have a direction and a sign of its own.
+        rows: says which of its inputs have the rows in front (see `zoray._core.forward.rows`).
+    """
+
+    by_row = True
+
+    def __init__(self, slots: Slots, module: nn.Module, name: str, specs: Specs) -> None:
+        self.slots = slots
+        self.module = module
+        self.name = name
+        self.specs = specs
+        self.rows: RowsInFront = ()
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Return the module's output."""
+        raise NotImplementedError
+
+    def to_perturb(self) -> Specs:
+        """Return the parameters that a module around this one has not perturbed already."""
+        return {parameter: spec for parameter, spec in self.specs.items() if parameter not in self.slots.applied_to}
+
+    def with_rows(self, args: Any, kwargs: Any) -> tuple[Any, Any]:
+        """Return the arguments; if there are several slots, what all rows share is repeated for each."""
+        if self.slots.count == 1:
+            return args, kwargs
+        leaves, structure = tree_flatten((args, kwargs))
+        places = [place for place, leaf in enumerate(leaves) if isinstance(leaf, torch.Tensor)]
+        for place, has_rows in zip(places, self.rows, strict=False):
+            size = len(leaves[place])
+            if size % self.slots.count if has_rows else size != 1:
+                raise RowsUnclear(f"{self.name} is called differently than on the first batch")
+            if not has_rows:
+                leaves[place] = leaves[place].expand(self.slots.rows, *leaves[place].shape[1:])
+        if len(places) != len(self.rows):
+            raise RowsUnclear(f"{self.name} is called differently than on the first batch")
+        return tree_unflatten(leaves, structure)  # type: ignore[no-any-return]
+
+
+class LinearLayer(Layer):
+    """y = x W^T + bias + (x.b) a^T, for `nn.Linear` and GPT-2's `Conv1D`."""
+
+    def __call__(self, *args: Any, **kwargs: Any) -> torch.Tensor:
+        """Return the output, shape (..., out), for an input of shape (..., in)."""
+        (x,), _ = self.with_rows((*args, *kwargs.values()), {})
+        matrix, base, a, b = self._parts(x.dtype)
+        if torch.compiler.is_compiling():
+            return self._fused(x, matrix, base, a, b)
+        flat = x.reshape(-1, len(matrix))
+        width = matrix.shape[1]
+        if a is None:
+            out = torch.mm(flat, matrix)
+            if base is not None:
+                out.view(len(base), -1, width).add_(base[:, None])
+        else:
+            rows = flat.view(self.slots.count, -1, len(matrix))
+            # x.b of each token, with b in front: on CPUs, rows @ b takes ten times as long.
+            along = torch.bmm(b[:, None], rows.transpose(1, 2)).transpose(1, 2)
+            out = along * a[:, None] if base is None else torch.addcmul(base[:, None], along, a[:, None])
+            # The product with W is accumulated onto the correction, so perturbing costs no extra pass.
+            out = out.view(-1, width).addmm_(flat, matrix)
+        return out.view(*x.shape[:-1], width)
+
+    def _fused(self, x: torch.Tensor, matrix: torch.Tensor, base: Any, a: Any, b: Any) -> torch.Tensor:
+        """Return the output in plain operations, which the compiler merges with those before and after the product."""
+        rows = x.reshape(self.slots.count, -1, len(matrix))
+        out = rows @ matrix
+        if a is not None:
+            out = out + (rows * b[:, None]).sum(-1, keepdim=True, dtype=torch.float32) * a[:, None]
+        if base is not None:
+            out = out + base[:, None]
+        return out.to(x.dtype).view(*x.shape[:-1], matrix.shape[1])
+
+    def of_tokens(self, x: torch.Tensor, row: torch.Tensor) -> Callable[[slice], torch.Tensor]:
+        """Return the output for single tokens, a range of features at a time.
+
+        Args:
+            x: holds the inputs (tokens, in).
+            row: is the row of the pass that each token is from.
+        """
+        matrix, base, a, b = self._parts(x.dtype)
+        slot = row // (self.slots.rows // self.slots.count)
+        in_slot = functional.one_hot(slot, self.slots.count).to(x.dtype)
+        along = None if a is None else (x @ b.t()).mul_(in_slot)
+
+        def outputs(part: slice) -> torch.Tensor:
+            out = x.new_zeros(1, 1) if base is None else base[:, part]
+            out = out.expand(len(x), -1) if len(out) == 1 else in_slot @ out
+            if along is not None:
+                out = torch.addmm(out, along, a[:, part])
+            return torch.addmm(out, x, matrix[:, part].to(x.dtype))
+
+        return outputs
+
+    def _parts(self, dtype: torch.dtype) -> tuple[torch.Tensor, Any, Any, Any]:
+        """Return the matrix (in, out), any bias (of each slot or of all), and any factors of the directions."""
+        weight = self.module.get_parameter("weight")
+        bias = self.module._parameters.get("bias")
+        transposed = is_conv1d(self.module)
+        specs = self.to_perturb()
+        matrix = weight.detach() if transposed else weight.detach().t()
+        base = None if bias is None else self.slots.vectors(bias, specs.get(bias)).to(dtype)
+        if weight not in specs:
+            return matrix, base, None, None
+        a, b = (factor.to(dtype) for factor in self.slots.factors(specs[weight]))
+        return (matrix, base, b, a) if transposed else (matrix, base, a, b)
+
+
+class CopiedModule(Layer):
+    """Any module at all; it runs with perturbed copies of its parameters."""
+
+    by_row = False
+
+    def __init__(self, slots: Slots, module: nn.Module, name: str, specs: Specs) -> None:
+        super().__init__(slots, module, name, specs)
+        self._forward = module.forward
+        # In half precision a norm's weight of 1 would swallow epsilon, so norms compute in float32.
+        others = [*module.children(), *module.buffers(), *(p for p in module.parameters() if p.dim() > 1)]
+        self._in_float32 = not others
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Return the output, of whatever structure."""
+        specs = self.to_perturb()
+        dtype = next(iter(self.specs)).dtype
+        wide = torch.float32 if self._in_float32 else dtype
+        own: dict[nn.Parameter, ParamSpec | None] = dict.fromkeys(self.module.parameters()) if self._in_float32 else {}
+        with gathered(specs), self.slots.applied({**own, **specs}, wide):
+            # Only now: an argument may be one of these parameters.
+            args, kwargs = _cast((args, kwargs), dtype, wide)
+            output = self._forward(*args, **kwargs)
+        return _cast(output, wide, dtype)
+
+
+class EmbeddingLayer(CopiedModule):
+    """y = W[token] + a[token] b, for `nn.Embedding` and classes made of it."""
+
+    by_row = True
+
+    def __init__(self, slots: Slots, module: nn.Module, name: str, specs: Specs) -> None:
+        super().__init__(slots, module, name, specs)
+        self._look_up = with_values(module)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> torch.Tensor:
+        """Return the output, shape (..., dim), for tokens of shape (...)."""
+        if self.slots.count == 1 and type(self.module).forward is not nn.Embedding.forward:
+            return super().__call__(*args, **kwargs)  # type: ignore[no-any-return]
+        args, kwargs = self.with_rows(args, kwargs)
+        weight = self.module.get_parameter("weight")
+        out: torch.Tensor = self._look_up({"weight": weight.detach()}, *args, **kwargs)
+        for spec in self.to_perturb().values():
+            a, b = (factor.to(out.dtype) for factor in self.slots.factors(spec))
+            # The same code looks a up, since a class of its own may do something with the tokens or the output.
+            along = self._look_up({"weight": a.t()}, *args, **kwargs).view(self.slots.count, -1, self.slots.count)
+            along = along.diagonal(dim1=0, dim2=2).t()[:, :, None]
+            out = torch.addcmul(out.view(len(a), -1, out.shape[-1]), along, b[:, None]).view(out.shape)
+        return out
+
+
+class NormLayer(CopiedModule):
+    """Modules that scale and shift the features of their input by vectors: norms above all."""
+
+    by_row = True
+
+    def __init__(self, slots: Slots, module: nn.Module, name: str, specs: Specs) -> None:
+        super().__init__(slots, module, name, specs)
+        self._run = with_values(module)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> torch.Tensor:
+        """Return the output, in the shape of the input (..., features)."""
+        if self.slots.count == 1:
+            return super().__call__(*args, **kwargs)  # type: ignore[no-any-return]
+        (x,), _ = self.with_rows((*args, *kwargs.values()), {})
+        specs = self.to_perturb()
+        module = self.module
+        rows = x.reshape(self.slots.count, -1, x.shape[-1]).float()
+        values = {
+            name: self.slots.vectors(parameter, specs.get(parameter))[:, None]
+            for name, parameter in module._parameters.items()
+            if parameter is not None
+        }
+        if isinstance(module, nn.LayerNorm):  # torch's norms take one vector for all rows
+            out = functional.layer_norm(rows, rows.shape[-1:], eps=module.eps)
+        elif isinstance(module, nn.RMSNorm):
+            out = functional.rms_norm(rows, rows.shape[-1:], eps=module.eps)
+        else:
+            return self._run(values, rows).to(x.dtype).view(x.shape)  # type: ignore[no-any-return]
+        out = out * values["weight"]
+        return (out + values["bias"] if "bias" in values else out).to(x.dtype).view(x.shape)
+
+
+def make_layer(slots: Slots, module: nn.Module, name: str, specs: Specs) -> Layer:
+    """Return the layer for a module; the arguments are those of `Layer`.
+
+    A class that derives from `nn.Linear` and has a `forward` of its own is not that layer, nor is an instance that
+    another library has given a `forward`.
+    """
+    own = {name: parameter for name, parameter in module._parameters.items() if parameter is not None}
+    if "forward" in module.__dict__ or not specs.keys() <= set(own.values()) or [*module.children()]:
+        return CopiedModule(slots, module, name, specs)
+    weight = own.get("weight")
+    factored = weight is None or weight not in specs or specs[weight].factored or 1 in specs[weight].shape
+    if isinstance(module, nn.Embedding):
+        if factored and module.max_norm is None:
+            return EmbeddingLayer(slots, module, name, specs)
+    elif type(module).forward is nn.Linear.forward or is_conv1d(module):
+        if factored:
+            return LinearLayer(slots, module, name, specs)
+    elif len({shape_of(parameter) for parameter in own.values()}) == 1 and all(len(shape_of(p)) == 1 for p in specs):
+        return NormLayer(slots, module, name, specs)
+    return CopiedModule(slots, module, name, specs)
+
+
+def with_values(module: nn.Module) -> Callable[..., Any]:
+    """Return the module's own code, as a function of the values of its parameters and of its arguments."""
+    twin = copy.copy(module)
+    forward = type(module).forward
+    twin.__dict__["_parameters"] = {}
+
+    def run(values: Mapping[str, torch.Tensor], *args: Any, **kwargs: Any) -> Any:
+        twin.__dict__.update(values)
+        return forward(twin, *args, **kwargs)
+
+    return run
+
+
+def _cast(values: Any, old: torch.dtype, new: torch.dtype) -> Any:
+    """Cast the tensors of one dtype to another."""
+    if old == new:
+        return values
+    return tree_map(lambda x: x.to(new) if isinstance(x, torch.Tensor) and x.dtype == old else x, values)

@@ -1,0 +1,89 @@
+"""Losses, one number per row, added up in float64.
+
+A float32 mean loss near 10 has a resolution of 1e-6. At epsilon = 1e-3 that makes a slope a multiple of 5e-4. So each
+token's loss is computed in float32, and everything from there on in float64.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import nn
+
+from zoray._core.evaluation import Evaluation
+from zoray._core.forward.batch import Batch, in_parts
+from zoray._core.methods.base import total
+
+
+@dataclass(frozen=True, slots=True)
+class RowLosses:
+    """Losses of a batch, shape (rows,) each.
+
+    Attributes:
+        sums: is the sum over the row's targets, float64.
+        counts: is the number of targets, int64.
+        correct: says whether the most likely class is the right one, for a classification.
+        scores: rate the model's outputs (float64, higher is better), where an evaluation measures one.
+        outputs: are the log-likelihoods of the batch's `words`, if it has any; else the logits, if they exist as a
+            whole.
+        tokens: holds the loss at each label, (rows, T) with 0 elsewhere, if the targets are tokens.
+    """
+
+    sums: torch.Tensor
+    counts: torch.Tensor
+    correct: torch.Tensor | None = None
+    scores: torch.Tensor | None = None
+    outputs: torch.Tensor | None = None
+    tokens: torch.Tensor | None = None
+
+    @property
+    def by_token(self) -> torch.Tensor:
+        """Return `tokens`, which a language model's losses have."""
+        assert self.tokens is not None
+        return self.tokens
+
+    def split(self, sizes: Sequence[int]) -> list[RowLosses]:
+        """Return the losses of parts of the rows, in order; `sizes` says how many rows each has."""
+        tensors = self.sums, self.counts, self.correct, self.scores, self.outputs
+        columns = [[None] * len(sizes) if tensor is None else torch.split(tensor, list(sizes)) for tensor in tensors]
+        return [RowLosses(*part) for part in zip(*columns, strict=True)]
+
+    def mean(self) -> float:
+        """Return the mean over all targets, or NaN where there is none."""
+        return float(self.sums.sum() / self.counts.sum())
+
+    def noise(self) -> float | None:
+        """Return a sample with mean 0 and the variance of `mean`, or None without two rows with a target.
+
+        It is (m_1 - m_2) sqrt(n_1 n_2) / n, with the means m of n_1 and n_2 targets in the two
+        halves of the rows.
+        """
+        # Two transfers from a device, and not one for every number.
+        sums: list[float] = self.sums.tolist()
+        counts: list[int] = self.counts.tolist()
+        used = [row for row, count in enumerate(counts) if count]
+        if len(used) < 2:
+            return None
+        middle = used[len(used) // 2]
+        n_1 = sum(counts[:middle])
+        n_2 = sum(counts[middle:])
+        return (total(sums[:middle]) / n_1 - total(sums[middle:]) / n_2) * math.sqrt(n_1 * n_2) / (n_1 + n_2)
+
+    def summary(self) -> Evaluation:
+        """Return the sums over the examples: the rows that have a target."""
+        losses = (self.sums / self.counts)[self.counts > 0]
+        correct = 0 if self.correct is None else int(self.correct.sum())
+        score = 0.0 if self.scores is None else float(self.scores.sum())
+        return Evaluation(float(losses.sum()), float(losses.square().sum()), len(losses), correct, score)
+
+
+LossFunction = Callable[[nn.Module, Batch], RowLosses]
+"""A loss of the user's own. It returns one entry per row of the batch, in order."""
+
+
+def evaluate_in_parts(batch: Batch, evaluate: Callable[[Batch], RowLosses]) -> Evaluation:
+    """Return the sums over a batch of held-out examples."""
+    return Evaluation.total(in_parts(batch, lambda part: evaluate(part).summary()))

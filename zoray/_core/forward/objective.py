@@ -1,0 +1,203 @@
+"""What passes minimize and evaluations measure: the loss, or a score of the model's outputs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pkgutil import resolve_name
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn import functional
+
+from zoray._core.evaluation import CompletionReport
+from zoray._core.forward.batch import Batch
+from zoray._core.forward.loss import RowLosses
+from zoray._core.forward.score import ACCURACY, F1, Score
+from zoray._core.functions import implementation_of
+
+Losses = Callable[[], RowLosses]
+"""Runs the model and returns the losses of the batch's rows."""
+
+
+class Objective:
+    """The loss of each row, or a score instead.
+
+    Args:
+        score: is what probes maximize in place of minimizing the loss.
+    """
+
+    generates = False
+    """Whether passes generate text, token by token."""
+
+    def __init__(self, score: Score | None = None) -> None:
+        self.score = score
+
+    @property
+    def identity(self) -> str:
+        """Return a name for the objective, by which replicas check that they minimize the same thing."""
+        return "loss" if self.score is None else self.score.identity or self.score.name
+
+    @property
+    def needs_logits(self) -> bool:
+        """Return whether the score is computed from all logits."""
+        return self.score is not None and self.score.function is not None
+
+    def forward(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
+        """Run the model for a probe."""
+        return losses()
+
+    def minimized(self, losses: RowLosses, batch: Batch) -> RowLosses:
+        """Return what a probe minimizes, for each example; the losses are those of one point."""
+        by_example = self.by_example(losses, batch)
+        if self.score is None:
+            return by_example
+        used = by_example.counts > 0
+        cost = self.score.maximum - self._values(self.score, by_example, batch)
+        return RowLosses(cost.to(used.device) * used, used.long())
+
+    def evaluate(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
+        """Return the losses of an evaluation, and the values of the user's score function."""
+        by_example = self.by_example(losses(), batch)
+        if self.score is None or self.score.function is None:
+            return _without_tokens(by_example)
+        return _without_tokens(replace(by_example, scores=self._values(self.score, by_example, batch)))
+
+    def by_example(self, losses: RowLosses, batch: Batch) -> RowLosses:
+        """Return the losses of examples, from those of rows."""
+        return losses
+
+    def report(self) -> CompletionReport | None:
+        """Return what has become of a reward task's completions since the last call."""
+        return None
+
+    def score_batch(self, batch: Batch) -> Mapping[str, Any]:
+        """Return what a score function is given as the batch."""
+        return batch
+
+    def take_statistics(self) -> tuple[float, ...]:
+        """Return `PassResult.statistics` for all that was generated since the last call."""
+        return ()
+
+    def _values(self, score: Score, by_example: RowLosses, batch: Batch) -> torch.Tensor:
+        if score.function is None:
+            assert by_example.correct is not None
+            return by_example.correct.to("cpu", torch.float64)
+        return score.values(by_example.outputs, self.score_batch(batch), len(by_example.sums))
+
+
+class Candidates(Objective):
+    """Examples with several candidates, of which one or more are right.
+
+    Either an example is one row, whose label is one of the `words` (rows, candidates) that could
+    stand in its place, number `right` (rows,). Or it has a row for each candidate, numbered by
+    `candidate`, and `correct` says which are right.
+
+    Args:
+        answer_only: says whether the loss is that of the first right candidate. Otherwise it is the cross entropy of
+            that one among all, by mean log-likelihoods per token.
+    """
+
+    needs_logits = False
+
+    def __init__(self, answer_only: bool, score: Score | None = None) -> None:
+        super().__init__(score)
+        self.answer_only = answer_only
+
+    def by_example(self, losses: RowLosses, batch: Batch) -> RowLosses:
+        """Return the losses of examples; `outputs` are the candidates' mean log-likelihoods."""
+        right = _right(batch)
+        target = right.int().argmax(1)
+        examples = torch.arange(len(right), device=right.device)
+        row = examples
+        likelihood = losses.outputs
+        if "words" not in batch:
+            likelihood = _by_candidate(-losses.sums / losses.counts, -torch.inf, batch)
+            row = (batch["candidate"] == 0).nonzero().squeeze(1) + target
+        assert likelihood is not None
+        correct = right[examples, likelihood.argmax(1)]
+        if self.answer_only:
+            return RowLosses(losses.sums[row], losses.counts[row], correct, outputs=likelihood)
+        cost = likelihood.logsumexp(1) - likelihood[examples, target]
+        return RowLosses(cost, torch.ones_like(target), correct, outputs=likelihood)
+
+    def score_batch(self, batch: Batch) -> Mapping[str, Any]:
+        """Return the number of the right candidate, the first one if there are several."""
+        return {"labels": _right(batch).int().argmax(1)}
+
+
+class Text(Objective):
+    """Text that the model generates after `prompt_ids`, compared with `references`.
+
+    Args:
+        generator: runs the model and returns a text for each row.
+        score: is what probes maximize.
+        rules: is the run's `data_rules`.
+    """
+
+    needs_logits = False
+
+    def __init__(
+        self, generator: Callable[[nn.Module, Batch], list[str]], score: Score | None = None, rules: int = 3
+    ) -> None:
+        super().__init__(score)
+        self.generator = generator
+        self._rules = rules
+        self.generates = score is not None
+
+    def forward(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
+        """Return the losses of the right answers; with a score, the texts' distance from its maximum."""
+        if self.score is None:
+            return losses()
+        cost = self.score.maximum - self._text_scores(self.score, self.generator(model, batch), batch)
+        return RowLosses(cost, torch.ones(len(cost), dtype=torch.int64))
+
+    def minimized(self, losses: RowLosses, batch: Batch) -> RowLosses:
+        """Return what `forward` returned."""
+        return losses
+
+    def evaluate(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:
+        """Return the losses of the right answers, the count of exact matches, and the F1 or the user's score."""
+        by_example = losses()
+        texts = self.generator(model, batch)
+        score = F1 if self.score is None or self.score.function is None else self.score
+        correct = self._text_scores(ACCURACY, texts, batch) == 1
+        return replace(by_example, correct=correct, scores=self._text_scores(score, texts, batch), outputs=None)
+
+    def _text_scores(self, score: Score, texts: list[str], batch: Batch) -> torch.Tensor:
+        right_answers = references(batch)
+        if score.function is None or score is F1:
+            name = "zoray.rewards:overlap" if score is F1 else "zoray.rewards:exact"
+            compare = resolve_name(implementation_of(name, self._rules))
+            return torch.tensor(compare(texts, right_answers), dtype=torch.float64)
+        return score.values(texts, {"references": right_answers}, len(texts))
+
+
+def _without_tokens(by_example: RowLosses) -> RowLosses:
+    """Drop the outputs for each token, which may be large, and keep those for each class or word."""
+    return (
+        by_example if by_example.outputs is None or by_example.outputs.dim() < 3 else replace(by_example, outputs=None)
+    )
+
+
+def references(batch: Batch) -> list[list[str]]:
+    """Return the right answers of each row, whose JSON is there in UTF-8, padded with zeros."""
+    return [json.loads(bytes(row[row != 0].tolist())) for row in batch["references"].cpu()]
+
+
+def _right(batch: Batch) -> torch.Tensor:
+    """Return which candidates are right, bool (examples, candidates)."""
+    if "words" in batch:
+        return functional.one_hot(batch["right"], batch["words"].shape[1]).bool()
+    return _by_candidate(batch["correct"] != 0, False, batch)
+
+
+def _by_candidate(values: torch.Tensor, missing: float, batch: Batch) -> torch.Tensor:
+    """Return the values of rows as (examples, candidates)."""
+    number = batch["candidate"]
+    example = (number == 0).cumsum(0) - 1
+    table = values.new_full((int(example[-1]) + 1, int(number.max()) + 1), missing)
+    table[example, number] = values
+    return table

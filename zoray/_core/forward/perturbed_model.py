@@ -1,0 +1,77 @@
+"""A model whose forwards can be perturbed. Its weights are only read."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import nn
+
+from zoray._core.directions import Directions
+from zoray._core.forward.compiled import CompiledForward
+from zoray._core.forward.layers import Layer, make_layer
+from zoray._core.forward.modules import replaced_forwards
+from zoray._core.forward.slots import Point, Slots
+from zoray._core.memory.base import gathered
+
+IndirectUses = Mapping[nn.Module | None, Sequence[nn.Parameter]]
+"""Parameters that modules use without owning them; None stands for a loss outside the model."""
+
+
+class PerturbedModel:
+    """A model and the layers that compute its perturbed output.
+
+    Args:
+        indirect: lists the parameters that modules use without owning them (`zoray._core.forward.self_check`).
+
+    Attributes:
+        slots: holds what a pass adds to the weights.
+        specs: describe the trained parameters. A tied one has one spec, whichever module uses it.
+        layers: has a layer for each module that uses trained parameters.
+        compiled: runs the whole model in a pass, if it is set.
+    """
+
+    def __init__(self, model: nn.Module, directions: Directions, indirect: IndirectUses | None = None) -> None:
+        # torch's fused attention reads weights without calling the modules that own them.
+        torch.backends.mha.set_fastpath_enabled(False)
+        named = dict(model.named_parameters())
+        indirect = indirect or {}
+        self.model = model
+        self.directions = directions
+        self.slots = Slots(directions)
+        self.specs = {named[spec.name]: spec for spec in directions.layout.specs}
+        self._used_by_loss = {parameter: self.specs[parameter] for parameter in indirect.get(None, ())}
+        self.layers: dict[nn.Module, Layer] = {}
+        self.compiled: CompiledForward | None = None
+        for name, module in model.named_modules():
+            used = [p for p in (*module._parameters.values(), *indirect.get(module, ())) if p in self.specs]
+            if used:
+                specs = {parameter: self.specs[parameter] for parameter in used}
+                self.layers[module] = make_layer(self.slots, module, name, specs)
+
+    @property
+    def shared_by_rows(self) -> str | None:
+        """Return why all rows of a forward must be at one point, for the user, or None if they need not."""
+        if self._used_by_loss:
+            return "the loss uses weights of the model itself"
+        for layer in self.layers.values():
+            if not layer.by_row:
+                return f"{layer.name or 'the model'} ({type(layer.module).__name__}) needs copies of its weights"
+        return None
+
+    @contextmanager
+    def perturbed(
+        self, points: Sequence[Point], epsilon: float, rows: int, device: torch.device, compiled: bool = True
+    ) -> Iterator[None]:
+        """Run the model at other points during the block, as compiled code if there is any and it may be used.
+
+        The other arguments are those of `Slots.write`.
+        """
+        self.slots.write(points, epsilon, rows, device)
+        forwards: dict[nn.Module, Callable[..., Any]] = {**self.layers}
+        if self.compiled and compiled:
+            forwards[self.model] = self.compiled
+        with gathered(self._used_by_loss), self.slots.applied(self._used_by_loss), replaced_forwards(forwards):
+            yield

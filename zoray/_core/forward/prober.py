@@ -1,0 +1,203 @@
+"""Losses of a model: pure functions of the weights, the directions and the batches."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Protocol
+
+import torch
+
+from zoray._core.forward.batch import (
+    Batch,
+    batch_device,
+    count_rows,
+    if_it_fits,
+    in_parts,
+    join_batches,
+    pad_to_bucket,
+    split_batch,
+)
+from zoray._core.forward.frozen_blocks import Forward, deduplicating_forwards
+from zoray._core.forward.loss import RowLosses
+from zoray._core.forward.modules import replaced_forwards
+from zoray._core.forward.objective import Objective
+from zoray._core.forward.perturbed_model import PerturbedModel
+from zoray._core.forward.rows import RowsUnclear
+from zoray._core.forward.slots import Point
+from zoray._core.ledger.commits import float32
+from zoray._core.memory.base import is_partitioned
+from zoray._core.methods.probes import MeanLoss, ProbeResult, one_sided_probe, two_sided_probe
+from zoray.errors import ModelError
+
+Losses = Callable[[Batch], RowLosses]
+"""Runs the model on a batch."""
+
+
+class Prober:
+    """Runs the forwards of a model.
+
+    Attributes:
+        run: computes the model's losses on a batch.
+        objective: is what passes minimize and evaluations measure.
+        by_row: says whether to run all points in one forward.
+        can_pad: says whether rows of unequal width can be padded. That would change a user's loss, and inputs without a
+            mask.
+        shared_blocks: are the blocks that run before any trained layer, once for all points that share a batch.
+        before_passes: is called once, before the first pass, with its number of points.
+    """
+
+    def __init__(self, model: PerturbedModel, losses: Losses) -> None:
+        self.model = model
+        self.run = losses
+        self.objective = Objective()
+        self.by_row = False
+        self.can_pad = True
+        self.shared_blocks: list[torch.nn.Module] = []
+        self.before_passes: Callable[[int], None] | None = None
+        settings = getattr(model.model, "config", None)
+        self._padding = getattr(settings, "pad_token_id", None) or 0
+        self._longest = getattr(settings, "max_position_embeddings", None)
+
+    def losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
+        """Return what is minimized, at each point on its own batch.
+
+        Batches that do not fit into one forward, unlike the first one, take one each. Nothing of that is remembered: a
+        loss must not depend on the passes before it.
+        """
+        prepare = self.before_passes
+        if prepare is not None:
+            self.before_passes = None
+            prepare(len(points))
+        losses = if_it_fits(batches, lambda: self._whole_losses(points, batches, epsilon))
+        return self._split_losses(points, batches, epsilon) if losses is None else losses
+
+    def _split_losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
+        """Give each point forwards of its own. Those of one batch split it alike: slopes are their differences."""
+
+        def costs(places: list[int], part: Batch) -> list[RowLosses]:
+            return [self._cost(points[place], part, epsilon) for place in places]
+
+        self.model.slots.free()
+        means = {}
+        for batch in {id(batch): batch for batch in batches}.values():
+            places = [place for place, other in enumerate(batches) if other is batch]
+            for place, *parts in zip(places, *in_parts(batch, partial(costs, places)), strict=True):
+                cost = RowLosses(torch.cat([part.sums for part in parts]), torch.cat([part.counts for part in parts]))
+                means[place] = MeanLoss(cost.mean(), cost.noise())
+        return [means[place] for place in range(len(points))]
+
+    def _cost(self, point: Point, batch: Batch, epsilon: float) -> RowLosses:
+        """Return what is minimized for each example, without the model's outputs."""
+        (losses,) = self.forward([point], batch, [count_rows(batch)], epsilon, compiled=False)
+        cost = self.objective.minimized(losses, batch)
+        return RowLosses(cost.sums, cost.counts)
+
+    def _whole_losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
+        if self.model.compiled and len(points) == 1:  # a single point is never compiled, and rounds otherwise
+            return self._whole_losses([*points] * 2, [*batches] * 2, epsilon)[:1]
+        shapes = [{name: tensor.shape[1:] for name, tensor in batch.items()} for batch in batches]
+        if self.by_row and len(points) > 1 and (self.can_pad or all(shape == shapes[0] for shape in shapes)):
+            try:
+                return self.joined_losses(points, batches, epsilon)
+            except RowsUnclear as fault:
+                if any(map(is_partitioned, self.model.specs)):
+                    # The other processes of the replica wait for the rest of this forward.
+                    what = f"A batch needs a forward for each sign, unlike the first one: {fault.what}."
+                    advice = "use resident or streamed replicas"
+                    raise ModelError(what, where="memory.kind", advice=advice) from fault
+        return [self.joined_losses([point], [batch], epsilon)[0] for point, batch in zip(points, batches, strict=True)]
+
+    def forward(
+        self, points: Sequence[Point], batch: Batch, sizes: Sequence[int], epsilon: float, compiled: bool = True
+    ) -> list[RowLosses]:
+        """Return the losses of a batch's rows, from one forward.
+
+        Args:
+            sizes: says how many of the rows are at each point.
+            compiled: allows compiled code, which takes minutes for each new shape.
+        """
+        uneven = len(set(sizes)) > 1
+        if uneven:
+            points = [point for point, size in zip(points, sizes, strict=True) for _ in range(size)]
+        with (
+            torch.no_grad(),
+            self.model.perturbed(points, epsilon, sum(sizes), batch_device(batch), compiled=compiled and not uneven),
+        ):
+            losses = self.objective.forward(self.model.model, batch, lambda: self.run(batch))
+        if uneven:  # this number of slots is rarely needed again
+            self.model.slots.free()
+        return losses.split(sizes)
+
+    def evaluate(self, batch: Batch) -> RowLosses:
+        """Return the losses at theta, with what else the objective measures."""
+        with torch.no_grad():
+            return self.objective.evaluate(self.model.model, batch, lambda: self.run(batch))
+
+    def joined_losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
+        """Compute what `losses` does, always in one forward."""
+        sizes = [count_rows(batch) for batch in batches]
+        batch = join_batches(batches, self._padding)
+        if self.model.compiled:
+            batch = pad_to_bucket(batch, self._padding, self._longest)
+        with replaced_forwards(self._shared_forwards(batches, sizes)):
+            losses = self.forward(points, batch, sizes, epsilon)
+        costs = map(self.objective.minimized, losses, split_batch(batch, sizes))
+        return [MeanLoss(cost.mean(), cost.noise()) for cost in costs]
+
+    def _shared_forwards(self, batches: Sequence[Batch], sizes: Sequence[int]) -> dict[torch.nn.Module, Forward]:
+        """Return the forwards with which the frozen blocks read each batch once. Empty for compiled models."""
+        if self.model.compiled or not self.shared_blocks:
+            return {}
+        starts: dict[int, int] = {}
+        sources: list[int] = []
+        for batch, size in zip(batches, sizes, strict=True):
+            start = starts.setdefault(id(batch), len(sources))
+            sources += range(start, start + size)
+        return deduplicating_forwards(self.shared_blocks, torch.tensor(sources, device=batches[0]["labels"].device))
+
+
+# Slopes along directions, from the losses at perturbed weights (finite differences).
+
+
+class LossSource(Protocol):
+    """What slopes need of a `zoray.Replica`."""
+
+    def losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
+        """Return the loss at each point theta + sign epsilon z, on its own batch."""
+
+    def center_loss(self, batch: Batch) -> MeanLoss:
+        """Return the loss at theta."""
+
+
+def two_sided_probes(
+    replica: LossSource, step: int, directions: Sequence[int], batches: Sequence[Batch], epsilon: float, curvature: bool
+) -> list[ProbeResult]:
+    """Return the slope along each direction on its batch; with `curvature`, also the curvature along the first one."""
+    addresses = [(step, direction) for direction in directions]
+    points = [(address, sign) for address in addresses for sign in (1, -1)]
+    batch_of_point = [batch for batch in batches for _ in (1, -1)]
+    if curvature:
+        # With a sign of 0, L(theta) comes from the same kernels, so rounding cancels.
+        points.append((addresses[0], 0))
+        batch_of_point.append(batches[0])
+    losses = replica.losses(points, batch_of_point, epsilon)
+    pairs = zip(addresses, losses[::2], losses[1::2], strict=False)
+    probes = [two_sided_probe(*address, plus, minus, epsilon) for address, plus, minus in pairs]
+    if curvature:
+        second_difference = losses[0].loss + losses[1].loss - 2 * losses[-1].loss
+        probes[0] = replace(probes[0], curvature=float32(second_difference / epsilon**2))
+    return probes
+
+
+def one_sided_probes(
+    replica: LossSource, step: int, directions: Sequence[int], batches: Sequence[Batch], epsilon: float
+) -> list[ProbeResult]:
+    """Return the slope along each direction. The batches are all equal."""
+    plus = replica.losses([((step, direction), 1) for direction in directions], batches, epsilon)
+    center = replica.center_loss(batches[0])
+    return [
+        one_sided_probe(step, direction, loss, center, epsilon)
+        for direction, loss in zip(directions, plus, strict=True)
+    ]

@@ -1,0 +1,132 @@
+"""Which loss a model computes, and whether its head can run a slice of the vocabulary at a time."""
+
+from __future__ import annotations
+
+import math
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+
+from zoray._core.forward.batch import IGNORED, Batch
+from zoray._core.forward.model_loss import OWN_LOSS, ModelLoss
+from zoray._core.forward.self_check.trials import first_forward, is_hardware_error
+from zoray._core.memory.base import own_part
+from zoray.errors import ModelError, shorten
+
+
+def find_loss(model: nn.Module, batch: Batch, needs_logits: bool = False) -> ModelLoss:
+    """Return the loss that a model reports, with its head in slices if that is correct.
+
+    Args:
+        needs_logits: says whether all logits are wanted, and not only the loss.
+
+    Raises:
+        ModelError: the model fails on the batch, or its loss is none that `ModelLoss` knows.
+    """
+    if not isinstance(batch.get("labels"), torch.Tensor):
+        raise ModelError("The batch has no tensor `labels`, from which a loss could be computed.", advice=OWN_LOSS)
+    plain = ModelLoss(model)
+    head = _linear_head(model)
+    head_outputs: list[torch.Tensor] = []
+    with (
+        (head or nn.Identity()).register_forward_hook(lambda module, args, output: head_outputs.append(output)),
+        first_forward(model, "the first batch"),
+    ):
+        logits = plain.logits(plain.run(batch))
+    whole = ModelLoss(model, _is_shifted(plain, logits, batch))
+    are_the_heads = len(head_outputs) == 1 and torch.equal(head_outputs[0].to(logits), logits)
+    if needs_logits or not are_the_heads or batch["labels"].dim() != 2:
+        return whole
+    sliced = ModelLoss(model, whole.shifted, head)
+    try:
+        sliced(batch)
+    except Exception as error:  # whatever a model may do when its head returns hidden states
+        if is_hardware_error(error):
+            raise
+        return whole
+    return sliced
+
+
+def _linear_head(model: nn.Module) -> nn.Linear | None:
+    """Return the module that the model names as its output embedding, if `LinearLayer` can perturb it."""
+    head = getattr(model, "get_output_embeddings", lambda: None)()
+    if not isinstance(head, nn.Linear) or type(head).forward is not nn.Linear.forward or "forward" in head.__dict__:
+        return None
+    return head if min(head.in_features, head.out_features) > 2 else None
+
+
+def _is_shifted(plain: ModelLoss, logits: torch.Tensor, batch: Batch) -> bool:
+    """Return whether the model compares the logits at t with the label at t + 1; not if it has no loss.
+
+    Raises:
+        ModelError: it reports another loss than that of its logits.
+    """
+    name = type(plain.model).__name__
+    losses = {shifted: ModelLoss(plain.model, shifted).from_logits(logits, batch).mean() for shifted in (False, True)}
+    with first_forward(plain.model, "the first batch with its labels"):
+        output = plain.run(batch, with_labels=True) if "labels" in plain.accepted else None
+    loss = getattr(output, "loss", None)
+    if loss is None:
+        return False
+    if getattr(output, "aux_loss", None) is not None:
+        advice = f"set output_router_logits to false in the model's configuration, or {OWN_LOSS}"
+        raise ModelError(f"{name} adds the loss of its router, which belongs to no row of a batch.", advice=advice)
+    reported = float(loss)
+    if not math.isfinite(reported):
+        raise explain_loss(plain, batch, reported)
+    best = min(losses, key=lambda shifted: abs(losses[shifted] - reported))
+    allowed = max(1e-4, 2 * torch.finfo(loss.dtype).eps) * max(abs(reported), 1.0)
+    if not abs(losses[best] - reported) <= allowed:
+        what = f"{name} reports a loss of {reported:.4f}, but that of its logits and the labels is {losses[best]:.4f}."
+        raise ModelError(what, advice=OWN_LOSS)
+    return best
+
+
+# Finds out why a model's loss on the first batch is not finite.
+
+
+_WIDER_DTYPE = "Set dtype to bfloat16 or float32."
+
+
+def explain_loss(losses: ModelLoss, batch: Batch, loss: float) -> ModelError:
+    """Return the error that names the likely cause: no labels, damaged weights, or an overflow."""
+    model = losses.model
+    what = f"{type(model).__name__} reports a loss of {loss} on the first batch"
+    if (batch["labels"] == IGNORED).all():
+        return ModelError(f"{what}: all its labels are {IGNORED}.", advice="Give each example a token to learn.")
+    module = _first_overflow(losses, batch)  # first, because the processes of a sharded replica must all run it
+    in_float16 = any(parameter.dtype == torch.float16 for parameter in model.parameters())
+    if damaged := [name for name, parameter in model.named_parameters() if _is_damaged(parameter)]:
+        advice = "Copy or download the model again. If its training diverged, take an earlier checkpoint."
+        return ModelError(f"{what}: these weights are not finite: {shorten(damaged)}.", where="model", advice=advice)
+    if in_float16:
+        cause = f"{module} overflows float16, whose largest number is 65504"
+        return ModelError(f"{what}: {cause}.", where="dtype", advice=_WIDER_DTYPE)
+    advice = "Try dtype float32 without quantization. If that fails too, check the model's config.json and weights."
+    return ModelError(f"{what}: {module} is the first value that is not finite.", where="model", advice=advice)
+
+
+def _is_damaged(parameter: nn.Parameter) -> bool:
+    """Return whether a weight is not finite in the checkpoint. In float16, the cast may have made it infinite."""
+    if parameter.element_size() == 1:  # quantized
+        return False
+    values = own_part(parameter).values
+    return bool(values.isnan().any() if values.dtype == torch.float16 else not values.isfinite().all())
+
+
+def _first_overflow(losses: ModelLoss, batch: Batch) -> str:
+    """Run the model, and describe the first output of a module that is not finite."""
+    names: list[str] = []
+
+    def note(name: str, module: nn.Module, inputs: Any, output: Any) -> None:
+        if isinstance(output, torch.Tensor) and not names and not output.isfinite().all():
+            names.append(name)
+
+    with ExitStack() as hooks:
+        for name, module in losses.model.named_modules():
+            hooks.enter_context(module.register_forward_hook(partial(note, name)))
+        losses.run(batch)
+    return f"the output of {names[0]}" if names else "the loss"

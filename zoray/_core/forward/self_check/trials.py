@@ -1,0 +1,78 @@
+"""What the trials of the self-check have in common: where they probe, and how far two results may differ.
+
+In 16 bits, two forwards that add up a product in different orders soon round many activations differently. Their losses
+then differ by as much as a small perturbation changes them. A GPU chooses the order by the shapes of the operands. So
+only forwards of equal shapes can be held to a share of the perturbation's effect (`tolerance`), and others only to what
+rounding can explain (`rounding_limit`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+from torch import nn
+
+from zoray._core.devices import device_failed
+from zoray._core.forward.slots import Point
+from zoray._core.memory.process_group import peer_failed
+from zoray.errors import ModelError, ZorayError, reason
+
+POINTS: list[Point] = [((0, 0), 1), ((0, 0), -1), ((0, 1), 1), ((0, 0), 0)]
+"""Both signs of a direction, another direction, and the weights themselves."""
+
+EPSILON = 1e-2
+
+
+def is_low_precision(model: nn.Module) -> bool:
+    """Return whether a model has weights of fewer than 32 bits."""
+    return any(parameter.element_size() < 4 for parameter in model.parameters())
+
+
+def tolerance(model: nn.Module) -> float:
+    """Return the share of a perturbation's effect by which two results may differ.
+
+    Real faults can be small: taking a position table of T5 or MPNet for rows changes slopes by 0.4 to 8 %.
+    """
+    return 0.05 if is_low_precision(model) else 0.01
+
+
+def rounding_limit(model: nn.Module, loss: torch.Tensor) -> torch.Tensor:
+    """Return how far rounding alone may move the mean loss of a row.
+
+    That is half a nat and an eighth of the loss, and 0 in float32.
+
+    Logits of about 20 have a spacing of 1/8 in bfloat16.
+    """
+    return 0.5 + loss.abs() / 8 if is_low_precision(model) else torch.zeros_like(loss)
+
+
+def is_hardware_error(error: BaseException) -> bool:
+    """Return whether an error of a trial says nothing about the model.
+
+    Then it must not decide how the whole run computes.
+    """
+    return device_failed(error) or peer_failed(error)
+
+
+@contextmanager
+def first_forward(model: nn.Module, inputs: str) -> Iterator[None]:
+    """Turn what a model raises in its first, unperturbed forward pass into a ModelError.
+
+    Args:
+        inputs: The model's inputs, in words.
+    """
+    try:
+        yield
+    except Exception as error:
+        if isinstance(error, ZorayError) or is_hardware_error(error):
+            raise
+        base = getattr(model, "get_base_model", None)  # peft's wrapper says nothing to the user
+        name = type(base() if base else model).__name__
+        raise ModelError(
+            f"{name} fails on {inputs}, with {type(error).__name__}: {reason(error)}.",
+            where="model",
+            advice="A model that needs images, audio or other inputs beside its tokens cannot be trained: choose "
+            "another one. If the error names a data type, try dtype: float32.",
+        ) from error

@@ -1,0 +1,143 @@
+"""What a pass adds to the weights: each part of its rows has a slot, which holds a direction and a sign.
+
+Slots are written before a pass, and layers only read them. They stay where they are in memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import torch
+from torch import nn
+
+from zoray._core.directions import Address, Directions, ParamSpec
+from zoray._core.forward.rows import RowsUnclear
+
+Point = tuple[Address, int]
+"""The weights theta + sign * epsilon * z: the address of the direction z, and the sign, which may be 0."""
+
+
+class _Buffers(NamedTuple):
+    """The memory of a number of slots.
+
+    Attributes:
+        signs: holds each slot's whole direction, int8 (count, 8 * bytes of a direction).
+        steps: holds sign * epsilon of each slot, (count, 1).
+        factors: are views of `signs`, by their first byte.
+    """
+
+    signs: torch.Tensor
+    steps: torch.Tensor
+    factors: dict[int, torch.Tensor]
+
+
+class Slots:
+    """The points at which a pass evaluates the loss.
+
+    Args:
+        directions: are the run's directions.
+
+    Attributes:
+        count: is the number of slots. The rows of the pass are divided into as many equal parts, in order.
+        rows: counts the rows of the pass.
+        applied_to: holds the parameters that have perturbed values at the moment.
+    """
+
+    def __init__(self, directions: Directions) -> None:
+        self._directions = directions
+        self._dtype = directions.layout.main_dtype
+        self._buffers: dict[tuple[int, torch.device], _Buffers] = {}
+        self.count = 0
+        self.rows = 0
+        self.applied_to: set[nn.Parameter] = set()
+
+    def write(self, points: Sequence[Point], epsilon: float, rows: int, device: torch.device) -> None:
+        """Fill a slot for each point.
+
+        Args:
+            epsilon: is the distance from theta.
+            rows: counts the rows of the pass, a multiple of the number of points.
+            device: says where the model computes.
+        """
+        self.count = len(points)
+        self.rows = rows
+        size = self._directions.layout.total_bytes
+        if (self.count, device) not in self._buffers:
+            signs = torch.empty(self.count, 8 * size, dtype=torch.int8, device=device)
+            steps = torch.empty(self.count, 1, dtype=self._dtype, device=device)
+            self._buffers[self.count, device] = _Buffers(signs, steps, self._factor_views(signs))
+        buffers = self._buffers[self.count, device]
+        self._steps = buffers.steps
+        self._factors = buffers.factors
+        addresses = list(dict.fromkeys(address for address, _ in points))
+        packed = torch.from_numpy(self._directions.read(addresses, 0, size)).to(device)
+        bits = packed[:, :, None].bitwise_right_shift(torch.arange(8, dtype=torch.uint8, device=device)).bitwise_and_(1)
+        signs = bits.view(torch.int8).mul_(-2).add_(1).view(len(addresses), -1)
+        direction_of_slot = torch.tensor([addresses.index(address) for address, _ in points], device=device)
+        torch.index_select(signs, 0, direction_of_slot, out=buffers.signs)
+        self._steps.copy_(torch.tensor([[sign * epsilon] for _, sign in points]))
+
+    def free(self) -> None:
+        """Free the memory of all slots, after passes of a size that does not come again."""
+        self._buffers.clear()
+        self._steps = torch.empty(0)
+        self._factors = {}
+
+    def factors(self, spec: ParamSpec) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the factors a (count, rows) and b (count, cols) of the perturbation sign * epsilon * z = a b^T.
+
+        The direction of a single row or column has a sign for each element.
+        """
+        if not spec.factored:
+            signs = self._factors[spec.offset]
+            return (signs * self._steps, torch.ones_like(self._steps)) if spec.shape[-1] == 1 else (self._steps, signs)
+        return self._factors[spec.offset] * self._steps, self._factors[spec.offset + spec.row_bytes]
+
+    def vectors(self, vector: torch.Tensor, spec: ParamSpec | None) -> torch.Tensor:
+        """Return a vector at each of the points, float32 (count, n); (1, n) if it is not trained."""
+        exact = vector.detach().float().view(1, -1)
+        if spec is None:
+            return exact
+        return exact + self._factors[spec.offset] * self._steps
+
+    def _factor_views(self, signs: torch.Tensor) -> dict[int, torch.Tensor]:
+        """Return the signs of each factor, int8 (count, length), by its first byte.
+
+        The compiler sees only these views, and not where they begin. With offsets, each layer would compile its own
+        kernels.
+        """
+        views = {}
+        for spec in self._directions.layout.specs:
+            # If a direction is not factored, `row_bytes` is 0: both places are equal, and the entry with `cols` stays.
+            for first, length in ((spec.offset, spec.rows), (spec.offset + spec.row_bytes, spec.cols)):
+                views[first] = signs[:, 8 * first : 8 * first + length]
+        return views
+
+    @contextmanager
+    def applied(
+        self, parameters: Mapping[nn.Parameter, ParamSpec | None], dtype: torch.dtype | None = None
+    ) -> Iterator[None]:
+        """Give parameters their perturbed values during the block, in one slot. None: it is not trained."""
+        before = {parameter: parameter.detach() for parameter in parameters}
+        try:
+            for parameter, spec in parameters.items():
+                values = parameter.detach() if spec is None else self._copy(parameter, spec)
+                parameter.data = values.to(dtype or parameter.dtype)
+            self.applied_to.update(parameters)
+            yield
+        finally:
+            self.applied_to.difference_update(parameters)
+            for parameter, values in before.items():
+                parameter.data = values
+
+    def _copy(self, parameter: torch.Tensor, spec: ParamSpec) -> torch.Tensor:
+        """Return a perturbed copy of a parameter, float32."""
+        if self.count > 1:
+            raise RowsUnclear(f"{spec.name} can have one value at a time")
+        exact = parameter.detach().float()
+        if not spec.factored:
+            return self.vectors(exact, spec).view(spec.shape)
+        a, b = (factor.float() for factor in self.factors(spec))
+        return torch.addcmul(exact.view(spec.rows, spec.cols), a.t(), b).view(spec.shape)

@@ -1,0 +1,157 @@
+"""Imports the user's functions, `package.module:function`: rewards and objectives.
+
+A module is looked for beside the run file, then where Python looks, then in the working directory. `sys.path` stays as
+it is, so a user's `launch.py` or `json.py` never takes the place of another module.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import multiprocessing
+import os
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from importlib import import_module, invalidate_caches
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import find_spec, module_from_spec
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from zoray._core.files import local_copy
+from zoray._core.versions import versioned
+from zoray.errors import ConfigError
+
+SOURCE = ", source "
+"""Separates the name of a user's function from the digest of its source."""
+
+_PACKAGE = "_beside_run_file"
+"""The package of a user's module whose own name is taken, such as `launch` or `evaluate`."""
+
+
+class _UserModuleFinder:
+    """Finds modules in the user's folder. It is the last of Python's finders, so it gets only names that are free."""
+
+    def __init__(self) -> None:
+        self.folder = ""
+        self._names: set[str] = set()
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        """Find a top-level module of the folder."""
+        spec = PathFinder.find_spec(name, [self.folder]) if path is None else None
+        if spec is None:
+            return None
+        self._names.add(name)
+        if spec.origin is None:  # the path of a namespace package would be computed again from sys.path
+            spec.submodule_search_locations = [os.path.join(self.folder, name)]
+        return spec
+
+    def use(self, folder: str) -> None:
+        """Find the modules of this folder, and forget those of another: a process may serve several runs."""
+        if folder != self.folder:
+            for name in [name for name in sys.modules if name.partition(".")[0] in {*self._names, _PACKAGE}]:
+                del sys.modules[name]
+            self.folder = folder
+            self._names.clear()
+        if self not in sys.meta_path:
+            sys.meta_path.append(self)
+        if _PACKAGE not in sys.modules:
+            spec = ModuleSpec(_PACKAGE, None, is_package=True)
+            spec.submodule_search_locations = [folder]
+            sys.modules[_PACKAGE] = module_from_spec(spec)
+        invalidate_caches()
+        # A process that `spawn` or `forkserver` starts has no finders of ours, and must import the user's module to
+        # unpickle its work. multiprocessing sends it this mapping first, and has no public hook for that.
+        vars(multiprocessing.current_process())["_config"][__name__] = self
+
+    def __reduce__(self) -> tuple[Callable[[str], _UserModuleFinder], tuple[str]]:
+        return _finder_of, (self.folder,)
+
+
+_finder = _UserModuleFinder()
+
+
+def _finder_of(folder: str) -> _UserModuleFinder:
+    _finder.use(folder)
+    return _finder
+
+
+def has_module(folder: str | Path, name: str) -> bool:
+    """Return whether a folder has the module of a function. Zoray's own functions are never looked for there."""
+    parts = name.partition(":")[0].split(".")
+    path = os.path.join(folder, *parts)
+    return parts[0] != "zoray" and any(map(os.path.isfile, (f"{path}.py", os.path.join(path, "__init__.py"))))
+
+
+def import_function(name: str, where: str, folder: str | None = None) -> tuple[Callable[..., Any], str]:
+    """Return the function that `package.module:function` names, and its name with a digest of its source.
+
+    Args:
+        name: names the function.
+        where: is the key that names it.
+        folder: is `task.functions_dir`.
+
+    Raises:
+        ConfigError: it cannot be imported here, or is no function.
+    """
+    function = import_name(name, where, folder)
+    module = import_module_of(name, folder)
+    if not callable(function):
+        raise ConfigError(f"{name} is {type(function).__name__}, not a function.", where=where)
+    try:
+        # The function may be defined in another module than the one that is named.
+        source = "".join(sorted(map(inspect.getsource, {module, inspect.getmodule(function) or module})))
+    except (OSError, TypeError) as error:
+        what = f"{name} has no source, which replicas compare: {error}."
+        raise ConfigError(what, where=where, advice="define it in a .py file") from error
+    return function, f"{name}{SOURCE}{hashlib.sha256(source.encode()).hexdigest()[:16]}"
+
+
+@versioned("rules", rules_2="_rewards:implementation")
+def implementation_of(name: str, rules: int) -> str:
+    """Return the function that a name stands for in a run with these `data_rules`."""
+    return name
+
+
+def source_digests(names: Mapping[str, str], folder: str | None) -> list[str]:
+    """Return the name and the source's digest of each of the user's classes among the values of some keys."""
+    return [import_function(name, key, folder)[1] for key, name in names.items() if ":" in name]
+
+
+def import_name(name: str, where: str, folder: str | None) -> Any:
+    """Return what `package.module:name` names, or raise a `ConfigError` for the key `where`."""
+    try:
+        return getattr(import_module_of(name, folder), name.partition(":")[2])
+    except Exception as error:
+        what = f"{name} cannot be imported: {type(error).__name__}: {error}"
+        advice = "correct the name, or the code of the module"
+        if isinstance(error, ModuleNotFoundError):
+            advice = (
+                "every machine needs the module: put it beside the run file, name its folder in task.functions_dir, "
+                "or submit with --working-dir"
+            )
+        raise ConfigError(what, where=where, advice=advice) from error
+
+
+def import_module_of(name: str, folder: str | None = None) -> ModuleType:
+    """Import the module of a function, and raise whatever that raises."""
+    module = name.partition(":")[0]
+    folder = folder and local_copy(folder)
+    if folder is None or not has_module(folder, name):
+        if has_module(os.getcwd(), name):
+            _finder.use(os.getcwd())
+        return import_module(module)
+    _finder.use(os.path.abspath(folder))
+    if _is_in(_finder.folder, module.partition(".")[0]):
+        return import_module(module)
+    return import_module(f"{_PACKAGE}.{module}")
+
+
+def _is_in(folder: str, name: str) -> bool:
+    """Return whether Python takes a top-level name for the module or package of a folder."""
+    spec = getattr(sys.modules[name], "__spec__", None) if name in sys.modules else find_spec(name)
+    if spec is None:
+        return False
+    paths = spec.submodule_search_locations or [spec.origin or ""]
+    return any(os.path.realpath(os.path.dirname(path)) == os.path.realpath(folder) for path in paths)

@@ -1,0 +1,142 @@
+"""The gradient of a loss, from one backward pass. The codec says at which ranks each matrix's is sketched."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import partial, reduce
+from typing import TYPE_CHECKING, Self
+
+from zoray._core.devices import out_of_memory
+from zoray._core.gradients.base import Data, Estimator
+from zoray._core.gradients.losses import Loss
+from zoray._core.ledger.commits import Ranks
+from zoray._core.ledger.header import Prepared, recorded_ranks
+from zoray._core.records import Gradient, Work
+from zoray._core.rollouts.source import Samples, Source
+
+if TYPE_CHECKING:
+    import torch
+    from torch import nn
+
+    from zoray._core.backward.sketcher import Sketcher
+    from zoray._core.forward.batch import Batch
+    from zoray._core.forward.loss import RowLosses
+    from zoray._core.replica import Replica
+
+
+@dataclass(frozen=True)
+class Backprop(Estimator[Samples, Gradient]):
+    """Backpropagates a loss. The result has the same bits with checkpointing and without.
+
+    Attributes:
+        fused: Whether passes may pack rows and fuse adapters, which changes the last bits of a gradient.
+        blocks: Number of top blocks that the backward pass goes through, or None for all.
+        matrices_only: Whether embeddings, norms and biases stay as they are.
+        checkpointing: Whether a block keeps only its input, and runs again in the backward pass.
+        memory_share: Share of the free memory that a pass's activations may take, to go without checkpointing.
+        model_rules: The run's key of that name, which decides what a block is.
+        ranks, packed: Shapes of the sketches, and whether the rows of a pass run as one; from the ledger's header.
+    """
+
+    loss: Loss[Samples]
+    fused: bool = True
+    blocks: int | None = None
+    matrices_only: bool = False
+    checkpointing: bool = True
+    memory_share: float = 0.0
+    model_rules: int = 3
+    ranks: tuple[Ranks, ...] = ()
+    packed: bool = False
+
+    def narrow(self, model: nn.Module, new: Sequence[str]) -> None:
+        """Freeze what lies below the top blocks, and with `matrices_only` all but the matrices."""
+        from zoray._core.backward.selection import freeze_all_but_matrices, lower_parameters
+
+        if self.matrices_only:
+            freeze_all_but_matrices(model, new)
+        for parameter in lower_parameters(model, self.blocks, self.model_rules).values():
+            parameter.requires_grad_(False)
+
+    def prepare(self, replica: Replica, data: Data, header: Prepared) -> Prepared:
+        """Find out whether rows can be packed, and try a backward pass."""
+        batch = data.first()
+        sketcher = self.set_up(replica.sketcher(batch))
+        prepared: Prepared = {}
+        if self.fused:
+            sketcher.packed = sketcher.can_pack(batch)
+            prepared["packed"] = sketcher.packed
+        sketcher.check(batch, recorded_ranks(header), self.checkpointing and not self.has_room(sketcher, batch))
+        return prepared
+
+    def for_ledger(self, header: Prepared) -> Self:
+        """Return the estimator with the ranks and the packing that the run began with."""
+        return replace(self, ranks=recorded_ranks(header), packed=header.get("packed", False))
+
+    def measure(self, replica: Replica, work: Work, source: Source[Samples]) -> Gradient:
+        """Return the gradient of the pass's samples. A batch that does not fit is split, and its parts are added."""
+        from zoray._core.forward.batch import in_parts
+
+        (batch,) = work.batches
+        return reduce(Gradient.plus, in_parts(batch, partial(self.gradient, replica, work.step, source)))
+
+    def gradient(self, replica: Replica, step: int, source: Source[Samples], batch: Batch) -> Gradient:
+        """Draw the samples of a batch, and backpropagate their loss."""
+        from zoray._core.forward.batch import batch_device
+
+        sketcher = self.set_up(replica.prepared_sketcher)
+        samples = source.samples(replica, step, batch)
+        inputs = source.inputs(samples)
+        device = batch_device(batch)
+        if inputs and self.has_room(sketcher, inputs):
+            try:
+                return self._backward(sketcher, step, device, samples, checkpointing=False)
+            except (MemoryError, RuntimeError) as error:
+                if not out_of_memory(error):
+                    raise
+                sketcher.headroom.did_not_fit(inputs)
+        return self._backward(sketcher, step, device, samples, self.checkpointing)
+
+    def evaluate(self, replica: Replica, batch: Batch) -> RowLosses:
+        """Let the loss evaluate, with the shortcuts that passes take."""
+        if not (self.fused or self.has_own_evaluation):
+            return replica.evaluate(batch)
+        self.set_up(replica.sketcher(batch))
+        return self.loss.evaluate(replica, batch)
+
+    @property
+    def has_own_evaluation(self) -> bool:
+        """Return whether the loss has an evaluation of its own."""
+        return self.loss.has_own_evaluation
+
+    def plain_pass(self, replica: Replica, batches: Sequence[Batch]) -> str:
+        """Backpropagate with one sketch, of the lowest parameter, which makes the pass go all the way down."""
+        ranks = dict(zip((spec.name for spec in replica.layout.specs), self.ranks, strict=True))
+        lowest = next(name for name, _ in replica.model.named_parameters() if all(ranks.get(name, (0, 0))))
+        only_lowest = [pair if name == lowest else (0, 0) for name, pair in ranks.items()]
+        replica.sketcher(batches[0]).backward(0, batches[0], only_lowest, self.checkpointing)
+        return "forward and backward passes"
+
+    def set_up(self, sketcher: Sketcher) -> Sketcher:
+        """Give a replica's sketcher this estimator's shortcuts, and return it."""
+        sketcher.fused = self.fused
+        sketcher.as_tree = self.loss.shares_prompts
+        sketcher.packed = self.packed
+        return sketcher
+
+    def has_room(self, sketcher: Sketcher, batch: Batch) -> bool:
+        """Return whether a batch can go without checkpointing."""
+        return self.memory_share > 0 and sketcher.headroom.fits(batch, self.memory_share)
+
+    def _backward(
+        self, sketcher: Sketcher, step: int, device: torch.device, samples: Samples, checkpointing: bool
+    ) -> Gradient:
+        def run() -> Gradient:
+            # Each attempt has new taps, so one that fails adds nothing.
+            with sketcher.recording(step, device, self.ranks, checkpointing) as (forward, taps):
+                loss = self.loss.compute(forward, samples)
+                if loss.total.requires_grad or not loss.is_zero:
+                    taps.backward(loss.total)
+            return Gradient(taps.sketches, loss.reported, loss.targets, loss.is_zero, loss.spread)
+
+        return sketcher.determinism.run(device, run)

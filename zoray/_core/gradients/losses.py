@@ -1,0 +1,133 @@
+"""What a backward pass minimizes: the interface of a loss, and the cross entropy. Each works with every optimizer."""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, ClassVar, Generic, NamedTuple, Self, cast
+
+from typing_extensions import TypeVar
+
+from zoray._core.rollouts.source import Examples, Source
+from zoray._core.schema import RunConfig
+from zoray._core.schema.section import invalid
+
+if TYPE_CHECKING:
+    import torch
+
+    from zoray._core.forward.batch import Batch
+    from zoray._core.forward.loss import RowLosses
+    from zoray._core.forward.objective import Objective
+    from zoray._core.records import PassResult
+    from zoray._core.replica import Replica
+
+_Samples = TypeVar("_Samples", default="Batch")
+
+
+class PassLoss(NamedTuple):
+    """The loss of a pass.
+
+    Attributes:
+        total: The scalar that is backpropagated: a sum, not a mean.
+        targets: Number of terms in that sum. A step divides by the targets of all its passes.
+        reported: The mean that the ledger and the metrics show. It may differ from what is backpropagated.
+        is_zero: Whether the pass has no gradient. It then sends no slopes, and has no vote in a robust mean.
+        spread: Standard deviation of the values whose mean is `reported`, for `Loss.step_scale`.
+    """
+
+    total: torch.Tensor
+    targets: int
+    reported: float
+    is_zero: bool = False
+    spread: float = math.nan
+
+
+@dataclass(frozen=True)
+class Loss(ABC, Generic[_Samples]):
+    """Base class of losses. A subclass writes `compute`, and keeps nothing between passes.
+
+    Attributes:
+        keys: Keys of the run file that belong to this loss alone.
+        rate_factor: Factor of the optimizer's default learning rate.
+        shares_prompts: Whether rows of a batch have a shared prefix, which the model should read once.
+    """
+
+    keys: ClassVar[tuple[str, ...]] = ()
+    rate_factor: ClassVar[float] = 1.0
+    shares_prompts: ClassVar[bool] = False
+
+    @classmethod
+    def from_config(cls, config: RunConfig) -> Self:
+        """Return the loss of a run."""
+        return cls()
+
+    @classmethod
+    def check(cls, config: RunConfig) -> None:
+        """Raise `invalid` for a run that has no such loss. By default, that is one without labeled targets."""
+        advice = "Set estimator to spsa" + ("" if config.optimizer == "muon" else " and leave optimizer out")
+        if not config.task.has_targets:
+            what = f"A {config.task.metric.name} has no targets, which loss {config.loss} needs."
+            raise invalid("loss", what, "Leave loss out.")
+        if config.objective != "loss":
+            what = f"The objective {config.objective} has no gradient, so only spsa can train on it."
+            raise invalid(
+                "estimator", what, f"{advice}, use method mezo and give a learning_rate; or leave objective out."
+            )
+
+    def batch(self, replica: Replica, step: int, batch: Batch) -> Batch:
+        """Return the batch for `compute`. No gradient is recorded yet, so a loss may sample from the model here."""
+        return batch
+
+    def source(self) -> Source[_Samples]:
+        """Return what makes the second argument of `compute`. By default, `batch` does."""
+        return cast(Source[_Samples], Examples(self.batch))
+
+    @abstractmethod
+    def compute(self, forward: Callable[[Batch], RowLosses], batch: _Samples) -> PassLoss:
+        """Return the loss of a pass.
+
+        Args:
+            forward: A function that runs the model, and returns each example's negative log-likelihood.
+            batch: The samples of the pass.
+        """
+
+    def objective(self) -> Objective | None:
+        """Return an objective that compares all choices of an example, or None to keep the task's."""
+        return None
+
+    def evaluate(self, replica: Replica, batch: Batch) -> RowLosses:
+        """Return the losses of held-out examples. By default they are those of the task."""
+        return replica.sketcher(batch).evaluate(batch)
+
+    @property
+    def has_own_evaluation(self) -> bool:
+        """Return whether `evaluate` measures something else than the task does."""
+        return type(self).evaluate is not Loss.evaluate
+
+    def step_scale(self, passes: Sequence[PassResult], targets: Sequence[int], mean: float) -> float:
+        """Return a factor for a step's gradient, from its passes, their targets, and the mean that they report."""
+        return 1.0
+
+    def defect(self, result: PassResult) -> str | None:
+        """Describe what `step_scale` would miss in the message of a pass with targets, or return None."""
+        return None
+
+
+class Likelihood(Loss):
+    """`loss: likelihood`: the cross entropy. All targets of a step weigh equally, whatever their passes."""
+
+    def compute(self, forward: Callable[[Batch], RowLosses], batch: Batch) -> PassLoss:
+        """Return the sum over the batch's targets."""
+        losses = forward(batch)
+        total = losses.sums.sum()
+        targets = losses.counts.sum()
+        return PassLoss(total, int(targets), float(total.detach() / targets))
+
+
+def require_adapter(config: RunConfig, feature: str) -> None:
+    """Refuse a run that changes the base weights, and so has no reference."""
+    if not config.has_adapter:
+        what = f"{feature} compares with the model without its adapter, and trainable {config.trainable} has none."
+        raise invalid("trainable", what, "Set optimizer to adamw, and trainable to lora.")

@@ -1,0 +1,319 @@
+"""The stages of a private run. A step has one pass, which samples, clips and adds noise by itself.
+
+Noise for each of several passes would cost accuracy, and sums without noise must not leave a replica.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+from abc import abstractmethod
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Generic, NamedTuple, Self, cast
+
+from zoray._core.codecs.base import Codec, Combined, is_size
+from zoray._core.gradients.backprop import Backprop
+from zoray._core.gradients.base import Data, Estimator, Measured
+from zoray._core.gradients.losses import Likelihood, Loss
+from zoray._core.gradients.spsa import Spsa
+from zoray._core.ledger.header import Prepared
+from zoray._core.methods.probes import ProbeResult
+from zoray._core.plan import DirectionPlan, ExamplePlan
+from zoray._core.records import Decoder, Gradient, PassResult, PassSketches, Work
+from zoray._core.rollouts.source import Samples, Source
+from zoray._core.schema import RunConfig
+
+if TYPE_CHECKING:
+    import torch
+    from torch import nn
+
+    from zoray._core.backward.per_example import PerExample
+    from zoray._core.batches import Batches
+    from zoray._core.data.base import Task
+    from zoray._core.forward.batch import Batch
+    from zoray._core.forward.loss import RowLosses
+    from zoray._core.gradients.curator import Curator
+    from zoray._core.privacy.budget import Budget
+    from zoray._core.replica import Replica
+
+_ONE_PASS = "a private step has one pass, so further replicas are spares"
+
+_PROBE_ROWS = 128
+
+
+class PrivateExamplePlan(ExamplePlan):
+    """One pass, whose examples depend on a secret. `pass_size` of them run at a time."""
+
+    more_passes = _ONE_PASS
+
+    @property
+    def passes(self) -> list[range]:
+        """Return the one pass."""
+        return [range(self.batch_size)]
+
+    def batches(self, task: Task, step: int, part: int) -> list[Batch]:
+        """Return none: the estimator samples."""
+        return []
+
+
+class PrivateDirectionPlan(DirectionPlan):
+    """One pass, with all directions on one secret sample."""
+
+    more_passes = _ONE_PASS
+
+    @property
+    def passes(self) -> list[range]:
+        """Return the one pass."""
+        return [range(self.directions)]
+
+    @property
+    def distinct_examples(self) -> int:
+        """Return the expected size of the sample."""
+        return self.batch_size
+
+    @property
+    def rows(self) -> int:
+        """Return the rows of evaluations and of the self-check. A pass runs one example at a time."""
+        return min(4, self.batch_size)
+
+    def batches(self, task: Task, step: int, part: int) -> list[Batch]:
+        """Return none: the estimator samples."""
+        return []
+
+    def first_batch(self, task: Task) -> Batch:
+        """Return a few examples."""
+        return task.batch(task.first(0, self.rows))
+
+
+class PrivateSum(NamedTuple, Generic[Measured]):
+    """A sum that is charged to a budget.
+
+    Attributes:
+        name: Its name in the key's store.
+        value: The noised gradient, or the bytes that were sent of it when the step ran before.
+    """
+
+    budget: Budget
+    name: str
+    value: Measured | bytes
+
+
+class Private(Estimator[Samples, PrivateSum[Measured]]):
+    """Clips a vector for each example of a secret sample, and adds noise to their sum. It serves one replica."""
+
+    def __init__(self, inner: Estimator[Samples, Measured], config: RunConfig) -> None:
+        self._inner = inner
+        self._config = config
+
+    @abstractmethod
+    def vectors(self, replica: Replica, source: Source[Samples], examples: Sequence[Batch]) -> Iterator[torch.Tensor]:
+        """Yield a vector for each example, in any order, as rows of matrices."""
+
+    @abstractmethod
+    def size(self, replica: Replica) -> int:
+        """Return the length of such a vector."""
+
+    @abstractmethod
+    def of_mean(self, step: int, mean: torch.Tensor) -> Measured:
+        """Return the noised mean of the vectors as the inner estimator's result."""
+
+    def narrow(self, model: nn.Module, new: Sequence[str]) -> None:
+        """Freeze what the inner estimator does not train."""
+        self._inner.narrow(model, new)
+
+    def prepare(self, replica: Replica, data: Data, header: Prepared) -> Prepared:
+        """Note the data and the base weights, on which every secret depends."""
+        self._data = cast("Batches", data)
+        self._base_digest = replica.base_digest()
+        return self._inner.prepare(replica, data, header)
+
+    def for_ledger(self, header: Prepared) -> Self:
+        """Follow what was recorded when the run began, and keep what `prepare` has found."""
+        self._inner = self._inner.for_ledger(header)
+        return self
+
+    @cached_property
+    def curator(self) -> Curator:
+        """Return what has the key and the budget. It needs `prepare`."""
+        from zoray._core.gradients.curator import Curator
+
+        return Curator(self._config, self._data.task)
+
+    def measure(self, replica: Replica, work: Work, source: Source[Samples]) -> PrivateSum[Measured]:
+        """Charge the step's sum, and compute it unless it was sent before."""
+        curator = self.curator
+        secret = curator.secret_of(replica, self._base_digest)
+        sent = curator.charge(replica, secret)
+        if sent is not None:
+            return PrivateSum(curator.budget, secret.name(), sent)
+        vectors = partial(self.vectors, replica, source)
+        mean = curator.noised_mean(secret, self._data, self.size(replica), vectors)
+        return PrivateSum(curator.budget, secret.name(), self.of_mean(work.step, mean))
+
+    def evaluate(self, replica: Replica, batch: Batch) -> RowLosses:
+        """Evaluate public data, as the inner estimator does."""
+        return self._inner.evaluate(replica, batch)
+
+    @property
+    def has_own_evaluation(self) -> bool:
+        """Return whether the loss has an evaluation of its own."""
+        return self._inner.has_own_evaluation
+
+    def plain_pass(self, replica: Replica, batches: Sequence[Batch]) -> str:
+        """Run the first batch, because the sample is secret."""
+        return self._inner.plain_pass(replica, [self._data.first()])
+
+
+class PrivateBackprop(Private[Samples, Gradient]):
+    """DP-SGD's gradient (Abadi et al. 2016)."""
+
+    _inner: Backprop[Samples]
+    _together: PerExample | None = None
+
+    def prepare(self, replica: Replica, data: Data, header: Prepared) -> Prepared:
+        """Find out too whether examples can share a backward pass on this machine."""
+        from zoray._core.backward.per_example import PerExample
+        from zoray._core.models.checks import max_positions
+
+        prepared = super().prepare(replica, data, header) | {"packed": False}
+        loss = self._inner.loss
+        is_likelihood = (type(loss).compute, type(loss).batch) == (Likelihood.compute, Loss.batch)
+        if self._config.plan.rows > 1 and is_likelihood:
+            together = PerExample(replica.model, replica.memory, max_positions(replica.model))
+            alone = partial(_gradient_alone, self._inner.for_ledger(header), replica, loss.source())
+            if together.keeps_rows_apart(replica.prepared_sketcher, data.first(), alone):
+                self._together = together
+            else:
+                logging.getLogger(__name__).warning("with this model and dtype, each example takes a backward pass")
+        return prepared
+
+    def vectors(self, replica: Replica, source: Source[Samples], examples: Sequence[Batch]) -> Iterator[torch.Tensor]:
+        """Yield the gradients of the examples' mean losses."""
+        from zoray._core.forward.batch import batch_device
+
+        inner = self._inner
+        if self._together is None:
+            yield from (_gradient_alone(inner, replica, source, example) for example in examples)
+            return
+        sketcher = inner.set_up(replica.prepared_sketcher)
+        for batch in self._together.batches(examples, self._config.plan.rows):
+            checkpointing = inner.checkpointing and not inner.has_room(sketcher, batch)
+            run = partial(self._together.gradients, sketcher, batch, checkpointing)
+            yield sketcher.determinism.run(batch_device(batch), run)
+
+    def size(self, replica: Replica) -> int:
+        """Return the number of trained weights."""
+        return replica.layout.numel
+
+    def of_mean(self, step: int, mean: torch.Tensor) -> Gradient:
+        """Return the sum over a batch of the expected size, with a loss of 0: the true one stays unknown."""
+        return Gradient((mean * self._config.batch_size).float(), 0.0, self._config.batch_size)
+
+
+def _gradient_alone(
+    backprop: Backprop[Samples], replica: Replica, source: Source[Samples], example: Batch
+) -> torch.Tensor:
+    gradient = backprop.gradient(replica, replica.step, source, example)
+    return gradient.values[None] / max(1, gradient.targets)
+
+
+class PrivateProbe(PrivateBackprop[Samples]):
+    """The same for a linear probe. Its examples are features, and it computes their gradients itself."""
+
+    def prepare(self, replica: Replica, data: Data, header: Prepared) -> Prepared:
+        """Prepare without trying shared backward passes."""
+        return Private.prepare(self, replica, data, header)
+
+    def vectors(self, replica: Replica, source: Source[Samples], examples: Sequence[Batch]) -> Iterator[torch.Tensor]:
+        """Yield the probe's gradients."""
+        from zoray._core.forward.batch import join_batches
+
+        row_gradients = cast("Callable[[Batch], torch.Tensor]", replica.model.row_gradients)
+        rows = 1 if self._config.plan.rows == 1 else _PROBE_ROWS  # alone, no example changes another's rounding
+        for first in range(0, len(examples), rows):
+            yield row_gradients(join_batches(examples[first : first + rows]))
+
+
+class PrivateSpsa(Private["Batch", list[ProbeResult]]):
+    """Measures all directions on one sample, and clips the RMS of each example's slopes (Zhang et al. 2024)."""
+
+    _inner: Spsa
+
+    def vectors(self, replica: Replica, source: Source[Batch], examples: Sequence[Batch]) -> Iterator[torch.Tensor]:
+        """Yield each example's slopes, scaled so that their norm estimates that of its gradient."""
+        import torch
+
+        forwards = DirectionPlan(self._config.directions, self._config.directions_per_pass).passes
+        for example in examples:
+            probes = [self._inner.probes(replica, replica.step, part, [example] * len(part)) for part in forwards]
+            yield torch.tensor([[probe.slope for part in probes for probe in part]]) / math.sqrt(self.size(replica))
+
+    def size(self, replica: Replica) -> int:
+        """Return the number of directions."""
+        return self._config.directions
+
+    def of_mean(self, step: int, mean: torch.Tensor) -> list[ProbeResult]:
+        """Return the slopes, with a loss of 0: the true one stays unknown."""
+        slopes = (mean * math.sqrt(len(mean))).tolist()
+        return [ProbeResult(step, k, slope, 0.0) for k, slope in enumerate(slopes)]
+
+
+@dataclass(frozen=True)
+class PrivateCodec(Codec[PrivateSum[Measured], Combined]):
+    """Records each message in the key's store before it is sent, so that a repeated step releases nothing new."""
+
+    inner: Codec[Measured, Combined]
+
+    def prepare(self, replica: Replica, unreached: Collection[str]) -> Prepared:
+        """Prepare the inner codec."""
+        return self.inner.prepare(replica, unreached)
+
+    def for_ledger(self, header: Prepared) -> Self:
+        """Return the codec with what was recorded when the run began."""
+        return replace(self, inner=self.inner.for_ledger(header))
+
+    def encode(self, replica: Replica, step: int, measured: PrivateSum[Measured]) -> PassResult:
+        """Return the message that the key has recorded, with the epsilon that is spent."""
+        budget, name, value = measured
+        if not isinstance(value, bytes):
+            value = budget.release(name, _as_bytes(self.inner.encode(replica, step, value)))
+        return replace(_from_bytes(value), epsilon=budget.epsilon)
+
+    def defect(self, result: PassResult, members: range) -> str | None:
+        """Require an epsilon too."""
+        has_epsilon = result.epsilon is not None and is_size(result.epsilon)
+        return self.inner.defect(result, members) if has_epsilon else "no valid epsilon"
+
+    def combine(self, step: int, results: Sequence[PassResult], shares: Sequence[float] = ()) -> Combined:
+        """Combine the messages, which are private already."""
+        return self.inner.combine(step, results, shares)
+
+    def commit_bytes(self, weights: int) -> int:
+        """Return the bytes of the inner codec."""
+        return self.inner.commit_bytes(weights)
+
+    @property
+    def decoder(self) -> Decoder | None:
+        """Return the inner codec's."""
+        return self.inner.decoder
+
+
+def _as_bytes(result: PassResult) -> bytes:
+    """Return the JSON that a key stores: [slopes, scale, null] for SPSA, [[], RMS, rounded gradient] for backprop."""
+    sketches = result.sketches
+    if sketches is None:
+        return json.dumps([result.slopes, result.scale, None]).encode()
+    rounded = [sketches.targets, b64encode(sketches.scales).decode(), b64encode(sketches.slopes).decode()]
+    return json.dumps([[], result.gradient_rms or 0.0, rounded]).encode()
+
+
+def _from_bytes(content: bytes) -> PassResult:
+    slopes, size, rounded = json.loads(content)
+    if rounded is None:
+        return PassResult(tuple(slopes), size, 0.0)
+    sketches = PassSketches(rounded[0], b64decode(rounded[1]), b64decode(rounded[2]))
+    return PassResult((), 0.0, 0.0, sketches=sketches, gradient_rms=size)

@@ -1,0 +1,68 @@
+"""SPSA: the slope along a direction z, from the difference of two losses (Spall 1992).
+
+Two-sided, it is (L(theta + eps z) - L(theta - eps z)) / 2 eps. One-sided, it is (L(theta + eps z) - L(theta)) / eps,
+and all directions of a step share the second loss (Dang et al. 2025).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from zoray._core.gradients.base import Data, Estimator
+from zoray._core.ledger.header import Prepared
+from zoray._core.methods.probes import ProbeResult
+from zoray._core.records import Work
+from zoray._core.rollouts.source import Source
+
+if TYPE_CHECKING:
+    from zoray._core.forward.batch import Batch
+    from zoray._core.replica import Replica
+
+
+@dataclass(frozen=True)
+class Spsa(Estimator["Batch", list[ProbeResult]]):
+    """Slopes from forward passes.
+
+    Attributes:
+        epsilon: Distance between the weights and where losses are taken.
+        curvature: Whether to also measure z'Hz along a step's first direction, which takes one more loss.
+        compiled: Whether to compile passes on GPUs (see `Replica.run_self_check`).
+    """
+
+    epsilon: float = 1e-3
+    one_sided: bool = False
+    curvature: bool = False
+    compiled: bool = False
+
+    def prepare(self, replica: Replica, data: Data, header: Prepared) -> Prepared:
+        """Find the fastest right way to run perturbed forwards."""
+        replica.run_self_check(data.first(), self.compiled)
+        return {}
+
+    def measure(self, replica: Replica, work: Work, source: Source[Batch]) -> list[ProbeResult]:
+        """Return the slope along each direction. Completions are generated at the perturbed weights, by the objective."""
+        return self.probes(replica, work.step, work.members, work.batches)
+
+    def probes(
+        self, replica: Replica, step: int, directions: Sequence[int], batches: Sequence[Batch]
+    ) -> list[ProbeResult]:
+        """Return the slope along each direction, on its batch."""
+        curvature = self.curvature and directions[0] == 0
+        return replica.run_pass(step, directions, batches, self.epsilon, one_sided=self.one_sided, curvature=curvature)
+
+    def plain_pass(self, replica: Replica, batches: Sequence[Batch]) -> str:
+        """Run the rows of all points in one forward."""
+        import torch
+
+        from zoray._core.forward.batch import join_batches
+
+        rows = join_batches([*batches] * (1 if self.one_sided else 2))
+        if replica.objective.generates:
+            replica.evaluate(rows)
+        else:
+            losses = replica.loss_function(rows)
+            with torch.no_grad(), replica.memory.forwards():
+                losses(rows)
+        return "forward passes"

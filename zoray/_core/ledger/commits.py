@@ -1,0 +1,324 @@
+"""The commit: the record of one step, as a value and as bytes.
+
+A commit means theta <- decay * theta - eta * sum_k c_k z_k. Learning rate, normalization and quantization are already
+in its numbers, so a replica needs no optimizer (Zelikman et al. 2023, arXiv 2306.10015: one byte per gradient).
+
+The record, little endian:
+
+    u32 length of the record | u32 crc32 of (length, step) | u64 step | f32 eta | f32 decay | f32 loss |
+    u8 numbers in the method's state | f32 each | i8 coefficient per direction | sha256(previous hash, all before)
+
+A commit of a backward pass also has sketches: W <- decay * W - eta * A C B^T, with an eta and a small int8 matrix C for
+each parameter. The top bit of its length is set, and this comes before the coefficients of its directions, if any:
+
+    u32 parameters | u16 rows and u16 columns of each C | f32 eta of each | i8 entries of each C, row by row
+
+A commit for an optimizer on the replicas, such as AdamW, holds the step's gradient and not its update. eta is the
+learning rate, and the state counts the optimizer's steps. The second bit of its length is set, and in place of
+coefficients it has:
+
+    u8 bits of a slope | u8 scale of each block of 128 slopes | the slopes, packed from the low bits of each byte up
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import struct
+import zlib
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from zoray.errors import LedgerError
+
+HASH_SIZE = 32
+HEADER_SIZE = 16
+
+COEFFICIENT_LIMIT = 127
+"""A coefficient is one byte. That learns as much as a float32 (loss within 0.0001); its sign alone learns less."""
+
+MAX_DIRECTIONS = (1 << 24) // COEFFICIENT_LIMIT - 1
+"""The update is exact for up to so many directions in a step: 127 * directions < 2^24."""
+
+MAX_SKETCH = 1 << 15
+"""A sketch has at most so many numbers. The update is exact, also with TF32, while 127 times that is < 2^22."""
+
+BYTES_PER_SKETCH = 8
+"""What a commit with sketches stores for a parameter besides its C: two ranks and an eta."""
+
+SLOPE_BLOCK = 128
+"""So many rounded slopes share a scale."""
+
+Ranks = tuple[int, int]
+"""Rows and columns of a sketch; (0, 0) if the parameter has none, and follows the commit's directions."""
+
+_HAS_SKETCHES = 1 << 31
+_HAS_SLOPES = 1 << 30
+_HEADER = struct.Struct("<IIQ")
+_FIELDS = struct.Struct("<fffB")
+_MIN_RECORD_SIZE = HEADER_SIZE + _FIELDS.size + HASH_SIZE
+
+
+@dataclass(frozen=True, slots=True)
+class SketchUpdate:
+    """The part of a commit that comes from backward passes.
+
+    Attributes:
+        ranks, etas: have an entry for each trained parameter, in the order of the layout. An eta is a float32 value.
+        coefficients: are the int8 entries of all C, one matrix after the other.
+    """
+
+    ranks: tuple[Ranks, ...]
+    etas: tuple[float, ...]
+    coefficients: bytes = field(repr=False)
+
+    def encode(self) -> bytes:
+        """Encode this part of the record."""
+        count = len(self.ranks)
+        sides = (side for pair in self.ranks for side in pair)
+        return struct.pack(f"<I{2 * count}H{count}f", count, *sides, *self.etas) + self.coefficients
+
+    @staticmethod
+    def decode(data: bytes) -> tuple[SketchUpdate, bytes]:
+        """Return the update at the start of `data`, and the bytes behind it.
+
+        Raises:
+            struct.error: `data` is too short.
+        """
+        (count,) = struct.unpack_from("<I", data)
+        numbers = struct.unpack_from(f"<{2 * count}H{count}f", data, 4)
+        sides = numbers[: 2 * count]
+        etas = numbers[2 * count :]
+        ranks = tuple(zip(sides[::2], sides[1::2], strict=True))
+        start = 4 + BYTES_PER_SKETCH * count
+        stop = start + sum(left * right for left, right in ranks)
+        return SketchUpdate(ranks, etas, data[start:stop]), data[stop:]
+
+    def check(self, step: int) -> None:
+        """Raise a `LedgerError` unless replicas can apply this exactly."""
+        sizes = [left * right for left, right in self.ranks]
+        if len(self.etas) != len(sizes) or sum(sizes) != len(self.coefficients) or max(sizes, default=0) > MAX_SKETCH:
+            raise LedgerError(f"the sketches of step {step} do not have the sizes that they name")
+        has_minus_128 = b"\x80" in self.coefficients
+        if has_minus_128 or not all(math.isfinite(eta) and float32(eta) == eta for eta in self.etas):
+            raise LedgerError(f"a sketch of step {step} has a number outside -127..127, or an eta that is no float32")
+
+
+@dataclass(frozen=True, slots=True)
+class RoundedSlopes:
+    """A step's gradient, as slopes along seeded directions (see `zoray._core.optimizers.adamw`).
+
+    Attributes:
+        bits: is the size of a slope.
+        scales: has a byte for each block.
+        packed: has the slopes of all blocks.
+    """
+
+    bits: int
+    scales: bytes = field(repr=False)
+    packed: bytes = field(repr=False)
+
+    def encode(self) -> bytes:
+        """Return this part of the record."""
+        return bytes([self.bits]) + self.scales + self.packed
+
+    @staticmethod
+    def decode(data: bytes) -> RoundedSlopes:
+        """Return the slopes that `encode` has written. They are not checked yet."""
+        bits = int.from_bytes(data[:1])
+        blocks = (len(data) - 1) // (1 + SLOPE_BLOCK * bits // 8)
+        return RoundedSlopes(bits, data[1 : 1 + blocks], data[1 + blocks :])
+
+    def check(self, step: int) -> None:
+        """Raise a `LedgerError` unless these are whole blocks."""
+        if self.bits not in (1, 2, 4, 8) or 8 * len(self.packed) != len(self.scales) * SLOPE_BLOCK * self.bits:
+            raise LedgerError(f"the slopes of step {step} are not whole blocks of 1, 2, 4 or 8 bits a slope")
+
+
+@dataclass(frozen=True, slots=True)
+class Commit:
+    """One step of a run. Make it with `make_commit` or `decode`, which compute the hash.
+
+    Attributes:
+        step: is the number of the step, from 0.
+        eta: is the factor of the sum of directions, a float32 value.
+        decay: is the factor of the weights, a float32 value.
+        loss: is the mean loss of the step, a float32 value, or NaN if no loss was finite.
+        coefficients: has one int8 value per direction of the step.
+        previous: is the hash of the commit before, or of the ledger's header (32 bytes).
+        hash: is the sha256 over `previous` and the record (32 bytes).
+        method_state: holds the float32 values from which the method continues (see `zoray._core.methods`).
+        sketches: holds the update from backward passes; None with SPSA.
+        slopes: holds the gradient if the optimizer runs on the replicas, and is None otherwise.
+    """
+
+    step: int
+    eta: float
+    decay: float
+    loss: float = field(compare=False)  # NaN would make a commit differ from itself; the hash covers it
+    coefficients: tuple[int, ...]
+    previous: bytes
+    hash: bytes
+    method_state: tuple[float, ...] = field(default=(), compare=False)
+    sketches: SketchUpdate | None = None
+    slopes: RoundedSlopes | None = None
+
+    @property
+    def applied(self) -> bool:
+        """Return whether the commit changes weights. That of a step without a finite loss, a null commit, does not."""
+        return self.eta != 0 or self.decay != 1 or not math.isnan(self.loss) or any(self.coefficients)
+
+    def encode(self) -> bytes:
+        """Return the commit as a record. `previous` is left out: the position in the ledger implies it."""
+        part = self.sketches or self.slopes
+        return _body(self.step, self.eta, self.decay, self.loss, self.coefficients, self.method_state, part) + self.hash
+
+    @staticmethod
+    def decode(data: bytes, previous: bytes) -> Commit:
+        """Read one whole record that follows the commit with the hash `previous`.
+
+        Raises:
+            LedgerError: the record is damaged or does not follow that commit.
+        """
+        digest = check_hash(data, previous)
+        step = read_header(data)[1]
+        eta, decay, loss, state_length = _FIELDS.unpack_from(data, HEADER_SIZE)
+        state_start = HEADER_SIZE + _FIELDS.size
+        state_end = state_start + 4 * state_length
+        if state_end > len(data) - HASH_SIZE:
+            raise LedgerError(f"the record of step {step} is too short for its method's state")
+        state = struct.unpack(f"<{state_length}f", data[state_start:state_end])
+        rest = data[state_end:-HASH_SIZE]
+        sketches = None
+        slopes = None
+        flags = _HEADER.unpack_from(data)[0]
+        if flags & _HAS_SLOPES:
+            slopes = RoundedSlopes.decode(rest)
+            rest = b""
+        elif flags & _HAS_SKETCHES:
+            try:
+                sketches, rest = SketchUpdate.decode(rest)
+            except struct.error:
+                raise LedgerError(f"the record of step {step} is too short for its sketches") from None
+        coefficients = struct.unpack(f"<{len(rest)}b", rest)
+        commit = make_commit(step, eta, decay, loss, coefficients, previous, state, sketches, slopes)
+        if commit.hash != digest:
+            raise LedgerError(f"the record of step {step} has several encodings of the same values")
+        return commit
+
+
+def make_commit(
+    step: int,
+    eta: float,
+    decay: float,
+    loss: float,
+    coefficients: Iterable[int],
+    previous: bytes,
+    method_state: Iterable[float] = (),
+    sketches: SketchUpdate | None = None,
+    slopes: RoundedSlopes | None = None,
+) -> Commit:
+    """Make the commit of `step` that follows the commit with the hash `previous`.
+
+    Raises:
+        LedgerError: a value does not fit its field: `eta`, `decay`, `loss` and the method's state must be float32
+            values, `eta` and `decay` finite, and coefficients within -127..127.
+    """
+    values = tuple(map(int, coefficients))
+    state = tuple(method_state)
+    for name, factor in (("eta", eta), ("decay", decay)):
+        _require_float32(name, factor, step)
+        if not math.isfinite(factor):
+            raise LedgerError(f"{name} of step {step} is {factor!r}", advice="lower learning_rate or weight_decay")
+    _require_float32("loss", loss, step, allow_nan=True)
+    for number in state:
+        _require_float32("the method's state", number, step, allow_nan=True)
+    if any(abs(value) > COEFFICIENT_LIMIT for value in values):
+        raise LedgerError(f"step {step} has a coefficient outside -127..127")
+    if not 0 <= step < 2**64 or len(previous) != HASH_SIZE or len(state) > 255:
+        raise LedgerError(f"step {step}, a previous hash of {len(previous)} bytes: this cannot be a commit")
+    if slopes and (sketches or values):
+        raise LedgerError(f"step {step} has both a gradient and an update")
+    part = sketches or slopes
+    if part is not None:
+        part.check(step)
+    # The values stay the same, but become Python floats, and all NaNs get the same bits.
+    eta, decay, loss = map(float32, (eta, decay, loss))
+    state = tuple(map(float32, state))
+    digest = hashlib.sha256(previous + _body(step, eta, decay, loss, values, state, part)).digest()
+    return Commit(step, eta, decay, loss, values, previous, digest, state, sketches, slopes)
+
+
+def _require_float32(name: str, value: float, step: int, *, allow_nan: bool = False) -> None:
+    if float32(value) != value and not (allow_nan and math.isnan(value)):
+        raise LedgerError(f"{name} of step {step} is {value!r}, which is not a float32", advice="round it first")
+
+
+def float32(value: float) -> float:
+    """Round `value` to the nearest float32, with ties to even.
+
+    The result is infinite if it is too large, and every NaN becomes the same one.
+    """
+    if math.isnan(value):
+        return math.nan
+    try:
+        rounded: float = struct.unpack("<f", struct.pack("<f", value))[0]
+    except OverflowError:
+        return math.copysign(math.inf, value)
+    return rounded
+
+
+def read_header(data: bytes) -> tuple[int, int]:
+    """Return the length in bytes and step of the record at the start of `data`.
+
+    The header has its own checksum, so a damaged length is not mistaken for a record that was cut short.
+
+    Raises:
+        LedgerError: there are fewer than `HEADER_SIZE` bytes, or the header is damaged.
+    """
+    if len(data) < HEADER_SIZE:
+        raise LedgerError(f"{len(data)} bytes are less than the header of a record")
+    length, crc, step = _HEADER.unpack_from(data)
+    if crc != _header_crc(length, step):
+        raise LedgerError("the header of a record has a wrong checksum")
+    length &= ~(_HAS_SKETCHES | _HAS_SLOPES)
+    if length < _MIN_RECORD_SIZE:
+        raise LedgerError(f"the record of step {step} says it is {length} bytes long, less than any record")
+    return length, step
+
+
+def check_hash(data: bytes, previous: bytes) -> bytes:
+    """Check one whole record that follows the hash `previous`, without decoding it. Return its hash.
+
+    Raises:
+        LedgerError: the record is damaged, cut short, or follows another commit.
+    """
+    if len(data) < _MIN_RECORD_SIZE or read_header(data)[0] != len(data):
+        raise LedgerError(f"these {len(data)} bytes are not one whole record")
+    digest = hashlib.sha256(previous + data[:-HASH_SIZE]).digest()
+    if digest != data[-HASH_SIZE:]:
+        what = f"the record of step {read_header(data)[1]} has a wrong hash"
+        raise LedgerError(what, advice="`zoray verify RUN` says whether the ledger is damaged, and what to do")
+    return digest
+
+
+def _body(
+    step: int,
+    eta: float,
+    decay: float,
+    loss: float,
+    coefficients: tuple[int, ...],
+    state: tuple[float, ...],
+    part: SketchUpdate | RoundedSlopes | None,
+) -> bytes:
+    packed = struct.pack(f"<{len(state)}f", *state) + (part.encode() if part else b"")
+    packed += struct.pack(f"<{len(coefficients)}b", *coefficients)
+    length = _MIN_RECORD_SIZE + len(packed)
+    if part is not None:
+        length |= _HAS_SKETCHES if isinstance(part, SketchUpdate) else _HAS_SLOPES
+    header = _HEADER.pack(length, _header_crc(length, step), step)
+    return header + _FIELDS.pack(eta, decay, float32(loss), len(state)) + packed
+
+
+def _header_crc(length: int, step: int) -> int:
+    return zlib.crc32(struct.pack("<IQ", length, step))

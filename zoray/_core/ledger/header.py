@@ -1,0 +1,106 @@
+"""The type of the JSON object that a run's ledger begins with. `zoray._core.identity.ledger_header` fills it in."""
+
+from typing import Any, NotRequired, TypedDict
+
+
+class RecordedIdentity(TypedDict):
+    """The fields of a `zoray._core.identity.Identity` that a ledger keeps. `proof` is the result of the self-check."""
+
+    version: str
+    base: str
+    layout: str
+    data: str
+    proof: dict[str, Any]
+    objective: str
+
+
+class Labels(TypedDict):
+    """The classes of a classification head, under their names in `transformers`. JSON turns their numbers into text."""
+
+    num_labels: int | None
+    id2label: dict[Any, str] | None
+
+
+class Prompting(TypedDict):
+    """The ids that end a run's turns, and the variables that its chat template had for most of them."""
+
+    stop_tokens: list[int]
+    chat_template_kwargs: dict[str, Any]
+
+
+class Mechanisms(TypedDict):
+    """What a privacy budget pays for: one Gaussian count of the rows or units, and Poisson-subsampled Gaussian sums."""
+
+    noise_multiplier: float
+    sampling_rate: float
+    sums: int
+    count: int
+    count_deviation: float
+
+
+class RecordedPrivacy(Mechanisms):
+    """The mechanisms of a private run, and a public name of its key."""
+
+    key: str
+
+
+class RecordedSite(TypedDict):
+    """The number of a site's training examples, their digest and mean length, and its privacy."""
+
+    rows: int
+    data: str
+    tokens_per_example: float
+    privacy: NotRequired[RecordedPrivacy]
+
+
+class Prepared(TypedDict, total=False):
+    """What the stages of a step decide on the first replica, and then follow on all.
+
+    Attributes:
+        sketches: Left rank, right rank and unit of each trained parameter, in a backward pass.
+        packed: Whether backward passes run the rows of a batch as one.
+        optimizer: Digest of a few steps of an optimizer with moments.
+    """
+
+    sketches: list[list[float]]
+    packed: bool
+    optimizer: str
+
+
+class Header(Prepared):
+    """Says which model, data and configuration a ledger belongs to. Its keys are stored, so they are never renamed.
+
+    Attributes:
+        run_seed: seeds the directions.
+        identity: is compared with that of each replica that joins.
+        labels: lets the model be rebuilt without the training data.
+        mathematics: holds the keys of the configuration that decide what is computed (`zoray._core.schema.fixed_keys`).
+        prompting: lets a run on chats be served and exported without the training data.
+        scale: is the SHA-256 (hex) of the run's core.safetensors, if it has one.
+        sites: describes the data of each site. `identity.data` is then a digest of their digests.
+        privacy: The noise of a private run. With sites, each of them has its own.
+    """
+
+    run_seed: int
+    identity: RecordedIdentity
+    labels: Labels
+    mathematics: dict[str, Any]
+    prompting: NotRequired[Prompting]
+    scale: NotRequired[str]
+    sites: NotRequired[dict[str, RecordedSite]]
+    privacy: NotRequired[RecordedPrivacy]
+
+
+def recorded_ranks(header: Prepared) -> tuple[tuple[int, int], ...]:
+    """Return the rows and columns of each trained parameter's sketch."""
+    return tuple((int(left), int(right)) for left, right, _ in header["sketches"])
+
+
+def recorded_dtype(header: Header) -> str:
+    """Return the dtype of the run's weights, which is never `auto`."""
+    return str(header["mathematics"]["dtype"])
+
+
+def shares_forwards(header: Header) -> bool:
+    """Return whether the self-check found that all directions of a pass can share one forward."""
+    return bool(header["identity"]["proof"].get("by_row"))

@@ -1,0 +1,110 @@
+"""The check that a replica starts as the plain model: nothing between loading and the first step may change it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+
+from zoray._core.forward.model_loss import ModelLoss
+from zoray._core.forward.self_check.trials import first_forward
+from zoray._core.memory.base import is_partitioned, own_part
+from zoray._core.models.bnb import unrounded_activations
+from zoray._core.models.outputs import difference, logits_of, moved, sample_batch, tolerance
+from zoray._core.schema import RunConfig
+from zoray._core.trainables import make_trainable
+from zoray._core.update.digest import tensor_digest
+from zoray.errors import ModelError, shorten
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+    from zoray._core.replica import Replica
+
+_SAMPLED_WEIGHTS = 1 << 14
+"""Weights of each parameter that are compared bit for bit. In 16 bits, rounding hides small damage in the loss."""
+
+
+class _RecordedWeight(NamedTuple):
+    name: str
+    parameter: torch.Tensor
+    was_partitioned: bool
+    digest: int
+
+    def has_changed(self) -> bool:
+        """Return whether the parameter has changed. One that was sharded since cannot be compared, and has not."""
+        return is_partitioned(self.parameter) == self.was_partitioned and _sample_digest(self.parameter) != self.digest
+
+
+class Reference:
+    """A model's weights and logits right after `from_pretrained`, to compare the finished replica with.
+
+    Args:
+        device: says where the replica computes.
+    """
+
+    def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase, device: str) -> None:
+        self._config = config
+        self._tokenizer = tokenizer
+        self._device = device
+        self._weights: list[_RecordedWeight] = []
+        self._logits: torch.Tensor | None = None
+
+    def record(self, model: Any) -> None:
+        """Sample the weights, and run the model. A sharded one is not run: no process has all of it."""
+        self._weights = [
+            _RecordedWeight(name, parameter, is_partitioned(parameter), _sample_digest(parameter))
+            for name, parameter in model.named_parameters()
+        ]
+        if self._config.memory.kind == "zero3":
+            return
+        with first_forward(model, "two short texts"):  # it may have no embeddings of tokens
+            self._batch = sample_batch(self._config, self._tokenizer, model)
+        # Some models have kernels for GPUs alone. A streamed one may not fit there.
+        visits_gpu = self._config.memory.kind == "resident" and model.device.type != self._device
+        if visits_gpu:
+            model.to(self._device)
+        with unrounded_activations(model), first_forward(model, "two short texts"):
+            self._logits = logits_of(model, moved(self._batch, model.device))
+        if visits_gpu:
+            model.to("cpu")
+
+    def check(self, replica: Replica) -> None:
+        """Compare a replica at step 0 with the record, after its self-check and its digests.
+
+        Raises:
+            ModelError: its loss, its logits or its weights differ.
+        """
+        faults = [] if self._logits is None else self._compare_outputs(replica, self._logits)
+        replica.memory.free_copies()
+        changed = [weight.name for weight in self._weights if weight.has_changed()]
+        if changed:
+            faults.append(f"these weights have changed: {shorten(changed)}")
+        if faults:
+            raise ModelError(
+                f"{self._config.model} was damaged after it was loaded: {'; '.join(faults)}.",
+                where="model",
+                advice="This is a fault of Zoray or of a library on this machine: please report it. Another "
+                "quantization, memory or dtype may avoid it.",
+            )
+
+    def _compare_outputs(self, replica: Replica, expected: torch.Tensor) -> list[str]:
+        batch = moved(self._batch, self._device)
+        allowed = tolerance(expected, self._config.dtype)
+        model = make_trainable(self._config).inner_model(replica.model)
+        # A linear probe's loss takes cached features, and cannot be compared with the recorded logits.
+        losses = replica.loss_function(batch) if model is replica.model else None
+        with torch.no_grad(), replica.memory.forwards(), unrounded_activations(model):
+            if isinstance(losses, ModelLoss):
+                loss = losses(batch).mean()
+                plain = losses.from_logits(expected, self._batch).mean()
+                if not abs(loss - plain) <= 4 * allowed:
+                    return [f"its loss is {loss:.4f}, and that of the plain model is {plain:.4f}"]
+            error = difference(logits_of(model, batch), expected)
+        return [] if error <= allowed else [f"its logits differ from those of the plain model by {error:.2g}"]
+
+
+def _sample_digest(parameter: torch.Tensor) -> int:
+    values = own_part(parameter).values
+    stride = 1 + len(values) // _SAMPLED_WEIGHTS
+    return tensor_digest("", values[::stride].contiguous())

@@ -1,0 +1,49 @@
+"""The replica's half of an optimizer: the one path by which commits change the weights."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from zoray._core.ledger.commits import Commit
+from zoray.errors import NumericsError
+
+if TYPE_CHECKING:
+    import torch
+
+    from zoray._core.memory.base import WeightStore
+
+
+class OptimizerState:
+    """Applies commits that hold the update itself, as those of SPSA and Muon do. A subclass may keep moments.
+
+    Attributes:
+        moments: What the optimizer keeps between steps, by name. It is in digests and snapshots.
+    """
+
+    def __init__(self) -> None:
+        self.moments: dict[str, torch.Tensor] = {}
+
+    @property
+    def fingerprint(self) -> str | None:
+        """Return a digest (hex) of the optimizer's arithmetic on this machine, if replay depends on it."""
+        return None
+
+    def normalized(self, gradient: torch.Tensor) -> torch.Tensor:
+        """Return a flat gradient in the units and the shape in which this optimizer wants it rounded."""
+        return gradient
+
+    def check(self, commits: Sequence[Commit]) -> None:
+        """Raise `NumericsError` if commits belong to another kind of optimizer."""
+        if any(commit.slopes for commit in commits):
+            what = "These commits hold gradients, and the replica has no optimizer that could apply them."
+            raise NumericsError(what, advice="make the replica with the run's optimizer")
+
+    def apply(self, commits: Sequence[Commit], memory: WeightStore) -> None:
+        """Apply consecutive commits to the weights that this process holds."""
+        memory.apply(commits)
+
+    def load(self, moments: Mapping[str, torch.Tensor]) -> None:
+        """Replace the moments by those of a snapshot."""
+        for name, values in self.moments.items():
+            values.copy_(moments[name])

@@ -1,0 +1,252 @@
+"""Weights in the host's memory or on disk. Each layer is copied to the device for the time of its call.
+
+While one layer computes, a thread prefetches the next one, so the device needs room for two. After a commit, a layer is
+updated on the device when it is next copied, and the new weights are copied back. Embeddings, norms, the head and
+shared parameters stay on the device, as in ZO2 (Wang et al. 2025, arXiv 2503.12668).
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+from zoray._core.directions import Directions, ParamSpec
+from zoray._core.ledger.commits import Commit
+from zoray._core.memory.base import Resident
+from zoray._core.memory.blocks import listed_modules
+from zoray._core.memory.disk import is_on_disk
+from zoray._core.update.apply import CommitGroup, commit_groups
+from zoray._core.update.digest import tensor_digest
+from zoray._core.update.reference import Shard
+
+
+class Streamed(Resident):
+    """The weights of a model that does not fit on the device, in one process.
+
+    Outside of its call, a layer's parameters are NaN.
+
+    Args:
+        model: is on the CPU. Its layers are the members of its ModuleLists; they get permanent hooks.
+        device: says where the model computes.
+    """
+
+    def __init__(self, model: nn.Module, directions: Directions, device: str | torch.device = "cpu") -> None:
+        super().__init__(model, directions)
+        self._device = torch.device(device)
+        self._stream: Any = None
+        if self._device.type == "cuda":
+            self._stream = torch.cuda.Stream(self._device)  # type: ignore[no-untyped-call]
+            _pin_exact_sizes()
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="copy-layers")
+        specs = {self.parameters[spec.name]: spec for spec in directions.layout.specs}
+        self._layers = [_Layer(module, own, specs, self._device) for module, own in _streamed_parameters(model)]
+        self._layer_of = {parameter: layer for layer in self._layers for parameter in layer.parameters}
+        self._on_device = [spec for parameter, spec in specs.items() if parameter not in self._layer_of]
+        model.to(self._device)
+        self._prefetched: tuple[_Layer, Future[_Buffer]] | None = None
+        self._free = _Buffer([])
+        self._deferred_seconds = 0.0
+        self._previous: _Layer | None = None
+        # The layer that was called after each layer, to prefetch it.
+        self._next: dict[_Layer, _Layer] = {}
+        for layer in self._layers:
+            layer.module.register_forward_pre_hook(partial(self._before_call, layer), prepend=True)
+            layer.module.register_forward_hook(partial(self._after_call, layer), always_call=True)
+
+    def free_copies(self) -> None:
+        """Make all pending updates, and drop the prefetched layer."""
+        for layer in self._layers:
+            if layer.pending is not None:
+                self._release(self._fetch(layer))
+        self._prefetched = None
+        if self._stream:
+            self._stream.synchronize()
+
+    def apply(self, commits: Sequence[Commit]) -> None:
+        """Apply consecutive commits: at once to the weights on the device, and to each layer when it is next copied."""
+        for group in commit_groups(commits, self.directions):
+            self.free_copies()
+            for layer in self._layers:
+                layer.pending = group if any(layer.specs) else None
+            with torch.no_grad():
+                group.apply(Shard(spec, self.parameters[spec.name].detach().view(-1)) for spec in self._on_device)
+
+    def take_deferred_seconds(self) -> float:
+        """Return the time that updates have taken outside of `apply` since the last call."""
+        seconds = self._deferred_seconds
+        self._deferred_seconds -= seconds  # not set to 0: the copying thread may have added to it meanwhile
+        return seconds
+
+    def digest(self) -> int:
+        """Return the digest of the weights, computed on the device."""
+        total = sum(tensor_digest(spec.name, self.parameters[spec.name]) for spec in self._on_device)
+        for layer in self._layers:
+            if any(layer.specs):
+                values = self._fetch(layer)
+                total += sum(tensor_digest(s.name, value) for s, value in zip(layer.specs, values, strict=True) if s)
+                self._release(values)
+        return total
+
+    @contextmanager
+    def held(self, parameters: Sequence[nn.Parameter]) -> Iterator[None]:
+        """Hold weights on the device during the block.
+
+        A backward pass calls the layers in reverse, so the one before is prefetched.
+        """
+        layers = dict.fromkeys(self._layer_of[parameter] for parameter in parameters if parameter in self._layer_of)
+        hidden = [layer for layer in layers if layer.values is None]
+        try:
+            for layer in hidden:
+                values = self._fetch(layer)
+                for value in values if self._stream else ():
+                    value.record_stream(torch.cuda.current_stream(self._device))
+                layer.show_values(values)
+                index = self._layers.index(layer)
+                if index > 0:
+                    self._prefetch(self._layers[index - 1])
+            yield
+        finally:
+            for layer in hidden:
+                layer.hide_values()  # the copy is not released for the next one to overwrite: autograd still reads it
+
+    def _before_call(self, layer: _Layer, module: nn.Module, args: Any) -> None:
+        """Give a layer's parameters their values, and prefetch the next layer."""
+        layer.show_values(self._fetch(layer))
+        if self._previous is not None:
+            self._next[self._previous] = layer
+        self._previous = layer
+        if layer in self._next:
+            self._prefetch(self._next[layer])
+
+    def _after_call(self, layer: _Layer, module: nn.Module, args: Any, output: Any) -> None:
+        """Free the layer's copy on the device. Also runs if the call failed."""
+        if layer.values is not None:
+            self._release(layer.values)
+            layer.hide_values()
+
+    def _prefetch(self, layer: _Layer) -> None:
+        self._prefetched = layer, self._start_copying(layer)
+
+    def _fetch(self, layer: _Layer) -> list[torch.Tensor]:
+        """Copy a layer to the device, unless it was prefetched. Return the values of its parameters."""
+        prefetched = self._prefetched
+        self._prefetched = None
+        copying = prefetched[1] if prefetched is not None and prefetched[0] is layer else self._start_copying(layer)
+        buffer = copying.result()
+        if buffer.event is not None:
+            torch.cuda.current_stream(self._device).wait_event(buffer.event)
+        return buffer.values
+
+    def _start_copying(self, layer: _Layer) -> Future[_Buffer]:
+        buffer = self._free
+        self._free = _Buffer([])
+        return self._thread.submit(self._copy, layer, buffer)
+
+    def _release(self, values: list[torch.Tensor]) -> None:
+        """Let the next copy overwrite these values, once the device has finished the work queued so far."""
+        event = torch.cuda.current_stream(self._device).record_event() if self._stream else None
+        self._free = _Buffer(values, event)
+
+    def _copy(self, layer: _Layer, buffer: _Buffer) -> _Buffer:
+        """Copy a layer to the device, into the buffer if it fits, and make the pending update. Runs in the thread."""
+        if buffer.event is not None:
+            buffer.event.synchronize()
+        with torch.no_grad(), torch.cuda.stream(self._stream):
+            values = buffer.values
+            if [(value.shape, value.dtype) for value in values] != [(host.shape, host.dtype) for host in layer.host]:
+                values = [torch.empty_like(host, device=self._device) for host in layer.host]
+            for value, host in zip(values, layer.host, strict=True):
+                value.copy_(host, non_blocking=True)
+            if layer.pending is not None:
+                started = time.perf_counter()
+                pairs = zip(layer.specs, values, strict=True)
+                layer.pending.apply(Shard(spec, value.view(-1)) for spec, value in pairs if spec is not None)
+                # Copied back after all updates, so that a failed update can be repeated.
+                for spec, value, host in zip(layer.specs, values, layer.host, strict=True):
+                    if spec is not None:
+                        host.copy_(value, non_blocking=True)
+                layer.pending = None
+                self._deferred_seconds += time.perf_counter() - started
+            return _Buffer(values, self._stream.record_event() if self._stream else None)
+
+
+class _Buffer(NamedTuple):
+    """Memory on the device for one layer. On CUDA, it must not be used before the event."""
+
+    values: list[torch.Tensor]
+    event: Any = None
+
+
+class _Layer:
+    """A module whose parameters are in the host's memory.
+
+    Attributes:
+        host: holds the parameters' values in the host's memory.
+        specs: has one for each parameter, or None if it is not trained.
+        pending: holds the commits that are not applied yet.
+        values: are the parameters' values on the device, during the module's call.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        parameters: list[nn.Parameter],
+        specs: Mapping[nn.Parameter, ParamSpec],
+        device: torch.device,
+    ) -> None:
+        self.module = module
+        self.parameters = parameters
+        self.specs = [specs.get(parameter) for parameter in parameters]
+        self.host: list[torch.Tensor] = []
+        self.pending: CommitGroup | None = None
+        self.values: list[torch.Tensor] | None = None
+        for parameter in parameters:
+            pinned = device.type == "cuda" and not is_on_disk(parameter)
+            values = parameter.detach().pin_memory() if pinned else parameter.detach()
+            self.host.append(values)
+            parameter.host_values = values  # type: ignore[attr-defined]
+        self._nan = [torch.full((1,), torch.nan, device=device).to(values.dtype) for values in self.host]
+        self.hide_values()
+
+    def show_values(self, values: list[torch.Tensor]) -> None:
+        """Put these values into the parameters."""
+        self.values = values
+        for parameter, value in zip(self.parameters, values, strict=True):
+            parameter.data = value
+
+    def hide_values(self) -> None:
+        """Put NaN into the parameters: an expanded scalar, which keeps the shape and takes no memory."""
+        self.values = None
+        for parameter, nan in zip(self.parameters, self._nan, strict=True):
+            parameter.data = nan.expand(parameter.shape)
+
+
+def _pin_exact_sizes() -> None:
+    """Turn off the rounding of pinned tensors to a power of two bytes, which takes up to twice the memory."""
+    given = os.environ.get("PYTORCH_ALLOC_CONF") or os.environ.get("PYTORCH_CUDA_ALLOC_CONF")
+    settings = ",".join(filter(None, (given, "pinned_max_round_threshold_mb:1")))
+    with suppress(AttributeError, RuntimeError, ValueError):  # the function and the setting are private
+        torch._C._accelerator_setAllocatorSettings(settings)
+
+
+def _streamed_parameters(model: nn.Module) -> Iterator[tuple[nn.Module, list[nn.Parameter]]]:
+    """Yield the outermost modules in ModuleLists, each with the parameters that no other module uses."""
+    uses = Counter(
+        parameter.data_ptr()
+        for module in model.modules()
+        for parameter in module._parameters.values()
+        if parameter is not None
+    )
+    for layer in listed_modules(model):
+        own = [parameter for parameter in layer.parameters() if uses[parameter.data_ptr()] == 1]
+        if own:
+            yield layer, own

@@ -1,0 +1,298 @@
+"""Weights partitioned over several processes by DeepSpeed's ZeRO stage 3; the only module that imports DeepSpeed.
+
+Each process holds a part of every parameter (see `zoray._core.memory.base`). DeepSpeed gathers a parameter only for
+its module's call, because a gathered copy would miss the next update. The losses are the same bits as those of a
+resident replica.
+
+Rajbhandari et al. 2020, ZeRO; 2021, ZeRO-Infinity.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import torch
+from torch import distributed, nn
+
+from zoray._core.directions import Directions, shape_of
+from zoray._core.memory.base import WeightStore, gathered
+from zoray.errors import ConfigError, ModelError, ResourceError
+
+_MMAP_THRESHOLD = -3
+"""M_MMAP_THRESHOLD in glibc's malloc.h."""
+
+_STAGE3 = {
+    "stage": 3,
+    # DeepSpeed must not keep parameters gathered between two forwards.
+    "stage3_param_persistence_threshold": 0,
+    "stage3_max_reuse_distance": 0,
+    # No prefetch: besides its parts, a process has only one module in memory.
+    "stage3_prefetch_bucket_size": 0,
+    # Otherwise DeepSpeed replaces torch's linear layer, in the whole process, by one that rounds differently.
+    "memory_efficient_linear": False,
+}
+
+
+@contextmanager
+def partitioned_loading(dtype: torch.dtype, offload: bool = False) -> Iterator[None]:
+    """Let `from_pretrained` partition a model while it loads, during the block.
+
+    A process never holds more than its parts and one module. All processes must load the same model.
+
+    Args:
+        offload: keeps the parts in the host's memory, not on the device.
+
+    Raises:
+        ResourceError, ConfigError: see `Zero3`.
+    """
+    _import_deepspeed()
+    from transformers.integrations import deepspeed
+
+    integration: Any = deepspeed
+    try:
+        # Kept in a variable, because transformers has only a weak reference to it.
+        settings = integration.HfDeepSpeedConfig(_settings(dtype, offload))
+    except ImportError as error:
+        raise _missing("accelerate") from error
+    try:
+        with _initialized_on_the_cpu():
+            yield
+    finally:
+        integration.unset_hf_deepspeed_config()
+        del settings
+        # Free parameters that tying has replaced. Partitioned parameters refer to themselves, so only gc finds them.
+        gc.collect()
+
+
+class Zero3(WeightStore):
+    """A part of the weights, in each process of the current torch.distributed world.
+
+    All processes must make the replica, and call its methods, in the same order. Parameters that are not partitioned
+    yet (adapters, or a model that was not loaded under `partitioned_loading`) get the values of process 0.
+
+    Args:
+        model: gets permanent hooks.
+        offload: says whether to keep the parts in the host's memory, not on the device.
+
+    Raises:
+        ResourceError: torch.distributed is not initialized.
+        ConfigError: DeepSpeed is not installed.
+        ModelError: a parameter has no dimension.
+    """
+
+    def __init__(self, model: nn.Module, directions: Directions, offload: bool = False) -> None:
+        _import_deepspeed()
+        scalars = [name for name, parameter in model.named_parameters() if not shape_of(parameter)]
+        if scalars:
+            what = f"Parameter {scalars[0]!r} is a single number, which ZeRO-3 cannot partition."
+            raise ModelError(what, where="memory", advice="use resident replicas for this model")
+        from deepspeed.accelerator import get_accelerator
+        from deepspeed.runtime.zero.config import DeepSpeedZeroConfig
+        from deepspeed.runtime.zero.parameter_offload import FWD_MODULE_STACK, DeepSpeedZeRoOffload
+
+        self.rank = distributed.get_rank()
+        self.size = distributed.get_world_size()
+        self._device = torch.device(get_accelerator().current_device_name())
+        settings = _settings(next(model.parameters()).dtype, offload)
+        stage = DeepSpeedZeroConfig(**settings["zero_optimization"])
+        # Only the hooks that gather and partition, without DeepSpeed's training engine.
+        self._deepspeed: Any = DeepSpeedZeRoOffload(
+            model,
+            None,
+            settings,
+            # Otherwise DeepSpeed gathers in another CUDA stream, which can read parts that are half updated.
+            overlap_comm=False,
+            offload_param_config=stage.offload_param,
+            prefetch_bucket_size=stage.prefetch_bucket_size,
+            max_reuse_distance=stage.max_reuse_distance,
+            max_live_parameters=stage.max_live_parameters,
+            param_persistence_threshold=stage.param_persistence_threshold,
+        )
+        for hook in self._deepspeed.backward_hooks:
+            hook.remove()
+        for buffer in model.buffers():
+            buffer.data = buffer.data.to(self._device)
+        super().__init__(model, directions)
+        self._model = model
+        self._last_called = model
+        self._recording = False
+        # `generate` calls the model inside an adapter's wrapper.
+        generating = [module for module in model.modules() if hasattr(type(module), "generate")]
+        self._roots = {model, *generating}
+        self._recorded_order: set[tuple[nn.Module, nn.Module]] = set()
+        self._holding = 0
+        self._running: list[nn.Module] = FWD_MODULE_STACK
+        self._wrap_hooks()
+
+    def free_copies(self) -> None:
+        """Partition every parameter that is still gathered, for example after a failed forward."""
+        self._deepspeed.partition_all_parameters()
+
+    def total(self, part: int) -> int:
+        """Return the sum of all processes' parts modulo 2^64: one all-reduce of eight bytes."""
+        total = torch.tensor(ctypes.c_int64(part).value, dtype=torch.int64, device=self._device)
+        distributed.all_reduce(total)
+        return int(total) % 2**64
+
+    @contextmanager
+    def forwards(self, first: bool = False) -> Iterator[None]:
+        """Let forwards run during the block.
+
+        In the first ones, DeepSpeed records which modules use parameters of other modules.
+        """
+        self._recording = first
+        for module in self._model.modules() if first else ():
+            module._parameters._in_forward = True  # type: ignore[attr-defined]
+        try:
+            yield
+        except BaseException:
+            self.free_copies()
+            raise
+        finally:
+            self._recording = False
+            if first:
+                for module in self._model.modules():
+                    module._parameters._in_forward = False  # type: ignore[attr-defined]
+                self.free_copies()
+
+    @contextmanager
+    def held(self, parameters: Sequence[nn.Parameter]) -> Iterator[None]:
+        """Gather weights for the block.
+
+        DeepSpeed's hooks are off meanwhile, so processes need not call the same modules.
+        """
+        depth = len(self._running)
+        self._holding += 1
+        try:
+            with gathered(parameters):
+                yield
+        finally:
+            self._holding -= 1
+            del self._running[depth:]  # a checkpoint leaves a block by an exception, once it has what it needs
+
+    def _wrap_hooks(self) -> None:
+        """Check the order of modules before DeepSpeed gathers, and hide its work from `zoray._core.forward.self_check`."""
+        hooks = self._deepspeed
+        gather = hooks.pre_sub_module_forward_function
+        partition = hooks.post_sub_module_forward_function
+
+        def before(module: nn.Module) -> None:
+            if self._holding:
+                self._running.append(module)  # as `gather` does: DeepSpeed's hook after the call takes it off
+                return
+            with torch._C.DisableTorchFunction():
+                self._check_order(module)
+                gather(module)
+
+        def after(module: nn.Module) -> None:
+            if not self._holding:
+                with torch._C.DisableTorchFunction():
+                    partition(module)
+
+        hooks.pre_sub_module_forward_function = before
+        hooks.post_sub_module_forward_function = after
+
+    def _check_order(self, module: nn.Module) -> None:
+        """Raise an error if this module never followed the last one in the first forwards.
+
+        An all-gather does not check which parameter it gathers. If processes called different experts, it would mix
+        the experts' weights.
+        """
+        if module in self._roots:
+            module = self._model
+        elif next(module.parameters(recurse=False), None) is None:
+            return
+        if self._recording:
+            self._recorded_order.add((self._last_called, module))
+        elif module is not self._model and (self._last_called, module) not in self._recorded_order:
+            name = next((name for name, other in self._model.named_modules() if other is module), "?")
+            raise ModelError(
+                f"Module {name!r} is called at a place where the first batch did not call it. The processes of a "
+                "sharded replica must call the same modules in the same order, whatever their data.",
+                where="memory",
+                advice="use resident or streamed replicas for a model that chooses modules by its data",
+            )
+        self._last_called = module
+
+
+def _settings(dtype: torch.dtype, offload: bool) -> dict[str, Any]:
+    """Return DeepSpeed's configuration."""
+    offloading = {"offload_param": {"device": "cpu", "pin_memory": torch.cuda.is_available()}} if offload else {}
+    return {
+        "train_micro_batch_size_per_gpu": 1,
+        "zero_optimization": {**_STAGE3, **offloading},
+        "bf16": {"enabled": dtype == torch.bfloat16},
+        "fp16": {"enabled": dtype == torch.float16},
+    }
+
+
+@contextmanager
+def _initialized_on_the_cpu() -> Iterator[None]:
+    """Let transformers initialize new weights and buffers on the CPU during the block, as for a resident replica.
+
+    DeepSpeed would do it on a GPU, with other random numbers and other rounding, and in bfloat16 where buffers must be
+    float32. Then the base model would differ from that of other replicas.
+    """
+    from deepspeed.runtime.zero import partition_parameters as parameters
+    from transformers import PreTrainedModel
+
+    model_class: Any = PreTrainedModel
+    initialize = model_class._initialize_weights
+
+    def initialize_on_cpu(model: Any, module: nn.Module, *args: Any) -> None:
+        tensors = [] if getattr(module, "_is_hf_initialized", False) else [*module.parameters(), *module.buffers()]
+        moved = [(t, t.data) for t in tensors if t.device.type != "cpu" and not getattr(t, "_is_hf_initialized", False)]
+        for tensor, values in moved:
+            tensor.data = values.cpu()
+        try:
+            initialize(model, module, *args)
+        finally:
+            for tensor, values in moved:
+                values.copy_(tensor.data)
+                tensor.data = values
+
+    # The default argument by which `zero.Init` changes dtype and device of new tensors. transformers passes no other.
+    overrides = list(parameters.DEFAULT_TENSOR_OVERRIDES)
+    parameters.DEFAULT_TENSOR_OVERRIDES.clear()
+    model_class._initialize_weights = initialize_on_cpu
+    try:
+        yield
+    finally:
+        model_class._initialize_weights = initialize
+        parameters.DEFAULT_TENSOR_OVERRIDES.extend(overrides)
+
+
+def _import_deepspeed() -> None:
+    """Import DeepSpeed, and let it use the processes of torch.distributed."""
+    if not (distributed.is_available() and distributed.is_initialized()):
+        raise ResourceError(
+            "Sharded weights need a process group, and there is none.",
+            where="torch.distributed",
+            advice="call torch.distributed.init_process_group in each of them first",
+        )
+    # DeepSpeed reads these when it is imported.
+    os.environ.setdefault("DS_ACCELERATOR", "cuda" if "nccl" in distributed.get_backend() else "cpu")
+    os.environ.setdefault("LOCAL_RANK", str(torch.cuda.current_device() if torch.cuda.is_available() else 0))
+    try:
+        import deepspeed
+    except ImportError as error:
+        raise _missing("deepspeed") from error
+    # Otherwise glibc keeps most of the memory in which weights were gathered. Only glibc has this function.
+    with suppress(AttributeError):
+        ctypes.CDLL(None).mallopt(_MMAP_THRESHOLD, 1 << 20)
+    # Otherwise DeepSpeed starts a compiler for an all-reduce that nothing here uses.
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
+    deepspeed.init_distributed(verbose=False)
+
+
+def _missing(package: str) -> ConfigError:
+    return ConfigError(
+        f"Sharded weights need {package}, which is not installed.",
+        where="memory",
+        advice=f"Install it: pip install {package}.",
+    )

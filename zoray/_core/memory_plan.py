@@ -1,0 +1,359 @@
+"""How much memory a replica needs, from the shapes of its parameters alone: nothing is loaded.
+
+The sum has four terms: the weights, the layers that are gathered for their use, the activations of one pass, and the
+libraries. On CPUs it is within 20 % of measured peaks (benchmarks/plan.py). The sizes of CUDA, the compiler and vLLM
+are assumptions. They are generous, because a pod that exceeds its limit is killed.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from math import ceil, prod
+from pathlib import Path
+from typing import Any
+
+from zoray._core.engines.vllm_command import gpu_share_of, server_options
+from zoray._core.recipe import make_recipe
+from zoray._core.schema import RunConfig
+from zoray._core.schema.trainables import BIAS_AND_NORM, TrainableLora
+from zoray.errors import ResourceError
+
+Shapes = Mapping[str, tuple[int, ...]]
+"""Shape of each parameter, by its name; tied parameters once."""
+
+_MIB = 1 << 20
+_GIB = 1 << 30
+
+PROCESS = 380 * _MIB
+"""Interpreter, libraries and tokenizer of a replica's process: 372 MiB in a Ray actor with SmolLM2's tokenizer."""
+
+CUDA = 512 * _MIB
+"""The CUDA context and the libraries' kernels take so many bytes on the GPU."""
+
+_CUDA_ON_HOST = 3 * _GIB
+"""The driver, cuBLAS, NCCL and Triton take so many bytes on the host, in each process that uses a GPU."""
+
+_COMPILER = 2 * _GIB
+"""torch.compile takes so many bytes in the replica's process."""
+
+_COMPILER_WORKER = 512 * _MIB
+"""Each of its workers takes so many. There is one for each of the replica's threads (`zoray._core.forward.compiled`)."""
+
+_VLLM_SERVER = 2 * _GIB
+"""vLLM's API server takes so many bytes."""
+
+_VLLM_WORKER = 5 * _GIB
+"""vLLM computes in one process for each GPU, which takes so many bytes. Its users report up to 4.6 GiB."""
+
+_VLLM_CPU_CACHE = 2 * _GIB
+"""The KV cache that `zoray._core.engines.vllm_server` gives a server without GPUs."""
+
+_VLLM_ON_GPU = 2 * _GIB
+"""vLLM's CUDA context, its activations and a small KV cache take so many bytes on each GPU."""
+
+_VLLM_SAVINGS = ("--quantization", "-q", "--cpu-offload-gb")
+"""With these options of vLLM, its weights take less of the GPU than their shapes say."""
+
+_GPU_WITHOUT_BFLOAT16 = 16 * _GIB
+"""The memory of a T4."""
+
+_BYTES_PER_NUMBER = {"float32": 4, "bfloat16": 2, "float16": 2, "auto": 2}
+
+
+@dataclass(frozen=True, slots=True)
+class Needs:
+    """Peak bytes of one process of a replica, by what they are for.
+
+    Attributes:
+        host: is what it needs of the machine's memory.
+        device: is what it needs on its GPU, and is empty without one.
+        disk: is what it needs under `memory.nvme_path`.
+    """
+
+    host: dict[str, int] = field(default_factory=dict)
+    device: dict[str, int] = field(default_factory=dict)
+    disk: dict[str, int] = field(default_factory=dict)
+
+
+def host_bytes(config: RunConfig) -> int:
+    """Return the bytes that one replica, with all its processes, needs of its machine's memory.
+
+    Raises:
+        ModelError: see `shapes_of`.
+    """
+    return config.memory.shards * sum(needs(config, shapes_of(config)).host.values())
+
+
+def needs(config: RunConfig, shapes: Shapes) -> Needs:
+    """Return what each process of a replica needs. `dtype: auto` counts as bfloat16."""
+    need = Needs(host=_libraries(config))
+    on_gpu = config.gpus_per_replica > 0
+    computing = need.device if on_gpu else need.host
+    if on_gpu:
+        need.device["CUDA context"] = CUDA
+
+    memory = config.memory
+    width = _BYTES_PER_NUMBER[config.dtype]
+    weights = _weight_bytes(config, shapes, width)
+    offloaded = memory.kind == "streamed" or memory.offload == "cpu"
+    if config.engine_rule.is_external:
+        computing["weights, in vLLM's server"] = weights // _vllm_workers(config)
+    elif memory.nvme_path:
+        need.disk["weights"] = weights
+    elif offloaded:
+        need.host["weights"] = weights
+    else:
+        computing["weights"] = weights
+    if on_gpu and not offloaded:
+        need.host["weights while loading or saving"] = weights
+    if config.dtype == "auto" and not config.engine_rule.has_server and not memory.nvme_path:
+        # A GPU without bfloat16 takes float32, for a model that fits on it or is offloaded.
+        in_float32 = _weight_bytes(config, shapes, 4)
+        if offloaded or in_float32 < _GPU_WITHOUT_BFLOAT16:
+            need.host["room for float32, if a GPU has no bfloat16"] = in_float32 - weights
+
+    activations = _pass_bytes(config, shapes)
+    logits = _first_logits_bytes(config, shapes)
+    if memory.kind == "zero3":
+        # The gathered weights, and the buffer that they arrive in.
+        gathered = 2 * width * max(_group_sizes(shapes, _module_of))
+        computing["gathered layer"] = gathered
+        logits -= gathered  # all copies of the logits exist only while no weights are gathered
+    elif memory.kind == "streamed":
+        blocks = _block_sizes(shapes)
+        computing["two layers"] = 2 * width * max(blocks, default=0)
+        if on_gpu:
+            computing["embeddings and head"] = weights - width * sum(blocks)
+    computing["activations"] = max(activations, logits)
+    if optimizer := make_recipe(config).optimizer.memory_bytes(_trained_weights(config, shapes)):
+        computing["optimizer"] = optimizer
+    if _has_vllm_beside_torch(config):
+        in_server = _vllm_weight_bytes(config, shapes)
+        if on_gpu:
+            need.device.update(_vllm_on_gpu(config, in_server, sum(need.device.values())))
+        else:
+            need.host["weights, in vLLM's server"] = in_server
+    return need
+
+
+def check_vllm_share(config: RunConfig) -> None:
+    """Refuse this process's GPU if vLLM cannot start on it beside torch. Only weights count: the rest is estimated.
+
+    Raises:
+        ResourceError: The weights do not fit into vLLM's share of the GPU, or into what it leaves.
+    """
+    if not _has_vllm_beside_torch(config):
+        return
+    import torch
+
+    gpu_bytes = torch.cuda.mem_get_info()[1]
+    shapes = shapes_of(config)
+    in_torch = _weight_bytes(config, shapes, _BYTES_PER_NUMBER[config.dtype])
+    in_server = _vllm_weight_bytes(config, shapes)
+    share = _vllm_share(config)
+    if in_server < share * gpu_bytes < gpu_bytes - in_torch:
+        return
+    what = (
+        f"torch and vLLM both hold the weights, and this GPU has {gpu_bytes / _GIB:.1f} GiB. "
+        f"vLLM's {in_server / _GIB:.1f} GiB must fit into {100 * share:.3g} % of it, "
+        f"and torch's {in_torch / _GIB:.1f} GiB into the rest."
+    )
+    advice = "use task.engine=transformers, a smaller model, or the GPU that `zoray plan` asks for"
+    raise ResourceError(what, where="task.engine", advice=advice)
+
+
+def _has_vllm_beside_torch(config: RunConfig) -> bool:
+    return config.engine_rule.has_server and not config.engine_rule.is_external
+
+
+def _vllm_share(config: RunConfig) -> float:
+    task: Any = config.task
+    return gpu_share_of(config.gpus_per_replica, task.engine_args, is_alone=False)
+
+
+def _vllm_weight_bytes(config: RunConfig, shapes: Shapes) -> int:
+    """Return the bytes of the weights in each of vLLM's workers. If it shrinks them, they count as 4 bits each."""
+    task: Any = config.task
+    weights = _weight_bytes(config, shapes, _BYTES_PER_NUMBER[config.dtype]) // _vllm_workers(config)
+    return weights if server_options(task.engine_args).keys().isdisjoint(_VLLM_SAVINGS) else weights // 4
+
+
+def _vllm_on_gpu(config: RunConfig, weights: int, in_torch: int) -> dict[str, int]:
+    """Return what vLLM adds to the bytes of torch, so that the sum is the least memory that holds both.
+
+    vLLM takes a fixed share, whatever it needs. So it must fit into that share, and torch into the rest.
+    """
+    share = min(_vllm_share(config) / min(1, config.gpus_per_replica), 0.99)
+    in_server = weights + _VLLM_ON_GPU
+    total = ceil(max(in_server / share, in_torch / (1 - share)))
+    return {
+        "weights, in vLLM's server": weights,
+        "vLLM's context and KV cache": _VLLM_ON_GPU,
+        f"room for vLLM to take {100 * share:.3g} %": max(0, total - in_server - in_torch),
+    }
+
+
+def ledger_bytes(config: RunConfig, shapes: Shapes | None = None) -> int:
+    """Return about how large the run's ledger will be. The model's shapes are read if they matter and are not given."""
+    codec = make_recipe(config).codec
+    commit = codec.commit_bytes(0) or codec.commit_bytes(_trained_weights(config, shapes or shapes_of(config)))
+    return config.max_steps * commit
+
+
+def _trained_weights(config: RunConfig, shapes: Shapes) -> int:
+    """Return about how many weights LoRA adapters have, or a pattern selects."""
+    trainable = config.trainable
+    if not isinstance(trainable, TrainableLora):
+        pattern = "bias|norm|ln_" if trainable == BIAS_AND_NORM else trainable if isinstance(trainable, str) else ""
+        return sum(prod(shape) for name, shape in shapes.items() if re.search(pattern, name))
+    matrices = {_module_of(name): shape for name, shape in shapes.items() if len(shape) == 2}
+    targets = trainable.lora.target_modules
+    if isinstance(targets, list):
+        adapted = [name for name in matrices if name.endswith(tuple(targets))]
+    elif targets is None or targets == "all-linear":
+        adapted = [name for name in matrices if re.search(r"\.\d+\.", name) and ".experts." not in name]
+    else:
+        adapted = [name for name in matrices if _matches(targets, name)]
+    return trainable.lora.r * sum(sum(matrices[name]) for name in adapted)
+
+
+def _matches(pattern: str, name: str) -> bool:
+    try:
+        return re.fullmatch(pattern, name) is not None
+    except re.error:  # adding the adapters reports it
+        return False
+
+
+def shapes_of(config: RunConfig) -> Shapes:
+    """Read the parameters' shapes from the safetensors files, or else from config.json, which takes seconds.
+
+    Raises:
+        ModelError: see `zoray._core.models.checkpoint.meta_model`.
+    """
+    shapes = stored_shapes(Path(config.model)) if config.layers is None else {}
+    if shapes:
+        return shapes
+    from zoray._core.models.checkpoint import meta_model
+
+    return {name: tuple(parameter.shape) for name, parameter in meta_model(config).named_parameters()}
+
+
+def stored_shapes(folder: Path) -> Shapes:
+    """Return the shapes in the headers of a folder's safetensors files, or empty if there is none, or a damaged one."""
+    shapes: dict[str, tuple[int, ...]] = {}
+    try:
+        for path in folder.glob("model*.safetensors"):  # some have the same weights again, in consolidated.safetensors
+            with path.open("rb") as file:
+                header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
+            shapes |= {name: tuple(entry["shape"]) for name, entry in header.items() if name != "__metadata__"}
+    except (OSError, ValueError):
+        return {}
+    return shapes
+
+
+def _libraries(config: RunConfig) -> dict[str, int]:
+    """Return the host memory that does not depend on the model."""
+    sizes = {"libraries": PROCESS}
+    if config.gpus_per_replica > 0:
+        sizes["CUDA's libraries"] = _CUDA_ON_HOST
+    if config.compiled and config.memory.kind == "resident":
+        sizes["torch.compile"] = _COMPILER + config.threads_per_replica * _COMPILER_WORKER
+    if config.engine_rule.has_server:
+        sizes["vLLM's processes"] = _VLLM_SERVER + _vllm_workers(config) * _VLLM_WORKER
+        if not config.gpus_per_replica:
+            sizes["vLLM's KV cache"] = _VLLM_CPU_CACHE
+    return sizes
+
+
+def _vllm_workers(config: RunConfig) -> int:
+    return max(1, ceil(config.gpus_per_replica))
+
+
+def _weight_bytes(config: RunConfig, shapes: Shapes, width: int) -> int:
+    """Return the bytes of one shard of the weights, with `width` bytes for each that is not quantized."""
+    total = 0.0
+    for name, shape in shapes.items():
+        is_linear = len(shape) == 2 and not re.search("embed|head|wte|wpe", name)
+        total += prod(shape) * (config.quantization.bits / 8 if config.quantization and is_linear else width)
+    return ceil(total / config.memory.shards)
+
+
+@dataclass(frozen=True, slots=True)
+class _Widths:
+    """The sizes of a transformer's vocabulary, of its widest layer, and of its hidden states."""
+
+    vocabulary: int
+    widest: int
+    hidden: int
+
+    @staticmethod
+    def of(shapes: Shapes) -> _Widths:
+        matrices = [shape for shape in shapes.values() if len(shape) > 1]
+        *others, vocabulary = sorted({max(shape) for shape in matrices})
+        embedding = next(shape for shape in matrices if max(shape) == vocabulary)
+        return _Widths(vocabulary, widest=max(others, default=vocabulary), hidden=min(embedding))
+
+
+def _tokens_of_batch(config: RunConfig) -> int:
+    return config.plan.rows * config.task.rows_per_example * config.task.max_length
+
+
+def _pass_bytes(config: RunConfig, shapes: Shapes) -> int:
+    """Return the bytes of the activations of a pass with all its rows."""
+    widths = _Widths.of(shapes)
+    number_bytes = _BYTES_PER_NUMBER[config.dtype]
+    if config.estimator == "backprop":
+        return _tokens_of_batch(config) * _kept_for_backward(config, shapes, widths) * number_bytes
+    points = 2 * len(config.passes[0]) + (config.method_rule.estimator == "two_sided_with_curvature")
+    token_bytes = 6 * widths.widest * number_bytes
+    if config.trainable_rule.is_linear_probe:
+        # The frozen model reads a few examples at a time. A pass has one vector of each, at every point.
+        reading = config.rows_read * config.task.max_length * token_bytes
+        return max(reading, points * config.per_direction_batch_size * 3 * widths.hidden * 4)
+    return points * _tokens_of_batch(config) * token_bytes
+
+
+def _first_logits_bytes(config: RunConfig, shapes: Shapes) -> int:
+    """Return the bytes of the self-check's three float32 copies of the first batch's logits."""
+    if config.task.architecture == "classifier" or config.trainable_rule.is_linear_probe:
+        return 0
+    tokens = _tokens_of_batch(config)
+    if config.estimator == "backprop" and config.lower_blocks != "spsa":
+        tokens //= config.plan.rows  # its first batch is one example
+    return 3 * tokens * _Widths.of(shapes).vocabulary * 4
+
+
+def _kept_for_backward(config: RunConfig, shapes: Shapes, widths: _Widths) -> int:
+    """Count the numbers that a backward pass holds for a token: each block's input, and all of one block twice."""
+    blocks = len(_block_sizes(shapes))
+    blocks = min(blocks, config.backprop_blocks or blocks)
+    whole_block = 8 * widths.hidden + 3 * widths.widest
+    return blocks * (widths.hidden if config.gradient_checkpointing else whole_block) + 2 * whole_block
+
+
+def _block_sizes(shapes: Shapes) -> Collection[int]:
+    """Return the number of weights in each transformer block."""
+    in_blocks = {name: shape for name, shape in shapes.items() if _block_of(name) != _module_of(name)}
+    return _group_sizes(in_blocks, _block_of)
+
+
+def _group_sizes(shapes: Shapes, group_of: Callable[[str], str]) -> Collection[int]:
+    """Return the number of weights in each group of parameters."""
+    sizes: Counter[str] = Counter()
+    for name, shape in shapes.items():
+        sizes[group_of(name)] += prod(shape)
+    return sizes.values()
+
+
+def _module_of(name: str) -> str:
+    return name.rpartition(".")[0]
+
+
+def _block_of(name: str) -> str:
+    """Return the transformer block that a parameter belongs to, or else its module."""
+    block = re.match(r".*?\.\d+\.", name)
+    return block[0] if block else _module_of(name)

@@ -1,0 +1,31 @@
+"""Published recipes: how the slopes of a step become one coefficient per direction.
+
+| method | paper | what a step does |
+|---|---|---|
+| `curvature` | Hutchinson 1989 | SGD scaled by the curvature |
+| `mezo` | Malladi et al. 2023 | SGD; the rate must be tuned |
+| `fzoo` | Dang et al. 2025 | SGD on slopes divided by their deviation |
+| `evolution` | Qiu et al. 2025 | steps of one length, whatever the scale of the losses |
+| `bold_driver` | Vogl et al. 1988 | steps grow while the loss falls |
+
+docs/methods.md compares them.
+
+A method is a class with one function, `coefficients`. To add one, write a module like `mezo` and add it to `METHODS`.
+These are for SPSA. The sketches of a backward pass become an update in `zoray._core.optimizers.muon`.
+"""
+
+from __future__ import annotations
+
+from zoray._core.methods.base import Method as Method
+from zoray._core.methods.curvature import Curvature
+from zoray._core.methods.descent import BoldDriver, Evolution, Fzoo, Mezo
+from zoray._core.registry import Registry
+
+METHODS = Registry(
+    curvature=Curvature(),
+    mezo=Mezo(),
+    fzoo=Fzoo(),
+    bold_driver=BoldDriver(),
+    evolution=Evolution(),
+)
+"""The values of the configuration's key `method`."""

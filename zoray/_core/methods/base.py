@@ -1,0 +1,94 @@
+"""The interface of a method, and the statistics that methods share."""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import ClassVar, Literal
+
+State = tuple[float, ...]
+"""What a method keeps from step to step: float32 values, stored in the commit. Empty before the first step."""
+
+
+@dataclass(frozen=True, slots=True)
+class Slopes:
+    """The measurements of a step.
+
+    Attributes:
+        values: has the slope of the loss along each direction. Directions without a finite loss are left out.
+        directions: is the number K of directions in the step, with those left out.
+        loss: is the mean loss of the step.
+        noise_share: is the share of the slopes' mean square that comes from the choice of examples, or NaN if unknown.
+        curvature: is z'Hz along the first direction z, where H is the loss's Hessian, or None if it was not measured.
+    """
+
+    values: tuple[float, ...]
+    directions: int
+    loss: float = math.nan
+    noise_share: float = math.nan
+    curvature: float | None = None
+
+
+class Method(ABC):
+    """Turns the slopes of K directions z_k into coefficients c_k.
+
+    The update is theta <- theta - learning_rate / K * sum_k c_k z_k.
+
+    Attributes:
+        estimator: is the one that the recipe goes with, by its name in `zoray._core.registry.ESTIMATOR_VARIANTS`.
+        repeats_batches: compares the losses of steps, which must all have the same examples.
+        min_directions: is the minimum number of directions in a step.
+        default_learning_rate: is None if the user must choose one.
+    """
+
+    estimator: ClassVar[str] = "two_sided"
+    repeats_batches: ClassVar[bool] = False
+    min_directions: ClassVar[int] = 1
+    default_learning_rate: ClassVar[float | None] = None
+
+    @abstractmethod
+    def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
+        """Return the coefficient of each direction in `slopes.values`, and the state after this step."""
+
+    def step_factor(self, state: State) -> float:
+        """Return the factor by which the method shortens its steps because the loss has risen, or 1 if it has not."""
+        return 1.0
+
+    def check(self, step: int, slopes: Slopes) -> None:  # noqa: B027 (most methods take any slopes)
+        """Raise a `ZorayError` if the slopes lack something that the method needs."""
+
+
+def total(values: Sequence[float]) -> float:
+    """Sum from first to last. The built-in `sum` rounds differently since Python 3.12, and ledgers must be equal."""
+    result = 0.0
+    for value in values:
+        result += value
+    return result
+
+
+def mean(values: Sequence[float]) -> float:
+    """Return the mean, added up from first to last."""
+    return total(values) / len(values)
+
+
+def mean_square(values: Sequence[float]) -> float:
+    """Return the mean of the squares, or 0 if there is no value."""
+    return mean([value * value for value in values]) if values else 0.0
+
+
+Schedule = Literal["linear", "cosine", "constant", "constant_with_warmup"]
+
+
+def learning_rate(step: int, *, start: float, max_steps: int, schedule: Schedule, warmup: int = 0) -> float:
+    """Return the learning rate of a step, as the schedulers of transformers do.
+
+    It rises from 0 to `start` in `warmup` steps. Then `linear` and `cosine` fall to 0 at `max_steps`.
+    """
+    if step < warmup:
+        return start * step / warmup
+    left = max(0.0, (max_steps - step) / max(1, max_steps - warmup))
+    if schedule == "cosine":
+        return start * (1 - math.cos(math.pi * left)) / 2
+    return start * left if schedule == "linear" else start

@@ -1,0 +1,80 @@
+"""MeZO: plain SGD on slopes (Malladi et al. 2023, arXiv 2305.17333; the estimate is SPSA's, Spall 1992)."""
+
+from __future__ import annotations
+
+import math
+
+from zoray._core.ledger.commits import float32
+from zoray._core.methods.base import Method, Slopes, State, mean, mean_square, total
+
+
+class Mezo(Method):
+    """c_k = g_k. The learning rate depends on the model: MeZO's own are 1e-7 to 1e-6."""
+
+    def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
+        """Return the slopes themselves."""
+        return list(slopes.values), ()
+
+
+# FZOO: one-sided slopes on one batch, divided by their standard deviation (Dang et al. 2025, arXiv 2506.09034).
+#
+# K directions take K + 1 losses in place of 2 K. Steps are long where the losses of a step are alike, and short where
+# they differ much, which the paper shows to be close to normalized SGD.
+
+
+class Fzoo(Method):
+    """c_k = g_k / standard deviation of g. Measured best learning rates: 0.003 to 0.016."""
+
+    estimator = "one_sided"
+    min_directions = 2
+
+    def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
+        """Divide the slopes by their standard deviation. The result is zeros if all are equal."""
+        center = mean(slopes.values)
+        squares = total([(slope - center) ** 2 for slope in slopes.values])
+        deviation = math.sqrt(squares / max(1, len(slopes.values) - 1))
+        return [slope / deviation if deviation else 0.0 for slope in slopes.values], ()
+
+
+# Evolution strategies as they tune language models on rewards (Qiu et al. 2025, arXiv 2509.24372).
+#
+# Rewards can have any scale, so the slopes are normalized: the length of a step does not depend on how much the rewards
+# differ.
+
+
+class Evolution(Method):
+    """c_k = g_k / root mean square of g."""
+
+    default_learning_rate = 2e-3
+
+    def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
+        """Divide the slopes by their root mean square. The result is zeros if no direction makes a difference."""
+        size = math.sqrt(mean_square(slopes.values))
+        return [slope / size if size else 0.0 for slope in slopes.values], ()
+
+
+# The bold driver: descent whose steps grow while the loss falls (Vogl et al. 1988, Battiti 1989).
+#
+# It needs steps that all measure the loss on the same examples, as those of `trainable: head` do. `curvature`
+# does not suit a linear probe: along one direction, the curvature can be 1,000 times too small.
+
+
+_FASTER = 1.1
+"""Runs end alike from any first rate between 0.1 and 2. Growing by 1.5 is unstable on TREC."""
+
+_SLOWER = 0.5
+
+
+class BoldDriver(Method):
+    """c_k = factor * g_k. The factor starts at 1, and halves when the loss has risen."""
+
+    repeats_batches = True
+    default_learning_rate = 1.0
+
+    def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
+        """Return the slopes times the factor."""
+        loss = float32(slopes.loss)  # as the state keeps it, so that an equal loss has not risen
+        factor, last_loss = state or (float32(1 / _FASTER), loss)
+        if any(slopes.values):  # otherwise the factor would grow without end where nothing moves
+            factor = float32(factor * (_FASTER if loss <= last_loss else _SLOWER))
+        return [factor * slope for slope in slopes.values], (factor, loss)

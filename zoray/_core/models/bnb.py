@@ -1,0 +1,115 @@
+"""`quantization`: linear layers in 4 or 8 bits, by bitsandbytes."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn import functional
+
+from zoray._core.forward.modules import replaced_forwards
+from zoray._core.models.weight_files import digest_of, weight_files
+from zoray._core.schema import RunConfig
+from zoray._core.versions import versioned
+
+PLAIN_HEADS = ["classifier", "pre_classifier", "score"]
+_HEADS = [*PLAIN_HEADS, "head", r"(.*\.)?(classification_head|pooler|sequence_summary)", "logits_proj"]
+"""The modules of classifiers that may be new, or trained. They are not quantized."""
+
+_CHECKPOINT_DIGEST = "zoray_checkpoint_digest"
+"""Name of the model's attribute that `identify_by_checkpoint` sets, and of its entry in `portable_state`."""
+
+# peft imports bitsandbytes in any run, which then asks for a package with a kernel that Zoray turns off.
+logging.getLogger("bitsandbytes.backends.cpu.ops").addFilter(lambda record: "gemm_4bit" not in record.getMessage())
+
+
+def quantization_arguments(config: RunConfig, device: str) -> dict[str, Any]:
+    """Return the arguments with which `from_pretrained` quantizes a model as the run asks."""
+    from transformers import BitsAndBytesConfig
+
+    if config.quantization is None:
+        return {}
+    # bitsandbytes warns of a cast to float16 in each call of each 8-bit layer.
+    logging.getLogger("bitsandbytes.autograd._functions").setLevel(logging.ERROR)
+    settings = BitsAndBytesConfig(  # type: ignore[no-untyped-call]
+        load_in_4bit=config.quantization.bits == 4,
+        load_in_8bit=config.quantization.bits == 8,
+        bnb_4bit_compute_dtype=getattr(torch, config.dtype),
+        llm_int8_skip_modules=_unquantized_modules(config),  # applies to 4 bits too
+    )
+    # Without a device, transformers takes any GPU that it sees.
+    return {"quantization_config": settings, "device_map": {"": device if torch.cuda.is_available() else "cpu"}}
+
+
+@versioned("config.model_rules", rules_1="_models:unquantized_modules")
+def _unquantized_modules(config: RunConfig) -> list[str] | None:
+    """Return the modules to keep unquantized. None leaves the choice to transformers, which skips the output layer."""
+    return _HEADS if config.task.architecture == "classifier" else None
+
+
+def identify_by_checkpoint(model: nn.Module, config: RunConfig) -> None:
+    """Let the checkpoint stand for the quantized weights in `portable_state`: GPUs and CPUs round them differently."""
+    setattr(model, _CHECKPOINT_DIGEST, digest_of(weight_files(config)))
+
+
+def portable_state(model: nn.Module) -> dict[str, torch.Tensor]:
+    """Return the model's `state_dict`.
+
+    After `identify_by_checkpoint`, it has that digest in place of the quantized weights.
+    """
+    state: dict[str, torch.Tensor] = model.state_dict(keep_vars=True)
+    # The model that has the digest may be wrapped, for example by peft.
+    digests = [vars(module)[_CHECKPOINT_DIGEST] for module in model.modules() if _CHECKPOINT_DIGEST in vars(module)]
+    if not digests:
+        return state
+    quantized = tuple(f"{layer}.{part}" for layer in quantized_layers(model) for part in ("weight", "SCB"))
+    unquantized = {name: tensor for name, tensor in state.items() if not name.startswith(quantized)}
+    return {**unquantized, _CHECKPOINT_DIGEST: torch.tensor(digests[0])}
+
+
+def quantized_layers(model: nn.Module) -> dict[str, nn.Module]:
+    """Return the layers of bitsandbytes, by name."""
+    return {name: layer for name, layer in model.named_modules() if type(layer).__module__.startswith("bitsandbytes")}
+
+
+def eight_bit_layers(model: nn.Module) -> list[nn.Module]:
+    """Return the layers that also quantize their activations (LLM.int8)."""
+    return [layer for layer in quantized_layers(model).values() if type(layer).__name__ == "Linear8bitLt"]
+
+
+def unrounded_activations(model: nn.Module) -> AbstractContextManager[object]:
+    """Let 8-bit layers multiply their dequantized weights with their unrounded inputs during the block.
+
+    Rounded inputs move the logits by a tenth of their spread or more, which would hide faults in a comparison.
+    """
+
+    def forward(layer: Any, x: torch.Tensor) -> torch.Tensor:
+        scales = layer.weight.SCB if layer.state.SCB is None else layer.state.SCB  # the first forward moves them
+        weight = layer.weight.data * (scales[:, None] / 127)
+        return functional.linear(x, weight.to(x.dtype), None if layer.bias is None else layer.bias.to(x.dtype))
+
+    return replaced_forwards({layer: partial(forward, layer) for layer in eight_bit_layers(model)})
+
+
+def dequantize(model: Any) -> None:
+    """Replace the quantized layers in place by the architecture's own, with the dequantized weights."""
+    from transformers.pytorch_utils import Conv1D
+
+    layers = quantized_layers(model)
+    if not layers:
+        return
+    # transformers turns every quantized layer into an nn.Linear, also the transposed Conv1D of GPT-2.
+    transposed = [name for name, layer in layers.items() if getattr(layer, "source_cls", None) is Conv1D]
+    model.dequantize()
+    model.is_loaded_in_4bit = model.is_loaded_in_8bit = False
+    for name in transposed:
+        linear = model.get_submodule(name)
+        with torch.device("meta"):
+            layer = Conv1D(linear.out_features, linear.in_features)  # type: ignore[no-untyped-call]
+        layer.weight = nn.Parameter(linear.weight.detach().t().contiguous())
+        layer.bias = linear.bias
+        model.set_submodule(name, layer)

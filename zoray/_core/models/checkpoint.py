@@ -1,0 +1,255 @@
+"""Loads the base model of a run with `transformers`. Every process that loads it gets the same bits."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+from safetensors.torch import load_file
+from torch import nn
+
+from zoray._core.devices import out_of_memory
+from zoray._core.files import is_uri, shown
+from zoray._core.memory.disk import is_on_disk
+from zoray._core.models.bnb import identify_by_checkpoint, quantization_arguments
+from zoray._core.models.checks import require_kind, require_weights
+from zoray._core.models.heads import HeadChoice, choose_head, default_names, output_layer
+from zoray._core.models.initial import initialize_head
+from zoray._core.models.load_messages import describe_loading, loading_error
+from zoray._core.models.quiet import quiet
+from zoray._core.models.seq2seq import is_seq2seq
+from zoray._core.models.source import find, load_tokenizer, padding_id
+from zoray._core.schema import RunConfig
+from zoray._core.versions import versioned
+from zoray.errors import ConfigError, ZorayError
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
+AUTO = {
+    "causal": "AutoModelForCausalLM",
+    "seq2seq": "AutoModelForSeq2SeqLM",
+    "classifier": "AutoModelForSequenceClassification",
+}
+"""The class of `transformers` that loads each kind of model."""
+
+
+class Checkpoint(NamedTuple):
+    """A model as `transformers` has loaded it.
+
+    Attributes:
+        new: holds the names of the parameters that do not come from its files.
+        notes: tell the user what was left out or newly made.
+    """
+
+    model: Any
+    new: list[str]
+    notes: list[str]
+
+
+def device_of(config: RunConfig) -> str:
+    """Return where a replica's weights are."""
+    return "cuda" if config.gpus_per_replica > 0 and not config.engine_rule.is_external else "cpu"
+
+
+def load_checkpoint(
+    config: RunConfig, *, num_labels: int | None = None, id2label: Mapping[int, str] | None = None
+) -> Checkpoint:
+    """Load the plain model, with a head for the task. See `zoray._core.loading.load_model`."""
+    source = find(config)
+    head = _head(config, num_labels, id2label)
+    replaces_head = head is not None and not head.keep
+    if replaces_head and num_labels is not None and id2label is None:
+        id2label = dict(enumerate(default_names(num_labels)))
+    labels: dict[str, Any] = {} if num_labels is None else {"num_labels": num_labels}
+    if id2label is not None:
+        labels |= {"id2label": dict(id2label), "label2id": {name: i for i, name in id2label.items()}}
+    with _explained(config):
+        settings = _settings(config, source, labels)
+        auto = _auto_class(config, settings)
+        require_kind(config, settings, auto)
+        model, report = auto.from_pretrained(
+            **source,
+            **quantization_arguments(config, device_of(config)),
+            config=settings,
+            dtype=getattr(torch, config.dtype),
+            ignore_mismatched_sizes=replaces_head,
+            output_loading_info=True,
+        )
+    new = {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}
+    require_weights(config, model, sorted(new))
+    layer = output_layer(model, model.config.num_labels) if replaces_head else None
+    if layer is not None:
+        new |= {name for name, parameter in model.named_parameters() if parameter in set(layer.parameters())}
+    _make_portable(model, new, config)
+    _keep_4_bit_weights_as_loaded(model)
+    _configure(model, config)
+    notes = [head.note] if head is not None and head.note else []
+    return Checkpoint(model, sorted(new), notes + describe_loading(new, report["unexpected_keys"]))
+
+
+@versioned("config.model_rules", rules_1="_models:leave_to_library")
+def _head(config: RunConfig, num_labels: int | None, id2label: Mapping[int, str] | None) -> HeadChoice | None:
+    """Decide whether a classifier keeps the checkpoint's head. Return None for other models."""
+    return choose_head(config, num_labels, id2label) if model_kind(config) == "classifier" else None
+
+
+@versioned("config.model_rules", rules_1="_models:leave_to_library")
+def _make_portable(model: nn.Module, new: set[str], config: RunConfig) -> None:
+    """Give the model the same digest on every machine, although it has new or quantized weights."""
+    initialize_head(model, new, config.seed)
+    if config.quantization:
+        identify_by_checkpoint(model, config)
+
+
+def load_export(config: RunConfig, folder: Path) -> nn.Module:
+    """Load a run's exported model, from its files alone."""
+    from transformers import AutoConfig
+
+    with quiet():
+        settings = AutoConfig.from_pretrained(folder, trust_remote_code=config.trust_remote_code)
+        model: nn.Module = _auto_class(config, settings).from_pretrained(
+            folder, dtype="auto", trust_remote_code=config.trust_remote_code
+        )
+    _keep_4_bit_weights_as_loaded(model)
+    return model
+
+
+def model_kind(config: RunConfig) -> str:
+    """Return `causal`, `seq2seq` or `classifier`: a key of `AUTO`."""
+    return "seq2seq" if is_seq2seq(config) else config.task.architecture
+
+
+def _auto_class(config: RunConfig, settings: PreTrainedConfig) -> Any:
+    import transformers
+
+    kind = model_kind(config)
+    multimodal = _multimodal_class(config, settings) if kind == "causal" else None
+    return multimodal or getattr(transformers, AUTO[kind])
+
+
+@versioned("config.model_rules", rules_2="_models:no_multimodal_class")
+def _multimodal_class(config: RunConfig, settings: PreTrainedConfig) -> Any:
+    """Return what loads all of a multimodal checkpoint. `AutoModelForCausalLM` may refuse it, or drop its towers."""
+    import transformers
+
+    names_causal_class = any(name.endswith("ForCausalLM") for name in settings.architectures or ())
+    remote_classes = getattr(settings, "auto_map", None) or {}
+    if names_causal_class or (config.trust_remote_code and AUTO["causal"] in remote_classes):
+        return None
+    for name in ("AutoModelForImageTextToText", "AutoModelForMultimodalLM"):
+        auto = getattr(transformers, name)
+        whole = auto._model_mapping.get(type(settings), None)
+        # Some classes, such as Qwen-Omni's, can only generate.
+        if name in remote_classes or (whole is not None and whole.forward is not nn.Module.forward):
+            return auto
+    return None
+
+
+@contextmanager
+def _explained(config: RunConfig) -> Iterator[None]:
+    """Turn what `transformers` raises into a ModelError."""
+    try:
+        yield
+    except Exception as error:
+        if isinstance(error, ZorayError) or out_of_memory(error):
+            raise
+        raise loading_error(config, error) from error
+
+
+def _configure(model: Any, config: RunConfig) -> None:
+    """Set what training needs in the model's own configuration."""
+    if is_uri(config.model):
+        # A saved model must not name a folder of this machine's cache.
+        model.name_or_path = model.config._name_or_path = shown(config.model)
+    for settings in (model.config, model.config.get_text_config()):
+        settings.use_cache = False
+        if getattr(settings, "output_router_logits", False):
+            settings.output_router_logits = False  # the loss that balances experts belongs to no row of a batch
+        if config.task.architecture == "classifier":
+            # A classifier over a decoder reads the last token that is not padding, whatever its files call so.
+            settings.pad_token_id = padding_id(load_tokenizer(config))
+
+
+def _keep_4_bit_weights_as_loaded(model: nn.Module) -> None:
+    """Switch off the kernel that bitsandbytes has for CPUs with `avx512_bf16`.
+
+    Its first forward repacks the weights in place, and `state_dict()` then damages them. It also has no backward pass.
+    """
+    for module in model.modules():
+        if hasattr(module, "support_avx512bf16_for_cpu"):
+            module.support_avx512bf16_for_cpu = False  # type: ignore[assignment]
+
+
+def align(model: nn.Module) -> None:
+    """Give every parameter and buffer contiguous memory of its own, at an address divisible by 64.
+
+    safetensors reads weights to any address, and the last bits of a matrix product depend on the alignment (MKL).
+    """
+    copies: dict[tuple[Any, ...], torch.Tensor] = {}
+    kept: set[int] = set()
+    for tensor in (*model.parameters(), *model.buffers()):
+        if tensor.device.type != "cpu" or is_on_disk(tensor):
+            continue
+        # Parameters that share memory must share it afterwards.
+        key = (tensor.data_ptr(), tensor.dtype, tuple(tensor.shape), tensor.stride())
+        if _is_like_a_copy(tensor) and tensor.data_ptr() not in kept:
+            kept.add(tensor.data_ptr())
+            copies[key] = tensor.detach()
+        elif tensor.numel() == 0 or key not in copies:
+            copies[key] = tensor.detach().clone(memory_format=torch.contiguous_format)
+        tensor.data = copies[key]
+
+
+def _is_like_a_copy(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor fills aligned memory that torch has allocated, as after a change of its dtype."""
+    storage = tensor.untyped_storage()
+    is_mapped = not storage.resizable()
+    has_plain_strides = tensor.stride() == torch.empty(tensor.shape, device="meta").stride()
+    return not is_mapped and has_plain_strides and storage.nbytes() == tensor.nbytes and tensor.data_ptr() % 64 == 0
+
+
+def meta_model(config: RunConfig) -> nn.Module:
+    """Return the model on the device "meta", made from its config.json alone: it has shapes, but no weights.
+
+    Raises:
+        ModelError: there is no config.json, or it is of an unknown architecture or not of the kind the task needs.
+    """
+    source = find(config, weights=False)
+    with _explained(config), quiet(), torch.device("meta"):
+        settings = _settings(config, source, {})
+        auto = _auto_class(config, settings)
+        require_kind(config, settings, auto)
+        model: nn.Module = auto.from_config(settings, trust_remote_code=config.trust_remote_code)
+    return model
+
+
+def read_checkpoint(folder: Path) -> dict[str, torch.Tensor]:
+    """Return all tensors of a model's safetensors files, as they are stored."""
+    files = set(folder.glob("*.safetensors"))
+    index = folder / "model.safetensors.index.json"
+    if index.exists():
+        files = {folder / file for file in json.loads(index.read_text())["weight_map"].values()}
+    return {key: tensor for file in sorted(files) for key, tensor in load_file(file).items()}
+
+
+def _settings(config: RunConfig, source: Mapping[str, Any], labels: Mapping[str, Any]) -> PreTrainedConfig:
+    """Return the model's own configuration, with no more layers than the run uses."""
+    from transformers import AutoConfig
+
+    settings: PreTrainedConfig = AutoConfig.from_pretrained(**source, **labels)
+    # The data decide, whatever the checkpoint was trained on.
+    settings.problem_type = "multi_label_classification" if getattr(config.task, "multi_label", None) else None
+    if config.layers is not None:
+        text = settings.get_text_config()
+        if config.layers > text.num_hidden_layers:
+            what = f"The model has {text.num_hidden_layers} layers, and not {config.layers}."
+            raise ConfigError(what, where="layers", advice="Leave the key out to use all of them.")
+        text.num_hidden_layers = config.layers
+        if getattr(text, "layer_types", None):
+            text.layer_types = text.layer_types[: config.layers]
+    return settings

@@ -1,0 +1,83 @@
+"""Checks that a model fits the run's task: its architecture, its weights and its context length."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import nn
+
+from zoray._core.models.seq2seq import check_seq2seq, is_seq2seq
+from zoray._core.schema import RunConfig
+from zoray.errors import ConfigError, ModelError, shorten
+
+
+def require_kind(config: RunConfig, settings: Any, auto: Any) -> None:
+    """Refuse a model whose architecture cannot do the task, before its weights are read.
+
+    Args:
+        settings: is the model's `PreTrainedConfig`.
+        auto: is the `AutoModelFor...` class that would load it.
+
+    Raises:
+        ModelError: it has no class for the task, or sees the tokens that it is to predict.
+    """
+    from transformers import AutoModelForMaskedLM
+
+    kind = {"causal": "causal language model", "classifier": "sequence classifier"}[config.task.architecture]
+    if is_seq2seq(config):
+        check_seq2seq(config)
+        kind = "text-to-text model"
+    remote_classes = getattr(settings, "auto_map", None) or {}
+    if type(settings) not in auto._model_mapping and auto.__name__ not in remote_classes:
+        what = f"{config.model} is of type {settings.model_type}, which cannot be loaded as a {kind}."
+        advice = "Choose another model, or another task.kind."
+        if config.task.architecture == "classifier":
+            advice = (
+                f"A language model classifies without a head if you give task.prompt and task.label_words. {advice}"
+            )
+        raise ModelError(what, where="model and task.kind", advice=advice)
+    bidirectional = type(settings) in AutoModelForMaskedLM._model_mapping and not settings.is_encoder_decoder
+    if config.task.architecture == "causal" and bidirectional and getattr(settings, "is_decoder", None) is False:
+        raise ModelError(
+            f"{config.model} ({settings.model_type}) is bidirectional: each token would see the one it is to predict.",
+            where="model and task.kind",
+            advice="Use task.kind classification, without a prompt, or a decoder such as GPT-2.",
+        )
+
+
+def require_weights(config: RunConfig, model: Any, missing: list[str]) -> None:
+    """Refuse a checkpoint with missing weights. A classifier may lack its head and its pooler."""
+    if config.task.architecture == "classifier":
+        backbone = f"{model.base_model_prefix}."
+        missing = [name for name in missing if name.startswith(backbone) and ".pooler." not in name]
+    if missing:
+        raise ModelError(
+            f"The checkpoint {config.model} has no weights for {shorten(missing)}.",
+            where="model",
+            advice="It is damaged, or of another architecture than its config.json says.",
+        )
+
+
+def check_lengths(config: RunConfig, model: nn.Module) -> None:
+    """Raise ConfigError if `task.max_length` is more than the model has positions for."""
+    limit = max_positions(model)
+    if limit is not None and config.task.max_length > limit:
+        raise ConfigError(
+            f"task.max_length is {config.task.max_length}, but {config.model} takes at most {limit} tokens.",
+            where="task.max_length",
+            advice=f"Set task.max_length to {limit} or less.",
+        )
+
+
+def max_positions(model: nn.Module) -> int | None:
+    """Return the longest sequence the model takes, in tokens, or None if its configuration sets no limit."""
+    config: Any = model.config
+    declared = getattr(config.get_text_config(), "max_position_embeddings", None)
+    only_relative_positions = not getattr(config, "position_biased_input", True)  # DeBERTa
+    if not isinstance(declared, int) or declared <= 0 or only_relative_positions:
+        return None
+    # In RoBERTa's family, position ids start at padding_idx + 1, so the first embeddings are never used.
+    for name, module in model.named_modules():
+        if name.endswith("position_embeddings") and isinstance(module, nn.Embedding) and module.padding_idx is not None:
+            declared = min(declared, module.num_embeddings - module.padding_idx - 1)
+    return declared

@@ -1,0 +1,83 @@
+"""Encoder-decoder models (BART, T5): the encoder reads a source, and the decoder learns a target.
+
+Importing this module needs no torch.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from zoray._core.models.quiet import quiet
+from zoray._core.models.source import find, read_config
+from zoray._core.schema import RunConfig
+from zoray._core.versions import versioned
+from zoray.errors import ConfigError, ModelError
+
+if TYPE_CHECKING:
+    import torch
+
+
+@versioned("config.model_rules", rules_1="_models:is_seq2seq")
+def is_seq2seq(config: RunConfig) -> bool:
+    """Return whether the run trains an encoder and a decoder on pairs of texts.
+
+    False if the model cannot be read: loading it says why.
+    """
+    if config.task.architecture != "causal":
+        return False
+    try:
+        settings = read_config(config)
+    except ModelError:
+        return False
+    architectures = settings.get("architectures") or [""]
+    if "is_encoder_decoder" in settings or architectures[0].endswith(("ForCausalLM", "LMHeadModel")):
+        return bool(settings.get("is_encoder_decoder"))
+    from transformers import AutoConfig  # slow, but knows the default of each type of model
+
+    try:
+        with quiet():
+            return bool(AutoConfig.from_pretrained(**find(config, weights=False)).is_encoder_decoder)
+    except (OSError, ValueError):
+        return False
+
+
+def check_seq2seq(config: RunConfig) -> None:
+    """Raise ConfigError for what only works with a decoder-only model."""
+
+    def refuse(key: str, feature: str, advice: str) -> ConfigError:
+        what = f"{config.model} is an encoder-decoder model, and only decoder-only models work with {feature}."
+        return ConfigError(what, where=key, advice=advice)
+
+    if not config.task.has_targets:
+        raise refuse("task.kind", f"task.kind {config.task.kind}", "Use task.kind generation, with objective f1.")
+    if not config.trainable_rule.takes_seq2seq:
+        raise refuse("trainable", f"trainable {config.trainable_name}", "Set trainable to full, or to {lora: {r: 8}}.")
+    if config.layers is not None:
+        raise refuse("layers", "the key layers", "Leave it out.")
+
+
+def generate(model: Any, ids: torch.Tensor, mask: torch.Tensor, **settings: Any) -> torch.Tensor:
+    """Return the completions of left-padded prompts as token ids, from a decoder-only or an encoder-decoder model.
+
+    Args:
+        settings: are the keyword arguments of `model.generate`.
+    """
+    from zoray._core.memory.base import is_partitioned  # `zoray preview` imports this module without torch
+
+    if any(map(is_partitioned, model.parameters())):
+        # The processes of a sharded replica gather weights from each other, so each goes on until all have ended.
+        settings = {**settings, "synced_gpus": True}
+    if not model.config.is_encoder_decoder:
+        completed: torch.Tensor = model.generate(input_ids=ids, attention_mask=mask, **settings)
+        return completed[:, ids.shape[1] :]
+    # An encoder counts positions from the first column, so the padding goes to the right, as in training.
+    order = (1 - mask).argsort(dim=1, stable=True)
+    # A target ends with EOS, so it needs no stop strings. T5 has no token for a line break, and would refuse that one.
+    settings = {name: value for name, value in settings.items() if name not in ("stop_strings", "tokenizer")}
+    # A checkpoint's generation defaults (BART: summaries of at least 56 tokens) would hide what the model has learned.
+    settings = {"min_length": 0, "no_repeat_ngram_size": 0, **settings}
+    with quiet():
+        decoded: torch.Tensor = model.generate(
+            input_ids=ids.gather(1, order), attention_mask=mask.gather(1, order), **settings
+        )
+    return decoded[:, 1:]

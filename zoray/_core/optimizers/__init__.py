@@ -1,0 +1,10 @@
+"""Stage 5, the optimizer: from a step's combined messages to its commit, and from the commit to new weights.
+
+| optimizer | a commit holds | replicas keep |
+|---|---|---|
+| `adamw.AdamW` | the step's gradient, rounded | two moments |
+| `muon.Muon` | the orthogonalized sum of the sketches | nothing |
+| `base.MethodOptimizer` | a coefficient for each direction, by a method of SPSA (`zoray._core.methods`) | nothing |
+
+The coordinator imports these modules too, so they import torch only inside of what replicas call.
+"""

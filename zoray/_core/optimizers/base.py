@@ -1,0 +1,105 @@
+"""The interface of an optimizer, and the optimizer of SPSA."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self
+
+from zoray._core.codecs.base import Aggregation, Combined, GradientCodec, StepScale
+from zoray._core.memory.optimizer_state import OptimizerState
+from zoray._core.methods.base import Method
+from zoray._core.methods.probes import ProbeResult, StepUpdate, decide_commit
+from zoray._core.records import Step, StepGradient, Values
+from zoray._core.schema import RunConfig
+
+if TYPE_CHECKING:
+    from zoray._core.memory.base import WeightStore
+
+
+class Optimizer(ABC, Generic[Combined]):
+    """Makes the commit of a step, and the object with which replicas apply it. It is immutable."""
+
+    @abstractmethod
+    def commit(self, step: Step, combined: Combined) -> StepUpdate:
+        """Return the commit of a step. It must have the same bits on any machine, and one size in all steps.
+
+        Raises:
+            NumericsError: The update is too large for float32.
+        """
+
+    def make_state(self, memory: WeightStore) -> OptimizerState:
+        """Return the object that applies commits on a replica, at step 0. It is the `optimizer` of a `Replica`."""
+        return OptimizerState()
+
+    def memory_bytes(self, weights: int) -> int:
+        """Return the approximate memory that it takes in each process, for a number of trained weights."""
+        return 0
+
+
+@dataclass(frozen=True)
+class MethodOptimizer(Optimizer[list[ProbeResult]]):
+    """Lets a method turn the slopes of SPSA into coefficients."""
+
+    method: Method
+
+    def commit(self, step: Step, combined: list[ProbeResult]) -> StepUpdate:
+        """Commit one coefficient for each direction."""
+        return decide_commit(
+            step.number,
+            combined,
+            directions=len(combined),
+            learning_rate=step.learning_rate,
+            previous=step.previous,
+            weight_decay=step.weight_decay,
+            method=self.method,
+            state=step.state,
+        )
+
+
+class GradientOptimizer(Optimizer[StepGradient[Values]]):
+    """An optimizer of backward passes, as the key `optimizer` names one. It chooses the codec that it needs.
+
+    Attributes:
+        keys: Keys of the run file that belong to this optimizer alone.
+        fast_passes: Whether passes may pack rows and fuse adapters, which changes the last bits of a gradient.
+    """
+
+    keys: ClassVar[tuple[str, ...]] = ()
+    fast_passes: ClassVar[bool] = True
+
+    @classmethod
+    @abstractmethod
+    def from_config(cls, config: RunConfig) -> Self:
+        """Return the optimizer of a run."""
+
+    @classmethod
+    def trainable(cls, given: Any) -> Any:
+        """Return the run file's value of `trainable` with this optimizer's defaults. It is None if there is none."""
+        return given
+
+    @classmethod
+    @abstractmethod
+    def default_rate(cls, given: Mapping[str, Any], hidden_size: int | None = None) -> float | None:
+        """Return the default learning rate for a run's keys, which are not checked yet.
+
+        If that is None, it is called again with the checked keys and the model's hidden size.
+        """
+
+    @classmethod
+    def check(cls, config: RunConfig) -> None:
+        """Raise `invalid` for a run that this optimizer cannot train."""
+
+    @classmethod
+    def warnings(cls, config: RunConfig) -> list[str]:
+        """Return a sentence for each key that is valid, and probably not meant."""
+        return []
+
+    @abstractmethod
+    def describe(self, budget: int) -> str:
+        """Describe what a step sends, in a few words. `budget` is the key `bytes_per_step`."""
+
+    @abstractmethod
+    def make_codec(self, budget: int, aggregation: Aggregation, loss: StepScale) -> GradientCodec[Values]:
+        """Return the codec whose result `commit` takes."""

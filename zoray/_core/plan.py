@@ -1,0 +1,233 @@
+"""Stage 1, the plan: how a step is divided into passes, and which examples each of them reads."""
+
+from __future__ import annotations
+
+import itertools
+from abc import abstractmethod
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, cast
+
+import numpy as np
+import numpy.typing as npt
+
+from zoray._core.schema import RunConfig
+from zoray._core.schema.rules import StepShape
+from zoray._core.versions import versioned
+
+if TYPE_CHECKING:
+    from zoray._core.data.base import Task
+    from zoray._core.forward.batch import Batch
+
+Indices = npt.NDArray[np.int64]
+
+
+class Plan(StepShape):
+    """A pure function from (step, pass) to examples. It is immutable."""
+
+    @abstractmethod
+    def batches(self, task: Task, step: int, part: int) -> list[Batch]:
+        """Return the batches of a pass. A batch that is used several times is the same object."""
+
+    def first_batch(self, task: Task) -> Batch:
+        """Return the batch on which a replica tries its model."""
+        return self.batches(task, 0, 0)[0]
+
+    def runs_alone(self, part: int) -> bool:
+        """Return whether a pass takes another number of forwards than the others.
+
+        The processes of a sharded replica gather weights from each other, so they cannot run it beside another pass.
+        """
+        return False
+
+
+def make_plan(config: RunConfig) -> Plan:
+    """Return the plan of a run."""
+    return cast(Plan, config.plan)
+
+
+@dataclass(frozen=True)
+class ExamplePlan(Plan):
+    """One backward pass for each few examples.
+
+    Attributes:
+        batch_size: Examples in a step.
+        pass_size: Examples in a pass. The last pass has what is left.
+        seed: Seed of the shuffle.
+        balanced: Whether all passes get about equally many tokens, which suits packed rows.
+    """
+
+    batch_size: int
+    pass_size: int
+    seed: int = 0
+    balanced: bool = False
+
+    more_passes = "raise batch_size or lower per_pass_batch_size"
+
+    @property
+    def passes(self) -> list[range]:
+        """Return the examples of each pass, as places in the step's batch."""
+        return _groups(self.batch_size, self.pass_size)
+
+    @property
+    def examples(self) -> int:
+        """Return the size of the step's batch."""
+        return self.batch_size
+
+    @property
+    def rows(self) -> int:
+        """Return the number of examples in a pass."""
+        return min(self.batch_size, self.pass_size)
+
+    @property
+    def pass_sizes(self) -> dict[str, int]:
+        """Return the one key that makes a pass smaller, with its value."""
+        return {"per_pass_batch_size": self.rows}
+
+    def batches(self, task: Task, step: int, part: int) -> list[Batch]:
+        """Return one batch. Unless passes are balanced, its examples are of like length, the longest in pass 0."""
+        examples = task.longest_first(task.of_step(self.seed, step, self.batch_size))
+        is_balanced = self.balanced and not task.encoder.seq2seq
+        places = _dealt(self.passes) if is_balanced else self.passes
+        return step_batches(task, examples, [places[part]], step)
+
+    def first_batch(self, task: Task) -> Batch:
+        """Return one short example: finding the model's loss takes all logits, which no pass needs room for."""
+        return task.batch(task.longest_first(task.of_step(self.seed, 0, self.batch_size))[-1:])
+
+
+@dataclass(frozen=True)
+class DirectionPlan(Plan):
+    """A few directions of SPSA in each pass, each on a batch of its own.
+
+    Attributes:
+        directions_per_pass: Size of a pass. The last pass has what is left.
+        batch_size: Examples for each direction.
+        seed: Seed of the shuffle.
+        curvature: Whether the first pass takes one more forward, for the curvature.
+    """
+
+    directions: int
+    directions_per_pass: int = 1
+    batch_size: int = 1
+    seed: int = 0
+    curvature: bool = False
+
+    more_passes = "raise directions or lower directions_per_pass"
+
+    @property
+    def passes(self) -> list[range]:
+        """Return the directions of each pass."""
+        return _groups(self.directions, self.directions_per_pass)
+
+    @property
+    def examples(self) -> int:
+        """Return the number of examples in a step, which has a batch for each direction."""
+        return self.directions * self.batch_size
+
+    @property
+    def rows(self) -> int:
+        """Return the number of examples for one direction."""
+        return self.batch_size
+
+    @property
+    def pass_sizes(self) -> dict[str, int]:
+        """Return the keys that make a pass smaller. Fewer directions leave the step as it is, so they come first."""
+        return {
+            "directions_per_pass": min(self.directions, self.directions_per_pass),
+            "per_direction_batch_size": self.batch_size,
+        }
+
+    def runs_alone(self, part: int) -> bool:
+        """Return whether a pass measures the curvature, or is a last one with fewer directions."""
+        return (self.curvature and part == 0) or (part + 1) * self.directions_per_pass > self.directions
+
+    def batches(self, task: Task, step: int, part: int) -> list[Batch]:
+        """Return a batch for each direction.
+
+        Examples of equal length share a batch, so that little of it is padding. The longest come first: passes that
+        begin last are short, and replicas end a step together. Only the first pass, which may measure the curvature,
+        has examples of middle length.
+        """
+        passes = self.passes
+        middle = passes[len(passes) // 2]
+        order = [*middle, *(k for k in range(self.directions) if k not in middle)]
+        examples = task.longest_first(task.of_step(self.seed, step, self.examples))
+        size = len(examples) // self.directions
+        places = [range(order[direction] * size, (order[direction] + 1) * size) for direction in passes[part]]
+        return step_batches(task, examples, places, step)
+
+
+class SharedBatchPlan(DirectionPlan):
+    """All directions of a step on one batch."""
+
+    @property
+    def distinct_examples(self) -> int:
+        """Return the size of the step's one batch."""
+        return self.batch_size
+
+    def batches(self, task: Task, step: int, part: int) -> list[Batch]:
+        """Return the step's one batch, for each direction."""
+        return [task.divisible_batch(task.of_step(self.seed, step, self.batch_size), step)] * len(self.passes[part])
+
+
+def _groups(count: int, size: int) -> list[range]:
+    return [range(first, min(first + size, count)) for first in range(0, count, size)]
+
+
+def _dealt(passes: Sequence[range]) -> list[list[int]]:
+    """Deal the places of a sorted batch to passes of these sizes, back and forth, so that their sums are alike."""
+    places = itertools.count()
+    hands: list[list[int]] = [[] for _ in passes]
+    for turn in range(len(passes[0])):
+        with_room = [hand for hand, full in zip(hands, passes, strict=True) if len(hand) < len(full)]
+        for hand in reversed(with_room) if turn % 2 else with_room:
+            hand.append(next(places))
+    return hands
+
+
+def step_batches(task: Task, examples: Indices, places: Iterable[Sequence[int]], step: int) -> list[Batch]:
+    """Return some batches of a step.
+
+    A step that spans two epochs can have an example twice. Such a prompt is sampled with other seeds each time.
+
+    Args:
+        examples: The indices of all the step's examples.
+        places: For each batch, the places of its examples among those.
+    """
+    from zoray._core.forward.batch import Divisible
+
+    if len(np.unique(examples)) == len(examples):
+        return [task.divisible_batch(examples[list(own)], step) for own in places]
+    pairs = np.stack([examples, count_repeats(examples, task.encoder.rules)], axis=1)
+    return [Divisible(partial(_batch, task, step), pairs[list(own)]) for own in places]
+
+
+@versioned("rules", rules_3="_policy_gradient:no_repeats")
+def count_repeats(examples: Indices, rules: int) -> Indices:
+    """Return for each example how often it comes before its place."""
+    seen: Counter[int] = Counter()
+    repeats = np.zeros_like(examples)
+    for place, example in enumerate(examples.tolist()):
+        repeats[place] = seen[example]
+        seen[example] += 1
+    return repeats
+
+
+def _batch(task: Task, step: int, pairs: Indices) -> Batch:
+    """Return the batch of (example, repeat) pairs. If it has seeds, those of repeats are new, and it has `repeats`."""
+    batch = task.batch(pairs[:, 0], step)
+    if "draws" not in batch:
+        return batch
+    draws = batch["draws"]
+    repeats = pairs[:, 1].repeat(len(draws) // len(pairs)).tolist()
+    seeds = [_seed(*row) for row in zip(draws.tolist(), repeats, strict=True)]
+    return {**batch, "draws": draws.new_tensor(seeds), "repeats": draws.new_tensor(repeats)}
+
+
+def _seed(first: int, repeat: int) -> int:
+    if not repeat:
+        return first
+    return int(np.random.default_rng(np.random.SeedSequence(first, spawn_key=(repeat,))).integers(2**62))

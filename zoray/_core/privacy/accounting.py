@@ -1,0 +1,132 @@
+"""How much noise a budget needs, and how much of it some steps spend, by Opacus's PRV accountant (Gopi et al. 2021)."""
+
+from __future__ import annotations
+
+import math
+import warnings
+from dataclasses import dataclass, replace
+from functools import cache
+from typing import Any
+
+from zoray._core.ledger.header import Mechanisms
+from zoray.errors import ConfigError
+
+_LEAST_NOISE = 0.35
+"""Below this multiplier the accountant is slow and imprecise. A budget that allows less is not used up."""
+
+_MOST_NOISE = 1e4
+
+
+@dataclass(frozen=True)
+class Terms:
+    """What a key's budget pays for: one noised count of the rows, and so many noised sums.
+
+    Attributes:
+        batch_size: is the expected size of a sample.
+        rows: is the noised count.
+        multiplier: is the standard deviation of a sum's noise, in clips.
+        unit: The column whose values are counted, sampled and protected in place of rows.
+    """
+
+    epsilon: float
+    delta: float
+    batch_size: int
+    steps: int
+    rows: int = 0
+    multiplier: float = 0.0
+    unit: str | None = None
+
+    def __str__(self) -> str:
+        sampled = f"units of {self.unit!r}" if self.unit else "rows"
+        return f"{self.steps} steps of {self.batch_size} {sampled} at epsilon {self.epsilon:g} and delta {self.delta:g}"
+
+    @property
+    def count_deviation(self) -> float:
+        """Return the noise of the count, in rows. It takes about a hundredth of the budget."""
+        return max(10.0, 40 / self.epsilon)
+
+    @property
+    def rate(self) -> float:
+        """Return the probability that a step samples a row."""
+        return min(1.0, self.batch_size / self.rows)
+
+    @property
+    def published(self) -> Mechanisms:
+        """Return all that an accountant needs."""
+        return Mechanisms(
+            noise_multiplier=self.multiplier,
+            sampling_rate=self.rate,
+            sums=self.steps,
+            count=self.rows,
+            count_deviation=self.count_deviation,
+        )
+
+    @property
+    def safe_delta(self) -> str:
+        """Return a delta below a tenth of 1 / rows, as YAML."""
+        return f"1.0e-{max(5, len(str(self.rows)) + 1)}"
+
+    @property
+    def warnings(self) -> list[str]:
+        """Return a warning if the guarantee holds, but says little."""
+        if self.delta * self.rows <= 0.1:
+            return []
+        return [
+            f"privacy.delta {self.delta:g} is above a tenth of 1 / {self.rows:,}, the noised count. Such a guarantee "
+            f"would allow one {'unit' if self.unit else 'row'} to be published in {self.delta * self.rows:.0%} of all "
+            f"runs. With a new key, use {self.safe_delta}"
+        ]
+
+
+def refusal(what: str, *, advice: str, where: str = "privacy.key") -> ConfigError:
+    """Return an error that tells nothing of the rows, and so may leave a replica."""
+    return ConfigError(what, where=where, advice=advice).free_of_data()
+
+
+def accountant() -> Any:
+    """Return a new accountant, or raise a `ConfigError` if Opacus is missing."""
+    try:
+        from opacus.accountants import PRVAccountant
+    except ImportError as error:
+        advice = "Install it on the machines of replicas: pip install 'zoray[privacy]'."
+        raise refusal("Privacy needs opacus, which is not installed.", where="privacy", advice=advice) from error
+    return PRVAccountant()
+
+
+@cache
+def spent(terms: Terms, sums: int, *others: tuple[Terms, int]) -> float:
+    """Return an upper bound on the epsilon of the count and a number of sums.
+
+    Args:
+        others: Further terms with their numbers of sums, which were released of the same rows.
+    """
+    history = accountant()
+    for part, count in ((terms, sums), *others):
+        history.history.append((part.count_deviation, 1.0, 1))
+        if count:
+            history.history.append((part.multiplier, part.rate, count))
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # of log(0) at a rate of 1, and of the RDP bound that sizes its grid
+        return float(history.get_epsilon(terms.delta))
+
+
+def calibrated(terms: Terms) -> Terms:
+    """Return the terms with the least noise, to half a percent, with which all steps stay within epsilon."""
+
+    def suffices(multiplier: float) -> bool:
+        return spent(replace(terms, multiplier=multiplier), terms.steps) <= terms.epsilon
+
+    # The search comes from above: with far too little noise, the accountant's grid does not fit into memory.
+    high = max(2.0, 4 * terms.rate * math.sqrt(terms.steps) / terms.epsilon)
+    while not suffices(high):
+        high *= 2
+        if high > _MOST_NOISE:
+            what = f"No noise keeps {terms.steps} steps within epsilon {terms.epsilon:g}."
+            raise refusal(what, where="privacy.epsilon", advice="Raise it, or lower max_steps.")
+    factor = 1.5
+    while factor > 1.003:
+        if high / factor >= _LEAST_NOISE and suffices(high / factor):
+            high /= factor
+        else:
+            factor = math.sqrt(factor)
+    return replace(terms, multiplier=high)

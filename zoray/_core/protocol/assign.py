@@ -1,0 +1,221 @@
+"""Which replica runs what: assigning items, taking them back, and covering for stragglers."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from dataclasses import replace
+from itertools import takewhile
+from statistics import median_low
+
+from zoray._core.protocol.messages import Action, Assign, Item, Kind, Release, Warn
+from zoray._core.protocol.state import Member, State
+
+_RECENT = 31
+"""Times of a kind of item over which the median is taken."""
+
+_LATE_FACTOR = 3.0
+"""An item is late, and its replica a straggler, after so many times the median time of its kind."""
+
+_EARLIEST_DEADLINE = 1.0
+"""Seconds before which no item is late."""
+
+_FIRST_DEADLINE = 60.0
+"""Seconds after which an item is late while the time of its kind is not known."""
+
+_WORTH_REPEATING = 1.5
+"""An idle replica runs a pass too if the one that has it will need this many median times more."""
+
+_WITNESSES = 2
+"""Proven replicas whose digests a newcomer's is compared with."""
+
+
+def assign_work(state: State, now: float, actions: list[Action]) -> None:
+    """Give every idle replica something to do: its digest if digests are compared, else items of the step."""
+    if state.comparing:
+        for name in tuple(state.idle):
+            if _must_give_digest(state, name):
+                give(state, name, (Item(Kind.DIGEST, state.step),), now, actions)
+    for name in tuple(state.idle):
+        if items := _next_items(state, name, now):
+            state.queue = _without(state.queue, items)
+            give(state, name, items, now, actions)
+
+
+def _without(queue: tuple[Item, ...], items: tuple[Item, ...]) -> tuple[Item, ...]:
+    if queue[: len(items)] == items:  # nearly always, and much faster in a step of many passes
+        return queue[len(items) :]
+    return tuple(item for item in queue if item not in items)
+
+
+def assign_late_items(state: State, now: float, actions: list[Action]) -> None:
+    """Let idle replicas run the items of stragglers too. The first reply counts."""
+    ends: dict[Item, float] = {}
+    for member in state.members.values():
+        for item in member.items:
+            if is_open(state, item) and item.kind is not Kind.SNAPSHOT:
+                ends[item] = min(_expected_end(state, member, now), ends.get(item, math.inf))
+    owner = state.settings.owner
+    late = [item for item in ends if ends[item] > now + _WORTH_REPEATING * _median_time(state, item.kind, owner(item))]
+    late.sort(key=ends.__getitem__, reverse=True)
+    for item in late:
+        if name := next((name for name in state.idle if state.members[name].site == owner(item)), None):
+            state.count("late")
+            give(state, name, (item,), now, actions)
+
+
+def give(state: State, name: str, items: tuple[Item, ...], now: float, actions: list[Action]) -> None:
+    """Assign items to an idle replica, with the commits that it lacks."""
+    member = state.members[name]
+    del state.idle[name]
+    must_read = _keeps_batch(state, items[0]) and state.readers.get((items[0].kind, items[0].part)) != name
+    state.members[name] = replace(member, items=items, since=now, timeout=_FIRST_DEADLINE if must_read else 0.0)
+    actions.append(Assign(name, items, min(member.held, items[0].step)))
+
+
+def end_items(state: State, name: str, items: Collection[Item], actions: list[Action]) -> None:
+    """Take these items away from a replica. Those without a result are assigned again."""
+    member = state.members[name]
+    left = tuple(item for item in member.items if item not in items)
+    state.members[name] = replace(member, items=left)
+    queue_again(state, items)
+    if not left:
+        state.idle[name] = None
+        if member.draining:
+            release(state, name, "it was asked to leave", actions)
+
+
+def queue_again(state: State, items: Collection[Item]) -> None:
+    """Put items without a result in front of the queue, unless another replica runs them."""
+    if any(is_open(state, item) for item in items):
+        busy = {item for member in state.members.values() for item in member.items} | set(state.queue)
+        state.queue = (*(item for item in items if is_open(state, item) and item not in busy), *state.queue)
+
+
+def discard_results(state: State, names: Collection[str]) -> None:
+    """Let others compute again what these replicas computed in this step."""
+    discarded = [item for item, result in state.results.items() if result.replica in names]
+    for item in discarded:
+        del state.results[item]
+    queue_again(state, discarded)
+
+
+def remove(state: State, name: str) -> bool:
+    """Forget a replica and assign its items to others. Return whether there was such a replica."""
+    member = state.members.pop(name, None)
+    state.idle.pop(name, None)
+    queue_again(state, member.items if member else ())
+    return member is not None
+
+
+def release(state: State, name: str, reason: str, actions: list[Action], *, fault: bool = False) -> None:
+    """Put a replica out of the run."""
+    remove(state, name)
+    actions.append(Release(name, reason, fault))
+    if fault:
+        actions.append(Warn(f"replica {name} is released: {reason}"))
+
+
+def is_open(state: State, item: Item) -> bool:
+    """Return whether the step has this item and no result of it."""
+    return item in state.work and item not in state.results
+
+
+def deadline(state: State, kind: Kind, site: str = "") -> float:
+    """Return the seconds after which an item of this kind is late."""
+    known = kind in state.durations_at(site)
+    usual = max(_LATE_FACTOR * _median_time(state, kind, site), _EARLIEST_DEADLINE) if known else _FIRST_DEADLINE
+    return max(usual, state.settings.snapshot_timeout) if kind is Kind.SNAPSHOT else usual
+
+
+def timeout(state: State, member: Member) -> float:
+    """Return the seconds after which the items of a busy replica are late."""
+    assert member.kind is not None
+    return max(deadline(state, member.kind, member.site), member.timeout)
+
+
+def is_late(state: State, member: Member, now: float) -> bool:
+    """Return whether a replica should have replied by now."""
+    return bool(member.items) and now - member.since > timeout(state, member)
+
+
+def _expected_end(state: State, member: Member, now: float) -> float:
+    """Estimate from its last pass when a busy replica will reply: never if it is late, and 0 if that is unknown."""
+    if is_late(state, member, now):
+        return math.inf
+    # An idle replica would first have to read a batch that this one keeps.
+    known = member.kind is Kind.PASS and not state.settings.keeps_batches
+    return member.since + member.pass_seconds if known else 0.0
+
+
+def _median_time(state: State, kind: Kind, site: str) -> float:
+    return median_low(state.durations_at(site).get(kind, (0.0,)))
+
+
+def note_duration(state: State, kind: Kind, seconds: float, site: str = "") -> None:
+    """Remember how long an item of this kind took, with the commits applied before it."""
+    state.durations[kind] = (*state.durations.get(kind, ()), seconds)[-_RECENT:]
+    if site:
+        known = state.durations_at(site)
+        state.site_durations[site] = {**known, kind: (*known.get(kind, ()), seconds)[-_RECENT:]}
+
+
+def note_reader(state: State, name: str, item: Item) -> None:
+    """Remember that a replica keeps the batch of an item, unless another one does."""
+    if _keeps_batch(state, item) and state.readers.get((item.kind, item.part)) not in state.members:
+        state.readers[item.kind, item.part] = name
+
+
+def _keeps_batch(state: State, item: Item) -> bool:
+    """Return whether replicas keep a batch for this item."""
+    return state.settings.keeps_batches and item.kind in (Kind.PASS, Kind.EVAL)
+
+
+def _next_items(state: State, name: str, now: float) -> tuple[Item, ...]:
+    """Return what an idle replica runs next: first what it has read, then what nobody has, or whose reader is late."""
+    queue = state.queue
+    if site := state.members[name].site:
+        queue = tuple(item for item in queue if state.settings.owner(item) in ("", site))
+    if not queue:
+        return ()
+    if not state.settings.keeps_batches:
+        return _front_items(state, queue, state.members[name].width)
+    readers = {item: state.members.get(state.readers.get((item.kind, item.part), "")) for item in queue}
+    # A snapshot comes first: no step waits for it, so it would be left out if all replicas had passes to run.
+    own = (item for item, reader in readers.items() if reader is state.members[name] or item.kind is Kind.SNAPSHOT)
+    free = (item for item, reader in readers.items() if reader is None or is_late(state, reader, now))
+    item = next(own, None) or next(free, None)
+    return () if item is None else (item,)
+
+
+def _front_items(state: State, queue: tuple[Item, ...], width: int) -> tuple[Item, ...]:
+    """Return the next items that the processes of a replica can run at the same time, one in each of them.
+
+    The processes gather weights from each other, so they must take the same number of forwards: passes with passes,
+    and evaluations with evaluations. The estimator knows which passes differ from the others.
+    """
+
+    def runs_alone(item: Item) -> bool:
+        return item.kind is Kind.SNAPSHOT or (item.kind is Kind.PASS and state.settings.committer.runs_alone(item.part))
+
+    first = queue[0]
+    if runs_alone(first):
+        return (first,)
+    return tuple(takewhile(lambda item: item.kind is first.kind and not runs_alone(item), queue[:width]))
+
+
+def _must_give_digest(state: State, name: str) -> bool:
+    """Return whether an idle replica has to give its digest now.
+
+    To prove a newcomer, two proven replicas are enough.
+    """
+    if name in state.digests:
+        return False
+    if state.comparing_all or not state.members[name].proven:
+        return True
+    witnesses = [
+        other
+        for other, member in state.members.items()
+        if member.proven and (other in state.digests or member.kind is Kind.DIGEST)
+    ]
+    return len(witnesses) < _WITNESSES

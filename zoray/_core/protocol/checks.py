@@ -1,0 +1,273 @@
+"""Finding a replica that has the right weights and sends wrong slopes: a faulty GPU, or a liar.
+
+At random steps, when all results are in, idle replicas repeat passes of replicas on other machines. The choice is made
+after the results were sent, from a secret, and a repeated pass looks like any other. If two results differ, more
+replicas repeat the pass until two machines agree. Whoever differs from those two is released, its machines are
+avoided, and the steps that it took part in since its last good check are computed again.
+
+A check costs the time of one pass however many replicas there are, so all of them are checked at once.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from itertools import chain, combinations
+
+from zoray._core.protocol.assign import discard_results, give, release
+from zoray._core.protocol.messages import Action, Avoid, Finish, Item, Kind, Reply, Rewind, Warn
+from zoray._core.protocol.offload import computed
+from zoray._core.protocol.replica_names import site_of
+from zoray._core.protocol.state import Phase, Result, State, Unchecked
+from zoray._core.protocol.tolerance import Tolerance
+from zoray._core.records import PassResult
+
+_MAX_CONVICTIONS = 3
+"""Wrong slopes in a row that do not end the run, if there is no other machine to go to."""
+
+_SLOWDOWN = 2.0
+"""A repeated pass is late after so many times as long as the replica's last pass took."""
+
+_MAX_ASKED = 5
+"""Replicas that run one pass before its check is given up."""
+
+_KEPT_DEPARTED = 1024
+"""Replicas that have ended unchecked, and are remembered in case their machine turns out to be faulty."""
+
+_Agreements = set[frozenset[str]]
+"""The pairs of replicas whose results of a pass agree."""
+
+
+def check_passes(state: State, now: float, actions: list[Action]) -> bool:
+    """Check some of a complete step's results if it is time, and return whether the step can be committed."""
+    if not state.checked:
+        state.checked = True
+        if _is_due(state):
+            authors = {result.replica for item, result in state.results.items() if item.kind is Kind.PASS}
+            state.due = frozenset(authors | state.unchecked.keys())
+            state.rounds_unchecked = 0
+    if state.due:
+        _pair_up(state, now, actions)
+    if state.due or any(_is_repeating(state, name, item) for name, item in state.repeating.items()):
+        return False
+    state.repeating = {}
+    if state.votes:
+        compare = partial(_agreements, state.settings.tolerance, dict(state.votes))
+        by_item = computed(state, chain(*state.votes.values()), compare, now, actions) or {}
+        for item, agreements in by_item.items():
+            if state.phase is Phase.PROBING and item in state.votes:
+                _settle(state, item, agreements, now, actions)
+    return state.phase is Phase.PROBING and not state.votes and state.missing == 0
+
+
+def take_vote(state: State, event: Reply) -> bool:
+    """Note the result of a repeated pass. Return whether the event is one."""
+    if state.repeating.get(event.replica) != event.item or event.item not in state.votes:
+        return False
+    del state.repeating[event.replica]
+    state.votes[event.item] = (*state.votes[event.item], Result(event.replica, event.payload))
+    return True
+
+
+def note_unchecked(state: State) -> None:
+    """Remember who took part in a committed step, and come nearer to the next check."""
+    if state.settings.check_share:
+        for name in {result.replica for item, result in state.results.items() if item.kind is Kind.PASS}:
+            state.unchecked.setdefault(name, Unchecked(state.step, state.machines.get(name, ())))
+    departed = [name for name in state.unchecked if name not in state.members]
+    for name in departed[:-_KEPT_DEPARTED]:
+        del state.unchecked[name]
+    state.machines = {name: nodes for name, nodes in state.machines.items() if name in state.members}
+    processes = sum(member.width for member in state.members.values())
+    state.rounds_unchecked += math.ceil(len(state.settings.committer.passes) / max(1, processes))
+
+
+def _is_due(state: State) -> bool:
+    """Return whether it is time for a check.
+
+    Checks are 1 / share rounds of passes apart on average, and half as many again at most. The last step has one.
+    """
+    share = state.settings.check_share
+    if not share or len(state.members) < 2:
+        return False
+    # The square root of a uniform number has the mean 2/3. Any gap may come up, so no step is safe for a liar.
+    draw = random.Random(f"{state.secret}/{state.counters.checks}").random()
+    gap = 1.5 * math.sqrt(draw) / share
+    return share == 1 or state.rounds_unchecked + 1 >= gap or state.step == state.settings.max_steps - 1
+
+
+def _pair_up(state: State, now: float, actions: list[Action]) -> None:
+    """Let the replicas that are due repeat others' passes. Agreement speaks for both, so one pair is enough for each.
+
+    A straggler may have no result in this step, and still be busy. It is waited for until it is overdue. A replica
+    that writes a snapshot is left to the next check, if there will be one.
+    """
+    due = {name for name in state.due if name in state.members and not state.members[name].misses}
+    if state.step < state.settings.max_steps - 1:
+        due = {name for name in due if state.members[name].kind is not Kind.SNAPSHOT}
+    idle = sorted(due & state.idle.keys())
+    if idle:
+        rng = random.Random(f"{state.secret}/{state.step}/{len(state.asked)}")
+        passes = sorted(item for item in state.results if item.kind is Kind.PASS)
+        rng.shuffle(passes)
+        rng.shuffle(idle)
+        independent = _independence(state)
+        for name in (name for name in idle if name in due):
+            due.remove(name)
+            others = (item for item in passes if independent(name, state.results[item].replica))
+            # Best is a pass of another replica that is due. It is then not asked itself.
+            item = max(others, key=lambda item: state.results[item].replica in due, default=None)
+            if item is not None:
+                due.discard(state.results[item].replica)
+                state.votes.setdefault(item, (state.results[item],))
+                _ask(state, name, item, now, actions)
+    state.due = frozenset(due)
+
+
+def _ask(state: State, name: str, item: Item, now: float, actions: list[Action]) -> None:
+    state.repeating[name] = item
+    state.asked[item] = (*state.asked.get(item, ()), name)
+    give(state, name, (item,), now, actions)
+    # No other replica can stand in for it, so it is late only by its own measure.
+    member = state.members[name]
+    state.members[name] = replace(member, timeout=max(member.timeout, _SLOWDOWN * member.pass_seconds))
+
+
+def _is_repeating(state: State, name: str, item: Item) -> bool:
+    """Return whether a result may still come. The state machine takes an item away from a replica that is overdue."""
+    member = state.members.get(name)
+    return member is not None and item in member.items
+
+
+def _settle(state: State, item: Item, agreements: _Agreements, now: float, actions: list[Action]) -> None:
+    """End the check of a pass, or ask one more replica."""
+
+    def agree(one: Result, other: Result) -> bool:
+        return one is other or frozenset(_voters((one, other))) in agreements
+
+    votes = state.votes[item]
+    tolerance = state.settings.tolerance
+    independent = _independence(state)
+    pairs = ((one, other) for one, other in combinations(votes, 2) if independent(one.replica, other.replica))
+    right = next((pair for pair in pairs if agree(*pair)), None)
+    if right is None and _ask_another(state, item, now, actions):
+        return
+    del state.votes[item]
+    # Replicas that were paired on the only machine do not vouch for each other once another machine has joined.
+    if right is None and all(agree(votes[0], vote) for vote in votes[1:]):
+        return
+    state.count("checks")
+    if right is None:
+        state.count("undecided")
+        names = ", ".join(_voters(votes))
+        advice = "a third machine can tell which is wrong; if results are not repeatable, set check_share to 0"
+        actions.append(Warn(f"replicas {names} disagree on the {item}, and no two agree: {advice}"))
+        return
+    wrong = [vote.replica for vote in votes if not any(agree(vote, other) for other in right)]
+    if wrong:
+        _convict(state, item, wrong, right, actions)
+    elif isinstance(right[0].payload, PassResult) and tolerance.is_telling(right[0].payload):
+        state.convictions = 0
+        for vote in right:
+            _clear(state, vote.replica)
+
+
+def _ask_another(state: State, item: Item, now: float, actions: list[Action]) -> bool:
+    """Ask for a further result, first on a machine that has not voted. Return whether one can be expected."""
+    voters = _voters(state.votes[item])
+    asked = {*voters, *state.asked[item]}
+    others = [
+        name
+        for name, member in state.members.items()
+        if name not in asked and not member.draining and not member.misses
+    ]
+    independent = _independence(state)
+    independence = {name: sum(independent(name, voter) for voter in voters) for name in others}
+    best = max(independence.values(), default=0)
+    if best == 0 or len(asked) >= _MAX_ASKED:
+        return False
+    if idle := [name for name in others if independence[name] == best and name in state.idle]:
+        _ask(state, idle[0], item, now, actions)
+    return True
+
+
+def _voters(votes: tuple[Result, ...]) -> list[str]:
+    return [vote.replica for vote in votes]
+
+
+def _agreements(tolerance: Tolerance, votes: dict[Item, tuple[Result, ...]]) -> dict[Item, _Agreements]:
+    """Compare every two results of each pass."""
+    return {
+        item: {frozenset(_voters(pair)) for pair in combinations(results, 2) if _agree(tolerance, *pair)}
+        for item, results in votes.items()
+    }
+
+
+def _agree(tolerance: Tolerance, one: Result, other: Result) -> bool:
+    assert isinstance(one.payload, PassResult) and isinstance(other.payload, PassResult)
+    return tolerance.agree(one.payload, other.payload)
+
+
+def _independence(state: State) -> Callable[[str, str], bool]:
+    """Return a test of whether two replicas have the same site and share no machine.
+
+    If one machine has all replicas of their site, any two pass it.
+    """
+    shared: dict[str, set[str]] = {}
+    for name, member in state.members.items():
+        shared.setdefault(member.site, set(state.machines[name])).intersection_update(state.machines[name])
+
+    def independent(one: str, other: str) -> bool:
+        if one == other or site_of(one) != site_of(other):
+            return False
+        on_one = bool(shared.get(site_of(one)))
+        return on_one or set(state.machines.get(one, ())).isdisjoint(state.machines.get(other, ()))
+
+    return independent
+
+
+def _clear(state: State, name: str) -> None:
+    """Credit a good check to a replica, and to those that its machines had before."""
+    nodes = set(state.machines.get(name, ()))
+    state.unchecked = {
+        other: entry
+        for other, entry in state.unchecked.items()
+        if other != name and (other in state.members or not nodes.issuperset(entry.nodes))
+    }
+
+
+def _convict(state: State, item: Item, wrong: list[str], right: tuple[Result, ...], actions: list[Action]) -> None:
+    """Release replicas with wrong slopes and their neighbors, and undo what they took part in."""
+    trusted = {node for vote in right for node in state.machines.get(vote.replica, ())}
+    nodes = {node for name in wrong for node in state.machines.get(name, ())}
+    # On the only machine, or on one where another replica is right, only the replica is at fault.
+    avoided = nodes - trusted
+    suspects = {*wrong, *(name for name, own in state.machines.items() if avoided.intersection(own))}
+    suspects |= {name for name, entry in state.unchecked.items() if avoided.intersection(entry.nodes)}
+    first = min((state.unchecked.pop(name).since for name in suspects & state.unchecked.keys()), default=state.step)
+    if first < state.step:  # this comes first: it must not be lost in a crash
+        state.count("rewinds")
+        text = f"steps {first} to {state.step - 1} are computed again: a replica with wrong slopes took part in them"
+        actions += [Warn(text), Rewind(first)]
+    if avoided:
+        actions.append(Avoid(tuple(sorted(avoided))))
+    witnesses = " and ".join(_voters(right))
+    for name in wrong:
+        state.count("wrong_slopes")
+        release(state, name, f"its {item} differs from that of {witnesses}", actions, fault=True)
+    for name in sorted(suspects & state.members.keys()):
+        release(state, name, "its machine has sent wrong slopes", actions)
+    discard_results(state, suspects)
+    state.votes = {other: votes for other, votes in state.votes.items() if suspects.isdisjoint(_voters(votes))}
+    state.convictions = 0 if avoided else state.convictions + 1
+    if state.convictions > _MAX_CONVICTIONS:
+        state.phase = Phase.FINISHED
+        text = f"replicas sent wrong slopes {state.convictions} times in a row, last at step {state.step}"
+        actions.append(Finish("numerics", first, text, "this machine computes wrongly: resume on another"))
+    elif first < state.step:
+        state.phase = Phase.REWINDING
+        for name in tuple(state.members):
+            release(state, name, f"the run goes back to step {first}", actions)

@@ -1,0 +1,150 @@
+"""What becomes of a step: its commit, its record, and the end of the run."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+
+from zoray._core.evaluation import LOSS, Evaluation
+from zoray._core.protocol.checks import check_passes, note_unchecked
+from zoray._core.protocol.digests import awaits_digest, compare_digests, keep_digests
+from zoray._core.protocol.messages import Action, AppendCommit, Finish, Kind, Report, StepRecord, Warn
+from zoray._core.protocol.offload import computed
+from zoray._core.protocol.state import Phase, State, open_step
+from zoray._core.records import PassResult
+from zoray.errors import NumericsError
+
+MAX_SKIPPED_STEPS = 5
+"""Steps in a row without a finite loss that end the run."""
+
+
+def decide(state: State, now: float, actions: list[Action]) -> None:
+    """Make the commit from all results, unless a replica that gave some of them turns out to be wrong."""
+    if state.comparing and not compare_digests(state, now, actions):
+        return
+    if not check_passes(state, now, actions):
+        return
+    settings = state.settings
+    step = state.step
+    passes = sorted(item for item in state.work | state.left_out if item.kind is Kind.PASS)
+    payloads = (None if item in state.left_out else state.results[item].payload for item in passes)
+    results = [payload if isinstance(payload, PassResult) else None for payload in payloads]
+    make_commit = partial(
+        settings.committer.decide,
+        step,
+        results,
+        learning_rate=settings.learning_rate(step),
+        previous=state.previous,
+        weight_decay=settings.weight_decay,
+        state=state.method_state,
+    )
+    try:
+        state.update = computed(state, results, make_commit, now, actions)
+    except NumericsError as error:
+        state.phase = Phase.FINISHED
+        actions.append(Finish("numerics", step, error.what, error.advice))
+        return
+    if state.update is None:
+        return
+    state.phase = Phase.COMMITTING
+    state.decided = state.computing.since if state.computing else now  # the sum counts as the commit's time
+    actions.append(AppendCommit(state.update.commit))
+
+
+def committed(state: State, step: int, now: float, actions: list[Action]) -> None:
+    """Report a step whose commit is on disk, and open the next one."""
+    assert state.phase is Phase.COMMITTING and state.update is not None and step == state.step
+    commit = state.update.commit
+    record = _record(state, now)
+    actions.append(Report(record))
+    for result in state.results.values():
+        state.unproven.setdefault(result.replica, step)
+    # Nobody can say any more whether a replica that has died was right.
+    alive = state.members.keys() | state.expected
+    state.unproven = {name: since for name, since in state.unproven.items() if name in alive}
+    note_unchecked(state)
+    state.skipped = 0 if commit.applied else state.skipped + 1
+    if state.skipped:
+        metric = state.settings.metric
+        why = "none of its losses is finite" if metric == LOSS else f"no completion has a {metric.name}"
+        text = f"step {step} is skipped: {why}"
+        actions.append(Warn(f"{text} ({state.skipped} in a row, {MAX_SKIPPED_STEPS} end the run)"))
+    state.replay_seconds += record.apply_seconds / max(1, record.processes)
+    keep_digests(state)
+    state.step = step + 1
+    state.previous = commit.hash
+    state.method_state = commit.method_state
+    open_step(state, now)
+
+
+def close(state: State, now: float, actions: list[Action]) -> None:
+    """End the run once the last results and the digest of every replica are in."""
+    if state.stopping and not state.members:
+        state.phase = Phase.FINISHED
+        actions.append(Finish("stopped", state.step, f"stopped at step {state.step}: no replica is left to compare"))
+        return
+    awaited = (
+        state.missing
+        or (state.expected and not state.stopping)
+        or any(awaits_digest(state, name) for name in state.members)
+    )
+    if awaited or not state.digests or not compare_digests(state, now, actions):
+        return
+    state.decided = now
+    record = _record(state, now)
+    state.phase = Phase.FINISHED
+    if state.stopping:
+        actions.append(Finish("stopped", state.step, f"stopped at step {state.step}", digest=record.digest))
+    else:
+        text = f"all {state.step} steps are committed"
+        actions += [Report(record), Finish("done", state.step, text, digest=record.digest)]
+
+
+def give_up(state: State, actions: list[Action]) -> None:
+    """End a run whose losses are not finite any more, or never were."""
+    step = state.step
+    skipped = state.skipped
+    state.phase = Phase.FINISHED
+    metric = state.settings.metric
+    if metric != LOSS:
+        text = f"no completion had a {metric.name} in the last {skipped} steps"
+        advice = f"the run's log says why: fix the {metric.name} function or what it asks, then resume"
+    elif skipped >= step:
+        text = f"no loss was finite from the first step on ({skipped} steps)"
+        advice = "the model overflows before any update: set dtype to bfloat16 or float32, or with spsa lower epsilon"
+    else:
+        text = f"no loss was finite in the {skipped} steps from step {step - skipped} on"
+        advice = (
+            "the run has diverged: lower learning_rate in a new run, and replace dtype float16, which overflows; "
+            f"`zoray export --step {step - skipped - 1}` gives the last weights that had a finite loss"
+        )
+    actions.append(Finish("numerics", step, text, advice))
+
+
+def _record(state: State, now: float) -> StepRecord:
+    """Return what happened in the step."""
+    payloads = [result.payload for _, result in sorted(state.results.items())]
+    passes = [payload for payload in payloads if isinstance(payload, PassResult)]
+    evaluations = [payload for payload in payloads if isinstance(payload, Evaluation)]
+    return StepRecord(
+        step=state.step,
+        update=state.update,
+        learning_rate=state.settings.learning_rate(state.step) if state.update else 0.0,
+        evaluation=Evaluation.total(evaluations) if evaluations else None,
+        digest=state.agreed,
+        replicas=len(state.members),
+        processes=sum(member.width for member in state.members.values()),
+        opened=state.opened,
+        decided=state.decided,
+        durable=now,
+        probe_seconds=math.fsum(result.probe_seconds for result in passes),
+        apply_seconds=math.fsum(result.apply_seconds for result in passes),
+        counters=state.counters,
+        statistics=tuple(result.statistics for result in passes if result.statistics),
+        epsilons=tuple(result.epsilon for result in passes if result.epsilon is not None),
+        site_evaluations={
+            state.settings.owner(item): result.payload
+            for item, result in sorted(state.results.items() if state.settings.sites else ())
+            if isinstance(result.payload, Evaluation)
+        },
+    )

@@ -1,0 +1,130 @@
+"""Comparing the replicas' weights, and undoing what a replica with wrong weights took part in.
+
+The digest that more than half of the replicas have is right. A replica with another one is released, and the steps it
+took part in since its digest last agreed with another's are computed again. Without a majority all replicas are
+released, and the digest of the next replica, which replays the ledger, decides. Nobody checks a replica that is alone:
+its snapshots are trusted.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+
+from zoray._core.protocol.assign import discard_results, is_late, release
+from zoray._core.protocol.messages import Action, Finish, Kind, Rewind, Warn
+from zoray._core.protocol.state import Phase, State
+
+_KEPT_STEPS = 64
+"""Steps whose digests are kept for replicas that give theirs late."""
+
+_MAX_DISAGREEMENTS = 3
+"""Disagreements in a row that do not end the run."""
+
+
+def compare_digests(state: State, now: float, actions: list[Action]) -> bool:
+    """Find replicas with wrong weights. Return whether the step can go on as it is."""
+    if _snapshot_needs_digests(state, now):
+        return False
+    if not state.digests:
+        return True
+    right = _majority(state, state.step, state.digests)
+    if not right:
+        state.comparing_all = True
+        if state.members and not any(awaits_digest(state, name) for name in state.members):
+            values = ", ".join(f"{name}: {digest:016x}" for name, digest in sorted(state.digests.items()))
+            actions.append(Warn(f"replicas disagree on the weights at step {state.step}, without a majority: {values}"))
+            others = "another's, and no majority has either"
+            _release_wrong(state, state.step, list(state.digests), others, state.step, actions)
+        return False
+    if len(right) > 1 or (len(state.members) == 1 and not state.expected) or state.phase is Phase.CLOSING:
+        state.agreed = state.digests[right[0]]
+    if wrong := [name for name in state.digests if name not in right]:
+        _undo(state, state.step, wrong, len(right), actions)
+    return state.phase in (Phase.PROBING, Phase.CLOSING) and state.missing == 0
+
+
+def compare_late_digests(state: State, step: int, actions: list[Action]) -> None:
+    """Compare a digest of an earlier step, which still proves a replica right or wrong."""
+    digests = state.late_digests[step]
+    right = _majority(state, step, digests)
+    wrong = [name for name in digests if name not in right and name in state.members]
+    if len(right) > 1 and wrong:
+        _undo(state, step, wrong, len(right), actions)
+
+
+def awaits_digest(state: State, name: str) -> bool:
+    """Return whether a live replica will still give its digest in this step, if all are asked."""
+    return name not in state.digests and not state.members[name].draining
+
+
+def keep_digests(state: State) -> None:
+    """Keep the digests of the step that ends, for replicas that give theirs late."""
+    if state.comparing:
+        state.late_digests[state.step] = state.digests
+        while len(state.late_digests) > _KEPT_STEPS:
+            del state.late_digests[next(iter(state.late_digests))]
+
+
+def _snapshot_needs_digests(state: State, now: float) -> bool:
+    """Return whether a snapshot still needs digests.
+
+    New replicas start from it only if two replicas agree on its digest. Nobody waits for a late one.
+    """
+    saving = state.phase is Phase.PROBING and any(item.kind is Kind.SNAPSHOT for item in state.work)
+    expected = sum(not (member.draining or is_late(state, member, now)) for member in state.members.values())
+    return saving and len(state.digests) < min(2, expected)
+
+
+def _majority(state: State, step: int, digests: dict[str, int]) -> list[str]:
+    """Return the replicas whose digest more than half of the given ones equal. Two or more of them prove each other."""
+    winner, count = Counter(digests.values()).most_common(1)[0]
+    if count * 2 <= len(digests):
+        return []
+    right = [name for name, digest in digests.items() if digest == winner]
+    if len(right) > 1:
+        state.disagreements = 0
+        for name in right:
+            if state.unproven.get(name, step) < step:
+                state.unproven[name] = step
+            if name in state.members:
+                state.members[name] = replace(state.members[name], proven=True)
+    return right
+
+
+def _undo(state: State, step: int, wrong: list[str], right: int, actions: list[Action]) -> None:
+    """Release replicas with wrong weights, and go back to the first step that they may have spoiled."""
+    first = min((state.unproven[name] for name in wrong if name in state.unproven), default=state.step)
+    if first < state.step:
+        # This comes first: it must not be lost in a crash.
+        text = f"steps {first} to {state.step - 1} are computed again: a replica with wrong weights took part in them"
+        state.count("rewinds")
+        actions += [Warn(text), Rewind(first)]
+    _release_wrong(state, step, wrong, f"that of {right} others", first, actions)
+    for name in wrong:
+        state.digests.pop(name, None)
+        state.late_digests = {
+            at: {other: digest for other, digest in digests.items() if other != name}
+            for at, digests in state.late_digests.items()
+        }
+    if first < state.step and state.phase is not Phase.FINISHED:
+        state.phase = Phase.REWINDING
+        for name in tuple(state.members):
+            release(state, name, f"the run goes back to step {first}", actions)
+
+
+def _release_wrong(
+    state: State, step: int, names: list[str], others: str, last_good: int, actions: list[Action]
+) -> None:
+    """Release replicas, and let others compute again what they computed in this step."""
+    for name in names:
+        if name in state.members:
+            state.count("diverged")
+            release(state, name, f"its digest at step {step} differs from {others}", actions, fault=True)
+    discard_results(state, names)
+    state.disagreements += 1
+    if state.disagreements > _MAX_DISAGREEMENTS:
+        state.phase = Phase.FINISHED
+        text = f"replicas disagreed on the weights {state.disagreements} times in a row, last at step {step}"
+        advice = "a machine computes wrongly: find out which by `zoray verify` on each, then resume without it"
+        actions.append(Finish("numerics", last_good, text, advice))

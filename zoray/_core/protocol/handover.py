@@ -1,0 +1,99 @@
+"""What a coordinator leaves for its successor, besides the ledger."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+from zoray._core.protocol.membership import Membership, Placement, ReplicaPhase
+from zoray._core.protocol.messages import Counters
+from zoray._core.protocol.state import State, Unchecked
+
+
+@dataclass(frozen=True, slots=True)
+class Handover:
+    """The replicas, and what is known of them. It may be one commit behind the ledger.
+
+    Attributes:
+        target, launched, avoided: are copied from `Membership`.
+        replicas: holds the machine of each process, by replica.
+        joining, leaving: are the replicas that have not worked yet, and those that were asked to end or replaced.
+        proven: holds the replicas whose digest has agreed with another's.
+        unproven, unchecked, rounds_unchecked, counters: are copied from `State`.
+        step, disputed: are the step in progress, and its digests if they differ.
+        stopping: says whether the user has asked to stop.
+    """
+
+    target: int
+    launched: int = 0
+    avoided: tuple[str, ...] = ()
+    replicas: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    joining: tuple[str, ...] = ()
+    leaving: tuple[str, ...] = ()
+    proven: tuple[str, ...] = ()
+    unproven: dict[str, int] = field(default_factory=dict)
+    unchecked: dict[str, Unchecked] = field(default_factory=dict)
+    rounds_unchecked: int = 0
+    counters: Counters = field(default_factory=Counters)
+    step: int = 0
+    disputed: dict[str, int] = field(default_factory=dict)
+    stopping: bool = False
+
+    def with_members(self, members: Membership) -> Handover:
+        """Return a copy with the replicas as they are now.
+
+        One that is being adopted counts as starting, and is not joining.
+        """
+        starting = [name for name, place in members.replicas.items() if place.phase is ReplicaPhase.STARTING]
+        leaving = [name for name, place in members.replicas.items() if place.phase is ReplicaPhase.LEAVING]
+        return replace(
+            self,
+            target=members.target,
+            launched=members.launched,
+            avoided=tuple(sorted(members.avoided)),
+            replicas={name: place.nodes for name, place in members.replicas.items()},
+            joining=tuple(name for name in starting if name in self.joining or name not in self.replicas),
+            leaving=(*leaving, *members.replaced()),
+        )
+
+    def with_state(self, state: State) -> Handover:
+        """Return a copy with what the state machine knows now."""
+        awaited = (name for name in self.proven if name in state.expected)
+        released = (name for name in self.replicas if name in state.machines and name not in state.members)
+        return replace(
+            self,
+            leaving=tuple(sorted({*self.leaving, *released})),
+            step=state.step,
+            disputed=state.digests if len(set(state.digests.values())) > 1 else {},
+            proven=(*awaited, *(name for name, member in state.members.items() if member.proven)),
+            unproven=state.unproven,
+            unchecked=state.unchecked,
+            rounds_unchecked=state.rounds_unchecked,
+            counters=state.counters,
+        )
+
+    def members(self, shards: int, now: float) -> Membership:
+        """Return the successor's membership. The replicas count as starting until they are adopted."""
+        places = {
+            name: Placement(nodes[0], ReplicaPhase.STARTING, now, now, nodes[1:])
+            for name, nodes in self.replicas.items()
+            if name not in self.leaving
+        }
+        return Membership(self.target, places, launched=self.launched, shards=shards, avoided=frozenset(self.avoided))
+
+    def continued(self, state: State) -> State:
+        """Return the successor's first state, from the one that the ledger gives."""
+        state = state.copy()
+        # Any replica may have taken part in the last commit, and the ledger may have been cut since.
+        last = max(0, state.step - 1)
+        state.unproven = {name: min(last, self.unproven.get(name, last)) for name in (*self.replicas, *self.unproven)}
+        if self.disputed and self.step == state.step:
+            state.digests = dict(self.disputed)
+            state.comparing = True
+            state.comparing_all = True
+        state.expected = frozenset(self.replicas.keys() - {*self.joining, *self.leaving})
+        if state.settings.check_share:
+            unchecked = {name: Unchecked(last, nodes) for name, nodes in self.replicas.items()} | self.unchecked
+            state.unchecked = {name: Unchecked(min(last, since), nodes) for name, (since, nodes) in unchecked.items()}
+        state.rounds_unchecked = self.rounds_unchecked
+        state.counters = replace(self.counters, takeovers=self.counters.takeovers + 1)
+        return state

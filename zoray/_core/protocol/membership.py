@@ -1,0 +1,426 @@
+"""Which replicas there are, and on which machines: (state, event, now) -> (state, actions), pure.
+
+A replica that fails is replaced at once. If the next one on that machine fails too, the machine
+gets another one after a delay that doubles each time, and one at a time until one has worked for a
+while. The run ends if its replicas die faster than they can work: its oldest replica has failed
+again and again for three minutes, without a step in between.
+
+Ray takes up to half a minute to report a dead machine. So the successor of a replica that cannot be
+reached is started before that, if another machine has room. It ends again if the replica replies.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field, replace
+from enum import Enum
+
+from zoray._core.protocol.messages import Avoid
+from zoray._core.protocol.replica_names import replica_name, site_of
+from zoray.errors import ConfigError
+
+_FIRST_DELAY = 1.0
+"""Seconds before the third replica in a row is started on a machine on which two have failed."""
+
+_LONGEST_DELAY = 60.0
+"""Seconds beyond which the delay does not double."""
+
+_HEALTHY_AFTER = 10.0
+"""Seconds of work after which a replica shows that its machine is fine."""
+
+_MAX_FAILURES = 10
+"""Failures of the oldest replica, without a step in between, that end the run."""
+
+_MAX_TRYING = 180.0
+"""Seconds from the first of those failures before which the run does not end."""
+
+
+class ReplicaPhase(Enum):
+    """Where a replica is in its life."""
+
+    STARTING = "starting"
+    ACTIVE = "active"
+    LEAVING = "leaving"
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """Where a replica is, and in which phase.
+
+    Attributes:
+        node, others: are the machine of its first process, and those of its other processes.
+        started, since: say when its processes were started, and when its phase began.
+        is_reachable: is false from a call that did not get through until the next reply.
+    """
+
+    node: str
+    phase: ReplicaPhase
+    started: float
+    since: float
+    others: tuple[str, ...] = ()
+    is_reachable: bool = True
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        """Return the machine of each process."""
+        return (self.node, *self.others)
+
+
+@dataclass(frozen=True, slots=True)
+class FailingMachine:
+    """A machine on which `failures` replicas failed, one after the other; none is started there before `retry_at`."""
+
+    failures: int
+    retry_at: float
+
+
+@dataclass(frozen=True, slots=True)
+class NodeView:
+    """A live machine.
+
+    Attributes:
+        node: is Ray's id of the machine.
+        room: says how many more processes of replicas fit on it.
+        draining: says whether it is about to be taken away.
+        host: is its host name, which on Kubernetes is the name of its pod.
+        sites: are those whose replicas may run on it.
+    """
+
+    node: str
+    room: int
+    draining: bool = False
+    host: str = ""
+    sites: tuple[str, ...] = ()
+
+    def serves(self, site: str) -> bool:
+        return not site or site in self.sites
+
+
+# Events
+
+
+@dataclass(frozen=True, slots=True)
+class NodesSeen:
+    """All live machines as they were at time `at`; about once a second, so it is the clock too.
+
+    Replicas that were started later are not in the machines' `room` yet.
+    """
+
+    nodes: tuple[NodeView, ...]
+    at: float
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaJoined:
+    """A replica is ready to work."""
+
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaGone:
+    """A replica has ended. `fault`: it failed, and did not just leave as it was asked to."""
+
+    name: str
+    reason: str
+    fault: bool
+
+
+@dataclass(frozen=True, slots=True)
+class StepCommitted:
+    """The run makes progress."""
+
+
+@dataclass(frozen=True, slots=True)
+class ScaleRequested:
+    """The user wants this number of replicas, which `check_target` accepts; new ones with `shards` processes."""
+
+    target: int
+    shards: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Contact:
+    """A replica cannot be reached, or has replied again."""
+
+    name: str
+    is_reachable: bool
+
+
+MembershipEvent = NodesSeen | ReplicaJoined | ReplicaGone | StepCommitted | ScaleRequested | Avoid | Contact
+
+
+# Actions
+
+
+@dataclass(frozen=True, slots=True)
+class Launch:
+    """Start a replica of this new name: its first process on the machine `node`, any others on `others`."""
+
+    name: str
+    node: str
+    others: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Leave:
+    """Let an active replica finish what it runs, then end it."""
+
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class Cancel:
+    """End a replica that is still starting."""
+
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class Note:
+    """A line for the run's log."""
+
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class GiveUp:
+    """Replicas cannot be kept alive: end the run with this text. Later events have no effect."""
+
+    text: str
+
+
+MembershipAction = Launch | Leave | Cancel | Note | GiveUp
+
+
+@dataclass(slots=True)
+class Membership:
+    """What is known of the replicas and their machines. `rebalance` never changes the one it is given.
+
+    Attributes:
+        target: says how many replicas the run should have, or each of its sites.
+        replicas: holds the replicas by name, in the order in which they were started.
+        nodes, seen: are the live machines, and when they were seen.
+        failing: holds the machines on which the last replica failed.
+        launched: counts the replicas started so far. They are named r0, r1, ...; no name is used twice.
+        failures, trying_since: say how often the oldest replica has failed since the last step, and when it first did.
+        over: says whether the run was given up.
+        shards: counts the processes of a new replica.
+        avoided: holds the machines that have sent wrong slopes.
+        hosts: are the names of the live machines, and of dead ones that still have a replica.
+        sites: names the run's sites, if it has any.
+    """
+
+    target: int
+    replicas: dict[str, Placement] = field(default_factory=dict)
+    nodes: tuple[NodeView, ...] = ()
+    seen: float = 0.0
+    failing: dict[str, FailingMachine] = field(default_factory=dict)
+    launched: int = 0
+    failures: int = 0
+    trying_since: float = 0.0
+    over: bool = False
+    shards: int = 1
+    avoided: frozenset[str] = frozenset()
+    hosts: dict[str, str] = field(default_factory=dict)
+    sites: tuple[str, ...] = ()
+
+    @property
+    def wanted(self) -> int:
+        """Return how many replicas all sites together should have."""
+        return self.target * max(1, len(self.sites))
+
+    def unfilled(self) -> dict[str, int]:
+        """Count the replicas without a machine, for each site that has any. Without sites, the key is empty."""
+        staying = Counter(map(site_of, self.staying()))
+        return {site: self.target - staying[site] for site in self.sites or ("",) if staying[site] < self.target}
+
+    def replaced(self) -> list[str]:
+        """Return the replicas that cannot be reached, as far as they have successors."""
+        staying = self.staying()
+        unreachable = [name for name, place in staying.items() if not place.is_reachable]
+        return unreachable[: max(0, len(staying) - self.wanted)]
+
+    def host(self, node: str) -> str:
+        """Return the name of a machine for the user; the start of Ray's id if its host name is not known."""
+        return self.hosts.get(node) or node[:8]
+
+    def hosts_of(self, name: str) -> str:
+        """Return the names of a replica's machines, for the user."""
+        return ", ".join(dict.fromkeys(map(self.host, self.replicas[name].nodes)))
+
+    def staying(self) -> dict[str, Placement]:
+        """Return the replicas that start or work, oldest first."""
+        return {name: place for name, place in self.replicas.items() if place.phase is not ReplicaPhase.LEAVING}
+
+    def may_work_elsewhere(self, name: str) -> bool:
+        """Return whether a failed replica's machine may be the cause.
+
+        It may if replicas failed on no other, and there is another.
+        """
+        here = set(self.replicas[name].nodes)
+        site = site_of(name)
+        used = {node for other, place in self.replicas.items() if site_of(other) == site for node in place.nodes}
+        usable = used | {view.node for view in self.nodes if view.room > 0 and view.serves(site)}
+        return bool(usable - here) and not self.failing.keys() - here
+
+
+def check_target(target: int) -> None:
+    """Raise ConfigError unless a run can have this number of replicas."""
+    if target < 1:
+        what = f"A run cannot have {target} replicas."
+        raise ConfigError(what, where="replicas", advice="Ask for 1 or more, or stop the run.")
+
+
+def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Membership, tuple[MembershipAction, ...]]:
+    """Decide which replicas to start and to end after an event.
+
+    Args:
+        state: is the state before; it is not changed.
+        event: says what has happened. Names that are not known, or not any more, are ignored.
+        now: is the coordinator's clock in seconds; it must not go backwards.
+    """
+    if state.over:
+        return state, ()
+    state = replace(state, replicas=state.replicas.copy(), failing=state.failing.copy())
+    actions: list[MembershipAction] = []
+    match event:
+        case NodesSeen(nodes, at):
+            state.nodes = nodes
+            state.seen = at
+            in_use = {node: state.host(node) for place in state.replicas.values() for node in place.nodes}
+            state.hosts = in_use | {view.node: view.host for view in nodes}
+            state.failing = {
+                node: machine for node, machine in state.failing.items() if _is_still_failing(state, node, now)
+            }
+            for view in nodes:
+                if view.draining:
+                    _leave(state, view.node, now, actions)
+        case ReplicaJoined(name):
+            place = state.replicas.get(name)
+            if place is not None and place.phase is ReplicaPhase.STARTING:
+                state.replicas[name] = replace(place, phase=ReplicaPhase.ACTIVE, since=now)
+        case ReplicaGone(name, reason, fault):
+            place = state.replicas.pop(name, None)
+            # One that was leaving has been replaced already, and may have been killed on purpose.
+            if place is not None and place.phase is not ReplicaPhase.LEAVING and fault:
+                _record_failure(state, place, reason, now, actions)
+        case Contact(name, is_reachable) if name in state.replicas:
+            state.replicas[name] = replace(state.replicas[name], is_reachable=is_reachable)
+            actions.append(Note(f"replica {name} {'replies again' if is_reachable else 'cannot be reached'}"))
+        case StepCommitted():
+            state.failures = 0
+        case ScaleRequested(target, shards):
+            state.target = target
+            state.failures = 0
+            state.failing = {}
+            state.shards = shards or state.shards
+        case Avoid(machines):
+            state.avoided |= frozenset(machines)
+            for node in machines:
+                text = f"machine {state.host(node)} has sent wrong slopes, and is avoided until the run is resumed"
+                actions.append(Note(text))
+            for name, place in state.staying().items():
+                if state.avoided.intersection(place.nodes):
+                    _end(state, name, now, actions)
+    if not state.over:
+        for site in state.sites or ("",):
+            _approach_target(state, site, now, actions)
+    return state, tuple(actions)
+
+
+def _is_still_failing(state: Membership, node: str, now: float) -> bool:
+    """Return whether no replica that was started on a machine after its last failure has worked for a while."""
+    worked = any(
+        place.started >= state.failing[node].retry_at and now - place.since >= _HEALTHY_AFTER
+        for place in state.replicas.values()
+        if node in place.nodes and place.phase is ReplicaPhase.ACTIVE
+    )
+    return not worked and any(view.node == node for view in state.nodes)
+
+
+def _leave(state: Membership, node: str, now: float, actions: list[MembershipAction]) -> None:
+    """End the replicas on a machine that is about to be taken away."""
+    names = [name for name, place in state.staying().items() if node in place.nodes]
+    if names:
+        actions.append(Note(f"machine {state.host(node)} is about to be taken away: {', '.join(names)} must leave it"))
+        for name in names:
+            _end(state, name, now, actions)
+
+
+def _record_failure(
+    state: Membership, place: Placement, reason: str, now: float, actions: list[MembershipAction]
+) -> None:
+    for node in dict.fromkeys(place.nodes):
+        before = state.failing.get(node)
+        # Replicas that were started before the last failure may have had the same cause, and count as one.
+        if before is None or place.started >= before.retry_at:
+            failures = 1 if before is None else before.failures + 1
+            delay = _backoff(failures)
+            state.failing[node] = FailingMachine(failures, now + delay)
+            if delay:
+                text = f"{failures} replicas in a row failed on machine {state.host(node)}, the last one with: {reason}"
+                actions.append(Note(f"{text}; the next one is started there in {delay:g} s"))
+    if all(other.started > place.started for other in state.staying().values()):
+        if not state.failures:
+            state.trying_since = now
+        state.failures += 1
+    if state.failures >= _MAX_FAILURES and now - state.trying_since >= _MAX_TRYING:
+        state.over = True
+        text = f"replicas die before they can finish a step, {state.failures} times in a row"
+        actions.append(GiveUp(f"{text}; the last one with: {reason}"))
+
+
+def _backoff(failures: int) -> float:
+    """Return the seconds before the next replica starts on a machine on which so many have failed in a row."""
+    if failures == 1:
+        return 0.0
+    doublings = min(failures - 2, 30)  # no overflow
+    return min(_FIRST_DELAY * 2.0**doublings, _LONGEST_DELAY)
+
+
+def _approach_target(state: Membership, site: str, now: float, actions: list[MembershipAction]) -> None:
+    """End replicas beyond the target, and start missing ones as far as machines have room."""
+    staying = {name: place for name, place in state.staying().items() if site_of(name) == site and place.is_reachable}
+    # Active replicas stay rather than starting ones, and old ones rather than new ones.
+    order = sorted(staying, key=lambda name: (staying[name].phase is ReplicaPhase.STARTING, staying[name].since))
+    for name in reversed(order[state.target :]):
+        _end(state, name, now, actions)
+    for _ in range(state.target - len(staying)):
+        nodes = _choose_machines(state, site, now)
+        if not nodes:
+            return
+        name = replica_name(state.launched, site)
+        state.launched += 1
+        state.replicas[name] = Placement(nodes[0], ReplicaPhase.STARTING, now, now, nodes[1:])
+        actions.append(Launch(name, nodes[0], nodes[1:]))
+
+
+def _choose_machines(state: Membership, site: str, now: float) -> tuple[str, ...]:
+    """Return a machine for each process of a new replica, as few as possible, or none if there is no room for all.
+
+    The best machine has the fewest failures, the most room and the fewest replicas of this run.
+    """
+    places = state.replicas.values()
+    ours = Counter(node for place in places for node in place.nodes)
+    unseen = Counter(node for place in places if place.started >= state.seen for node in place.nodes)
+    starting = {node for place in places if place.phase is ReplicaPhase.STARTING for node in place.nodes}
+    unusable = state.avoided | {place.node for place in places if not place.is_reachable}
+    ranks: dict[str, tuple[int, int, int, str]] = {}
+    rooms: dict[str, int] = {}
+    for view in (view for view in state.nodes if view.serves(site)):
+        machine = state.failing.get(view.node, FailingMachine(0, now))
+        must_wait = machine.failures > 1 and (now < machine.retry_at or view.node in starting)
+        room = view.room - unseen[view.node]
+        if room > 0 and not view.draining and not must_wait and view.node not in unusable:
+            ranks[view.node] = machine.failures, -room, ours[view.node], view.node
+            rooms[view.node] = min(room, state.shards)
+    best = sorted(ranks, key=lambda node: (-rooms[node], ranks[node]))
+    slots = [node for node in best for _ in range(rooms[node])]
+    return tuple(slots[: state.shards]) if len(slots) >= state.shards else ()
+
+
+def _end(state: Membership, name: str, now: float, actions: list[MembershipAction]) -> None:
+    place = state.replicas[name]
+    actions.append(Leave(name) if place.phase is ReplicaPhase.ACTIVE else Cancel(name))
+    state.replicas[name] = replace(place, phase=ReplicaPhase.LEAVING, since=now)

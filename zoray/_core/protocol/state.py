@@ -1,0 +1,381 @@
+"""The coordinator's state: plain data that a successor rebuilds from the ledger and the handover."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, fields, replace
+from enum import Enum
+from operator import attrgetter
+from statistics import median
+from typing import Any, NamedTuple, Protocol
+
+from zoray._core.evaluation import LOSS, Metric
+from zoray._core.methods.probes import StepUpdate
+from zoray._core.protocol.messages import Compute, Computed, Counters, Failed, Item, Kind, Payload, StopRequested
+from zoray._core.protocol.tolerance import Tolerance
+from zoray._core.records import PassResult
+
+_DIGEST_SHARE = 0.01
+"""Share of the time that may go into comparing the weights of all replicas."""
+
+_LEAST_REPLAY = 5.0
+"""Without `save_steps`, a snapshot is due when it saves so many seconds of replay, and twice the time of saving it."""
+
+
+class Commits(Protocol):
+    """All that the protocol knows of the arithmetic of a step. `zoray._core.step.Committer` is one."""
+
+    @property
+    def passes(self) -> list[range]:
+        """Return the directions or examples of each pass."""
+
+    def runs_alone(self, part: int) -> bool:
+        """Return whether the processes of a sharded replica cannot run a pass beside another."""
+
+    def defect(self, part: int, result: PassResult) -> str | None:
+        """Describe what is malformed in the message of a pass, or return None."""
+
+    def decide(
+        self,
+        step: int,
+        results: Sequence[PassResult | None],
+        *,
+        learning_rate: float,
+        previous: bytes,
+        weight_decay: float,
+        state: tuple[float, ...],
+    ) -> StepUpdate:
+        """Return the commit of a step. The result of a pass that the step does without is None."""
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """What the state machine needs of the configuration. Times are in seconds.
+
+    Attributes:
+        committer: divides a step into passes, and makes its commit.
+        learning_rate: returns the learning rate of a step.
+        eval_batches: counts the pieces of one evaluation; 0: there is no evaluation.
+        snapshot_timeout: is the time before which no snapshot is late. Object stores can be slow.
+        keeps_batches: says whether every step has the same batches, and a replica that has read one runs it again in no
+            time.
+        metric: is what the loss stands for, in messages.
+        compiles: says whether replicas compile passes, once for each shape. That takes minutes.
+        check_share, tolerance: set the share of time for repeating passes, and how far their results may differ.
+        sites, site_timeout: name the sites, and limit the time for which steps wait for one.
+        owners: has the site of each pass, and of each piece of an evaluation.
+        offloads: Whether results are summed and compared by `Compute` actions, and not within `transition`.
+    """
+
+    max_steps: int
+    committer: Commits
+    learning_rate: Callable[[int], float]
+    weight_decay: float = 0.0
+    eval_steps: int | None = None
+    eval_batches: int = 0
+    save_steps: int | None = None
+    snapshot_timeout: float = 0.0
+    keeps_batches: bool = False
+    metric: Metric = LOSS
+    compiles: bool = False
+    check_share: float = 0.0
+    tolerance: Tolerance = field(default_factory=Tolerance)
+    sites: tuple[str, ...] = ()
+    site_timeout: float | None = None
+    owners: dict[Kind, tuple[str, ...]] = field(default_factory=dict)
+    offloads: bool = False
+
+    def owner(self, item: Item) -> str:
+        """Return the site whose data an item needs, which is empty if any replica can run it."""
+        return self.owners[item.kind][item.part] if item.kind in self.owners else ""
+
+    def evaluates(self, step: int) -> bool:
+        """Return whether the weights at `step` are evaluated: at the start, at the end, and every `eval_steps`."""
+        if self.eval_batches == 0:
+            return False
+        return step in (0, self.max_steps) or (self.eval_steps is not None and step % self.eval_steps == 0)
+
+
+class Phase(Enum):
+    """What the coordinator waits for."""
+
+    PROBING = "results of the step"
+    COMMITTING = "the commit to be on disk"
+    REWINDING = "the ledger to be cut"
+    CLOSING = "final results and digests"
+    FINISHED = "nothing"
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A live replica.
+
+    Attributes:
+        held: is the step that its weights are at, as far as is known.
+        items, since: say what it runs, and since when. All items are of one step and one kind.
+        misses: counts the assignments in a row without a result.
+        draining: says whether it was asked to leave.
+        proven: says whether its digest has agreed with another replica's since it joined.
+        width: says how many items it can run at the same time.
+        timeout: is the time before which its items are not late.
+        pass_seconds: says how long its last pass took, or 0 before the first.
+        site: is empty in a run without sites.
+    """
+
+    held: int
+    items: tuple[Item, ...] = ()
+    since: float = 0.0
+    misses: int = 0
+    draining: bool = False
+    proven: bool = False
+    width: int = 1
+    timeout: float = 0.0
+    pass_seconds: float = 0.0
+    site: str = ""
+
+    @property
+    def kind(self) -> Kind | None:
+        """Return the kind of the items it runs, or None if it is idle."""
+        return self.items[0].kind if self.items else None
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The first result of an item, and who gave it; the payload is None for a snapshot that failed."""
+
+    replica: str
+    payload: Payload | None
+
+
+class Unchecked(NamedTuple):
+    """The first step that a replica took part in since its last good check, and its machines."""
+
+    since: int
+    nodes: tuple[str, ...]
+
+
+@dataclass(slots=True)
+class State:
+    """Everything the coordinator knows. `transition` never changes the state it is given.
+
+    Attributes:
+        step: is the step in progress.
+        started: is the first step of this coordinator.
+        previous, method_state: are the hash and method's state of the last commit.
+        skipped: counts the null commits in a row.
+        stopping: says whether the user asked to stop.
+        opened, decided: say when the step began, or its evaluation was done, and when all results were in.
+        update: is the commit that is being written.
+        work: holds all items of the step.
+        queue: holds those that wait to be assigned.
+        results: are those that are done.
+        failures: are the replicas on which an item raised an error.
+        members: are the live replicas.
+        readers: says which replica keeps the batch of an item, by the item's kind and part.
+        idle: holds those without an item (an ordered set).
+        durations: has the recent times of each kind of item.
+        comparing: says whether digests are compared in this step, of all replicas if `comparing_all`, else of
+            newcomers.
+        digests: holds the digests at this step, by replica.
+        agreed: is the digest that at least two replicas have, or the only one.
+        late_digests: are the digests of recent steps, for replicas that are still computing theirs.
+        unproven: is the first step each replica took part in since its digest last agreed with another's.
+        compared: says when all digests were last compared.
+        replay_seconds: is the time to apply the commits since the last snapshot.
+        disagreements: counts the disputes about the weights since replicas last agreed.
+        expected: holds the replicas of an earlier coordinator that have not been adopted yet.
+        secret: decides which passes are checked. No replica knows it.
+        machines: has the machines of the live replicas, and of those that were lost in this step.
+        unchecked: tracks unchecked work by replica, also for some that have ended.
+        rounds_unchecked: counts the passes that a process has run, one after the other, since the last check.
+        checked: is set once it is decided whether to check this step.
+        due: holds the replicas that are to be checked in this step, and are in no pair yet.
+        votes, asked: are the results of the passes that are being checked, and the replicas that were to repeat them.
+        repeating: is the pass that a replica repeats.
+        convictions: counts the times in a row that wrong slopes were found, and their machine could not be avoided.
+        site_durations: has `durations` for each site, whose machines and data may be slower than the others'.
+        away, said: hold since when each site is away, and the last warning of that.
+        left_out: holds the items that the step does without, because their sites are away.
+        passes: The estimator's passes, which it would list anew for every reply.
+        computing, computed: The step's latest computation, and its outcome once that is known.
+        postponed: Events that could end the run, and wait until the ledger is written.
+    """
+
+    settings: Settings
+    step: int
+    previous: bytes
+    skipped: int = 0
+    method_state: tuple[float, ...] = ()
+    started: int = 0
+    phase: Phase = Phase.PROBING
+    stopping: bool = False
+    opened: float = 0.0
+    decided: float = 0.0
+    update: StepUpdate | None = None
+    work: frozenset[Item] = frozenset()
+    queue: tuple[Item, ...] = ()
+    comparing: bool = False
+    comparing_all: bool = False
+    agreed: int | None = None
+    compared: float = 0.0
+    replay_seconds: float = 0.0
+    disagreements: int = 0
+    counters: Counters = field(default_factory=Counters)
+    results: dict[Item, Result] = field(default_factory=dict)
+    failures: dict[Item, tuple[str, ...]] = field(default_factory=dict)
+    members: dict[str, Member] = field(default_factory=dict)
+    readers: dict[tuple[Kind, int], str] = field(default_factory=dict)
+    idle: dict[str, None] = field(default_factory=dict)
+    durations: dict[Kind, tuple[float, ...]] = field(default_factory=dict)
+    digests: dict[str, int] = field(default_factory=dict)
+    late_digests: dict[int, dict[str, int]] = field(default_factory=dict)
+    unproven: dict[str, int] = field(default_factory=dict)
+    expected: frozenset[str] = frozenset()
+    secret: str = field(default="", repr=False)
+    machines: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    unchecked: dict[str, Unchecked] = field(default_factory=dict)
+    rounds_unchecked: int = 0
+    checked: bool = False
+    due: frozenset[str] = frozenset()
+    votes: dict[Item, tuple[Result, ...]] = field(default_factory=dict)
+    asked: dict[Item, tuple[str, ...]] = field(default_factory=dict)
+    repeating: dict[str, Item] = field(default_factory=dict)
+    convictions: int = 0
+    site_durations: dict[str, dict[Kind, tuple[float, ...]]] = field(default_factory=dict)
+    away: dict[str, float] = field(default_factory=dict)
+    said: dict[str, str] = field(default_factory=dict)
+    left_out: frozenset[Item] = frozenset()
+    passes: tuple[range, ...] = ()
+    computing: Compute | None = None
+    computed: Computed | None = None
+    postponed: tuple[StopRequested | Failed, ...] = ()
+
+    @property
+    def is_writing(self) -> bool:
+        """Return whether the ledger is being changed, so that `step` may not be where it ends."""
+        return self.phase in (Phase.COMMITTING, Phase.REWINDING)
+
+    def durations_at(self, site: str) -> dict[Kind, tuple[float, ...]]:
+        return self.site_durations.get(site, {}) if site else self.durations
+
+    def able(self, item: Item) -> list[str]:
+        """Return the live replicas that can run an item."""
+        owner = self.settings.owner(item)
+        return [name for name, member in self.members.items() if owner in ("", member.site)]
+
+    def copy(self) -> State:
+        """Return a state that can be changed without changing this one."""
+        # `dataclasses.replace` takes five times as long, and every event needs a copy.
+        values: list[Any] = [value.copy() if type(value) is dict else value for value in _values_of(self)]
+        return State(*values)
+
+    def count(self, name: str) -> None:
+        """Add one to a fault counter."""
+        self.counters = replace(self.counters, **{name: getattr(self.counters, name) + 1})
+
+    @property
+    def missing(self) -> int:
+        """Return the number of results that the step still waits for. Only the end of a run waits for a snapshot."""
+        snapshot = Item(Kind.SNAPSHOT, self.step)
+        optional = self.phase is not Phase.CLOSING and snapshot in self.work and snapshot not in self.results
+        return len(self.work) - len(self.results) - int(optional)
+
+    def progress_of(self, kind: Kind) -> tuple[int, int]:
+        """Count the items of this step and kind: those that are done, and all of them."""
+        return sum(item.kind is kind for item in self.results), sum(item.kind is kind for item in self.work)
+
+
+_values_of = attrgetter(*(attribute.name for attribute in fields(State)))
+
+
+def initial_state(
+    settings: Settings,
+    next_step: int,
+    previous: bytes,
+    *,
+    skipped: int = 0,
+    method_state: tuple[float, ...] = (),
+    now: float = 0.0,
+    secret: str = "",
+) -> State:
+    """Return the state of a coordinator that starts or resumes.
+
+    Args:
+        next_step: is the first step that is not in the ledger.
+        previous: is the hash of the last commit, or of the ledger's header.
+        skipped: counts the null commits in a row at the end of the ledger.
+        method_state: is the method's state in the last commit.
+        secret: decides which passes are checked.
+    """
+    state = State(settings, next_step, previous, skipped, method_state, started=next_step, secret=secret)
+    open_step(state, now)
+    return state
+
+
+def open_step(state: State, now: float) -> None:
+    """Set out the work of `state.step`: evaluation and snapshot first, because they take longest.
+
+    After the last step, and when the run is stopped, there are no passes, and every replica gives its digest.
+    """
+    settings = state.settings
+    step = state.step
+    closing = state.stopping or step >= settings.max_steps
+    state.passes = tuple(settings.committer.passes)
+    items: list[Item] = []
+    if not state.stopping and settings.evaluates(step):
+        items += [Item(Kind.EVAL, step, batch) for batch in range(settings.eval_batches)]
+    saving = not state.stopping and _snapshot_is_due(state)
+    if saving:
+        state.replay_seconds = 0.0
+        items.append(Item(Kind.SNAPSHOT, step))
+    if not closing:
+        items += [Item(Kind.PASS, step, number) for number in range(len(state.passes))]
+    state.phase = Phase.CLOSING if closing else Phase.PROBING
+    # New replicas will start from a snapshot, so it must not be that of one replica that is wrong.
+    state.comparing_all = closing or saving or _comparison_is_due(state, now)
+    state.comparing = state.comparing_all or has_newcomers(state)
+    state.agreed = None
+    state.update = None
+    if state.comparing_all:
+        state.compared = now
+    state.opened = now
+    state.queue = tuple(items)
+    state.work = frozenset(items)
+    state.left_out = frozenset()
+    state.results = {}
+    state.failures = {}
+    state.digests = {}
+    state.checked = False
+    state.due = frozenset()
+    state.votes = {}
+    state.asked = {}
+    state.repeating = {}
+    state.computing = None
+    state.computed = None
+
+
+def has_newcomers(state: State) -> bool:
+    """Return whether there is a replica whose weights have not been compared with another's since it joined."""
+    unproven = (not member.proven and member.kind is not Kind.DIGEST for member in state.members.values())
+    return len(state.members) > 1 and any(unproven)
+
+
+def _snapshot_is_due(state: State) -> bool:
+    settings = state.settings
+    step = state.step
+    members = state.members.values()
+    writing = any(member.kind is Kind.SNAPSHOT for member in members)
+    unconfirmed = sum(not member.misses for member in members) < min(2, len(members))  # the others hang
+    if step < settings.max_steps and (writing or unconfirmed or state.expected):
+        return False
+    if settings.save_steps is not None:
+        return step > 0 and step % settings.save_steps == 0
+    saving = median(state.durations.get(Kind.SNAPSHOT, (0.0,)))
+    return state.replay_seconds >= max(_LEAST_REPLAY, 2 * saving)
+
+
+def _comparison_is_due(state: State, now: float) -> bool:
+    seconds = state.durations.get(Kind.DIGEST, ())
+    if len(state.members) < 2 or not seconds:
+        return False
+    return (now - state.compared) * _DIGEST_SHARE > median(seconds)

@@ -1,0 +1,300 @@
+"""The coordinator's decisions: `transition(state, event, now) -> (state, actions)`, a pure function.
+
+Time decides only who runs what, never which numbers make a commit. So every schedule of crashes, delays and losses ends
+in the same ledger. `tests/simulation` checks that over thousands of schedules.
+The one exception is `site_timeout`: see `_absence`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from zoray._core.protocol.absence import follow_sites
+from zoray._core.protocol.assign import (
+    assign_late_items,
+    assign_work,
+    end_items,
+    is_open,
+    note_duration,
+    note_reader,
+    release,
+    remove,
+    timeout,
+)
+from zoray._core.protocol.checks import take_vote
+from zoray._core.protocol.decide import MAX_SKIPPED_STEPS, close, committed, decide, give_up
+from zoray._core.protocol.digests import compare_late_digests
+from zoray._core.protocol.messages import (
+    Action,
+    CommitDurable,
+    Computed,
+    DigestValue,
+    Event,
+    Failed,
+    Finish,
+    Kind,
+    Release,
+    RemoveReplica,
+    ReplicaLost,
+    ReplicaReady,
+    Reply,
+    Rewound,
+    StopRequested,
+    Tick,
+    Warn,
+)
+from zoray._core.protocol.offload import note_computed
+from zoray._core.protocol.replica_names import site_of
+from zoray._core.protocol.replies import defect_of
+from zoray._core.protocol.state import Member, Phase, Result, State, has_newcomers, open_step
+
+_OVERDUE_FACTOR = 2.0
+"""A replica gets new work after so many deadlines without a reply; each time in a row, after twice as many."""
+
+_FIRST_TIMEOUT = 1800.0
+"""Seconds that the first item of a kind may take: a large model, or a slow reward."""
+
+_COMPILING_TIMEOUT = 600.0
+"""Seconds that a pass may take on a GPU, which compiles its code first if it has another shape than those before."""
+
+_MAX_MISSES = 5
+"""Assignments in a row without a result after which a replica is released."""
+
+_FINAL_MISSES = 2
+"""The same at the end of a run, when only digests are missing."""
+
+_FINAL_TIMEOUT = 30.0
+"""The least seconds for each of those assignments. A straggler's digest may be the one that shows wrong weights."""
+
+_STOP_TIMEOUT = 10.0
+"""Seconds that a run which is stopped waits for a snapshot. Its storage may hang."""
+
+_MAX_FAILURES = 3
+"""Errors of one item that end the run, if they are from as many replicas, or from all there are."""
+
+
+def transition(state: State, event: Event, now: float) -> tuple[State, tuple[Action, ...]]:
+    """Decide what the coordinator does about one event.
+
+    Args:
+        state: is the state before; it is not changed.
+        event: says what has happened. After `Finish`, events have no effect.
+        now: is the coordinator's clock in seconds; it must not go backwards.
+    """
+    if state.phase is Phase.FINISHED:
+        return state, ()
+    state = state.copy()
+    actions: list[Action] = []
+    _handle(state, event, now, actions)
+    while state.postponed and not state.is_writing and state.phase is not Phase.FINISHED:
+        event = state.postponed[0]
+        state.postponed = state.postponed[1:]
+        _handle(state, event, now, actions)
+    _proceed(state, now, actions)
+    return state, tuple(actions)
+
+
+def _handle(state: State, event: Event, now: float, actions: list[Action]) -> None:
+    match event:
+        case StopRequested() | Failed() if state.is_writing:
+            # A run that ended now would name a step at which its ledger does not end, and lose the step's record.
+            state.postponed += (event,)
+        case Reply():
+            _reply(state, event, now, actions)
+        case Tick():
+            _tick(state, now, actions)
+        case CommitDurable():
+            committed(state, event.step, now, actions)
+        case ReplicaReady():
+            _ready(state, event, actions)
+        case ReplicaLost():
+            state.expected -= {event.replica}
+            if remove(state, event.replica):
+                state.count("lost")
+                actions.append(Warn(f"replica {event.replica} is lost: {event.reason}"))
+        case Failed():
+            _failed(state, event, actions)
+        case StopRequested():
+            _stop(state, now, actions)
+        case RemoveReplica():
+            member = state.members.get(event.replica)
+            if member is not None:
+                state.members[event.replica] = replace(member, draining=True)
+                end_items(state, event.replica, (), actions)
+        case Rewound():
+            _rewound(state, event, now)
+        case Computed():
+            note_computed(state, event)
+
+
+def _proceed(state: State, now: float, actions: list[Action]) -> None:
+    """Decide the step if its results are in, then give idle replicas work."""
+    if state.settings.sites and state.phase in (Phase.PROBING, Phase.CLOSING):
+        follow_sites(state, now, actions)
+    if state.skipped >= MAX_SKIPPED_STEPS and state.phase in (Phase.PROBING, Phase.CLOSING):
+        give_up(state, actions)
+    elif state.phase is Phase.PROBING and state.missing == 0:
+        decide(state, now, actions)
+    elif state.phase is Phase.CLOSING:
+        close(state, now, actions)
+    if state.phase in (Phase.PROBING, Phase.CLOSING):
+        assign_work(state, now, actions)
+
+
+def _reply(state: State, event: Reply, now: float, actions: list[Action]) -> None:
+    """Take a result, and note what it tells of its replica."""
+    name = event.replica
+    item = event.item
+    if name not in state.members:
+        # It was released, perhaps because its weights are wrong. Others have its items.
+        state.count("stale")
+        return
+    if defect := defect_of(state, event):
+        state.count("failed")
+        release(state, name, f"its reply to the {item} is malformed, with {defect}", actions, fault=True)
+        return
+    _accept(state, event, now)
+    note_reader(state, name, item)
+    if item.kind is Kind.DIGEST and item.step in state.late_digests and state.phase in (Phase.PROBING, Phase.CLOSING):
+        compare_late_digests(state, item.step, actions)
+        if name not in state.members:
+            return
+    member = state.members[name]
+    last = member.items == (item,)
+    seconds = now - member.since
+    pass_seconds = seconds if last and item.kind is Kind.PASS else member.pass_seconds
+    state.members[name] = replace(member, held=max(member.held, item.step), misses=0, pass_seconds=pass_seconds)
+    if last:
+        note_duration(state, item.kind, seconds, member.site)
+    if item in member.items:
+        end_items(state, name, (item,), actions)
+
+
+def _accept(state: State, event: Reply, now: float) -> None:
+    """Count a result if it is the first one for an item of this step. Others change nothing."""
+    name = event.replica
+    item = event.item
+    payload = event.payload
+    if item.step in state.late_digests and isinstance(payload, DigestValue) and item.kind is Kind.DIGEST:
+        state.late_digests[item.step] = {**state.late_digests[item.step], name: payload.digest}
+    elif item.step != state.step or state.phase not in (Phase.PROBING, Phase.CLOSING):
+        if item.kind is not Kind.SNAPSHOT:  # no step waits for it
+            state.count("stale")
+    elif item.kind is Kind.DIGEST and isinstance(payload, DigestValue):
+        state.digests[name] = payload.digest
+    elif not is_open(state, item):
+        if not take_vote(state, event):
+            state.count("duplicates")
+    else:
+        state.results[item] = Result(name, payload)
+        if item in state.queue:
+            state.queue = tuple(other for other in state.queue if other != item)
+        if item.kind is Kind.EVAL:
+            state.opened = now
+
+
+def _ready(state: State, event: ReplicaReady, actions: list[Action]) -> None:
+    state.expected -= {event.replica}
+    if state.phase is Phase.REWINDING:
+        actions.append(Release(event.replica, "it joined with commits that are being cut away"))
+        return
+    state.members[event.replica] = Member(
+        held=event.step, width=event.width, proven=event.proven, site=site_of(event.replica)
+    )
+    state.machines[event.replica] = event.nodes
+    state.idle[event.replica] = None
+    state.comparing = state.comparing or (state.phase is Phase.PROBING and has_newcomers(state))
+
+
+def _failed(state: State, event: Failed, actions: list[Action]) -> None:
+    name = event.replica
+    item = event.item
+    member = state.members.get(event.replica)
+    if member is None or item not in member.items:
+        return
+    state.count("failed")
+    why = event.reason.partition("\n")[0]
+    advice = f"{event.advice or 'remove the cause'}; then resume: nothing is lost"
+    if event.fatal:
+        state.phase = Phase.FINISHED
+        actions.append(Finish("failed", state.step, why, advice))
+        return
+    remedy = f" ({event.advice})" if event.advice else ""
+    actions.append(Warn(f"replica {name} failed in the {item}: {event.reason}{remedy}"))
+    if item.kind is Kind.SNAPSHOT and is_open(state, item):
+        # A snapshot only shortens replay: the next one will do.
+        state.results[item] = Result(name, None)
+    elif item.step == state.step and item not in state.results:
+        failed = (*state.failures.get(item, ()), name)
+        state.failures[item] = failed
+        # One bad machine must not end the run.
+        everywhere = len(set(failed)) >= _MAX_FAILURES or set(state.able(item)) <= set(failed)
+        if len(failed) >= _MAX_FAILURES and everywhere:
+            state.phase = Phase.FINISHED
+            text = f"the {item} failed {len(failed)} times, on every replica that had it: {why}"
+            actions.append(Finish("failed", state.step, text, advice, lacks_resources=event.lacks_resources))
+            return
+    state.members[name] = replace(member, misses=member.misses + 1)
+    if member.misses + 1 >= _MAX_MISSES:
+        what = f"it failed {member.misses + 1} times in a row, last in the {item}: {event.reason}"
+        release(state, name, what, actions, fault=True)
+    else:
+        end_items(state, name, (item,), actions)
+
+
+def _tick(state: State, now: float, actions: list[Action]) -> None:
+    """Find replicas that do not reply. Their request or reply may be lost, so they may be idle."""
+    ending = state.phase is Phase.CLOSING and state.missing == 0
+    for name, member in tuple(state.members.items()):
+        if ending and state.stopping and member.kind is Kind.SNAPSHOT and now - state.opened > _STOP_TIMEOUT:
+            actions.append(Warn(f"the {member.items[0]} is given up, and the weights of {name} are not compared"))
+            release(state, name, "the run stops", actions)
+            continue
+        if member.kind is None or now - member.since <= _overdue_after(state, member, ending):
+            continue
+        state.count("overdue")
+        state.members[name] = replace(member, misses=member.misses + 1)
+        if member.misses + 1 >= (_FINAL_MISSES if ending else _MAX_MISSES):
+            what = f"no reply to {member.misses + 1} assignments, the last one the {member.items[0]}"
+            release(state, name, what, actions, fault=True)
+        else:
+            end_items(state, name, member.items, actions)
+    if state.phase in (Phase.PROBING, Phase.CLOSING):
+        assign_work(state, now, actions)
+        assign_late_items(state, now, actions)
+
+
+def _overdue_after(state: State, member: Member, ending: bool) -> float:
+    """Return the seconds after which a busy replica's request or reply counts as lost."""
+    seconds = _OVERDUE_FACTOR * timeout(state, member)
+    is_known = member.kind in state.durations_at(member.site)
+    if ending and is_known and member.kind is not Kind.SNAPSHOT:
+        return max(seconds, _FINAL_TIMEOUT)
+    seconds *= 2.0**member.misses
+    if not is_known:
+        return max(seconds, _FIRST_TIMEOUT)
+    if state.settings.compiles and member.kind is Kind.PASS:
+        return max(seconds, _COMPILING_TIMEOUT)
+    return seconds
+
+
+def _stop(state: State, now: float, actions: list[Action]) -> None:
+    new = state.step - state.started
+    if state.stopping or not new:  # without a new step there are no new weights to compare
+        state.phase = Phase.FINISHED
+        text = f"stopped at step {state.step}" + (", without comparing digests" if new else "")
+        actions.append(Finish("stopped", state.step, text))
+        return
+    state.stopping = True
+    open_step(state, now)
+
+
+def _rewound(state: State, event: Rewound, now: float) -> None:
+    state.step = event.step
+    state.previous = event.previous
+    state.skipped = event.skipped
+    state.method_state = event.method_state
+    state.replay_seconds = 0.0
+    state.late_digests = {}
+    state.unchecked = {name: entry for name, entry in state.unchecked.items() if entry.since < event.step}
+    open_step(state, now)

@@ -1,0 +1,92 @@
+"""Whether two results of one pass are the same, but for the rounding of other hardware."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from zoray._core.records import NO_SLOPE, Decoder, PassResult
+
+_LOSS_ERROR = {32: 1e-5, 16: 1e-2}
+"""Rounding error of a loss, as a share of the loss or of 1, by the bits that the model computes with."""
+
+_SLOPE_ERROR = {32: 0.05, 16: 0.3}
+"""The same of a pass's slopes, as a share of their norm."""
+
+
+@dataclass(frozen=True, slots=True)
+class Tolerance:
+    """How far honest results may differ.
+
+    Attributes:
+        bits: Width of the numbers that the model computes with: 32, or 16 for all that have fewer.
+        epsilon: SPSA's epsilon, by which differences of losses are divided.
+        decoder: Reads the gradients of backward passes. Without one, only their losses and sizes are compared.
+    """
+
+    bits: int = 32
+    epsilon: float = 1e-3
+    decoder: Decoder | None = None
+
+    def agree(self, one: PassResult, other: PassResult) -> bool:
+        """Return whether two results of a pass are so close that both can be honest."""
+        share = _SLOPE_ERROR[self.bits]
+        rounding = max(self._rounding(one), self._rounding(other))
+        if not _close(np.array([one.loss]), np.array([other.loss]), 0.0, 10 * rounding):
+            return False
+        if not _close(_slopes(one), _slopes(other), share, self._slope_rounding(one, rounding)):
+            return False
+        if not _close(np.array([one.curvature]), np.array([other.curvature]), share, 4 * rounding / self.epsilon**2):
+            return False
+        if one.sketches is None or other.sketches is None:
+            return one.sketches is other.sketches
+        if one.sketches.targets != other.sketches.targets or len(one.sketches.slopes) != len(other.sketches.slopes):
+            return False
+        if self.decoder is None or not one.sketches.slopes:
+            return True
+        share = self.decoder.rounded_error(self._share(one))
+        return _close(self.decoder.decoded(one.sketches), self.decoder.decoded(other.sketches), share, 0.0)
+
+    def is_telling(self, result: PassResult) -> bool:
+        """Return whether slopes that are negated or zero would not agree with this result.
+
+        They would with tiny ones.
+        """
+        if result.sketches is not None:
+            return bool(result.sketches.slopes) and self._share(result) < 0.5
+        rounding = self._slope_rounding(result, self._rounding(result))
+        return bool(np.linalg.norm(np.nan_to_num(_slopes(result))) > 2 * rounding)
+
+    def _rounding(self, result: PassResult) -> float:
+        size = abs(result.loss) if math.isfinite(result.loss) else 0.0
+        return _LOSS_ERROR[self.bits] * max(1.0, size)
+
+    def _slope_rounding(self, result: PassResult, rounding: float) -> float:
+        return math.sqrt(len(result.slopes)) * rounding / self.epsilon
+
+    def _share(self, result: PassResult) -> float:
+        """Return the allowed relative error.
+
+        Near a loss of 0, a gradient is proportional to the loss, and has its relative error.
+        """
+        if not result.loss:
+            return 2.0
+        return _SLOPE_ERROR[self.bits] + min(2.0, _LOSS_ERROR[self.bits] / abs(result.loss))
+
+
+def _slopes(result: PassResult) -> npt.NDArray[np.float64]:
+    return np.array([math.nan if slope == NO_SLOPE else slope * result.scale for slope in result.slopes], np.float64)
+
+
+def _close(one: npt.NDArray[np.float64], other: npt.NDArray[np.float64], share: float, amount: float) -> bool:
+    """Return whether the same numbers are finite, and their distance is at most a share of their norm and an amount."""
+    finite = np.isfinite(one)
+    if not np.array_equal(finite, np.isfinite(other)):
+        return False
+    one = one[finite]
+    other = other[finite]
+    size = max(float(np.linalg.norm(one)), float(np.linalg.norm(other)))
+    return float(np.linalg.norm(one - other)) <= share * size + amount

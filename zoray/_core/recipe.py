@@ -1,0 +1,334 @@
+"""Builds the five stages of a run's steps. No other module reads the keys that choose them.
+
+Those keys are `estimator`, `method`, `optimizer`, `loss`, `lower_blocks` and `privacy`. The command line and the
+coordinator import this module too, and it imports no torch.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from abc import abstractmethod
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self, cast
+
+from typing_extensions import TypeVar
+
+from zoray._core.codecs.base import Codec
+from zoray._core.codecs.scalars import ScalarCodec
+from zoray._core.gradients.backprop import Backprop
+from zoray._core.gradients.base import Estimator
+from zoray._core.gradients.hybrid import Hybrid, HybridCodec, HybridOptimizer, HybridPlan
+from zoray._core.gradients.losses import Likelihood, Loss
+from zoray._core.gradients.private import (
+    PrivateBackprop,
+    PrivateCodec,
+    PrivateDirectionPlan,
+    PrivateExamplePlan,
+    PrivateProbe,
+    PrivateSpsa,
+)
+from zoray._core.gradients.spsa import Spsa
+from zoray._core.ledger.header import Prepared
+from zoray._core.methods.descent import Mezo
+from zoray._core.optimizers.base import GradientOptimizer, MethodOptimizer, Optimizer
+from zoray._core.plan import DirectionPlan, ExamplePlan, Plan, SharedBatchPlan
+from zoray._core.registry import ESTIMATOR_VARIANTS, LOSSES, OPTIMIZERS
+from zoray._core.rollouts.source import Examples, Source
+from zoray._core.schema import RunConfig
+from zoray._core.schema.parts import find_part
+from zoray._core.schema.rules import RecipeRules
+from zoray._core.schema.section import invalid
+from zoray._core.schema.tasks import section_of
+
+if TYPE_CHECKING:
+    from zoray._core.forward.objective import Objective
+
+# The stages are checked against each other where a recipe is made. Whoever only runs one may leave these out.
+_Samples = TypeVar("_Samples", default=Any)
+_Measured = TypeVar("_Measured", default=Any)
+_Combined = TypeVar("_Combined", default=Any)
+
+_LOWEST_PROBE_RATE = 0.02
+"""A tenth of a private probe's default, and several times any default of LoRA."""
+
+
+@dataclass(frozen=True)
+class Recipe(Generic[_Samples, _Measured, _Combined]):
+    """The stages of a step, in their order, and a few words on it for the user. `zoray._core.step` runs them."""
+
+    plan: Plan
+    source: Source[_Samples]
+    estimator: Estimator[_Samples, _Measured]
+    codec: Codec[_Measured, _Combined]
+    optimizer: Optimizer[_Combined]
+    description: str = ""
+
+    def for_ledger(self, header: Prepared) -> Self:
+        """Return the stages with what was recorded when the run began. Passes and commits need that."""
+        return replace(self, estimator=self.estimator.for_ledger(header), codec=self.codec.for_ledger(header))
+
+
+class Recipes(RecipeRules[RunConfig]):
+    """Makes the recipes of one value of `estimator`."""
+
+    @classmethod
+    @abstractmethod
+    def plan(cls, config: RunConfig) -> Plan:
+        """Return the plan of a run's steps."""
+
+    @classmethod
+    @abstractmethod
+    def recipe(cls, config: RunConfig) -> Recipe:
+        """Return the stages of a run's steps."""
+
+
+def make_recipe(config: RunConfig) -> Recipe:
+    """Return the stages of a run's steps."""
+    return cast(type[Recipes], config.recipe_rules).recipe(config)
+
+
+def plain_recipe(optimizer: GradientOptimizer[Any] | None, passes: int, budget: int) -> Recipe:
+    """Return the stages for a program that has no run file, and brings one batch for each pass."""
+    if optimizer is None:
+        return Recipe(DirectionPlan(passes), Examples(), Spsa(), ScalarCodec(passes), MethodOptimizer(Mezo()))
+    loss = Likelihood()
+    codec = optimizer.make_codec(budget, "mean", loss)
+    return Recipe(ExamplePlan(passes, 1), loss.source(), Backprop(loss, optimizer.fast_passes), codec, optimizer)
+
+
+class BackpropRecipes(Recipes):
+    """`estimator: backprop`, with any loss and any optimizer."""
+
+    backpropagates = True
+    keys: ClassVar[Mapping[str, str | None]] = {
+        "batch_size": "per_direction_batch_size",
+        "per_pass_batch_size": "directions_per_pass",
+        "bytes_per_step": "directions",
+        "aggregation": None,
+        "backprop_blocks": None,
+        "lower_blocks": None,
+        "gradient_checkpointing": None,
+        "optimizer": "method",
+        "loss": "objective",
+        "warmup_steps": None,
+        "warmup_ratio": None,
+        "slope_bits": None,
+        "max_grad_norm": None,
+        "adam_beta1": None,
+        "adam_beta2": None,
+        "adam_epsilon": None,
+        "beta": None,
+        "scale_rewards": None,
+        "mask_truncated_completions": None,
+    }
+
+    @classmethod
+    def plan(cls, config: RunConfig) -> Plan:
+        """Return passes of `per_pass_batch_size` examples."""
+        kind = PrivateExamplePlan if config.privacy else HybridPlan if config.lower_blocks == "spsa" else ExamplePlan
+        balanced = optimizer_class(vars(config)).fast_passes and config.task.architecture == "causal"
+        return kind(config.batch_size, config.per_pass_batch_size, config.seed, balanced)
+
+    @classmethod
+    def recipe(cls, config: RunConfig) -> Recipe:
+        """Return the stages of the run's loss and optimizer, or their hybrid or private form."""
+        loss = loss_class(vars(config)).from_config(config)
+        optimizer = optimizer_class(vars(config)).from_config(config)
+        plan = cls.plan(config)
+        source = loss.source()
+        estimator = Backprop(
+            loss,
+            fused=optimizer.fast_passes or loss.shares_prompts,
+            blocks=config.backprop_blocks,
+            matrices_only=config.trainable == "full",
+            checkpointing=bool(config.gradient_checkpointing),
+            memory_share=memory_share(config),
+            model_rules=config.model_rules,
+        )
+        codec = optimizer.make_codec(config.bytes_per_step, config.aggregation, loss)
+        text = f"backprop on {config.batch_size} examples per step, {optimizer.describe(config.bytes_per_step)}"
+        if config.privacy:
+            private = PrivateProbe if config.trainable_rule.is_linear_probe else PrivateBackprop
+            return Recipe(plan, source, private(estimator, config), PrivateCodec(codec), optimizer, text)
+        if config.lower_blocks == "spsa":
+            hybrid = Hybrid(estimator, Spsa(config.epsilon, curvature=True))
+            text += f", {len(plan.passes)} directions below the top {config.backprop_blocks} blocks"
+            return Recipe(plan, source, hybrid, HybridCodec(codec), HybridOptimizer(optimizer, config.peak_rate), text)
+        return Recipe(plan, source, estimator, codec, optimizer, text)
+
+    @classmethod
+    def objective(cls, config: RunConfig) -> Objective | None:
+        """Return the loss's objective for evaluations."""
+        return loss_class(vars(config)).from_config(config).objective()
+
+    @classmethod
+    def used_keys(cls, given: Mapping[str, Any]) -> set[str]:
+        """Leave out the keys of other optimizers and losses. The hybrid reads `epsilon` too."""
+        of_parts = {key for part in (*OPTIMIZERS.values(), *LOSSES.values()) for key in part.keys}
+        used = cls.keys.keys() - of_parts | {*optimizer_class(given).keys, *loss_class(given).keys}
+        return used | {"epsilon"} if given.get("lower_blocks") == "spsa" else used
+
+    @classmethod
+    def trainable(cls, given: Mapping[str, Any]) -> Any:
+        """Return `trainable` with the optimizer's defaults."""
+        return optimizer_class(given).trainable(given.get("trainable"))
+
+    @classmethod
+    def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the loss, and the learning rate, which is None if it depends on the model."""
+        return {"loss": loss_name(given), "learning_rate": default_rate(given)}
+
+    @classmethod
+    def rate_for_model(cls, config: RunConfig, hidden_size: Callable[[], int]) -> float | None:
+        """Return the optimizer's default rate for the model's width."""
+        return default_rate(vars(config), hidden_size())
+
+    @classmethod
+    def warnings(cls, config: RunConfig) -> list[str]:
+        """Warn of a learning rate that was probably chosen for another optimizer or trainable."""
+        if config.privacy and config.trainable_rule.is_linear_probe and config.peak_rate < _LOWEST_PROBE_RATE:
+            return [
+                f"a private linear probe hardly learns at learning_rate {config.peak_rate:g}: leave that key out, or "
+                "set trainable to lora, which such a rate suits"
+            ]
+        return optimizer_class(vars(config)).warnings(config)
+
+    @classmethod
+    def check(cls, config: RunConfig) -> None:
+        """Refuse what the loss or the optimizer cannot train, and keys that contradict each other."""
+        loss_class(vars(config)).check(config)
+        optimizer_class(vars(config)).check(config)
+        if config.aggregation != "mean" and len(config.passes) < 3:
+            what = f"aggregation {config.aggregation} needs 3 passes or more, and a step has {len(config.passes)}."
+            raise invalid("aggregation", what, "Raise batch_size, or lower per_pass_batch_size.")
+        if config.lower_blocks == "spsa" and config.backprop_blocks is None:
+            what = "lower_blocks is spsa, but the backward pass goes through all blocks."
+            raise invalid("lower_blocks", what, "Set backprop_blocks to the number of top blocks.")
+        if not config.gradient_checkpointing and config.memory.kind != "resident":
+            what = f"Without gradient_checkpointing a pass keeps all weights, and memory.kind is {config.memory.kind}."
+            raise invalid("gradient_checkpointing", what, "Leave gradient_checkpointing out.")
+
+
+class SpsaRecipes(Recipes):
+    """`estimator: spsa`. The run's method says which variant measures its slopes."""
+
+    keys: ClassVar[Mapping[str, str | None]] = {
+        "method": None,
+        "epsilon": None,
+        "directions": "bytes_per_step",
+        "per_direction_batch_size": "batch_size",
+        "directions_per_pass": "per_pass_batch_size",
+    }
+
+    @classmethod
+    def plan(cls, config: RunConfig) -> Plan:
+        """Return the variant's plan."""
+        return _variant(config).plan(config)
+
+    @classmethod
+    def recipe(cls, config: RunConfig) -> Recipe:
+        """Return the variant's stages."""
+        return _variant(config).recipe(config)
+
+    @classmethod
+    def check(cls, config: RunConfig) -> None:
+        """Refuse a method that lacks something it needs."""
+        method = config.method_rule
+        if config.learning_rate is None and method.default_learning_rate is None:
+            what = f"The best learning rate of method {config.method} depends on the model, and none is given."
+            advice = "Give one; `zoray tune` finds it. Or leave method out, which then needs none."
+            if config.privacy:
+                advice = "Give one that `zoray tune` has found on public data. Or set optimizer to adamw."
+            raise invalid("learning_rate", what, advice)
+        if config.directions < method.min_directions:
+            what = f"Method {config.method} compares the directions of a step."
+            raise invalid("directions", what, f"Use at least {method.min_directions} directions.")
+        if method.estimator == "two_sided_with_curvature" and config.objective != "loss":
+            what = f"Method {config.method} needs the curvature of the loss, and the objective is {config.objective}."
+            raise invalid("method", what, "Set method to mezo or fzoo, and give a learning_rate.")
+        if method.repeats_batches and not config.trainable_rule.is_linear_probe:
+            what = f"Method {config.method} needs steps with the same examples, which only a linear probe has."
+            raise invalid("method", what, "Leave method out.")
+
+
+class TwoSidedRecipes(SpsaRecipes):
+    """Two losses for each direction, on a batch of its own."""
+
+    plan_class: ClassVar[type[DirectionPlan]] = DirectionPlan
+    spsa: ClassVar[Spsa] = Spsa()
+
+    @classmethod
+    def plan(cls, config: RunConfig) -> Plan:
+        """Return passes of `directions_per_pass` directions."""
+        kind = PrivateDirectionPlan if config.privacy else cls.plan_class
+        sizes = config.directions, config.directions_per_pass, config.per_direction_batch_size
+        return kind(*sizes, config.seed, cls.spsa.curvature)
+
+    @classmethod
+    def recipe(cls, config: RunConfig) -> Recipe:
+        """Return the stages of the run's method, or their private form."""
+        plan = cls.plan(config)
+        estimator = replace(cls.spsa, epsilon=config.epsilon, compiled=config.compiled)
+        codec = ScalarCodec(config.directions)
+        optimizer = MethodOptimizer(config.method_rule)
+        text = f"{config.directions} directions × {config.per_direction_batch_size} examples per step"
+        if config.privacy:
+            return Recipe(plan, Examples(), PrivateSpsa(estimator, config), PrivateCodec(codec), optimizer, text)
+        return Recipe(plan, Examples(), estimator, codec, optimizer, text)
+
+
+class CurvatureRecipes(TwoSidedRecipes):
+    """One more loss in each step, for the methods that need the curvature."""
+
+    spsa = Spsa(curvature=True)
+
+
+class OneSidedRecipes(TwoSidedRecipes):
+    """One loss for each direction and one that they share, all on one batch."""
+
+    plan_class = SharedBatchPlan
+    spsa = Spsa(one_sided=True)
+
+
+def _variant(config: RunConfig) -> type[Recipes]:
+    variant: type[Recipes] = ESTIMATOR_VARIANTS[config.method_rule.estimator]
+    return variant
+
+
+def optimizer_class(given: Mapping[str, Any]) -> type[GradientOptimizer[Any]]:
+    """Return the class of the optimizer, from keys that need not be checked yet."""
+    name = "muon" if given.get("optimizer") is None else given["optimizer"]
+    optimizer: type[GradientOptimizer[Any]] = find_part(
+        OPTIMIZERS, name, "optimizer", GradientOptimizer, given.get("task")
+    )
+    return optimizer
+
+
+def loss_name(given: Mapping[str, Any]) -> Any:
+    """Return the key `loss`, or the task's default."""
+    return section_of(given.get("task")).default_loss(given) if given.get("loss") is None else given["loss"]
+
+
+def loss_class(given: Mapping[str, Any]) -> type[Loss[Any]]:
+    """Return the class of the run's loss."""
+    loss: type[Loss[Any]] = find_part(LOSSES, loss_name(given), "loss", Loss, given.get("task"))
+    return loss
+
+
+def default_rate(given: Mapping[str, Any], hidden_size: int | None = None) -> float | None:
+    """Return the optimizer's default learning rate for this loss, or None if it needs the model's hidden size."""
+    rate = optimizer_class(given).default_rate(given, hidden_size)
+    factor = loss_class(given).rate_factor
+    return rate if rate is None or factor == 1 else float(f"{rate * factor:.2g}")
+
+
+def memory_share(config: RunConfig) -> float:
+    """Return `Backprop.memory_share`. Other replicas may see the same free memory at the same moment."""
+    if config.gradient_checkpointing != "auto" or config.memory.kind != "resident":
+        return 0.0
+    if config.gpus_per_replica:
+        return min(1.0, config.gpus_per_replica)  # a GPU that runs out raises an error, and the pass is repeated
+    passes = math.ceil(config.batch_size / config.per_pass_batch_size)
+    return 1 / (1 + min(passes, max(config.replicas, os.cpu_count() or 1)))

@@ -1,0 +1,75 @@
+"""The tasks, trainables, estimators and engines that a run file can name. docs/extending.md shows how to add one.
+
+The classes are named by text, as entry points are, and imported when a run uses them. So `zoray._core.schema` can ask them
+for their defaults and checks, although they are built on it. Methods depend on nothing: see `zoray._core.methods.METHODS`.
+"""
+
+from __future__ import annotations
+
+from collections import UserDict
+from pkgutil import resolve_name
+from typing import Any
+
+
+class Registry(UserDict[str, Any]):
+    """Maps the names in a run file to parts. An entry `package.module:Class` is imported when it is looked up."""
+
+    @property
+    def paths(self) -> dict[str, Any]:
+        """Return the entries as they were registered. Reading them imports nothing."""
+        return self.data
+
+    def __getitem__(self, name: str) -> Any:
+        entry = self.data[name]
+        return resolve_name(entry) if isinstance(entry, str) else entry
+
+
+TASKS = Registry(
+    causal_lm="zoray._core.schema.tasks.causal:CausalLMTask",
+    classification="zoray._core.schema.tasks.classification:ClassificationTask",
+    prompted="zoray._core.schema.tasks.classification:LabelWordsTask",
+    multiple_choice="zoray._core.schema.tasks.multiple_choice:MultipleChoiceTask",
+    generation="zoray._core.schema.tasks.generation:GenerationTask",
+    reward="zoray._core.schema.tasks.reward:RewardTask",
+)
+"""`task.kind` names one of these. `prompted` is no kind of its own: it stands for a classification with a prompt."""
+
+TRAINABLES = Registry(
+    full="zoray._core.trainables.weights:Weights",
+    lora="zoray._core.trainables.lora:Lora",
+    head="zoray._core.trainables.head:Head",
+    subspace="zoray._core.trainables.subspace:Subspace",
+)
+"""`trainable` names one of these. Any other text selects weights, as `full` does."""
+
+ESTIMATORS = Registry(
+    spsa="zoray._core.recipe:SpsaRecipes",
+    backprop="zoray._core.recipe:BackpropRecipes",
+)
+"""`estimator` names one of these."""
+
+ESTIMATOR_VARIANTS = Registry(
+    two_sided="zoray._core.recipe:TwoSidedRecipes",
+    two_sided_with_curvature="zoray._core.recipe:CurvatureRecipes",
+    one_sided="zoray._core.recipe:OneSidedRecipes",
+)
+"""`Method.estimator` names one of these."""
+
+OPTIMIZERS = Registry(
+    adamw="zoray._core.optimizers.adamw:AdamW",
+    muon="zoray._core.optimizers.muon:Muon",
+)
+"""The key `optimizer` names one of these, or a class of the user's."""
+
+LOSSES = Registry(
+    likelihood="zoray._core.gradients.losses:Likelihood",
+    policy_gradient="zoray._core.gradients.policy_gradient:PolicyGradient",
+    dpo="zoray._core.gradients.dpo:Dpo",
+)
+"""The key `loss` names one of these, or a class of the user's."""
+
+ENGINES = Registry(
+    transformers="zoray._core.engines.base:Engine",
+    vllm="zoray._core.engines.vllm:Vllm",
+)
+"""`task.engine` names one of these."""

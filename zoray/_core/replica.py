@@ -1,0 +1,311 @@
+"""A replica: one copy of the weights at some step. It can `probe`, `apply` and `digest`.
+
+Training without any cluster::
+
+    replica = zoray.Replica(model, run_seed=0)
+    for step in range(1000):
+        probes = [replica.probe(step, k, batch(step, k), epsilon=1e-3) for k in range(16)]
+        replica.apply(zoray.commit(step, probes, learning_rate=1e-4))
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+
+from zoray._core.backward.sketcher import Sketcher
+from zoray._core.directions import Directions, make_layout, trainable_parameters
+from zoray._core.forward.batch import Batch
+from zoray._core.forward.loss import LossFunction, RowLosses
+from zoray._core.forward.objective import Objective
+from zoray._core.forward.prober import Losses, Prober, one_sided_probes, two_sided_probes
+from zoray._core.forward.self_check import SelfCheck, evaluator, run_self_check
+from zoray._core.forward.slots import Point
+from zoray._core.ledger.commits import Commit
+from zoray._core.ledger.header import Header
+from zoray._core.memory.base import Reader, Resident, WeightStore, holds_buffers, is_partitioned, own_part
+from zoray._core.memory.optimizer_state import OptimizerState
+from zoray._core.methods.probes import MeanLoss, ProbeResult
+from zoray._core.models.bnb import portable_state
+from zoray._core.update.digest import moments_digest, tensor_digest
+from zoray.errors import NumericsError, RunError
+
+MakeProber = Callable[[nn.Module, Directions, Objective], Any]
+"""Makes an object with `losses` and `evaluate` as a `Prober` has them, for a model that runs in another process."""
+
+
+class Replica:
+    """One copy of a model that is trained along seeded directions.
+
+    Args:
+        model: is any module. Its parameters that require a gradient are trained; they must be float32, bfloat16 or
+            float16. The model is put in eval mode.
+        run_seed: is the seed of the directions and of stochastic rounding, 0 <= run_seed < 2^64.
+        loss: is a loss of your own, (model, batch) -> `RowLosses`; default: that of the labels.
+        objective: is what is minimized and evaluated (`zoray._core.forward.objective`); default: the loss.
+        memory: makes the object that holds the weights, from the model and the run's directions:
+            `Resident`, `Streamed` (`zoray._core.memory.streamed`) or `Zero3` (`zoray._core.memory.zero3`). With
+            `Zero3`, all processes of the replica must call the same methods in the same order; only
+            the address and the batch of a probe may differ.
+        engine: runs the model in place of this process (`zoray._core.engines`).
+        optimizer: makes the moments of an optimizer that runs on the replicas: `AdamW().make_state`.
+
+    Attributes:
+        step: is the step of the weights: the number of commits applied.
+        optimizer: Applies commits, and holds the optimizer's moments.
+        self_check: says how the model is run, or None before the first probe.
+        incomplete_update: says whether an update or the loading of a snapshot failed halfway, so the weights are those
+            of no step.
+
+    Raises:
+        ModelError: the model has nothing to train, or a parameter that cannot be trained.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        run_seed: int = 0,
+        *,
+        loss: LossFunction | None = None,
+        objective: Objective | None = None,
+        memory: Callable[[nn.Module, Directions], WeightStore] = Resident,
+        engine: MakeProber | None = None,
+        optimizer: Callable[[WeightStore], OptimizerState | None] | None = None,
+    ) -> None:
+        self.model = model.eval()
+        self.layout = make_layout(trainable_parameters(model))
+        self.directions = Directions(self.layout, run_seed)
+        self.memory = memory(model, self.directions)
+        self.optimizer = (optimizer(self.memory) if optimizer else None) or OptimizerState()
+        self.step = 0
+        self.incomplete_update = False
+        self.objective = objective or Objective()
+        self._loss = loss
+        self._engine = engine or getattr(self.objective, "engine", None)
+        self.self_check: SelfCheck | None = None
+        self._repeat_self_check: Callable[..., tuple[Prober, SelfCheck]] | None = None
+        self.known_by_row: bool | None = None  # from another replica of the run, which spares comparing losses
+        self._prober: Prober | None = None
+        self._evaluator: Prober | None = None
+        self._sketcher: Sketcher | None = None
+        self._center: tuple[Batch, MeanLoss] | None = None
+
+    def run_self_check(
+        self, batch: Batch, compiled: bool = False, perturbed: Collection[str] | None = None
+    ) -> SelfCheck:
+        """Find the fastest correct way to run the model (see `zoray._core.forward.self_check`).
+
+        The first probe calls this. In a run, every replica calls it with the run's first batch.
+
+        Args:
+            compiled: says whether to compile passes on GPUs. It takes minutes, and is worth it for thousands of steps.
+            perturbed: holds the names of the trained parameters that directions perturb; default: all.
+        """
+        specs = tuple(spec for spec in self.layout.specs if perturbed is None or spec.name in perturbed)
+        directions = Directions(replace(self.layout, specs=specs), self.directions.run_seed)
+        if self._engine is not None:
+            self._prober = self._engine(self.model, directions, self.objective)
+            self.self_check = SelfCheck(by_row=True, chunked=False, shifted=True)
+            return self.self_check
+        check = partial(run_self_check, self.model, directions, batch, self._loss, self.objective, compiled)
+        with self.memory.forwards(first=True):
+            self._prober, self.self_check = check(by_row=self.known_by_row)
+        self._repeat_self_check = check
+        return self.self_check
+
+    def adopt_self_check(self, header: Header) -> None:
+        """Run passes as a ledger's header records it, also if this replica's own self-check came out otherwise.
+
+        Whether directions share a forward rests on a comparison of losses, whose last bits depend on the device.
+
+        Raises:
+            RunError: this replica cannot run the model in that way at all.
+        """
+        own = self.self_check
+        recorded = header["identity"]["proof"].get("by_row")
+        if own is None or self._repeat_self_check is None or recorded in (None, own.by_row):
+            return
+        with self.memory.forwards(first=True):
+            self._prober, self.self_check = self._repeat_self_check(by_row=recorded)
+        self._center = None
+        if self.self_check.by_row != recorded:
+            what = f"The run's directions share a forward, but on this replica {self.self_check.reasons[0]}."
+            raise RunError(what, where="self-check", advice="install the versions of the libraries that the run had")
+        how = "directions share a forward" if recorded else "each direction and sign takes a forward"
+        logging.getLogger(__name__).warning("a replica's self-check differs from the run's, which it follows: %s", how)
+
+    def probe(
+        self,
+        step: int,
+        direction: int,
+        batch: Batch,
+        epsilon: float,
+        *,
+        one_sided: bool = False,
+        curvature: bool = False,
+    ) -> ProbeResult:
+        """Measure the slope of the loss along one direction, as `run_pass` does for several."""
+        return self.run_pass(step, [direction], [batch], epsilon, one_sided=one_sided, curvature=curvature)[0]
+
+    def run_pass(
+        self,
+        step: int,
+        directions: Sequence[int],
+        batches: Sequence[Batch],
+        epsilon: float,
+        *,
+        one_sided: bool = False,
+        curvature: bool = False,
+    ) -> list[ProbeResult]:
+        """Measure the slopes of the loss along some directions, at the current weights, which are only read.
+
+        Args:
+            step, directions: are the addresses of the directions.
+            batches: has one for each direction: inputs of the model with `labels`. With `one_sided`, all of them are
+                equal.
+            epsilon: is the distance between the weights and where the losses are taken.
+            one_sided: says whether to take the losses at theta + epsilon z and theta, the second one once for all
+                directions on a batch. Default: at theta + epsilon z and theta - epsilon z.
+            curvature: says whether to measure the curvature along the first direction too.
+        """
+        if one_sided:
+            return one_sided_probes(self, step, directions, batches, epsilon)
+        return two_sided_probes(self, step, directions, batches, epsilon, curvature)
+
+    def losses(self, points: Sequence[Point], batches: Sequence[Batch], epsilon: float) -> list[MeanLoss]:
+        """Return the loss at each point theta + sign epsilon z, on its own batch."""
+        prober = self._ready(batches[0])
+        with self.memory.forwards():
+            return prober.losses(points, batches, epsilon)
+
+    def center_loss(self, batch: Batch) -> MeanLoss:
+        """Return L(theta) as `losses` computes it, once for all directions on one batch."""
+        if self._center is None or not _same_batch(self._center[0], batch):
+            self._center = dict(batch), self.losses([((self.step, 0), 0)], [batch], 0.0)[0]
+        return self._center[1]
+
+    def sketcher(self, batch: Batch) -> Sketcher:
+        """Return the object that runs backward passes. The first call finds the model's loss on the batch."""
+        plain = self._unperturbed(batch)
+        if self._sketcher is None:
+            self._sketcher = Sketcher(self.model, self.memory, plain.run, self.objective)
+        return self._sketcher
+
+    @property
+    def prepared_sketcher(self) -> Sketcher:
+        """Return the object that `sketcher` has made."""
+        self._require_complete()
+        assert self._sketcher is not None
+        return self._sketcher
+
+    def loss_function(self, batch: Batch) -> Losses:
+        """Return the function that computes the losses of rows in passes. Call it under `memory.forwards`."""
+        return self._unperturbed(batch).run
+
+    def evaluate(self, batch: Batch) -> RowLosses:
+        """Return the losses of each row at the current weights."""
+        prober = self._unperturbed(batch)
+        with self.memory.forwards():
+            return prober.evaluate(batch)
+
+    def apply(self, commits: Commit | Sequence[Commit]) -> None:
+        """Apply each commit that is new to this replica: an update along directions, or a step of its optimizer.
+
+        Raises:
+            NumericsError: a commit is missing, or an earlier update failed halfway.
+        """
+        given = [commits] if isinstance(commits, Commit) else commits
+        missing = [commit for commit in given if commit.step >= self.step]
+        steps = [commit.step for commit in missing]
+        if steps != list(range(self.step, self.step + len(missing))):
+            raise NumericsError(
+                f"The replica is at step {self.step} and was given the commits of steps {steps}.",
+                advice="give it every commit, in order",
+            )
+        self._require_complete()
+        self.optimizer.check(missing)
+        self._center = None
+        try:
+            self.optimizer.apply(missing, self.memory)
+        except BaseException:
+            self.incomplete_update = bool(missing)
+            raise
+        self.step += len(missing)
+
+    @property
+    def moments(self) -> Mapping[str, torch.Tensor]:
+        """Return the optimizer's moments by name. Only an optimizer that runs on the replicas has any."""
+        return self.optimizer.moments
+
+    def digest(self) -> int:
+        """Return a digest of the trained weights and the moments: equal if and only if all bits are (up to 2^-64)."""
+        self._require_complete()
+        return self.total_digest(self.memory.digest(), self.moments)
+
+    def total_digest(self, of_shards: int, moments: Mapping[str, torch.Tensor]) -> int:
+        """Add up the digests of all processes. Their copies of the moments count once, and must all be equal."""
+        if not moments:
+            return self.memory.total(of_shards)
+        own = moments_digest(moments)
+        of_first_rank = self.memory.total(own if self.memory.rank == 0 else 0)
+        return (self.memory.total(of_shards + own - of_first_rank) + of_first_rank) % 2**64
+
+    def base_digest(self) -> int:
+        """Return the digest of everything the model computes with now, trained or not."""
+        self.memory.free_copies()
+        return self.memory.total(base_digest(self.model))
+
+    def load(self, read: Reader, step: int, moments: Mapping[str, torch.Tensor] | None = None) -> None:
+        """Replace the weights and the optimizer's moments by those of a snapshot at `step`."""
+        self.incomplete_update = True
+        self._center = None
+        self.memory.load(read)
+        self.optimizer.load(moments or {})
+        self.step = step
+        self.incomplete_update = False
+
+    def _unperturbed(self, batch: Batch) -> Prober:
+        """Return what runs the model at its weights: the prober if there is one, else one that is ready sooner."""
+        self._require_complete()
+        if self._prober is None and self._evaluator is None and self._engine is None:
+            with self.memory.forwards(first=True):
+                self._evaluator = evaluator(self.model, self.directions, batch, self._loss, self.objective)
+        return self._prober or self._evaluator or self._ready(batch)
+
+    def _ready(self, batch: Batch) -> Prober:
+        self._require_complete()
+        if self._prober is None:
+            self.run_self_check(batch)
+        assert self._prober is not None
+        return self._prober
+
+    def _require_complete(self) -> None:
+        if self.incomplete_update:
+            raise NumericsError(
+                "An update of this replica failed halfway, and its weights are those of no step.",
+                advice="make a new replica, or load a snapshot",
+            )
+
+
+def _same_batch(one: Batch, other: Batch) -> bool:
+    return one.keys() == other.keys() and all(torch.equal(one[name], tensor) for name, tensor in other.items())
+
+
+def base_digest(model: nn.Module) -> int:
+    """Return the digest of a model's parameters and persistent buffers.
+
+    If the model is partitioned, this is the part of this process; the parts add up modulo 2^64.
+    """
+    state = portable_state(model)
+    with_buffers = holds_buffers(state.values())
+    total = 0
+    for name, tensor in state.items():
+        if (with_buffers or is_partitioned(tensor)) and not tensor.is_meta:
+            total += tensor_digest(name, *own_part(tensor))
+    return total

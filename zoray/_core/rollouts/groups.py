@@ -1,0 +1,187 @@
+"""The samples of a policy gradient: a group of completions for each prompt, with rewards and advantages."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from statistics import fmean, stdev
+from typing import TYPE_CHECKING, NamedTuple, cast
+
+import numpy as np
+
+from zoray._core.methods.base import total
+from zoray._core.rollouts.source import Source, reference_losses
+
+if TYPE_CHECKING:
+    import torch
+
+    from zoray._core.forward.batch import Batch
+    from zoray._core.forward.loss import RowLosses
+    from zoray._core.replica import Replica
+    from zoray._core.rollouts.generator import Completion
+    from zoray._core.rollouts.rewards import Rewarded
+
+
+class Episode(NamedTuple):
+    """A prompt's tokens, one completion of it, and that completion's advantage."""
+
+    prompt: list[int]
+    completion: Completion
+    advantage: float
+
+
+class TrainedRows(NamedTuple):
+    """The episodes that are backpropagated. Equal ones share a row.
+
+    Attributes:
+        batch: Tokens of prompt and completion. Only the generated ones have labels.
+        advantages: Sum over each row's episodes, float64 (rows,).
+        counts: Number of each row's episodes, (rows,).
+        sampled: Log-probability with which another engine sampled each token, or None if this model did.
+        reference: The reference model's loss at each token, if a KL term needs it.
+    """
+
+    batch: Batch
+    advantages: torch.Tensor
+    counts: torch.Tensor
+    sampled: torch.Tensor | None = None
+    reference: torch.Tensor | None = None
+
+
+class Rollouts(NamedTuple):
+    """The groups of a pass.
+
+    Attributes:
+        rewards: Reward of every completion, or NaN.
+        used: Number of completions that add to the gradient.
+        rows: Their tokens, or None if no process of the replica has any.
+    """
+
+    rewards: list[float]
+    used: int
+    rows: TrainedRows | None = None
+
+
+@dataclass(frozen=True)
+class Groups(Source[Rollouts]):
+    """Samples completions from the replica's own weights, and has the task's reward functions score them.
+
+    Attributes:
+        size: Completions for each prompt.
+        deviation_floor: See `advantages`.
+        masks_truncated: Whether completions that reach `max_new_tokens` are left out of the gradient.
+        with_reference: Whether the loss has a KL term, to which completions without an advantage add too.
+    """
+
+    size: int
+    temperature: float = 1.0
+    deviation_floor: float | None = None
+    masks_truncated: bool = False
+    with_reference: bool = False
+
+    def start(self, replica: Replica) -> None:
+        """Start the engine that samples, unless the replica's model does."""
+        if sampler := _scorer(replica).sampler:
+            sampler.start()
+
+    def samples(self, replica: Replica, step: int, batch: Batch) -> Rollouts:
+        """Sample and score the groups of a batch of prompts."""
+        from zoray._core.rollouts.sampling import prompt_tokens, sample
+
+        scorer = _scorer(replica)
+        prompts = with_samples(batch, self.size, replica.directions.run_seed, step)
+        completions = sample(replica, scorer, prompts, self.temperature)
+        rewards = replica.memory.together(lambda: scorer.score_groups(completions, prompts, self.size))
+        groups = (rewards[first : first + self.size] for first in range(0, len(rewards), self.size))
+        gains = [advantage for group in groups for advantage in advantages(group, self.deviation_floor)]
+        episodes = list(map(Episode, prompt_tokens(prompts), completions, gains))
+        used = [episode for episode, reward in zip(episodes, rewards, strict=True) if self._is_used(episode, reward)]
+        if not replica.memory.total(len(used)):
+            return Rollouts(rewards, 0)
+        # All processes of a sharded replica must take part in the backward pass of any.
+        rows = trained_rows(used or episodes[:1], self.temperature, batch["input_ids"].device)
+        sampled = rows.sampled if scorer.sampler else None
+        reference = reference_losses(replica, rows.batch).by_token if self.with_reference else None
+        return Rollouts(rewards, len(used), TrainedRows(rows.batch, rows.advantages, rows.counts, sampled, reference))
+
+    def inputs(self, samples: Rollouts) -> Batch:
+        """Return the tokens of the trained rows."""
+        return samples.rows.batch if samples.rows else {}
+
+    def evaluate(self, replica: Replica, batch: Batch) -> RowLosses:
+        """Return the negative rewards of greedy completions."""
+        from zoray._core.rollouts.sampling import sample
+
+        scorer = _scorer(replica)
+        return scorer.losses_of(sample(replica, scorer, batch, 0.0), batch)
+
+    def _is_used(self, episode: Episode, reward: float) -> bool:
+        if math.isnan(reward) or (episode.completion.is_cut and self.masks_truncated):
+            return False
+        return bool(episode.advantage) or self.with_reference
+
+
+def _scorer(replica: Replica) -> Rewarded:
+    return cast("Rewarded", replica.objective)
+
+
+def with_samples(prompts: Batch, samples: int, run_seed: int, step: int) -> Batch:
+    """Return each row `samples` times, with a seed that follows from the run, the step, the prompt and the sample.
+
+    A prompt that the step has had before goes on with the next seeds of its sequence.
+    """
+    import torch
+
+    examples = prompts["examples"].tolist()
+    repeats = prompts["repeats"].tolist() if "repeats" in prompts else [0] * len(examples)
+    rows = {name: tensor.repeat_interleave(samples, 0) for name, tensor in prompts.items()}
+    seeds = [
+        np.random.default_rng((run_seed, step, example)).integers(2**62, size=(repeat + 1) * samples)[-samples:]
+        for example, repeat in zip(examples, repeats, strict=True)
+    ]
+    return rows | {"draws": torch.from_numpy(np.concatenate(seeds))}
+
+
+def advantages(rewards: Sequence[float], floor: float | None) -> list[float]:
+    """Return each reward less the mean of its group. NaN stands for no reward, and gets 0.
+
+    Args:
+        floor: Added to the group's standard deviation, which then divides them. None leaves them unscaled.
+    """
+    known = [reward for reward in rewards if not math.isnan(reward)]
+    if len(set(known)) < 2:
+        return [0.0] * len(rewards)
+    mean = fmean(known)
+    divisor = 1.0 if floor is None else stdev(known) + floor
+    return [0.0 if math.isnan(reward) else (reward - mean) / divisor for reward in rewards]
+
+
+def trained_rows(episodes: Sequence[Episode], temperature: float, device: torch.device) -> TrainedRows:
+    """Collate episodes. Equal ones become one row."""
+    import torch
+    from torch.nn.utils.rnn import pad_sequence
+
+    from zoray._core.forward.batch import IGNORED, TEMPERATURE
+
+    def padded(rows: Sequence[Sequence[float]], value: int) -> torch.Tensor:
+        return pad_sequence([torch.tensor(row) for row in rows], batch_first=True, padding_value=value).to(device)
+
+    equal: dict[tuple[int, ...], list[Episode]] = {}
+    for episode in episodes:
+        equal.setdefault((len(episode.prompt), *episode.prompt, *episode.completion.tokens), []).append(episode)
+    rows = [same[0] for same in equal.values()]
+    tokens = [row.prompt + row.completion.tokens for row in rows]
+    batch = {
+        "input_ids": padded(tokens, 0),
+        "attention_mask": padded([[1] * len(ids) for ids in tokens], 0),
+        "labels": padded([[IGNORED] * len(row.prompt) + row.completion.tokens for row in rows], IGNORED),
+        TEMPERATURE: torch.tensor(temperature, device=device),
+    }
+    summed = [total([episode.advantage for episode in same]) for same in equal.values()]
+    return TrainedRows(
+        batch,
+        advantages=torch.tensor(summed, dtype=torch.float64, device=device),
+        counts=torch.tensor([len(same) for same in equal.values()], device=device),
+        sampled=padded([[0.0] * len(row.prompt) + row.completion.logprobs for row in rows], 0),
+    )

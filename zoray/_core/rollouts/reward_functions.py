@@ -1,0 +1,91 @@
+"""The reward functions of a task: what each is given, and the weighted sum of what they return."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import math
+from collections.abc import Sequence
+
+from zoray._core.functions import import_function
+from zoray._core.reward_process import NO_REWARD, Arguments, RewardProcess
+from zoray.errors import ConfigError
+
+ARGUMENTS = ("prompts", "answers", "completions", "completion_ids")
+"""What a reward function gets besides the columns of the data."""
+
+Result = float | str
+"""A reward, or the reason why there is none."""
+
+_LOST_IN_A_ROW = 3
+"""After so many single completions have cost the function's process, the others of the call are not tried."""
+
+
+class RewardFunction:
+    """One function, in its process. The arguments are those of `RewardProcess`, and the function's weight.
+
+    Attributes:
+        from_data: holds those of `ARGUMENTS` under which the function gets the column of that name instead.
+    """
+
+    def __init__(self, name: str, seconds: float, folder: str | None, weight: float) -> None:
+        self.name = name
+        self.weight = weight
+        self.from_data: set[str] = set()
+        self.process = RewardProcess(name, seconds, folder)
+        self._folder = folder
+
+    def __call__(self, arguments: Arguments, columns: Arguments) -> list[Result]:
+        """Return the result for each completion. One that hangs the function, or ends it, costs only itself."""
+        given = {**columns, **arguments} | {name: columns[name] for name in self.from_data & columns.keys()}
+        results = self.process(given)
+        if self.process.is_alive() or len(results) == 1:
+            return results
+        logging.getLogger(__name__).warning("%s, so it is called for each completion alone", results[0])
+        lost = 0
+        for row in range(len(results)):
+            (results[row],) = self.process({name: [values[row]] for name, values in given.items()})
+            lost = 0 if self.process.is_alive() else lost + 1
+            if lost == _LOST_IN_A_ROW:
+                break
+        return results
+
+    def match_arguments(self, columns: Sequence[str]) -> list[str]:
+        """Decide which of the function's arguments are columns, and return warnings.
+
+        Raises:
+            ConfigError: an argument cannot be given.
+        """
+        function, _ = import_function(self.name, "task.reward", self._folder)
+        parameters = inspect.signature(function).parameters
+        takes_kwargs = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
+        if not takes_kwargs and parameters.keys().isdisjoint(("answers", "completions", "completion_ids")):
+            what = f"{self.name} does not take the completions; its arguments are ({', '.join(parameters)})."
+            raise ConfigError(what, where="task.reward", advice="Let it take `completions` or `answers`.")
+        for name, parameter in parameters.items():
+            is_variadic = parameter.kind in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL)
+            if name not in (*columns, *ARGUMENTS) and parameter.default is parameter.empty and not is_variadic:
+                available = f"{', '.join(ARGUMENTS)}, and the columns {', '.join(columns)}"
+                what = f"{self.name} needs {name!r}; there are {available}."
+                advice = f"Give the training and held-out data a column {name!r}, or rename the argument."
+                raise ConfigError(what, where="task.reward", advice=advice)
+
+        # A function takes the generated text as `answers` or, like TRL's, as `completions`. The other name is then
+        # free for a column.
+        takes_answers = "answers" in parameters and "completions" in columns
+        follows_trl = "completions" in parameters and not takes_answers
+        free_names = {"answers"} if follows_trl else {"completions", "completion_ids"}
+        self.from_data.update(free_names.intersection(columns))
+        hidden = sorted(set(ARGUMENTS).intersection(columns) - free_names)
+        return [f"{self.name} gets the model's {name}, and not the column {name!r} of the data." for name in hidden]
+
+
+def weighted_sum(functions: Sequence[RewardFunction], results: Sequence[Result]) -> Result:
+    """Return a completion's reward. A function that returned None does not apply; any other fault costs the reward."""
+    terms = []
+    for function, result in zip(functions, results, strict=True):
+        if not isinstance(result, str):
+            terms.append(function.weight * result)
+        elif result != NO_REWARD:
+            return result if result.startswith(function.name) else f"{function.name}: {result}"
+    return math.fsum(terms) if terms else f"{', '.join(function.name for function in functions)} returned None"

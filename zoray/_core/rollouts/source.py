@@ -1,0 +1,93 @@
+"""The interface of a source of samples, and the sources that generate nothing."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar, cast
+
+if TYPE_CHECKING:
+    import torch
+    from peft import LoraModel
+    from torch import nn
+
+    from zoray._core.forward.batch import Batch
+    from zoray._core.forward.loss import RowLosses
+    from zoray._core.replica import Replica
+
+Samples = TypeVar("Samples")
+
+
+class Source(ABC, Generic[Samples]):
+    """Turns a batch of examples into the samples of a loss. It may run the model, without gradients."""
+
+    def start(self, replica: Replica) -> None:
+        """Start what it needs beside the replica."""
+
+    @abstractmethod
+    def samples(self, replica: Replica, step: int, batch: Batch) -> Samples:
+        """Return the samples. They depend on the arguments alone."""
+
+    @abstractmethod
+    def inputs(self, samples: Samples) -> Batch:
+        """Return the rows that the backward pass will run."""
+
+
+@dataclass(frozen=True)
+class Examples(Source["Batch"]):
+    """The examples themselves.
+
+    Attributes:
+        edit: A function that may change or add tensors.
+    """
+
+    edit: Callable[[Replica, int, Batch], Batch] | None = None
+
+    def samples(self, replica: Replica, step: int, batch: Batch) -> Batch:
+        """Return the batch, after `edit`."""
+        return self.edit(replica, step, batch) if self.edit else batch
+
+    def inputs(self, samples: Batch) -> Batch:
+        """Return the batch."""
+        return samples
+
+
+class Compared(NamedTuple):
+    """Rows, and the reference model's negative log-likelihood of each."""
+
+    batch: Batch
+    reference: torch.Tensor
+
+
+class WithReference(Source[Compared]):
+    """The examples, scored by the reference model: the run's model without its adapter."""
+
+    def samples(self, replica: Replica, step: int, batch: Batch) -> Compared:
+        """Score the batch."""
+        return Compared(batch, reference_losses(replica, batch).sums)
+
+    def inputs(self, samples: Compared) -> Batch:
+        """Return the batch."""
+        return samples.batch
+
+
+def reference_losses(replica: Replica, batch: Batch) -> RowLosses:
+    """Return the reference model's negative log-likelihoods of a batch's rows."""
+    with replica.prepared_sketcher.inference() as losses_of, without_adapter(replica.model):
+        return losses_of(batch)
+
+
+@contextmanager
+def without_adapter(model: nn.Module) -> Iterator[None]:
+    """Let a `PeftModel` compute as its base model during the block."""
+    trained = {parameter: parameter.requires_grad for parameter in model.parameters()}
+    tuner = cast("LoraModel", model.base_model)
+    tuner.disable_adapter_layers()
+    try:
+        yield
+    finally:
+        tuner.enable_adapter_layers()
+        for parameter, is_trained in trained.items():  # peft also thaws the adapters that `backprop_blocks` froze
+            parameter.requires_grad_(is_trained)

@@ -1,0 +1,71 @@
+"""The keys that decide what a run computes. The ledger records them, and they cannot change when it is resumed."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pydantic import BaseModel
+
+from zoray._core.schema.run import RunConfig
+from zoray._core.schema.tasks.chat import CHAT_KEYS
+from zoray._core.schema.trainables import CORE
+
+UNRECORDED = {"data_rules": 1, "model_rules": 1, "revision": None}
+"""Keys that runs of release 0.2.0 do not record, with the values that they ran with."""
+
+
+def with_rules_of(begun: RunConfig, config: RunConfig) -> RunConfig:
+    """Return the configuration with what was settled when a run began: the versions of the rules, and `dtype: auto`."""
+    return config.with_dtype(begun.dtype).model_copy(update={name: getattr(begun, name) for name in UNRECORDED})
+
+
+def fixed_keys(config: RunConfig) -> dict[str, Any]:
+    """Return the keys that decide what is computed, flat (`task.max_length`), with JSON values.
+
+    Two runs with the same values on identical hardware have the same ledger. The model and the training data are left
+    out: their content is compared by digests (`zoray._core.identity`). `max_steps` is left out if the learning rate does
+    not depend on it, so that a run can be lengthened.
+    """
+    unused = config.unused_keys | {name for name, value in UNRECORDED.items() if getattr(config, name) == value}
+    if not config.task.other_forms:
+        unused |= {"task.other_forms"}
+    flat = {name: value for name, value in _flatten(config, "").items() if name not in unused}
+    flat = {name: value for name, value in flat.items() if value or name not in CHAT_KEYS}
+    # A ledger has one spelling of what has two.
+    flat = {name.replace("trainable.subspace.", f"trainable.{CORE}."): value for name, value in flat.items()}
+    if config.trainable_name == "head":
+        flat["trainable"] = CORE
+    if config.sites:
+        flat["sites"] = {name: site.weight for name, site in config.sites.items()}
+    # The default of a later version may be another one.
+    flat["learning_rate"] = config.peak_rate
+    warmup_is_a_share = config.warmup and config.warmup_steps < 1
+    if config.lr_scheduler_type.startswith("constant") and not warmup_is_a_share:
+        del flat["max_steps"]
+    return flat
+
+
+def changed(old: RunConfig, new: RunConfig) -> list[tuple[str, Any, Any]]:
+    """Return the fixed keys in which two configurations differ, as (key, old value, new value).
+
+    A key that only one of them has is None in the other.
+    """
+    if old.estimator != new.estimator:
+        return [("estimator", old.estimator, new.estimator)]
+    before = UNRECORDED | fixed_keys(old)
+    after = UNRECORDED | fixed_keys(new)
+    if "max_steps" in before or "max_steps" in after:
+        before["max_steps"] = old.max_steps
+        after["max_steps"] = new.max_steps
+    keys = dict.fromkeys([*before, *after])
+    return [(key, before.get(key), after.get(key)) for key in keys if before.get(key) != after.get(key)]
+
+
+def _flatten(section: BaseModel, prefix: str) -> dict[str, Any]:
+    flat: dict[str, Any] = {}
+    for name, field in type(section).model_fields.items():
+        value = getattr(section, name)
+        if field.json_schema_extra != {"fixed": True} or name in getattr(section, "unrecorded", ()):
+            continue
+        flat |= _flatten(value, f"{prefix}{name}.") if isinstance(value, BaseModel) else {prefix + name: value}
+    return flat

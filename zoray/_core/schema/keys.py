@@ -1,0 +1,381 @@
+"""The top-level keys of a run, with the checks that need one key alone."""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import Annotated, Any, Literal
+
+from pydantic import (
+    Discriminator,
+    Tag,
+    ValidationInfo,
+    field_validator,
+)
+
+from zoray._core.files import bucket_fault, is_uri
+from zoray._core.ledger.commits import MAX_DIRECTIONS
+from zoray._core.methods import METHODS
+from zoray._core.methods.base import Schedule
+from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
+from zoray._core.schema.privacy import PrivacyConfig
+from zoray._core.schema.rules import EstimatorName
+from zoray._core.schema.section import Section, invalid, key, refuse_credentials
+from zoray._core.schema.sites import MAX_SITES, SiteConfig, checked_sites
+from zoray._core.schema.tasks import FUNCTION, TaskConfig
+from zoray._core.schema.trainables import TrainableConfig
+
+TrackerName = Literal["tensorboard", "wandb", "mlflow", "comet_ml", "aim", "clearml", "dvclive", "swanlab", "trackio"]
+"""An experiment tracker, by its name in Hugging Face's `report_to`: those that `accelerate.tracking` knows."""
+
+ONLY_IF_SET = (
+    "estimator",
+    "optimizer",
+    "loss",
+    "warmup_steps",
+    "warmup_ratio",
+    "num_train_epochs",
+    "trainable_tokens",
+    "privacy",
+    "sites",
+    "site",
+    "site_timeout",
+)
+"""At their defaults these keys are not recorded, so a ledger that lacks them stays valid."""
+
+
+class TopLevelKeys(Section):
+    """The fields of `RunConfig`."""
+
+    model: str = key(
+        ...,
+        "The base model: a folder, a name on the Hugging Face hub, or a folder of an object store (`s3://...`, "
+        "`gs://...`).",
+        fixed="content",
+        min_length=1,
+    )
+    revision: str | None = key(
+        None,
+        "For a model on the hub: a branch, a tag or a commit. Default: `main`. The run's config.yaml records the "
+        "commit, so that later replicas, `resume` and `export` load the same files.",
+        fixed="content",
+        min_length=1,
+    )
+    model_rules: Literal[1, 2, 3] = key(
+        3,
+        "Version of the rules that turn a checkpoint into the run's first weights (docs/models.md). A run keeps the "
+        "version that it began with.",
+        fixed=True,
+    )
+    dtype: Literal["auto", "float32", "bfloat16", "float16"] = key(
+        "auto",
+        "Data type of the weights. `auto`: float32 on CPUs; on GPUs bfloat16, if the first replica's GPU has it "
+        "(docs/gpus.md). The run's config.yaml records the choice.",
+        fixed=True,
+    )
+    layers: int | None = key(
+        None,
+        "Use only the first layers of the model. With `head`, that takes less time, and may learn more or less.",
+        fixed=True,
+        ge=1,
+    )
+    quantization: QuantizationConfig | None = key(
+        None, "Keep the frozen weights in few bits: `{bits: 4}`. For `head` and adapters.", fixed=True
+    )
+    trust_remote_code: bool = key(False, "Run Python code that comes with the model.")
+    trainable: TrainableConfig = key(
+        "full",
+        "What is trained: `full`; `bias_and_norm`; a regular expression for names of parameters; `lora` or "
+        "`subspace` adapters, also with settings: `{lora: {r: 8}}`; or `head`, which in a classification is a linear "
+        "probe. `core` means `head` in a classification, and `subspace` otherwise. With `muon`, `full` leaves "
+        "embeddings, norms and biases as they are, and `'.*'` trains them too. With `adamw` the default is "
+        "`{lora: {r: 2, lora_alpha: 16, target_modules: all-linear}}`, key by key. With `privacy` it is `head` in a "
+        "classification without a prompt (docs/private-learning.md).",
+        fixed=True,
+    )
+    trainable_tokens: list[str] | None = key(
+        None,
+        "Tokens whose rows in frozen embeddings and a frozen head are trained too; `[]` means none. Default: the "
+        "added tokens of the training data that the model has not learned (docs/trainable.md).",
+        fixed=True,
+    )
+    task: TaskConfig = key(..., "The task and its data.", fixed=True)
+    sites: dict[str, SiteConfig] | None = key(
+        None,
+        "Data that stay where they are, in place of `task.train`: `{north: {train: /data/a.csv}, ...}`. Batch sizes "
+        "and `replicas` then count for each site (docs/sites.md).",
+        fixed=True,
+        min_length=1,
+        max_length=MAX_SITES,
+    )
+    site_timeout: float | None = key(
+        None, "Seconds after which steps go on without a site that has no replica. Default: they wait.", gt=0
+    )
+    site: str | None = key(None, "For commands that read data, such as `preview` and `eval`: this machine's site.")
+    data_rules: Literal[1, 2, 3, 4] = key(
+        4,
+        "Version of the rules that turn files into tokens and labels (docs/data.md). A run keeps the version that it "
+        "began with.",
+        fixed=True,
+    )
+    privacy: PrivacyConfig | None = key(
+        None,
+        "Differential privacy: `{epsilon: 3, delta: 1.0e-5}`. It changes some defaults (docs/privacy.md).",
+        fixed=True,
+    )
+    objective: str = key(
+        "loss",
+        "What is minimized: the `loss`, 1 - `accuracy`, 1 - `f1` (generated text), or the negative of a function "
+        "`package.module:function` (docs/tasks.md).",
+        fixed=True,
+    )
+    estimator: EstimatorName = key(
+        "spsa",
+        "How slopes are measured. `spsa`: zeroth-order, from differences of losses; works for any score. `backprop`: "
+        "from a backward pass; learns far more from each example, and needs a differentiable loss.",
+        fixed=True,
+    )
+    optimizer: str = key(
+        "muon",
+        "`adamw`: AdamW on LoRA adapters, with the gradient sent in a few bits a weight (docs/adamw.md). `muon`: "
+        "orthogonalized sketches, also for all weights (docs/backprop.md). Or a class of yours, "
+        "`package.module:Class`. The key implies `estimator: backprop`.",
+        fixed=True,
+    )
+    loss: str = key(
+        "likelihood",
+        "What is backpropagated: the targets' `likelihood`; `policy_gradient`, the default with rewards "
+        "(docs/reward.md); `dpo` (docs/dpo.md); or a class of yours, `package.module:Class` (docs/extending.md). The "
+        "key implies `estimator: backprop`.",
+        fixed=True,
+    )
+    beta: float | None = key(
+        None,
+        "How strongly the model is held to itself without its adapter. Default: 0.1 with `dpo`; with "
+        "`policy_gradient` 0, for no KL term.",
+        fixed=True,
+        ge=0,
+    )
+    scale_rewards: Literal["none", "group", "batch"] = key(
+        "none",
+        "For `policy_gradient`: divide advantages by the standard deviation of their group's rewards, or the step's.",
+        fixed=True,
+    )
+    mask_truncated_completions: bool = key(
+        False, "For `policy_gradient`: learn nothing from completions that `task.max_new_tokens` cut.", fixed=True
+    )
+    method: str = key(
+        "curvature",
+        "For `spsa`: how losses become an update. `curvature`: SGD scaled by the measured curvature; needs no tuning. "
+        "`mezo`: plain SGD. `fzoo`: one-sided losses on one batch per step, divided by their deviation. `bold_driver` "
+        "and `evolution`: the defaults of `head`, and of `subspace` and rewards.",
+        fixed=True,
+    )
+    learning_rate: float | None = key(
+        None,
+        "`mezo` and `fzoo` need one; `zoray tune` finds it. The other methods have a default, 0.1 with `curvature`. "
+        "`subspace` has 0.01 up to 20 steps and less in longer runs; with rewards, 0.02. With `muon` it "
+        "is the size of a step relative to the weights, and has a default (docs/backprop.md). With `adamw` it is "
+        "torch's, and the default follows from the model's hidden size (docs/adamw.md).",
+        fixed=True,
+        ge=0,
+    )
+    lr_scheduler_type: Schedule = key("linear", "`linear` and `cosine` fall to 0 at `max_steps`.", fixed=True)
+    warmup_steps: float = key(
+        0,
+        "For `backprop`: steps in which the learning rate rises from 0; below 1, a share of `max_steps`.",
+        fixed=True,
+        ge=0,
+    )
+    warmup_ratio: float = key(
+        0.0, "For `backprop`: the same as a share of `max_steps`. `warmup_steps` wins over it.", fixed=True, ge=0, le=1
+    )
+    adam_beta1: float = key(0.9, "For `adamw`: decay of the first moment; with rewards, 0.5.", fixed=True, ge=0, lt=1)
+    adam_beta2: float = key(0.999, "For `adamw`: decay of the second moment.", fixed=True, ge=0, lt=1)
+    adam_epsilon: float = key(1e-8, "For `adamw`: added to the root of the second moment.", fixed=True, ge=0)
+    max_grad_norm: float = key(1.0, "For `adamw`: limit of the norm of a step's gradient; 0: none.", fixed=True, ge=0)
+    slope_bits: Literal[1, 2, 4, 8] = key(2, "For `adamw`: bits that are sent for each trained weight.", fixed=True)
+    weight_decay: float = key(
+        0.0,
+        "A step multiplies the weights by 1 - learning rate * this; with `adamw`, not biases and norms.",
+        fixed=True,
+        ge=0,
+    )
+    epsilon: float = key(
+        1e-3, "A probe measures the loss at weights ± epsilon × direction. Default in 16 bits: 0.003.", fixed=True, gt=0
+    )
+    seed: int = key(0, "Fixes directions, order of the data, and new weights.", fixed=True, ge=0, le=2**63 - 1)
+    max_steps: int = key(
+        ...,
+        "Steps of the run; -1 is the same as leaving it out. Default: one epoch, at most 1,000 steps; 100 with `head` "
+        "and `subspace`.",
+        fixed=True,
+        ge=1,
+        lt=2**32,
+    )
+    num_train_epochs: float | None = key(
+        None, "Epochs of the run, from which `max_steps` is computed unless it is given.", fixed=True, gt=0
+    )
+    expected_examples: int | None = key(
+        None,
+        "Filled in with a computed `max_steps`: the number of examples behind it. The run checks it against the "
+        "tokenized data.",
+        ge=1,
+    )
+    directions: int = key(
+        16, "For `spsa`: directions per step, whatever the number of replicas.", fixed=True, ge=1, le=MAX_DIRECTIONS
+    )
+    # A direction's gain per example goes as 1 / (batch + gradient noise), so small batches learn most per forward pass:
+    # 4 reach MeZO's loss in 0.6 to 0.8 of the passes that 16 take. 1 learns no more, and is slower on short examples.
+    per_direction_batch_size: int = key(4, "For `spsa`: examples for each direction.", fixed=True, ge=1)
+    directions_per_pass: int = key(
+        None,
+        "For `spsa`: directions in one forward pass. Lower it if a pass does not fit into memory, or if a step has "
+        "fewer passes than there are replicas. Default: 8 with GPUs, 2 on CPUs.",
+        fixed=True,
+        ge=1,
+    )
+    batch_size: int = key(
+        16,
+        "For `backprop`: examples per step, whatever the number of replicas. With rewards: prompts, by default 4. "
+        "With `privacy`: 1,024.",
+        fixed=True,
+        ge=1,
+    )
+    per_pass_batch_size: int = key(
+        None,
+        "For `backprop`: examples in one backward pass. Lower it if a pass does not fit into memory, or if a step has "
+        "fewer passes than there are replicas. Default: 8 with GPUs, 4 on CPUs; with rewards, 2.",
+        fixed=True,
+        ge=1,
+    )
+    bytes_per_step: int = key(
+        64_000,
+        "For `muon`: most bytes of a commit. Each pass sends as many. More bytes learn more from each example.",
+        fixed=True,
+        ge=1,
+        le=2**28,
+    )
+    aggregation: Literal["mean", "trimmed_mean", "median"] = key(
+        "mean",
+        "For `backprop`: how the passes of a step are combined. With `trimmed_mean` and `median`, one bad pass cannot "
+        "wreck a step; they need 3 passes or more.",
+        fixed=True,
+    )
+    backprop_blocks: int | None = key(
+        None, "For `backprop`: backpropagate through the top so many blocks only. Default: all.", fixed=True, ge=1
+    )
+    lower_blocks: Literal["frozen", "spsa"] = key(
+        "frozen",
+        "For `muon` with `backprop_blocks`: whether the blocks below are frozen, or learn by SPSA.",
+        fixed=True,
+    )
+    gradient_checkpointing: Literal["auto"] | bool = key(
+        "auto",
+        "For `backprop`: compute each block's activations again in the backward pass. `false` is faster, and needs "
+        "resident weights and more memory. `auto` decides for each pass by the free memory. All give the same ledger.",
+    )
+    replicas: int = key(
+        2, "Copies of the model that work on the run, as far as machines have room. `zoray scale` changes it.", ge=1
+    )
+    threads_per_replica: int = key(1, "CPU threads of each process.", ge=1)
+    gpus_per_replica: float = key(
+        0.0, "GPUs of each process: a whole number, or a share of one; 0: compute on CPUs.", ge=0
+    )
+    memory: MemoryConfig = key(MemoryConfig(), "Where a replica keeps its weights.")
+    coordinator_node: Literal["head", "worker"] = key(
+        "head",
+        "Where the coordinator runs on a cluster. `worker`: on another machine that sees the run's folder, if there is "
+        "one.",
+    )
+    check_share: float | None = key(
+        None,
+        "Share of the time in which replicas repeat each other's passes, to find one that sends wrong slopes. Default: "
+        "0.03; 0 with rewards, other objectives than the loss, and a linear probe (docs/faults.md).",
+        ge=0,
+        le=1,
+    )
+    eval_steps: int | None = key(
+        None,
+        "Steps between evaluations; below 1, a share of `max_steps`. Default: only at the start and the end.",
+        ge=1,
+    )
+    max_eval_samples: int | None = key(
+        200, "Held-out examples per evaluation, a fixed random sample; `null`: all. `zoray eval` uses all.", ge=1
+    )
+    load_best_model_at_end: bool = key(
+        False,
+        "`zoray export` and `eval`, and `serve` of a finished run, take the evaluated step with the best held-out "
+        "loss or reward, and not the last one. Needs `eval_steps`.",
+    )
+    save_steps: int | None = key(
+        None, "Steps between snapshots; below 1, a share of `max_steps`. Default: when one saves replay time.", ge=1
+    )
+    snapshot_dir: str | None = key(
+        None, "Folder or object store (`s3://...`) for snapshots. Default: the run's own folder.", min_length=1
+    )
+    output_dir: str = key(
+        "runs", "Folder or [bucket](buckets.md) (`s3://...`, `gs://...`) for the run's folder.", min_length=1
+    )
+    run_name: str | None = key(None, "Default: the file's name and four random digits.")
+    metrics_port: int = key(0, "Port of `/metrics` and `/status`; 0: any free one.", ge=0, le=65535)
+    report_to: Annotated[
+        Annotated[Literal["none", "all"] | TrackerName, Tag("name")] | Annotated[list[TrackerName], Tag("list")],
+        Discriminator(lambda value: "list" if isinstance(value, list) else "name"),
+    ] = key("none", "Experiment trackers: one, a list, or `all` that are installed.")
+
+    @field_validator("eval_steps", "save_steps", mode="before")
+    @classmethod
+    def _share_in_steps(cls, value: object, info: ValidationInfo) -> object:
+        if not isinstance(value, float) or not 0 < value < 1:
+            return value
+        steps = info.data.get("max_steps", 1)  # if it is wrong, it has an error of its own
+        return max(1, math.ceil(round(value * steps, 6)))  # in floats, 0.07 * 100 is above 7
+
+    @field_validator("sites")
+    @classmethod
+    def _sites_are_valid(cls, value: dict[str, SiteConfig] | None) -> dict[str, SiteConfig] | None:
+        return value and checked_sites(value)
+
+    @field_validator("run_name")
+    @classmethod
+    def _is_a_folder_name(cls, value: str | None) -> str | None:
+        if value is not None and not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]*", value):
+            advice = "Use letters, digits, dots, hyphens and underscores; output_dir names the folder around it."
+            raise invalid("run_name", f"{value!r} cannot be the name of a run's folder.", advice)
+        return value
+
+    @field_validator("output_dir")
+    @classmethod
+    def _can_hold_runs(cls, value: str) -> str:
+        if is_uri(value) and (fault := bucket_fault(value)):
+            raise invalid("output_dir", fault, "Name a folder, s3://BUCKET/FOLDER or gs://BUCKET/FOLDER.")
+        return value
+
+    @field_validator("gpus_per_replica")
+    @classmethod
+    def _is_a_share_or_whole(cls, value: float) -> float:
+        if value > 1 and not value.is_integer():
+            what = f"Ray gives a process a share of one GPU or whole GPUs, and not {value:g}."
+            raise invalid("gpus_per_replica", what, "Give a whole number, or one below 1.")
+        return value
+
+    @field_validator("objective")
+    @classmethod
+    def _is_an_objective(cls, value: str) -> str:
+        if not re.fullmatch(rf"loss|accuracy|f1|{FUNCTION}", value):
+            advice = "Use loss, accuracy, f1, or a function of your own: package.module:function."
+            raise invalid("objective", f"There is no objective {value!r}.", advice)
+        return value
+
+    @field_validator("method")
+    @classmethod
+    def _is_a_method(cls, value: str) -> str:
+        if value not in METHODS:
+            raise invalid("method", f"There is no method {value!r}.", f"Use one of {', '.join(METHODS)}.")
+        return value
+
+    @field_validator("model", "snapshot_dir")
+    @classmethod
+    def _has_no_credentials(cls, value: str | None, info: Any) -> str | None:
+        return refuse_credentials(value, info.field_name)

@@ -1,0 +1,56 @@
+"""The sections `memory` and `quantization`: where a replica keeps its weights, and in how many bits."""
+
+from __future__ import annotations
+
+from typing import Literal, Self
+
+from pydantic import model_validator
+
+from zoray._core.schema.section import Section, invalid, key
+
+
+class QuantizationConfig(Section):
+    """Frozen weights in few bits, by `bitsandbytes`. Models that come quantized need no key."""
+
+    bits: Literal[4, 8] = key(..., "Bits of a weight of the linear layers.", fixed=True)
+
+
+class MemoryConfig(Section):
+    """Where a replica keeps its weights."""
+
+    kind: Literal["resident", "zero3", "streamed"] = key(
+        "resident",
+        "`resident`: all weights in one process. `zero3`: split over `shards` processes (DeepSpeed ZeRO-3). "
+        "`streamed`: on the device only while their layer computes.",
+    )
+    shards: int = key(1, "For `zero3`: processes of one replica. Each runs passes of its own.", ge=1, le=1024)
+    offload: Literal["none", "cpu"] = key(
+        "none", "For `zero3`: with `cpu`, weights wait for their use in the host's memory, as with `streamed`."
+    )
+    nvme_path: str | None = key(
+        None, "For `streamed`: a folder on a fast disk of each machine, where weights wait instead.", min_length=1
+    )
+    max_tokens: int | None = key(
+        None,
+        "A batch with more tokens, padding included, is split. By default only one that runs out of memory is.",
+        ge=1,
+    )
+
+    @model_validator(mode="after")
+    def _keys_agree(self) -> Self:
+        if self.kind != "zero3" and self.shards > 1:
+            advice = "Set memory.kind to zero3, or leave memory.shards out."
+            raise invalid("memory.shards", f"A {self.kind} replica is one process.", advice)
+        if self.kind == "zero3" and self.max_tokens is not None:
+            advice = "Use more shards or streamed replicas, or leave memory.max_tokens out."
+            raise invalid("memory.max_tokens", "Shards run their batches in lockstep, and cannot split one.", advice)
+        if self.kind == "resident" and self.offload != "none":
+            advice = "Set memory.kind to streamed or zero3, or leave memory.offload out."
+            raise invalid("memory.offload", "A resident replica keeps its weights where it computes.", advice)
+        if self.kind != "streamed" and self.nvme_path is not None:
+            advice = "Set memory.kind to streamed, or leave memory.nvme_path out."
+            raise invalid("memory.nvme_path", "Only streamed weights can wait on disk.", advice)
+        if self.nvme_path is not None and not self.nvme_path.startswith(("/", "~")):
+            what = f"{self.nvme_path!r} is a relative path, but each replica runs in a folder of its own."
+            raise invalid("memory.nvme_path", what, "Give a path that begins with / or ~.")
+        return self

@@ -1,0 +1,189 @@
+"""Prompts (`{sentence} It was`) and expressions (`answers.text`) over the columns of a row.
+
+The language is Jinja's, as in chat templates, with one brace in place of two. It runs in Jinja's sandbox: it can
+compute text and nothing else. Braces inside a cell have no meaning.
+"""
+
+from __future__ import annotations
+
+import datetime
+import json
+import re
+from collections.abc import Callable, Mapping
+from decimal import Decimal
+from functools import cache
+from typing import Any, NoReturn
+
+from jinja2 import StrictUndefined, TemplateError, Undefined, meta, nodes
+from jinja2.sandbox import ImmutableSandboxedEnvironment
+
+from zoray._core.versions import versioned
+from zoray.errors import DataError, reason
+
+
+class _Missing(StrictUndefined):
+    """A cell that is null, or no column at all. A condition may ask for it; everything else raises an error."""
+
+    def __bool__(self) -> bool:  # type: ignore[override]
+        return False
+
+
+def _not_null(value: Any) -> Any:
+    if value is None:
+        raise ValueError("there is a null")
+    return value
+
+
+class _NoText(ValueError):
+    """A value of which a model would read Python's `repr`."""
+
+
+def _no_repr(value: Any) -> NoReturn:
+    kind = next((kind.__name__ for kind in (list, dict) if isinstance(value, kind)), type(value).__name__)
+    raise _NoText(f"a {kind}")
+
+
+class _List(list[Any]):
+    __repr__ = _no_repr
+
+
+class _Dict(dict[str, Any]):
+    __repr__ = _no_repr
+
+
+def _is_numbers(value: Any) -> bool:
+    """Return whether a value is a number, or lists of numbers. Their text is that of JSON too."""
+    return all(map(_is_numbers, value)) if isinstance(value, list) else type(value) in (int, float)
+
+
+def _guarded(cell: Any) -> Any:
+    """Return a cell whose lists and objects no filter or operator can turn into Python's text of them."""
+    if isinstance(cell, dict):
+        return _Dict({name: _guarded(inner) for name, inner in cell.items()})
+    return _List(map(_guarded, cell)) if isinstance(cell, list) and not _is_numbers(cell) else cell
+
+
+def _printable(value: Any) -> Any:
+    """Refuse a value that would be printed as `None`, or with `repr`. Jinja calls this as `finalize`."""
+    _not_null(value)
+    is_scalar = isinstance(value, str | bool | Decimal | datetime.date | datetime.time | datetime.timedelta | Undefined)
+    if not is_scalar and not _is_numbers(value):
+        _no_repr(value)
+    return value
+
+
+ENVIRONMENT = ImmutableSandboxedEnvironment(
+    variable_start_string="{",
+    variable_end_string="}",
+    undefined=_Missing,
+    keep_trailing_newline=True,
+    finalize=_not_null,
+)
+ENVIRONMENT.tests["none"] = lambda value: value is None or isinstance(value, Undefined)
+_WITHOUT_REPR = ENVIRONMENT.overlay(finalize=_printable)
+
+
+@versioned("rules", rules_1="_data:render")
+def render(prompt: str, cells: Mapping[str, Any], place: str, rules: int = 3) -> str:
+    """Return the text of a prompt for a row.
+
+    Args:
+        cells: are the row's cells, by column.
+        place: locates the row, for messages.
+        rules: is the run's `data_rules`.
+
+    Raises:
+        DataError: the cells do not fit the prompt.
+    """
+    cells = {name: _guarded(cells[name]) for name in columns(prompt) if name in cells}
+    text: str = fill_template(_template(prompt), prompt, cells, place)
+    return text
+
+
+def evaluate(expression: str, cells: Mapping[str, Any], place: str) -> Any:
+    """Return the value of an expression for a row; arguments and errors as of `render`."""
+    return fill_template(_expression(expression), expression, cells, place)
+
+
+@cache
+def columns(text: str) -> frozenset[str]:
+    """Return the columns that a prompt uses. Those of an expression are the columns of the prompt `{expression}`."""
+    return frozenset(meta.find_undeclared_variables(ENVIRONMENT.parse(text)))
+
+
+@cache
+def optional_columns(text: str) -> frozenset[str]:
+    """Return the columns that a prompt can do without: those in a condition, before `or`, or with a `default`."""
+    tree = ENVIRONMENT.parse(text)
+    guards: list[Any] = [node.test for node in tree.find_all(nodes.If)]
+    guards += [node.test for node in tree.find_all(nodes.CondExpr)]
+    guards += [node.left for node in tree.find_all(nodes.Or)]
+    guards += [node.node for node in tree.find_all(nodes.Filter) if node.name in ("default", "d") and node.node]
+    names = {
+        name.name for node in guards for name in (node, *node.find_all(nodes.Name)) if isinstance(name, nodes.Name)
+    }
+    return columns(text) & names
+
+
+@cache
+def sole_expression(prompt: str) -> str | None:
+    """Return the expression of a prompt that has nothing else, such as `{prompt}`. Its value may be messages."""
+    match = re.fullmatch(r"\{([^{}%#]+)\}", prompt.strip())
+    if match is None or match[1].startswith("-") or match[1].endswith("-"):  # Jinja's control of white space
+        return None
+    return match[1].strip()
+
+
+def syntax_error(text: str) -> str | None:
+    """Return what is wrong with a prompt, or with an expression in braces, or None if it is valid."""
+    try:
+        _template(text)
+    except TemplateError as error:
+        return str(error).rstrip(".")
+    return None
+
+
+def label_text(label: Any) -> str:
+    """Return a label as a key of `label_words`: `0`, `true`, `entailment`. In a CSV file, `True` is a text."""
+    text = str(label).strip()
+    if re.fullmatch(r"-?\d+\.0", text):
+        return text[:-2]  # pandas stores a column of integers with gaps as floats
+    return text.lower() if text in ("True", "TRUE", "False", "FALSE") else text
+
+
+def fill_template(compiled: Callable[..., Any], text: str, cells: Mapping[str, Any], place: str) -> Any:
+    try:
+        value = compiled({name: cell for name, cell in cells.items() if cell is not None})
+        # An expression without a value is an object that raises as soon as it is used.
+        return str(value) if isinstance(value, Undefined) else value
+    except _NoText as error:
+        what = f"{text!r} gives {error}, not a text: the model would read Python's notation of it."
+        advice = (
+            "Choose a part, as in {x[0]}, or write {x | join(', ')} or {x | tojson}. Messages go into the chat "
+            "template if the prompt is their column alone (docs/chats.md)."
+        )
+        raise DataError(what, where=place, advice=advice) from error
+    except Exception as error:
+        used = {name: cell for name, cell in cells.items() if name in re.findall(r"\w+", text)}
+        what = f"{text!r} cannot be filled in: {reason(error)}. The row has {_shown(used)}."
+        advice = "Change the expression so that it fits these cells, or remove the row."
+        if null := next((name for name, cell in used.items() if cell is None), None):
+            advice = f"Fill in the cell or remove the row. A prompt can do without it: {{{null} or ''}}."
+        elif number := next((name for name, cell in used.items() if isinstance(cell, int | float)), None):
+            advice += f" For the text of a number, write ({number} | string)."
+        raise DataError(what, where=place, advice=advice) from error
+
+
+def _shown(cells: Mapping[str, Any]) -> str:
+    texts = [f"{name}: {json.dumps(cell, ensure_ascii=False, default=str):.60}" for name, cell in cells.items()]
+    return ", ".join(texts) or "none of its columns"
+
+
+@cache
+def _template(text: str) -> Callable[..., str]:
+    return _WITHOUT_REPR.from_string(text).render
+
+
+@cache
+def _expression(text: str) -> Callable[..., Any]:
+    return ENVIRONMENT.compile_expression(text, undefined_to_none=False)

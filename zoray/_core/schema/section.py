@@ -1,0 +1,45 @@
+"""The base of all sections of the configuration.
+
+Types are strict, unknown keys are errors, and every key has a description.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+from pydantic import BaseModel, ConfigDict, Field
+from pydantic_core import PydanticCustomError
+
+from zoray._core.files import has_keys, shown
+
+
+class Section(BaseModel):
+    """A part of the configuration."""
+
+    model_config = ConfigDict(extra="forbid", strict=True, frozen=True, allow_inf_nan=False, protected_namespaces=())
+
+
+def key(default: Any, description: str, *, fixed: bool | Literal["content"] = False, **limits: Any) -> Any:
+    """Declare a configuration key.
+
+    Args:
+        default: is `...` if the key is required.
+        description: goes into docs/configuration.md, which is generated.
+        fixed: says whether the key decides what is computed, so it cannot change when a run is resumed. "content": a
+            file that may be moved, but not changed.
+        limits: are passed on to `pydantic.Field`.
+    """
+    return Field(default, description=description, json_schema_extra={"fixed": fixed}, **limits)
+
+
+def invalid(key: str, message: str, advice: str) -> PydanticCustomError:
+    """Return an error that a validator raises. `zoray._core.config.load` adds the file and the line of the key."""
+    return PydanticCustomError("invalid", "{message}", {"key": key, "message": message, "advice": advice})
+
+
+def refuse_credentials(address: str | None, key: str) -> str | None:
+    """Return the address, or raise an error if it contains credentials."""
+    if address is not None and has_keys(address):
+        what = f"The address {shown(address)} contains credentials, which config.yaml and logs would show."
+        raise invalid(key, what, "Leave them out: they come from the environment (AWS_ACCESS_KEY_ID, ...) or ~/.aws.")
+    return address

@@ -1,0 +1,229 @@
+"""What the sections of all tasks share, and what Zoray asks of a task before any data are read."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, ClassVar, Literal, Self
+
+from pydantic import ValidationError, field_validator, model_validator
+
+from zoray._core.evaluation import LOSS, Metric
+from zoray._core.schema.paths import check_paths
+from zoray._core.schema.prompt import columns, optional_columns, syntax_error
+from zoray._core.schema.section import Section, invalid, key
+from zoray._core.schema.tasks.run_keys import RunKeys
+from zoray._core.schema.templates import TEMPLATES
+
+FUNCTION = r"[A-Za-z_][\w.]*:[A-Za-z_]\w*"
+"""Matches `package.module:function`."""
+
+
+CellKind = Literal["text", "label", "value", "document"]
+"""What a column must hold: `text` is str, `label` a number or str, `document` str or a list, `value` anything."""
+
+
+CHAT_DESCRIPTION = "Put prompts that are texts into the model's chat template, if it has one. Messages always are."
+
+FORM_KEYS = (
+    "prompt",
+    "chat",
+    "text_column",
+    "text_pair_column",
+    "label_column",
+    "label_separator",
+    "choices",
+    "answer",
+)
+"""The keys in which the files of one data set may differ."""
+
+
+class TaskSection(Section):
+    """The keys of every task."""
+
+    encoder: ClassVar[str] = "zoray._core.data.encoders.base:Encoder"
+    """The class that turns rows into tokens. It must not import torch, so that `zoray preview` starts quickly."""
+
+    implementation: ClassVar[str] = "zoray._core.data.tasks.causal:CausalLM"
+    """The `zoray._core.data.base.Task` that makes batches and has the objective."""
+
+    metric: ClassVar[Metric] = LOSS
+
+    has_targets: ClassVar[bool] = True
+    """Examples have tokens or labels to learn. Without them there is no gradient, only a score of what is generated."""
+
+    classifies: ClassVar[bool] = False
+    """All examples choose between the same labels, so a linear probe can learn the task."""
+
+    generates: ClassVar[bool] = False
+    """Evaluations generate text."""
+
+    reads_all_columns: ClassVar[bool] = False
+    """Examples keep all columns of their rows, for a function of the user's."""
+
+    kind: str = key(..., "What kind of task. Default: what the columns of the data say (docs/chats.md).", fixed=True)
+    train: str | list[str] = key(
+        ...,
+        "Training data: a file (JSONL, JSON, CSV, TSV, Parquet, Arrow, XLSX, TXT), a folder, a data set of the hub, "
+        "or a list of these (docs/data.md).",
+        fixed="content",
+    )
+    eval: str | list[str] | None = key(None, "Held-out data, named as `train` is.")
+    other_forms: list[dict[str, Any]] = key(
+        [],
+        "For files with other columns, the keys that differ: `[{prompt: '{question}', text_column: reply}]`. Default: "
+        "what their columns say (docs/data.md).",
+        fixed=True,
+    )
+    max_length: int = key(128, "Longest sequence, in tokens.", fixed=True, ge=2)
+    functions_dir: str | None = key(
+        None, "Folder with the modules of your own functions and classes. Default: the run file's folder.", min_length=1
+    )
+
+    @property
+    def architecture(self) -> Literal["causal", "classifier"]:
+        """Return which model the task needs: a causal language model, or a classifier with a head."""
+        return "causal"
+
+    @property
+    def columns(self) -> dict[str, CellKind]:
+        """Return the columns that each row must have."""
+        raise NotImplementedError
+
+    @property
+    def optional_columns(self) -> frozenset[str]:
+        """Return the columns that a prompt asks for in a condition. Where a row lacks one, it is null."""
+        return frozenset()
+
+    @property
+    def unrecorded(self) -> frozenset[str]:
+        """Return the keys that a ledger leaves out, because they have the value that release 0.2.0 ran with."""
+        return frozenset()
+
+    @property
+    def rows_per_example(self) -> int:
+        """Return the most rows that one example takes in a batch."""
+        return 1
+
+    @property
+    def engine_name(self) -> str:
+        """Return what runs the model: an entry of `zoray._core.registry.ENGINES`."""
+        return "transformers"
+
+    @property
+    def functions(self) -> tuple[str, ...]:
+        """Return the user's functions that the section names, as `package.module:function`."""
+        return ()
+
+    @property
+    def forms(self) -> list[Self]:
+        """Return the section for each form that a file may have, this one first."""
+        shared = self.model_dump() | {"other_forms": []}
+        return [self, *(self.model_validate(shared | keys) for keys in self.other_forms)]
+
+    @classmethod
+    def defaults(cls, trainable: str) -> dict[str, Any]:
+        """Return the defaults of the run's keys for this task and a kind of trainable.
+
+        They win over the trainable's own.
+        """
+        return {}
+
+    @classmethod
+    def for_backprop(cls, given: dict[str, Any]) -> dict[str, Any]:
+        """Return a run's unchecked keys, with this task's defaults for `estimator: backprop`."""
+        return given
+
+    @classmethod
+    def default_loss(cls, given: Mapping[str, Any]) -> str:
+        return "likelihood"
+
+    def check(self, config: RunKeys) -> None:
+        """Raise `invalid` if the run's other keys do not fit this task."""
+        if config.objective == "f1" and not self.generates:
+            what = f"f1 compares generated text with answers, and task.kind is {self.kind}."
+            raise invalid("objective", what, "Use accuracy, or task.kind generation.")
+
+    def try_functions(self) -> None:
+        """Raise ConfigError if one of `functions` cannot be imported. It is called before a run starts."""
+
+    @field_validator("train", "eval", mode="before")
+    @classmethod
+    def _are_paths(cls, value: Any, info: Any) -> Any:
+        name = f"task.{info.field_name}"
+        if value is None and name == "task.eval":
+            return None
+        check_paths(value, name, name)
+        return value
+
+    @model_validator(mode="after")
+    def _forms_are_valid(self) -> Self:
+        allowed = [name for name in FORM_KEYS if name in type(self).model_fields]
+        advice = f"A form may have {', '.join(allowed)}, written as in the section task."
+        for keys in self.other_forms:
+            if wrong := keys.keys() - allowed:
+                raise invalid("task.other_forms", f"Files cannot differ in the key {min(wrong)!r}.", advice)
+            try:
+                self.model_validate(self.model_dump() | {"other_forms": []} | keys)
+            except ValidationError as error:
+                what = f"The form {keys} is not valid: {error.errors()[0]['msg'].rstrip('.')}."
+                raise invalid("task.other_forms", what, advice) from None
+        return self
+
+    @field_validator("prompt", "choice_text", check_fields=False)
+    @classmethod
+    def _is_a_prompt(cls, value: str | None, info: Any) -> str | None:
+        if value is not None and (problem := syntax_error(value)):
+            advice = "Write columns in braces, with _ for spaces and hyphens: '{Review_Text} Answer:'."
+            raise invalid(f"task.{info.field_name}", f"{value!r} is not a valid prompt: {problem}.", advice)
+        return value
+
+    @field_validator("choices", "answer", check_fields=False)
+    @classmethod
+    def _is_an_expression(cls, value: str | list[str], info: Any) -> str | list[str]:
+        for expression in [value] if isinstance(value, str) else value:
+            if problem := syntax_error(f"{{ {expression} }}"):
+                advice = "Write the name of a column, or an expression such as answers.text."
+                what = f"{expression!r} is not a valid expression: {problem}."
+                raise invalid(f"task.{info.field_name}", what, advice)
+        return value
+
+
+class PromptTask(TaskSection):
+    """A prompt puts each row into words, which a causal language model continues."""
+
+    given: ClassVar[frozenset[str]] = frozenset()
+    """Names in expressions that are not columns, such as `choice`."""
+
+    template: str | None = key(
+        None, f"Fills in the other keys for a known data set: {', '.join(TEMPLATES)}. Keys that are given win."
+    )
+    prompt: str = key(
+        ...,
+        "What comes before the answer, with columns in braces: `{sentence} It was`. The language is Jinja's with one "
+        "brace. A space follows unless the prompt ends in white space.",
+        fixed=True,
+    )
+    max_length: int = key(512, "Longest sequence, in tokens. Longer prompts lose their beginning.", fixed=True, ge=2)
+
+    @property
+    def columns(self) -> dict[str, CellKind]:
+        """Return the columns that prompts and expressions need, in alphabetical order."""
+        used = columns("".join(self.expressions)) - self.given - self.optional_columns
+        return dict.fromkeys(sorted(used), "value")
+
+    @property
+    def optional_columns(self) -> frozenset[str]:
+        """Return the columns that prompts and expressions can do without."""
+        return optional_columns("".join(self.expressions)) - self.given
+
+    @property
+    def expressions(self) -> tuple[str, ...]:
+        """Return the prompts, and expressions in braces."""
+        return (self.prompt,)
+
+
+def require_room(max_new_tokens: int, max_length: int) -> None:
+    """Refuse new tokens that leave no room for a prompt."""
+    if max_new_tokens >= max_length:
+        what = f"{max_new_tokens} new tokens leave no room for a prompt in max_length {max_length}."
+        raise invalid("task.max_new_tokens", what, f"Raise task.max_length to {max_new_tokens + max_length}.")

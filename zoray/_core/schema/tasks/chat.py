@@ -1,0 +1,43 @@
+"""The keys that choose the chat template, for the tasks that read chats."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+from pydantic import AfterValidator, JsonValue
+
+from zoray._core.schema.section import invalid, key
+
+CHAT_KEYS = ("task.chat_template", "task.chat_template_kwargs")
+"""A ledger records these keys only if they are set."""
+
+
+def is_jinja(text: str) -> bool:
+    """Return whether a text is a template itself, and not the name of one."""
+    return "{{" in text or "{%" in text
+
+
+def _require_jinja(value: str | None) -> str | None:
+    if value is not None and not is_jinja(value):
+        advice = "Give the template's text. Only a run file or the command line may name a file or a model."
+        raise invalid("task.chat_template", f"{value[:60]!r} is no Jinja template.", advice)
+    return value
+
+
+Template = Annotated[str | None, AfterValidator(_require_jinja)]
+Variables = dict[str, JsonValue] | None
+
+
+def template_key() -> Any:
+    """Declare `chat_template`."""
+    description = (
+        "A chat template in place of the model's: a Jinja file, a model that has one, or the text itself. The run's "
+        "config.yaml and its exports keep the text."
+    )
+    return key(None, description, fixed=True)
+
+
+def variables_key() -> Any:
+    """Declare `chat_template_kwargs`."""
+    description = "Variables of the chat template, as `{enable_thinking: true}`. A column of this name wins."
+    return key(None, description, fixed=True)

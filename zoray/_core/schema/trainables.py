@@ -1,0 +1,130 @@
+"""The key `trainable`: a name, a pattern, or a section with the settings of one kind of trainable."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Any, Literal
+
+from pydantic import PlainSerializer, PlainValidator, SerializerFunctionWrapHandler, TypeAdapter, model_serializer
+
+from zoray._core.registry import TRAINABLES
+from zoray._core.schema.section import Section, invalid, key
+from zoray._core.versions import versioned
+
+CORE = "core"
+"""The name that means `head` in a classification, and `subspace` with other tasks or with settings."""
+
+BIAS_AND_NORM = "bias_and_norm"
+"""The value of `trainable` for all biases and norms."""
+
+MAX_SUBSPACE_RANK = 8
+"""The trained matrix of one layer has at most this rank."""
+
+_TEXT = TypeAdapter(str)
+
+
+class LoraConfig(Section):
+    """Low-rank adapters (Hu et al. 2021), made by `peft`, with the names of `peft.LoraConfig`."""
+
+    r: int = key(8, "Rank of the adapters.", fixed=True, ge=1)
+    lora_alpha: int = key(8, "Adapters are multiplied by `lora_alpha / r`.", fixed=True, ge=1)
+    target_modules: str | list[str] | None = key(
+        None,
+        "Layers of the language model that get an adapter: name endings, a regular expression, or `all-linear`. "
+        "Default: `peft`'s choice if it has one, else `all-linear`.",
+        fixed=True,
+        min_length=1,
+    )
+    freeze_a: bool = key(
+        False,
+        "Train only the factor B, and leave the random factor A as it is (LoRA-FA). About half as many weights are "
+        "sent, and with `privacy` get noise. `peft` has no such key.",
+        fixed=True,
+    )
+
+    @property
+    def unrecorded(self) -> frozenset[str]:
+        """Return the keys that config.yaml and a ledger leave out, so that those without them stay valid."""
+        return frozenset() if self.freeze_a else frozenset({"freeze_a"})
+
+    @model_serializer(mode="wrap")
+    def _leave_out_unrecorded(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        return {name: value for name, value in dump(self).items() if name not in self.unrecorded}
+
+
+class TrainableLora(Section):
+    """`trainable: {lora: {...}}`."""
+
+    lora: LoraConfig = key(..., "Low-rank adapters; a new classification head is trained too.", fixed=True)
+
+
+class SubspaceConfig(Section):
+    """Subspace adapters (LoRA-XS, LoRA-SB): a weight W becomes W + U R V, and only the small matrix R is trained."""
+
+    bases: Literal["gradient", "weights", "inputs"] = key(
+        "gradient",
+        "Where the fixed bases U and V come from. `gradient` learns most: one replica backpropagates 64 to 512 "
+        "examples, once. `weights` and `inputs` need no backward pass.",
+        fixed=True,
+    )
+    numbers: int = key(256, "Limit on trained numbers across all layers. A layer has at most 64.", fixed=True, ge=1)
+    file: str | None = key(
+        None, "Take the bases from another run's `core.safetensors`, on a path that replicas can read.", fixed="content"
+    )
+
+
+class TrainableSubspace(Section):
+    """`trainable: {subspace: {...}}`."""
+
+    subspace: SubspaceConfig = key(..., "Subspace adapters in the model's layers.", fixed=True)
+
+
+class TrainableCore(Section):
+    """`trainable: {core: {...}}`, the other spelling of `TrainableSubspace`."""
+
+    core: SubspaceConfig = key(..., "The same as `subspace`.", fixed=True)
+
+
+@versioned("model_rules", rules_1="_models:trainable_name")
+def trainable_name(value: Any, *, classifies: bool, model_rules: Any = 3) -> str:
+    """Return the entry of `TRAINABLES` that a value of `trainable` means.
+
+    Args:
+        value: is the key's value as it stands in a file, or in a `RunConfig`.
+        classifies: says whether the task chooses between labels, so that a linear probe can learn it. Else `head` is a
+            pattern.
+        model_rules: is the run's key of that name.
+    """
+    if isinstance(value, dict | Section):
+        keys = ["subspace" if name == CORE else name for name in dict(value)]
+        return next((name for name in keys if name in TRAINABLES and TRAINABLES[name].section), "lora")
+    if value == CORE:
+        return "head" if classifies else "subspace"
+    if value == "head" and not classifies:
+        return "full"
+    return value if isinstance(value, str) and value in TRAINABLES else "full"
+
+
+def _parse(value: Any) -> Any:
+    if isinstance(value, Section):
+        return value
+    if isinstance(value, dict):
+        section = TrainableCore if CORE in value else TRAINABLES[trainable_name(value, classifies=False)].section
+        return section.model_validate(value)
+    pattern = _TEXT.validate_python(value, strict=True)
+    advice = f"Use {', '.join(TRAINABLES)}, {BIAS_AND_NORM}, or a regular expression for names of parameters."
+    if not pattern.strip():
+        raise invalid("trainable", f"{pattern!r} does not say what to train.", advice)
+    try:
+        re.compile(pattern)
+    except re.error as error:
+        raise invalid("trainable", f"{pattern!r} is not a regular expression: {error}.", advice) from error
+    return pattern
+
+
+TrainableConfig = Annotated[
+    str | TrainableLora | TrainableSubspace | TrainableCore,
+    PlainValidator(_parse, json_schema_input_type=str | dict[str, Any]),
+    PlainSerializer(lambda value: value.model_dump() if isinstance(value, Section) else value),
+]
+"""The union lists Zoray's own sections. The validator takes that of any entry of `TRAINABLES`."""

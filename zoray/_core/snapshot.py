@@ -1,0 +1,288 @@
+"""Snapshots: the trained weights and the optimizer's moments at a step. They only shorten a replay of the ledger.
+
+A snapshot is a folder `step-N`. Its file `snapshot.json` is written last: without that file it does not exist. It is
+used only if its weights have the digest that the replicas agreed on at its step.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import logging
+import shutil
+import struct
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from concurrent.futures import Future
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors import safe_open
+from safetensors.torch import load_file
+from safetensors.torch import save as serialize
+
+from zoray._core import files as stores
+from zoray._core.directions import ParamSpec
+from zoray._core.identity import check_base
+from zoray._core.ledger.log import Ledger
+from zoray._core.replica import Replica
+from zoray._core.update.digest import tensor_digest
+from zoray.errors import ResourceError, RunError
+
+_log = logging.getLogger(__name__)
+_MANIFEST = "snapshot.json"
+_MOMENTS = "moments.safetensors"
+
+_SPARE_BYTES = 64 << 20
+"""Room that a snapshot leaves for commits."""
+
+_CHUNK_BYTES = 4 << 20
+
+_STALL_SECONDS = 20.0
+"""Seconds without progress after which a folder counts as hanging, as a mount does whose server is gone."""
+
+Agreed = Mapping[int, tuple[str, bytes]]
+"""Maps a step to the digest (hex) that replicas agreed on, and the hash of the last commit before it."""
+
+
+def save(folder: str, replica: Replica, keep: int | None = None) -> int:
+    """Write the weights to folder/step-N and return their digest. Each process of the replica writes its own part.
+
+    Args:
+        folder: is the path or URI of the run's snapshots.
+        replica: is at step N.
+        keep: deletes all but the newest so many snapshots. None keeps all.
+
+    Raises:
+        OSError: the storage is full or gone.
+    """
+    memory = replica.memory
+    digest = replica.digest()
+    is_first_rank = memory.rank == 0
+    memory.together(lambda: _remove_incomplete(folder, replica.step) if is_first_rank else None)
+    memory.together(lambda: _Part(replica).stage(folder).close())
+    memory.together(lambda: _finish(folder, replica.step, memory.size, keep) if is_first_rank else None)
+    return digest
+
+
+class _Part:
+    """What one process writes of a snapshot. Weights on the CPU are not copied: they must stay until it is staged."""
+
+    def __init__(self, replica: Replica) -> None:
+        memory = replica.memory
+        shards = list(memory.shards())
+        weights = {shard.spec.name: shard.values.cpu() for shard in shards}
+        starts = {shard.spec.name: shard.start for shard in shards}
+        self.step = replica.step
+        self._name = _part_name(memory.rank, memory.size)
+        self._snapshot_bytes = memory.size * sum(tensor.nbytes for tensor in weights.values())
+        self._snapshot_bytes += sum(tensor.nbytes for tensor in replica.moments.values())
+        self._files = {self._name: _safetensors(weights, {"starts": json.dumps(starts)})}
+        if memory.rank == 0 and replica.moments:
+            moments = {name: tensor.cpu() for name, tensor in replica.moments.items()}
+            self._files[_MOMENTS] = _safetensors(moments, {})
+
+    def stage(self, folder: str, on_progress: Callable[[], None] = lambda: None) -> ExitStack:
+        """Write the part into temporary files, once. Closing the result flushes them, and moves or uploads them."""
+        if not _has_room(folder, self._snapshot_bytes):
+            _remove_incomplete(folder, self.step)
+            if not _has_room(folder, self._snapshot_bytes):
+                raise OSError(errno.ENOSPC, "a snapshot would fill the disk", folder)
+        on_progress()
+        with ExitStack() as stack:
+            staging = stack.enter_context(stores.new_files(f"{folder}/step-{self.step}", last=self._name))
+            for name, chunks in self._files.items():
+                file = stack.enter_context((staging / name).open("wb"))  # on NFS, closing it waits for the server
+                for chunk in chunks:
+                    file.write(chunk)
+                    on_progress()
+            return stack.pop_all()
+
+
+def _safetensors(tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str]) -> Iterator[bytes]:
+    """Yield a safetensors file in chunks. The library writes in one call, in which a hang looks like a slow disk."""
+    names = sorted(tensors, key=lambda name: -tensors[name].element_size())  # so that each tensor is aligned
+    empty = serialize({name: torch.empty(0, dtype=tensors[name].dtype) for name in names}, dict(metadata) or None)
+    header = json.loads(empty[8:])
+    end = 0
+    for name in names:
+        header[name]["shape"] = list(tensors[name].shape)
+        header[name]["data_offsets"] = [end, end + tensors[name].nbytes]
+        end += tensors[name].nbytes
+    text = json.dumps(header).encode()
+    text += b" " * (-len(text) % 8)
+    yield struct.pack("<Q", len(text)) + text
+    for name in names:
+        if tensors[name].numel():
+            content = tensors[name].detach().contiguous().view(-1).view(torch.uint8).numpy()
+            for start in range(0, len(content), _CHUNK_BYTES):
+                yield content[start : start + _CHUNK_BYTES].tobytes()
+
+
+def _finish(folder: str, step: int, parts: int, keep: int | None) -> None:
+    """Write the manifest of a snapshot whose parts are all there, and delete old snapshots."""
+    with stores.new_files(f"{folder}/step-{step}") as staging:
+        (staging / _MANIFEST).write_text(json.dumps({"parts": parts}))
+    if keep:
+        # Later snapshots stay: a straggler may be the last to finish.
+        steps = [other for other in _steps(folder) if other <= step]
+        for old in steps[:-keep]:
+            stores.remove(f"{folder}/step-{old}")
+
+
+def _remove_incomplete(folder: str, before: int) -> None:
+    """Delete what killed replicas have left of earlier snapshots: it may fill the disk."""
+    for step in _steps(folder):
+        if step < before and not _is_complete(folder, step):
+            stores.remove(f"{folder}/step-{step}")
+
+
+def _has_room(folder: str, size: int) -> bool:
+    """Return whether the disk has room for a snapshot. A full one ends the run, whose commits go there too."""
+    if stores.is_uri(folder):
+        return True
+    existing = next(path for path in (Path(folder), *Path(folder).parents) if path.exists())
+    return shutil.disk_usage(existing).free >= size + _SPARE_BYTES
+
+
+def load_newest(folder: str, replica: Replica, agreed: Agreed) -> bytes | None:
+    """Bring the replica to the newest snapshot that can be used.
+
+    Returns:
+        The hash of the last commit in it. None if there is no such snapshot, and the replica is as it was.
+
+    Raises:
+        ResourceError: a snapshot could not be read to its end; the replica cannot be used any more.
+    """
+    memory = replica.memory
+    while True:
+        # Rank 0 chooses, and the sum over the ranks broadcasts its choice.
+        step = memory.total(_newest(folder, agreed) if memory.rank == 0 else 0)
+        if not step:
+            return None
+        digest, head = agreed[step]
+        try:
+            _load(f"{folder}/step-{step}", replica, step, digest)
+            return head
+        except ResourceError:
+            raise
+        except Exception as error:
+            _log.warning("the snapshot of step %d in %s is not used: %s", step, folder, error)
+        agreed = {earlier: agreed[earlier] for earlier in agreed if earlier < step}
+
+
+def replay(
+    replica: Replica,
+    ledger: Ledger,
+    snapshots: str | None = None,
+    agreed: Agreed | None = None,
+    step: int | None = None,
+) -> None:
+    """Bring a replica of the base model to a step of a run: from the newest usable snapshot, then commit by commit.
+
+    Args:
+        replica: is at step 0.
+        snapshots: is the path or URI of the run's snapshots.
+        agreed: says which of them can be used; by default none.
+        step: is the step to reach, by default the last one.
+
+    Raises:
+        LedgerError: the ledger belongs to another model.
+        RunError: the ledger does not have the step.
+    """
+    check_base(ledger.header, replica, str(ledger.path))
+    goal = ledger.next_step if step is None else step
+    if not 0 <= goal <= ledger.next_step:
+        advice = f"give a step from 0 to {ledger.next_step}"
+        raise RunError(f"The run has no step {goal}.", where=str(ledger.path), advice=advice)
+    if snapshots and agreed:
+        load_newest(snapshots, replica, {earlier: agreed[earlier] for earlier in agreed if earlier <= goal})
+    for commits in ledger.chunks(replica.step, goal):
+        replica.apply(commits)
+
+
+class _Weights:
+    """The weights in a snapshot, a `zoray._core.memory.base.Reader`. The files are mapped, not read."""
+
+    def __init__(self, folder: Path, unneeded: Container[str]) -> None:
+        self._parts: dict[str, list[tuple[int, torch.Tensor]]] = defaultdict(list)
+        self.moments = load_file(folder / _MOMENTS) if (folder / _MOMENTS).exists() else {}
+        size = json.loads((folder / _MANIFEST).read_text())["parts"]
+        for rank in range(size):
+            part = _part_name(rank, size)
+            if part in unneeded:
+                continue
+            file: Any = safe_open(folder / part, framework="pt")
+            for name, start in json.loads(file.metadata()["starts"]).items():
+                self._parts[name].append((start, file.get_tensor(name)))
+
+    def __call__(self, spec: ParamSpec, start: int, stop: int) -> torch.Tensor:
+        """Read elements [start, stop) of a parameter."""
+        parts = self._parts[spec.name]
+        return torch.cat([values[max(start - first, 0) : max(stop - first, 0)] for first, values in parts])
+
+
+def _load(place: str, replica: Replica, step: int, digest: str) -> None:
+    memory = replica.memory
+    # If as many processes wrote the snapshot, each has the same part of every parameter again.
+    unneeded = {_part_name(rank, memory.size) for rank in range(memory.size) if rank != memory.rank}
+    with ExitStack() as stack:
+
+        def open_weights() -> _Weights:
+            local = stack.enter_context(stores.local_folder(place, unneeded))
+            return _Weights(local, unneeded)
+
+        def part_digest() -> int:
+            return sum(
+                tensor_digest(shard.spec.name, weights(shard.spec, shard.start, shard.stop), shard.start)
+                for shard in memory.shards()
+            )
+
+        weights = memory.together(open_weights)
+        actual = f"{replica.total_digest(memory.together(part_digest), weights.moments):016x}"
+        if actual != digest:
+            raise ValueError(f"its digest is {actual}, and the replicas agreed on {digest}")
+        try:
+            replica.load(weights, step, weights.moments)
+        except Exception as error:
+            what = f"The snapshot of step {step} could not be read to its end: {error}"
+            raise ResourceError(what, where=place, advice="check its storage and this machine's free memory") from error
+
+
+def _newest(folder: str, steps: Iterable[int]) -> int:
+    """Return the latest of `steps` that has a complete snapshot, or 0 if there is none."""
+    newest: Future[int] = Future()
+
+    def find() -> None:
+        try:
+            newest_first = [step for step in reversed(_steps(folder)) if step in steps]
+            newest.set_result(next((step for step in newest_first if _is_complete(folder, step)), 0))
+        except Exception as error:
+            newest.set_exception(error)
+
+    # Nothing interrupts a call to a mount that hangs. A store's requests have limits of their own.
+    threading.Thread(target=find, daemon=True).start()
+    try:
+        return newest.result(None if stores.is_uri(folder) else _STALL_SECONDS)
+    except stores.StoreError as error:
+        _log.warning("no snapshot is used: %s", error)
+    except TimeoutError:
+        _log.warning("no snapshot is used: %s has not replied for %g s", folder, _STALL_SECONDS)
+    return 0
+
+
+def _is_complete(folder: str, step: int) -> bool:
+    return _MANIFEST in stores.list_names(f"{folder}/step-{step}")
+
+
+def _steps(folder: str) -> list[int]:
+    """Return the steps that have a snapshot, complete or not, in ascending order."""
+    names = (name.removeprefix("step-") for name in stores.list_names(folder) if name.startswith("step-"))
+    return sorted(int(name) for name in names if name.isdecimal())
+
+
+def _part_name(rank: int, size: int) -> str:
+    return f"part-{rank}-of-{size}.safetensors"

@@ -1,0 +1,200 @@
+"""A ledger in a bucket: the header and the records of `commits.bin`, each in an object of its own.
+
+A slot holds a commit or a marker. A writer begins with a marker, which takes the slot that its predecessor would write
+next: that one can never commit again. A cut is a marker too. Each marker says which slots hold the steps that count.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+import struct
+from bisect import bisect_right
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from zoray._core.ledger.commits import HASH_SIZE, Commit, check_hash
+from zoray._core.ledger.log import READ_CHUNK, Ledger, decode_header
+from zoray._core.store.base import StorageError, taken_over
+from zoray._core.store.objects import Objects
+from zoray._core.store.slots import BLOCK, PACKED_SIZE, Slots
+from zoray.errors import LedgerError
+
+HEADER = "ledger/header"
+
+_PREFIX = struct.Struct("<QI")
+"""Begins a slot: the slot of the latest marker, which may be this one, and the length of the longest commit so far."""
+
+_REPAIR = "restore the object from a copy, or keep the commits before with `zoray resume RUN --repair`"
+
+
+class _Span(NamedTuple):
+    """From `step` on, and up to the next span, commits are in consecutive slots from `slot` on."""
+
+    step: int
+    slot: int
+
+
+class BucketLedger(Ledger):
+    """A `Ledger` whose `path` is a URI. Opened quickly, it checks each record when that is read.
+
+    Args:
+        header: is the content of the object `HEADER`.
+        confirm: raises unless this process has the run.
+    """
+
+    def __init__(
+        self, objects: Objects, header: bytes, confirm: Callable[[], None], *, writable: bool, repair: bool, quick: bool
+    ) -> None:
+        self.path = f"{objects.address}/ledger"  # type: ignore[assignment]
+        self.stored_header = header
+        self.header, self.genesis = decode_header(header, f"{objects.address}/{HEADER}")
+        self._slots = Slots(objects)
+        self._marker = 0
+        self._longest = 1
+        self._writable = writable or repair
+        while True:
+            self._find_end(repair)
+            if repair or not quick:
+                self._check_records(repair)
+            self.head = self.hash_before(self.next_step)
+            if not self._writable:
+                return
+            # In this order: whoever takes the run from now on fills the next slot first, or one behind it.
+            confirm()
+            if self._mark(self.next_step):
+                return
+
+    @property
+    def next_step(self) -> int:
+        return self._next_step
+
+    def append(self, commit: Commit) -> None:
+        if (commit.step, commit.previous) != (self.next_step, self.head):
+            raise LedgerError(f"the commit of step {commit.step} does not follow the ledger", where=str(self.path))
+        if not self._write(self._slot_of(commit)):
+            raise taken_over()
+        self.head = commit.hash
+        self._next_step += 1
+
+    def fill_from(self, source: Ledger) -> None:
+        contents = []
+        for commit in source.commits():
+            contents.append(self._slot_of(commit))
+            if (self._slots.end + len(contents)) % BLOCK == 0 or len(contents) * self._longest > READ_CHUNK:
+                self._slots.fill(contents)
+                contents = []
+        self._slots.fill(contents)
+        self.head = source.head
+        self._next_step = source.next_step
+
+    def cut(self, step: int) -> None:
+        head = self.hash_before(step)
+        if not self._mark(step):
+            raise taken_over()
+        self.head = head
+
+    def commits(self, start: int = 0, stop: int | None = None) -> Iterator[Commit]:
+        previous = self.hash_before(start)
+        for step, record in enumerate(self._records(start, self.next_step if stop is None else stop), start):
+            try:
+                commit = Commit.decode(record, previous)
+            except LedgerError as error:
+                raise self._damage(error.what, self._slot(step)) from error
+            previous = commit.hash
+            yield commit
+
+    def end_of_chunk(self, start: int) -> int:
+        self._require_steps(start, start + 1)
+        count = min(2 * BLOCK, READ_CHUNK // self._longest)
+        return min(self.next_step, start + max(1, count))
+
+    def records(self, start: int, stop: int) -> bytes:
+        return b"".join(self._records(start, stop))
+
+    def hash_before(self, step: int) -> bytes:
+        return self.records(step - 1, step)[-HASH_SIZE:] if step else self.genesis
+
+    def close(self) -> None:
+        self._slots.close()
+
+    def _find_end(self, repair: bool) -> None:
+        self.warnings = []
+        self._spans: list[_Span] = []
+        self._next_step = 0
+        self._slots.find_end()
+        for last in reversed(range(self._slots.end)):
+            damaged = self._read_end(last)
+            if damaged is None:
+                return
+            if not repair:
+                raise self._damage("a record is missing or damaged", damaged)
+            self.warnings = [f"{self._slots.locate(damaged)} is damaged: only the commits before it are kept"]
+
+    def _read_end(self, last: int) -> int | None:
+        """Take a slot as the last one. If it or its marker is damaged, return which."""
+        (content,) = self._slots.read([last])
+        if content is None:
+            return last
+        self._marker, self._longest = _PREFIX.unpack_from(content)
+        (marker,) = self._slots.read([self._marker])
+        if marker is None:
+            return self._marker
+        self._spans = [_Span(*span) for span in json.loads(marker[_PREFIX.size :])["spans"]]
+        self._next_step = self._spans[-1].step + last - self._marker
+        return None
+
+    def _check_records(self, repair: bool) -> None:
+        head = self.genesis
+        checked = 0
+        try:
+            for record in self._records(0, self.next_step):
+                head = check_hash(record, head)
+                checked += 1
+        except StorageError:
+            raise  # an outage is no damage
+        except LedgerError as error:
+            if not repair:
+                raise self._damage(error.what, self._slot(checked)) from error
+            self.warnings = [f"{error.what}: only the commits before it are kept; no object is deleted"]
+            self._next_step = checked
+
+    def _mark(self, step: int) -> bool:
+        """Write a marker after which `step` comes next, and return False if another writer has taken its slot."""
+        slot = self._slots.end
+        spans = [*(span for span in self._spans if span.step < step), _Span(step, slot + 1)]
+        marker = json.dumps({"spans": spans, "token": secrets.token_hex(8)}).encode()
+        if not self._write(_PREFIX.pack(slot, self._longest) + marker):
+            return False
+        self._next_step = step
+        self._spans = spans
+        self._marker = slot
+        return True
+
+    def _slot_of(self, commit: Commit) -> bytes:
+        record = commit.encode()
+        self._longest = max(self._longest, len(record))
+        return _PREFIX.pack(self._marker, self._longest) + record
+
+    def _write(self, content: bytes) -> bool:
+        if not self._writable:
+            raise LedgerError("the ledger is open for reading only", where=str(self.path))
+        return self._slots.append(content, packed=self._longest <= PACKED_SIZE)
+
+    def _slot(self, step: int) -> int:
+        spans = self._spans
+        span = spans[bisect_right(spans, step, key=lambda span: span.step) - 1]
+        return span.slot + step - span.step
+
+    def _records(self, start: int, stop: int) -> Iterator[bytes]:
+        self._require_steps(start, stop)
+        while start < stop:
+            steps = range(start, min(stop, self.end_of_chunk(start)))
+            for step, content in zip(steps, self._slots.read([*map(self._slot, steps)]), strict=True):
+                if content is None:
+                    raise self._damage(f"the record of step {step} is missing or damaged", self._slot(step))
+                yield content[_PREFIX.size :]
+            start = steps.stop
+
+    def _damage(self, what: str, slot: int) -> LedgerError:
+        return LedgerError(what, where=self._slots.locate(slot), advice=_REPAIR)

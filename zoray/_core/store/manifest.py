@@ -1,0 +1,278 @@
+"""The manifest of a run in a bucket: all that changes while it goes on, except the ledger, in one object.
+
+So one request renews the lock, and adds to the tables and the log. A change creates the next version, `manifest/N`, if
+that is absent. A writer that loses reads the winner's version, and applies its change to that. This is also how it
+learns that it has been replaced. Old versions are deleted, so the ledger has a fence of its own.
+"""
+
+from __future__ import annotations
+
+import gzip
+import math
+import secrets
+import threading
+import time
+import zlib
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from zoray._core.store.base import taken_over
+from zoray._core.store.objects import Objects
+from zoray._core.store.texts import CHUNKS, Text
+from zoray.errors import LedgerError
+
+if TYPE_CHECKING:
+    from pydantic import TypeAdapter
+
+VERSIONS = "manifest"
+
+READ_INTERVAL = 2.0
+"""Seconds for which a reader keeps a version."""
+
+WRITE_INTERVAL = 1.0
+"""Seconds between two versions that nobody waits for."""
+
+KEPT_VERSIONS = 50
+KEPT_SECONDS = 60.0
+"""What is no longer needed is deleted after so many further versions and seconds."""
+
+_GATHER_SECONDS = 0.05
+"""A change waits so long for the others of its step."""
+
+
+@dataclass(frozen=True, slots=True)
+class Manifest:
+    """One version.
+
+    Attributes:
+        token: makes the versions of two writers differ.
+        written: is a Unix time, by the writer's clock.
+        owner: is the claim of the lock, or None if the run is free.
+        state: is what a folder has in state.json.
+        status: is what the coordinator serves as `/status`.
+        requests: are those of `zoray scale` and `stop` that the coordinator has not seen to.
+        texts: holds the log and the tables, under their names in a folder.
+    """
+
+    version: int = 0
+    token: str = ""
+    written: float = 0.0
+    owner: dict[str, Any] | None = None
+    state: dict[str, Any] = field(default_factory=dict)
+    status: str | None = None
+    requests: tuple[dict[str, Any], ...] = ()
+    texts: dict[str, Text] = field(default_factory=dict)
+
+    def text(self, name: str) -> Text:
+        return self.texts.get(name, Text())
+
+    def with_text(self, name: str, text: Text) -> Manifest:
+        return replace(self, texts={**self.texts, name: text})
+
+
+Change = Callable[[Manifest], Manifest]
+
+
+class Manifests:
+    """Reads and writes the versions. From `hold` to `let_go` a thread writes, and `current` and `change` never wait.
+
+    Attributes:
+        stored: is the newest version that this process has seen.
+        before_write: is applied to each version that it writes.
+    """
+
+    def __init__(self, objects: Objects) -> None:
+        self.stored = Manifest()
+        self.before_write: Change = lambda manifest: manifest
+        self._objects = objects
+        self._pending: list[Change] = []
+        self._current = self.stored
+        self._seen_at = -math.inf
+        self._claim: dict[str, Any] | None = None
+        self._on_loss: Callable[[], None] = lambda: None
+        self._writer: threading.Thread | None = None
+        self._changed = threading.Condition()  # guards the values above, and is never held during a request
+        self._writing = threading.RLock()
+        self._sweeper = _Sweeper(objects)
+
+    @property
+    def is_held(self) -> bool:
+        return self._writer is not None
+
+    def current(self) -> Manifest:
+        """Return the manifest, with this process's changes that are not written yet."""
+        if self._writer is None and time.monotonic() - self._seen_at > READ_INTERVAL:
+            self.refresh()
+        return self._current
+
+    def refresh(self) -> None:
+        """Read the newest version."""
+        with self._writing:
+            asked = time.monotonic()
+            newest = max(self._objects.numbers(VERSIONS), default=0)
+            self._see(self._read(newest) if newest else Manifest(), asked)
+
+    def adopt(self, manifest: Manifest) -> None:
+        """Take a version that another process has just written, which saves reading it."""
+        if self._writing.acquire(blocking=False):
+            if manifest.version > self.stored.version:
+                self._see(manifest, time.monotonic())
+            self._writing.release()
+
+    def change(self, change: Change) -> None:
+        """Make a change: soon if this process has held the run, and otherwise now. A replaced writer's is dropped."""
+        if self._claim is None:
+            self.update(change)
+        elif self._writer is not None:
+            with self._changed:
+                self._pending.append(change)
+                self._current = change(self._current)
+                self._changed.notify_all()
+
+    def flush(self) -> None:
+        """Write the pending changes."""
+        with self._writing:
+            if self._pending:
+                self.update(lambda manifest: manifest)
+
+    def update(self, change: Change) -> None:
+        """Write the pending changes and this one now. It may be called more than once, and may raise to refuse.
+
+        Raises:
+            LedgerError: this process has held the run, and another has it now.
+        """
+        with self._writing:
+            if time.monotonic() - self._seen_at > KEPT_SECONDS / 2:  # the next version may have come and gone
+                self.refresh()
+            while not self._try(change):
+                self.refresh()
+
+    def hold(self, claim: dict[str, Any], heartbeat: float, on_loss: Callable[[], None]) -> None:
+        """Write in the background from now on, at least every `heartbeat` seconds, while `claim` is the owner."""
+        with self._changed:
+            self._claim = claim
+            self._on_loss = on_loss
+            self._objects.persists = True
+            self._writer = threading.Thread(target=self._keep_writing, args=(heartbeat,), daemon=True, name="manifest")
+            self._writer.start()
+
+    def let_go(self) -> None:
+        """Become a reader again. Pending changes are dropped."""
+        with self._writing:
+            self._stop_writing()
+            self._claim = None
+
+    def confirm(self) -> None:
+        """Ask the store whether this process still has the run, and raise `LedgerError` if not."""
+        if self._claim is not None:
+            self.refresh()
+            self._require_claim()
+
+    def _require_claim(self) -> None:
+        if self._claim not in (None, self.stored.owner):
+            self._stop_writing()
+            self._on_loss()
+            raise taken_over()
+
+    def _stop_writing(self) -> None:
+        with self._changed:
+            self._writer = None
+            self._objects.persists = False
+            self._pending = []
+            self._current = self.stored
+            self._changed.notify_all()
+
+    def _try(self, change: Change) -> bool:
+        self._require_claim()
+        asked = time.monotonic()
+        pending = list(self._pending)
+        new = _applied(self.stored, [*pending, self.before_write, change])
+        version = self.stored.version + 1
+        texts = {name: text.sealed(self._objects, version) for name, text in new.texts.items()}
+        is_owners = self._claim is not None or new.owner != self.stored.owner
+        written = time.time() if is_owners else new.written  # a request is no sign of the owner's life
+        new = replace(new, version=version, token=secrets.token_hex(8), written=written, texts=texts)
+        if not self._objects.create(_name(version), gzip.compress(_json().dump_json(new), 1)):
+            return False
+        with self._changed:
+            del self._pending[: len(pending)]
+            self._see(new, asked)
+            if self._claim is not None:
+                self._claim = new.owner
+        return True
+
+    def _see(self, manifest: Manifest, at: float) -> None:
+        with self._changed:
+            self.stored = manifest
+            self._seen_at = at
+            self._current = _applied(manifest, self._pending)
+
+    def _read(self, version: int) -> Manifest:
+        try:
+            return _json().validate_json(gzip.decompress(self._objects.get(_name(version)) or b""))
+        except (OSError, EOFError, ValueError, zlib.error) as error:
+            where = f"{self._objects.address}/{_name(version)}"
+            advice = "delete that object: the version before it then counts, and no commit is lost"
+            raise LedgerError("The run's manifest is damaged.", where=where, advice=advice) from error
+
+    def _keep_writing(self, heartbeat: float) -> None:
+        me = threading.current_thread()
+
+        def is_due() -> bool:
+            return self._writer is me and (bool(self._pending) or time.monotonic() - self._seen_at >= heartbeat)
+
+        while self._writer is me:
+            with self._changed:
+                if not self._changed.wait_for(is_due, WRITE_INTERVAL):
+                    continue
+            time.sleep(_GATHER_SECONDS)
+            # After an outage the changes are still pending. If it lasts, the ledger fails and ends the run.
+            with self._writing, suppress(LedgerError):
+                if is_due():
+                    self.update(lambda manifest: manifest)
+                    self._sweeper.sweep(self.stored)
+            time.sleep(WRITE_INTERVAL)
+
+
+class _Sweeper:
+    """Deletes old versions and replaced chunks, one round after it has found them: a reader may still need them."""
+
+    def __init__(self, objects: Objects) -> None:
+        self._objects = objects
+        self._unused: list[str] = []
+        self._version = 0
+        self._at = -math.inf
+
+    def sweep(self, newest: Manifest) -> None:
+        if newest.version - self._version < KEPT_VERSIONS or time.monotonic() - self._at < KEPT_SECONDS:
+            return
+        versions = self._objects.numbers(VERSIONS)
+        if versions[-1:] != [newest.version]:
+            return
+        self._objects.remove(self._unused)
+        used = {chunk.name for text in newest.texts.values() for chunk in text.chunks}
+        chunks = [name for name in self._objects.names(CHUNKS) if name not in used and name < f"{newest.version:012d}"]
+        unused = {*map(_name, versions[:-1]), *(f"{CHUNKS}/{name}" for name in chunks)}
+        self._unused = sorted(unused.difference(self._unused))
+        self._version = newest.version
+        self._at = time.monotonic()
+
+
+@cache
+def _json() -> TypeAdapter[Manifest]:
+    from pydantic import TypeAdapter  # late: runs in folders do without it
+
+    return TypeAdapter(Manifest)
+
+
+def _name(version: int) -> str:
+    return f"{VERSIONS}/{version:012d}"
+
+
+def _applied(manifest: Manifest, changes: Iterable[Change]) -> Manifest:
+    for change in changes:
+        manifest = change(manifest)
+    return manifest

@@ -1,0 +1,222 @@
+"""Requests to a bucket, through fsspec. They are repeated while the store fails."""
+
+from __future__ import annotations
+
+import errno
+import math
+import random
+import re
+import secrets
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+from zoray._core import file_clients as _store_clients
+from zoray._core.files import STORE_ADVICE, bucket_fault, shown
+from zoray._core.store.base import StorageError
+from zoray.errors import reason
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+COMMAND_TIMEOUT = 8.0
+"""Seconds for which a command repeats a request, from its first failure on."""
+
+RUN_TIMEOUT = 300.0
+"""Seconds for which a run in progress does so."""
+
+_PARALLEL = 16
+
+_RACES = 16
+"""They run side by side, with two writers each: SeaweedFS lets each loser wait for a second."""
+
+_RACED_BYTES = 64 << 10
+"""Writes of a few bytes would seldom overlap."""
+
+
+class Objects:
+    """The objects below an address. Threads may share it. All methods raise a `StorageError` if they fail.
+
+    Attributes:
+        persists: says whether to wait out a long outage, and denied access too: credentials may be renewed.
+        trouble: says why requests fail, until one succeeds.
+    """
+
+    def __init__(self, address: str) -> None:
+        if fault := bucket_fault(address):
+            raise StorageError(fault, where=shown(address), advice="write s3://BUCKET/FOLDER or gs://BUCKET/FOLDER")
+        self.address = address.rstrip("/")
+        self.persists = False
+        self.trouble: str | None = None
+        self._protocol, _, self._root = self.address.partition("://")
+        self._failing_since = math.inf
+        self._has_conditions = False
+        self._filesystem = self._connect()
+
+    def get(self, name: str) -> bytes | None:
+        """Return the content of an object, or None if there is none."""
+        return self._repeated(lambda: self._get(name))
+
+    def put(self, name: str, content: bytes) -> None:
+        """Write an object, or replace it."""
+        self._repeated(lambda: self._filesystem.pipe_file(self._path(name), content))
+
+    def upload(self, name: str, file: Path) -> None:
+        """Write a local file of any size as an object."""
+        filesystem = self._connect(_store_clients.UPLOAD_ATTEMPTS)
+        self._repeated(lambda: _store_clients.upload(filesystem, file, self._path(name)))
+
+    def create(self, name: str, content: bytes) -> bool:
+        """Write an object unless it exists, and return whether it now has this content."""
+
+        def attempt() -> bool:
+            try:
+                self._filesystem.pipe_file(self._path(name), content, mode="create")
+            except Exception:
+                # No error tells who has won: a request whose reply was lost makes its own repetition fail.
+                stored = self._get(name)
+                if stored is None:
+                    raise
+                return stored == content
+            return True
+
+        return self._repeated(attempt)
+
+    def names(self, folder: str = "") -> list[str]:
+        """Return the sorted names of the objects and folders in a folder."""
+
+        def attempt() -> list[str]:
+            with suppress(FileNotFoundError):
+                paths = {path.rstrip("/") for path in self._filesystem.ls(self._path(folder), detail=False)}
+                return sorted(path.rpartition("/")[2] for path in paths - {self._path(folder)})
+            return []
+
+        return self._repeated(attempt)
+
+    def numbers(self, folder: str) -> list[int]:
+        """Return the names in a folder that are numbers, in ascending order."""
+        return sorted(int(name) for name in self.names(folder) if name.isdecimal())
+
+    def all_names(self) -> list[str]:
+        """Return the names of all objects, in all folders."""
+        paths = self._repeated(lambda: self._filesystem.find(self._root))
+        return [path.removeprefix(f"{self._root}/") for path in paths if path.rstrip("/") != self._root]
+
+    def sizes(self, folder: str) -> dict[str, int]:
+        """Return the bytes of each object below a folder, by its name."""
+        entries = self._repeated(lambda: self._filesystem.find(self._path(folder), detail=True))
+        return {path.removeprefix(f"{self._root}/"): entry["size"] for path, entry in entries.items()}
+
+    def remove(self, names: list[str]) -> None:
+        """Delete those of some objects that exist. What S3 denies to delete stays, with a warning."""
+
+        def attempt() -> None:
+            with suppress(FileNotFoundError):
+                _store_clients.delete(self._filesystem, [self._path(name) for name in names])
+
+        if names:
+            self._repeated(attempt)
+
+    def check_conditions(self) -> None:
+        """Refuse a store on which several writers can create one object. Some fail only if the writers race."""
+        if self._has_conditions:
+            return
+        names = [f".check-{secrets.token_hex(8)}" for _ in range(_RACES)]
+        writes = [(name, letter * _RACED_BYTES) for name in names for letter in (b"a", b"b")]
+        winners = sum(in_parallel(lambda write: self.create(*write), writes))
+        self.remove(names)
+        if winners != _RACES:
+            raise self._without_conditions(f"{_RACES} races to create an object had {winners} winners")
+        self._has_conditions = True
+
+    def _path(self, name: str) -> str:
+        return f"{self._root}/{name}".rstrip("/")
+
+    def _get(self, name: str) -> bytes | None:
+        with suppress(FileNotFoundError):
+            return _store_clients.read(self._filesystem, self._path(name))
+        return None
+
+    def _connect(self, attempts: int = 1) -> Any:
+        try:
+            return _store_clients.connect(self.address, attempts)[0]
+        except ImportError as error:
+            advice = f"pip install 'zoray[{self._protocol}]'"
+            raise StorageError(f"{reason(error)}.", where=self.address, advice=advice) from error
+        except Exception as error:
+            raise self._failure(error) from error
+
+    def _repeated(self, request: Callable[[], R]) -> R:
+        began = math.inf
+        pause = 0.05
+        while True:
+            try:
+                result = request()
+            except Exception as error:
+                # An outage is waited for once, and not by each request.
+                began = min(began, self._failing_since, time.monotonic())
+                self._failing_since = began
+                self.trouble = reason(error)
+                if self._is_final(error, time.monotonic() - began):
+                    raise self._failure(error) from error
+                time.sleep(random.uniform(pause, 2 * pause))
+                pause = min(2 * pause, 2.5)
+                if _is_denied(error):  # a new client reads the credentials again
+                    self._filesystem.clear_instance_cache()
+                    self._filesystem = self._connect()
+            else:
+                self._failing_since = math.inf
+                self.trouble = None
+                return result
+
+    def _is_final(self, error: Exception, seconds: float) -> bool:
+        if isinstance(error, FileNotFoundError) or _is_unsupported(error):
+            return True
+        return seconds >= RUN_TIMEOUT if self.persists else _is_denied(error) or seconds >= COMMAND_TIMEOUT
+
+    def _failure(self, error: Exception) -> StorageError:
+        if _is_unsupported(error):
+            return self._without_conditions(reason(error))
+        if isinstance(error, FileNotFoundError):
+            return StorageError("There is no such bucket.", where=self.address, advice="create it, or correct its name")
+        if _is_denied(error):
+            advice = f"A run needs the rights to list, read, write and delete there. {STORE_ADVICE}"
+            return StorageError(f"Access to the bucket is denied: {reason(error)}.", where=self.address, advice=advice)
+        advice = "The fault is the store's: try again later." if _is_server_error(error) else STORE_ADVICE
+        return StorageError(f"The bucket cannot be used: {reason(error)}.", where=self.address, advice=advice)
+
+    def _without_conditions(self, evidence: str) -> StorageError:
+        what = f"This store has no working conditional writes, so it cannot protect a ledger: {evidence}."
+        advice = "upgrade the store and s3fs or gcsfs, or keep the run in a folder; snapshot_dir may stay on this store"
+        return StorageError(what, where=self.address, advice=advice)
+
+
+def in_parallel(function: Callable[[T], R], arguments: Iterable[T]) -> list[R]:
+    """Return the results of a function that waits for the store, in the order of its arguments."""
+    with ThreadPoolExecutor(_PARALLEL) as threads:
+        return list(threads.map(function, arguments))
+
+
+def _is_denied(error: Exception) -> bool:
+    """Recognize s3fs's refusal, botocore's missing credentials, and gcsfs's 401 and 403."""
+    return (
+        isinstance(error, PermissionError)
+        or re.search("Credential|Token|Refresh", type(error).__name__) is not None
+        or getattr(error, "code", None) == 401
+        or str(error).startswith("Forbidden")
+    )
+
+
+def _is_server_error(error: Exception) -> bool:
+    """Recognize a reply with status 5xx: in the cause of s3fs's error, or in gcsfs's own."""
+    reply = getattr(error.__cause__, "response", None)
+    if isinstance(reply, dict):
+        return reply.get("ResponseMetadata", {}).get("HTTPStatusCode") in range(500, 600)
+    return getattr(error, "code", None) in range(500, 600)
+
+
+def _is_unsupported(error: Exception) -> bool:
+    return isinstance(error, OSError) and error.errno == errno.ENOSYS

@@ -1,0 +1,21 @@
+"""What a run trains. Each kind is one class that selects its parameters, makes its batches, and exports the result.
+
+| `trainable` | class | trains |
+|---|---|---|
+| `full`, `bias_and_norm`, a pattern | `weights.Weights` | the model's own weights |
+| `lora` | `lora.Lora` | low-rank adapters |
+| `head` | `head.Head` | a linear probe |
+| `subspace` | `subspace.Subspace` | small matrices between fixed bases |
+"""
+
+from __future__ import annotations
+
+from typing import cast
+
+from zoray._core.schema import RunConfig
+from zoray._core.trainables.base import Trainable
+
+
+def make_trainable(config: RunConfig) -> Trainable:
+    """Return the trainable of a run."""
+    return cast(Trainable, config.trainable_rule)

@@ -1,0 +1,129 @@
+"""The interface of a kind of trainable."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from zoray._core.schema import RunConfig
+from zoray._core.schema.rules import TrainableRules
+from zoray._core.schema.section import invalid
+from zoray.errors import RunError
+
+if TYPE_CHECKING:
+    import torch
+    from torch import nn
+
+    from zoray._core.batches import Batches
+    from zoray._core.data.base import Task
+    from zoray._core.forward.batch import Batch
+
+Logits = Callable[["nn.Module", "Batch"], "torch.Tensor"]
+"""Runs a model on a batch."""
+
+
+class Trainable(TrainableRules[RunConfig]):
+    """What a replica and `zoray export` do with the trained parameters. Only `select` must be written.
+
+    A replica calls `select`, `make_file` (the run's first replica alone), `attach` and `batches`, in this order.
+    """
+
+    # Training
+
+    def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
+        """Return the loaded model, in which exactly the trained parameters require a gradient. It may add some.
+
+        Args:
+            new: holds the names of the parameters that the checkpoint did not have, such as a classification head's.
+        """
+        raise NotImplementedError
+
+    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
+        """Return the run's core.safetensors, if `has_file`.
+
+        Args:
+            runnable_model: returns the base model with its weights. With an external engine it must load them first.
+        """
+        return b""
+
+    def attach(self, model: nn.Module, file: bytes) -> nn.Module:
+        """Return the model with the parameters that the run's file describes."""
+        return model
+
+    def batches(self, task: Task, model: nn.Module, device: str = "cpu") -> Batches:
+        """Return the batches of the run, for the model that `attach` has returned."""
+        from zoray._core.batches import Batches
+
+        return Batches(self.config, task, device)
+
+    def inner_model(self, model: nn.Module) -> nn.Module:
+        """Return the model that reads tokens, if `attach` has wrapped it in one that does not."""
+        return model
+
+    # Export
+
+    def merged(self, model: Any) -> Any:
+        """Return a plain Hugging Face model on the CPU that computes what the trained one does.
+
+        That one may be changed.
+        """
+        return model.cpu()
+
+    def check_adapter_export(self, run: str) -> None:
+        """Raise RunError if `zoray export --adapter` cannot work for the run of this name."""
+        if not self.is_adapter:
+            raise RunError(f"{run} has no adapter.", where="--adapter", advice="leave --adapter out")
+
+    def save_adapter(self, model: Any, folder: Path, revision: str | None) -> Mapping[str, torch.Tensor]:
+        """Write the adapter as `peft` does, and return its weights.
+
+        It needs `is_adapter`. `revision` is the base model's.
+        """
+        raise NotImplementedError
+
+    def compared_logits(self, model: nn.Module) -> Logits:
+        """Return the logits by which a replica's model and its exports are compared."""
+        from zoray._core.models.outputs import logits_of
+
+        return logits_of
+
+    # For the `check` of subclasses
+
+    def _require_spsa_and_resident_weights(self) -> None:
+        name = self.config.trainable_name
+        memory = self.config.memory.kind
+        if self.config.estimator == "backprop":
+            what = f"`trainable: {name}` is for spsa, which needs few trained parameters."
+            raise invalid("trainable", what, "Leave trainable out, or set it to {lora: {r: 8}}.")
+        if memory != "resident":
+            what = f"`trainable: {name}` needs all weights in one process, and memory.kind is {memory}."
+            raise invalid("memory.kind", what, "Leave memory out, or use trainable: full.")
+
+
+class WithTokenRows(Trainable):
+    """A trainable that also trains the rows of new tokens, where it leaves the embeddings or the head frozen."""
+
+    trains_tokens = True
+
+    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
+        """Return the tokens whose rows are trained too."""
+        from zoray._core.trainables.new_tokens import make_token_file
+
+        return make_token_file(self.config, runnable_model, task)
+
+    def attach(self, model: nn.Module, file: bytes) -> nn.Module:
+        """Return the model, with trained rows for those tokens."""
+        from zoray._core.trainables.new_tokens import attach_tokens
+
+        return attach_tokens(model, file)
+
+    def merged(self, model: Any) -> Any:
+        """Return the model, with those rows added to its embeddings and its head."""
+        from zoray._core.models.token_layers import merge_token_rows
+
+        merge_token_rows(model)
+        return self._merged_layers(model)
+
+    def _merged_layers(self, model: Any) -> Any:
+        return model.cpu()

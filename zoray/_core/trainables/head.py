@@ -1,0 +1,162 @@
+"""`trainable: head` in a classification: a linear probe on the frozen model (`zoray._core.trainables.linear_probe`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from zoray._core.schema import RunConfig
+from zoray._core.schema.section import invalid
+from zoray._core.trainables.base import Logits, Trainable
+from zoray.errors import RunError
+
+if TYPE_CHECKING:
+    import torch
+    from torch import nn
+
+    from zoray._core.batches import Batches
+    from zoray._core.data.base import Task
+
+_DEFAULTS = {
+    "method": "bold_driver",
+    "directions": 256,
+    "directions_per_pass": 32,
+    "per_direction_batch_size": 256,
+    "epsilon": 1e-2,
+    "max_steps": 100,
+}
+"""A step has the same 2,048 examples each time. Their features are cached, so it takes milliseconds.
+
+On TREC, passes of 256 examples learn more than passes of 64. Weight decay helps only with about 100 examples.
+"""
+
+
+class Head(Trainable):
+    """A linear probe: one small trained matrix beside the frozen model's head."""
+
+    is_adapter = True
+    has_file = True
+    is_linear_probe = True
+    compiles = False
+    takes_seq2seq = False
+    # They make the features easier to separate (TREC: from 87 % to 91 %), and their KV cache is computed once.
+    few_shot_examples = 4
+
+    @classmethod
+    def for_run(cls, config: RunConfig) -> Head:
+        return _PrivateHead(config) if config.privacy else cls(config)
+
+    @classmethod
+    def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Default to many directions, since they cost no forward pass of the model. A private probe has none."""
+        return dict(_DEFAULTS) if given.get("privacy") is None else {}
+
+    def check(self) -> None:
+        """Refuse backpropagation, weights that are not resident, and objectives other than the loss."""
+        self._require_spsa_and_resident_weights()
+        if self.config.objective != "loss":
+            what = f"A linear probe learns from the loss alone, and objective is {self.config.objective}."
+            raise invalid("objective", what, "Leave objective out, or use trainable: full or lora.")
+
+    def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
+        """Freeze everything. The probe comes with `attach`, when there are data."""
+        return model.requires_grad_(False)
+
+    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
+        """Return the scale of the features."""
+        from zoray._core.trainables.linear_probe_scale import measure_scale
+
+        return measure_scale(runnable_model(), task)
+
+    def attach(self, model: nn.Module, file: bytes) -> nn.Module:
+        """Return the probe, with the model inside."""
+        from zoray._core.trainables.linear_probe import LinearProbe
+
+        return LinearProbe(model, file)
+
+    def batches(self, task: Task, model: Any, device: str = "cpu") -> Batches:
+        """Return the same examples in every step, as features."""
+        from zoray._core.batches import CachedFeatures
+
+        return CachedFeatures(self.config, task, device, model.read)
+
+    def inner_model(self, model: Any) -> nn.Module:
+        """Return the frozen model."""
+        frozen: nn.Module = model.model
+        return frozen
+
+    def merged(self, model: Any) -> Any:
+        """Return the frozen model, with the probe added to its head."""
+        from zoray._core.trainables.linear_probe import unwrap_probe
+
+        return unwrap_probe(model.cpu(), adapter=False)
+
+    def check_adapter_export(self, run: str) -> None:
+        """Refuse a classification head: only with label words is the probe an adapter."""
+        if self.config.task.architecture == "classifier":
+            what = f"{run} trained a classification head, which cannot be exported as an adapter."
+            raise RunError(what, where="--adapter", advice="leave --adapter out")
+
+    def save_adapter(self, model: Any, folder: Path, revision: str | None) -> Mapping[str, torch.Tensor]:
+        """Write a LoRA adapter of the language model's head."""
+        from zoray._core.trainables.adapter_files import save_peft_model
+        from zoray._core.trainables.linear_probe import unwrap_probe
+
+        return save_peft_model(unwrap_probe(model.cpu(), adapter=True), folder, revision, is_classifier=False)
+
+    def compared_logits(self, model: Any) -> Logits:
+        """Compare the logits of the labels alone: a probe computes no others."""
+        from zoray._core.trainables.linear_probe import label_logits
+
+        return partial(label_logits, model.words.cpu())
+
+
+class _PrivateHead(Head):
+    """A linear probe with `privacy`. It learns from clipped gradients of all rows, and its scale comes from none."""
+
+    few_shot_examples = 0
+
+    def check(self) -> None:
+        """Refuse all but a classification head that AdamW trains on resident weights."""
+        config = self.config
+        if config.task.architecture != "classifier":
+            what = "With privacy, a linear probe needs a classification head, and this task has label words."
+            raise invalid("trainable", what, "Set trainable to lora.")
+        if config.estimator != "backprop":
+            what = "With privacy, a linear probe learns from gradients, and not by spsa."
+            raise invalid("trainable", what, "Set optimizer to adamw, and leave estimator and the keys of spsa out.")
+        if config.loss != "likelihood":
+            what = f"A linear probe learns from the likelihood alone, and loss is {config.loss}."
+            raise invalid("loss", what, "Leave loss out, or set trainable to lora.")
+        if config.backprop_blocks is not None:
+            what = "A linear probe trains no blocks."
+            raise invalid("backprop_blocks", what, "Leave the key out, or set trainable to lora.")
+        if config.memory.kind != "resident":
+            what = f"A linear probe needs all weights in one process, and memory.kind is {config.memory.kind}."
+            raise invalid("memory.kind", what, "Leave memory out, or set trainable to lora.")
+
+    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
+        """Return the scale of the features of fixed texts."""
+        from zoray._core.models.heads import choose_head
+        from zoray._core.trainables.private_probe import public_scale
+
+        is_new = not choose_head(self.config, task.num_labels, task.id2label).keep
+        return public_scale(runnable_model(), task.tokenizer, self.config.task, is_new)
+
+    def attach(self, model: nn.Module, file: bytes) -> nn.Module:
+        """Return the probe, with the model inside."""
+        from zoray._core.trainables.private_probe import PrivateLinearProbe
+
+        return PrivateLinearProbe(model, file)
+
+    def merged(self, model: Any) -> Any:
+        """Return the frozen model, with the probe as its head."""
+        return model.cpu().merged()
+
+    def batches(self, task: Task, model: Any, device: str = "cpu") -> Batches:
+        """Return secret samples, as features."""
+        from zoray._core.batches import PrivateFeatures
+
+        return PrivateFeatures(self.config, task, device, model.read)

@@ -1,0 +1,152 @@
+"""`trainable: {lora: {...}}`: low-rank adapters (Hu et al. 2021), made by `peft`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from zoray._core.schema import RunConfig
+from zoray._core.schema.section import invalid
+from zoray._core.schema.trainables import LoraConfig, TrainableLora
+from zoray._core.trainables.base import WithTokenRows
+from zoray._core.versions import versioned
+from zoray.errors import ConfigError, reason, shorten
+
+if TYPE_CHECKING:
+    import torch
+    from torch import nn
+
+_HEAD_COPY = ".modules_to_save.default"
+"""`peft` trains a copy of a head, and puts this into the names of its parameters."""
+
+
+class Lora(WithTokenRows):
+    """LoRA adapters, and a new classification head."""
+
+    section = TrainableLora
+    is_adapter = True
+
+    @property
+    def settings(self) -> LoraConfig:
+        """Return the keys under `trainable.lora`."""
+        assert isinstance(self.config.trainable, TrainableLora)
+        return self.config.trainable.lora
+
+    @property
+    def lora_rank(self) -> int:
+        """Return the rank of the adapters."""
+        return self.settings.r
+
+    def check(self) -> None:
+        """Refuse a frozen factor with vLLM, where a replica holds only the trained weights."""
+        engine = self.config.engine_rule
+        if self.settings.freeze_a and engine.has_server:
+            what = f"With {engine.title}, both factors of an adapter are trained."
+            raise invalid("trainable.lora.freeze_a", what, "Leave freeze_a out, or set task.engine to transformers.")
+
+    def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
+        """Return the model wrapped by `peft`."""
+        from zoray._core.models.checkpoint import model_kind
+
+        kind = model_kind(self.config)
+        output = _output_parameters(model) if kind == "classifier" and self.config.privacy else ()
+        model = add_adapters(model, self.settings, kind, new, self.config.model_rules)
+        _initialize(model, self.config)
+        if output:
+            _freeze_hidden_head(model, output, self.config)
+        if self.settings.freeze_a:
+            _freeze_random_factors(model)
+        return model
+
+    def _merged_layers(self, model: Any) -> Any:
+        """Return the base model, with the adapters added to its weights."""
+        from zoray._core.models.merge import merge_lora
+
+        return merge_lora(model)
+
+    def save_adapter(self, model: Any, folder: Path, revision: str | None) -> Mapping[str, torch.Tensor]:
+        """Let `peft` write the adapter."""
+        from zoray._core.trainables.adapter_files import save_peft_model
+
+        return save_peft_model(model, folder, revision, self.config.task.architecture == "classifier")
+
+
+@versioned("config.model_rules", rules_1="_models:leave_to_library")
+def _initialize(model: nn.Module, config: RunConfig) -> None:
+    from zoray._core.models.initial import initialize_adapters
+
+    initialize_adapters(model, config.seed)
+
+
+def _output_parameters(model: Any) -> tuple[str, ...]:
+    """Return the names of the parameters of a classifier's last layer."""
+    from zoray._core.models.heads import output_layer
+
+    layer = output_layer(model, model.config.num_labels)
+    own = set() if layer is None else set(layer.parameters())
+    return tuple(name for name, parameter in model.named_parameters() if parameter in own)
+
+
+@versioned("config.data_rules", rules_3="_private_training:train_whole_head")
+def _freeze_hidden_head(model: nn.Module, output: tuple[str, ...], config: RunConfig) -> None:
+    """Freeze a head but for its `output` parameters. Each weight gets noise, and a hidden layer has more than LoRA."""
+    for name, parameter in model.named_parameters():
+        if _HEAD_COPY in name and not name.replace(_HEAD_COPY, "").endswith(output):
+            parameter.requires_grad_(False)
+
+
+def _freeze_random_factors(model: nn.Module) -> None:
+    """Freeze the factor of each adapter that does not start as zero. For an embedding, `peft` calls that one B."""
+    for name, parameter in model.named_parameters():
+        if ".lora_A." in name or ".lora_embedding_B." in name:
+            parameter.requires_grad_(False)
+
+
+def add_adapters(model: Any, lora: LoraConfig, architecture: str, new: Sequence[str], rules: int = 3) -> nn.Module:
+    """Return the model with LoRA adapters in its own dtype. The modules of `new` parameters are trained with them.
+
+    Args:
+        architecture: is `causal`, `seq2seq` or `classifier`.
+        rules: is the run's `model_rules`.
+
+    Raises:
+        ConfigError: `target_modules` matches nothing.
+    """
+    import peft
+
+    # The outermost modules of new parameters: `classifier` for a head, the whole path of a pooler.
+    heads = {name.rpartition(".")[0] if ".pooler." in name else name.partition(".")[0] for name in new}
+    adapters = peft.LoraConfig(
+        r=lora.r,
+        lora_alpha=lora.lora_alpha,
+        target_modules=lora.target_modules,
+        task_type={"causal": "CAUSAL_LM", "seq2seq": "SEQ_2_SEQ_LM", "classifier": "SEQ_CLS"}[architecture],
+        modules_to_save=sorted(heads) or None,
+    )
+    try:
+        wrapped: nn.Module = _wrap(model, adapters, rules)
+    except ValueError as error:
+        matrices = [name.rpartition(".")[0] for name, parameter in model.named_parameters() if parameter.dim() == 2]
+        raise ConfigError(
+            f"LoRA adapters cannot be added: {reason(error)}.",
+            where="trainable.lora.target_modules",
+            advice=f"Name endings of modules such as {shorten(matrices)}; or use all-linear.",
+        ) from error
+    return wrapped
+
+
+@versioned("rules", rules_2="_models:wrap")
+def _wrap(model: Any, settings: Any, rules: int) -> Any:
+    """Add adapters to those layers of the language model that a `peft.LoraConfig` asks for."""
+    import peft
+
+    from zoray._core.models.peft import literal_names
+    from zoray._core.trainables.targets import find_targets
+
+    wanted = settings.target_modules
+    targets = find_targets(model, sorted(wanted) if isinstance(wanted, set) else wanted)
+    settings.target_modules = set(targets.modules)
+    settings.target_parameters = targets.parameters or None
+    with literal_names(model):
+        return peft.get_peft_model(model, settings, autocast_adapter_dtype=False)

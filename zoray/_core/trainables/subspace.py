@@ -1,0 +1,125 @@
+"""`trainable: subspace`: small matrices between fixed bases in the layers (`zoray._core.trainables.subspace_layers`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from zoray._core.files import local_copy
+from zoray._core.schema.defaults import noise_factor
+from zoray._core.schema.section import invalid
+from zoray._core.schema.trainables import MAX_SUBSPACE_RANK, SubspaceConfig, TrainableSubspace
+from zoray._core.trainables.base import Trainable
+from zoray.errors import ConfigError, reason
+
+if TYPE_CHECKING:
+    import torch
+    from torch import nn
+
+    from zoray._core.data.base import Task
+
+
+_RATE = 1e-2
+"""The bases are scaled so that an epsilon of 0.001 changes a token's loss by about 0.1. So one rate suits any model."""
+
+_STEPS = 100
+
+_STEPS_AT_FULL_RATE = 20
+"""Longer runs get a lower rate, because the noise of their steps adds up.
+
+The best rates in a simulation: 0.01 for 20 steps, 0.004 for 100, 0.0025 for 400.
+"""
+
+
+class Subspace(Trainable):
+    """Subspace adapters: a few hundred trained parameters, few enough for SPSA to learn quickly."""
+
+    section = TrainableSubspace
+    is_adapter = True
+    has_file = True
+    compiles = False
+    takes_seq2seq = False
+
+    @classmethod
+    def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Default to steps of a fixed length, with the learning rate rounded to one significant digit."""
+        rate = _RATE * noise_factor(given.get("max_steps") or _STEPS, _STEPS_AT_FULL_RATE)
+        return {"method": "evolution", "learning_rate": float(f"{rate:.1g}"), "max_steps": _STEPS}
+
+    @property
+    def settings(self) -> SubspaceConfig:
+        """Return the keys under `trainable.subspace`, or under its alias `trainable.core`."""
+        (settings,) = vars(self.config.trainable).values()
+        assert isinstance(settings, SubspaceConfig)
+        return settings
+
+    @property
+    def lora_rank(self) -> int:
+        """Return the largest rank that a layer can get."""
+        return MAX_SUBSPACE_RANK
+
+    @property
+    def files(self) -> list[str]:
+        """Return the bases of another run."""
+        return [self.settings.file] if self.settings.file else []
+
+    def check(self) -> None:
+        """Refuse backpropagation, weights that are not resident, and a classification head."""
+        self._require_spsa_and_resident_weights()
+        if self.config.task.architecture == "classifier":
+            what = "Subspace adapters cannot train a new head, and this classification has no label words."
+            raise invalid("trainable", what, "Write `trainable: head`.")
+
+    def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
+        """Freeze everything. The adapters come with `attach`, when there are data."""
+        return model.requires_grad_(False)
+
+    def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
+        """Return the bases U and V.
+
+        Raises:
+            ZorayError: the model or the data give none, or `trainable.subspace.file` cannot be read.
+        """
+        from safetensors import SafetensorError
+        from safetensors.torch import load_file, save
+
+        from zoray._core.trainables.new_tokens import warn_of_untrained
+        from zoray._core.trainables.subspace_bases import find_bases
+
+        if self.settings.file is None:
+            model = runnable_model()
+            warn_of_untrained(self.config, model, task, "Use trainable: lora")
+            return save(dict(find_bases(model, task, self.settings, self.config.seed)))
+        try:
+            return save(load_file(Path(local_copy(self.settings.file)).expanduser()))
+        except (OSError, SafetensorError) as error:
+            what = f"The bases cannot be read: {reason(error)}."
+            advice = "Name core.safetensors of another run."
+            raise ConfigError(what, where="trainable.subspace.file", advice=advice) from error
+
+    def attach(self, model: nn.Module, file: bytes) -> nn.Module:
+        """Return the model, with an adapter in each layer that the file has bases for."""
+        from safetensors.torch import load
+
+        from zoray._core.trainables.subspace_layers import add_subspaces
+
+        add_subspaces(model, load(file))
+        return model
+
+    def merged(self, model: Any) -> Any:
+        """Return the base model, with the adapters added to its weights."""
+        from zoray._core.trainables.subspace_layers import merge_subspaces
+
+        return merge_subspaces(model)
+
+    def save_adapter(self, model: Any, folder: Path, revision: str | None) -> Mapping[str, torch.Tensor]:
+        """Write an ordinary LoRA adapter."""
+        from zoray._core.models.peft import loadable_settings
+        from zoray._core.trainables.adapter_files import write_adapter
+        from zoray._core.trainables.subspace_layers import as_lora
+
+        settings, weights = as_lora(model)
+        settings.revision = revision
+        write_adapter(loadable_settings(model, settings), weights, folder)
+        return weights

@@ -1,0 +1,116 @@
+"""Which layers get a LoRA adapter: `target_modules`, applied to the language model alone."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any, NamedTuple
+
+from torch import nn
+
+from zoray._core.directions import shape_of
+from zoray._core.memory.blocks import routers, text_blocks, text_modules
+from zoray._core.models.bnb import quantized_layers
+from zoray._core.models.linear import linear_shape
+from zoray._core.models.peft import FUSED_EXPERTS, misread_names
+from zoray.errors import ConfigError
+
+_KEY = "trainable.lora.target_modules"
+
+_Spellings = Mapping[str, list[str]]
+"""The names by which a user may ask for each layer or tensor."""
+
+
+class Targets(NamedTuple):
+    """The arguments `target_modules` and `target_parameters` of `peft.LoraConfig`."""
+
+    modules: list[str]
+    parameters: list[str]
+
+
+def find_targets(model: Any, wanted: str | list[str] | None) -> Targets:
+    """Return what a value of `target_modules` means for a model, and warn of names that match nothing.
+
+    Raises:
+        ConfigError: nothing matches, or the value is no regular expression.
+    """
+    layers = adaptable_layers(model)
+    in_blocks = {module for block in text_blocks(model) for module in block.modules()}
+    linear = [name for name, layer in layers.items() if linear_shape(layer) and layer in in_blocks]
+    experts = _fused_experts(model)
+    spellings = {name: [name] for name in layers} | experts
+    if wanted is None:
+        chosen = _matches(_default_of_peft(model), spellings) or linear
+    elif isinstance(wanted, str) and wanted.lower() == "all-linear":
+        chosen = linear
+    else:
+        chosen = _matches(wanted, spellings)
+    own = ", ".join(_last_parts([*linear, *experts] if linear else layers))
+    if not chosen:
+        what = f"{wanted or 'all-linear'!r} matches no layer of the language model that can have a LoRA adapter."
+        advice = f"Use all-linear, or a list out of [{own}]. A single text is a regular expression for whole names."
+        raise ConfigError(what, where=_KEY, advice=advice)
+    if isinstance(wanted, list) and (unmatched := [name for name in wanted if not _matches([name], spellings)]):
+        text = "%s: no adapters for %s. The language model's layers that can have one are %s"
+        logging.getLogger(__name__).warning(text, _KEY, ", ".join(unmatched), own)
+    modules = _shortened([name for name in chosen if name in layers], model)
+    return Targets(modules, [name for name in chosen if name in experts])
+
+
+def adaptable_layers(model: Any) -> dict[str, nn.Module]:
+    """Return the language model's layers on which an adapter works, also when plain `peft` loads it."""
+    modules = text_modules(model)
+    excluded = routers(model)
+    for module in modules.values():
+        if hasattr(module, "A_log") and hasattr(module, "D"):
+            # The kernels of a state-space mixer read these weights without calling their modules.
+            excluded |= {child for name, child in module.named_children() if name in ("conv1d", "dt_proj", "out_proj")}
+    # `peft` reaches a misread layer only through its weight, which it cannot change if that is quantized.
+    misread = misread_names(model)
+    excluded |= {layer for name, layer in quantized_layers(model).items() if name.rpartition(".")[2] in misread}
+    return {name: module for name, module in modules.items() if _is_layer(module) and module not in excluded}
+
+
+def _is_layer(module: nn.Module) -> bool:
+    if hasattr(module, "n_groups"):  # several matrices in one weight, as in DeepSeek-V4
+        return False
+    return linear_shape(module) is not None or isinstance(module, nn.Embedding | nn.Conv1d)
+
+
+def _fused_experts(model: nn.Module) -> dict[str, list[str]]:
+    """Return the spellings of each tensor that holds a matrix for every expert."""
+    return {
+        f"{path}.{name}": [f"{path}.{spelling}" for spelling in (name, *FUSED_EXPERTS.get(name, ()))]
+        for path, module in text_modules(model).items()
+        for name, parameter in module.named_parameters(recurse=False)
+        if path.endswith("experts") and len(shape_of(parameter)) == 3 and parameter.is_floating_point()
+    }
+
+
+def _default_of_peft(model: Any) -> str | list[str]:
+    from peft.utils import TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING
+
+    defaults: Mapping[str, Any] = TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING
+    return defaults.get(model.config.model_type) or []
+
+
+def _matches(wanted: str | list[str], spellings: _Spellings) -> list[str]:
+    """Match as `peft` does: a text is a regular expression for the whole name, and a list has endings."""
+    try:
+        pattern = re.compile(wanted if isinstance(wanted, str) else rf"(.*\.)?({'|'.join(map(re.escape, wanted))})")
+    except re.error as error:
+        what = f"{wanted!r} is not a regular expression: {error}."
+        raise ConfigError(what, where=_KEY, advice="Use all-linear, or a list such as [q_proj, v_proj].") from error
+    return [name for name, spelled in spellings.items() if any(map(pattern.fullmatch, spelled))]
+
+
+def _last_parts(names: Iterable[str]) -> list[str]:
+    return sorted({name.rpartition(".")[2] for name in names})
+
+
+def _shortened(chosen: Collection[str], model: nn.Module) -> list[str]:
+    """Replace names by their last part, unless a module that was not chosen has it too."""
+    ambiguous = _last_parts(dict(model.named_modules()).keys() - set(chosen))
+    last_parts = {name: name.rpartition(".")[2] for name in chosen}
+    return sorted({name if last in ambiguous else last for name, last in last_parts.items()})

@@ -1,0 +1,51 @@
+"""A digest of weights that adds up over shards and sees every bit.
+
+digest = sum over elements of bits(w_i) * r_i mod 2^64, where r_i is an *odd* hash of (parameter
+name, flat index). Flipping bit b of one element changes the sum by +-2^b r_i, which is never 0
+modulo 2^64 because r_i is odd and b < 32. Any split of the elements into shards gives parts whose
+sum is the digest of the whole.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from ctypes import c_int64
+
+import torch
+
+_CHUNK = 1 << 16
+"""Elements that a CPU hashes at a time: what fits into its cache, which halves the time."""
+
+_CHUNK_ON_GPU = 1 << 20
+
+_INDEX_MULTIPLIER = 0x9E3779B97F4A7C15
+_MIX_MULTIPLIER = 0xBF58476D1CE4E5B9
+_INTEGER_VIEW = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+def tensor_digest(name: str, values: torch.Tensor, start: int = 0) -> int:
+    """Return the digest (0 <= d < 2^64) of the elements start, start+1, ... of the parameter `name`.
+
+    Args:
+        values: has any dtype and shape of elements of 1, 2, 4 or 8 bytes, taken in row-major order.
+        start: is the flat index of the first element within the whole parameter.
+    """
+    key = int.from_bytes(hashlib.blake2s(name.encode(), digest_size=8).digest(), "little")
+    flat = values.detach().reshape(-1).view(_INTEGER_VIEW[values.element_size()])
+    chunk = _CHUNK if flat.device.type == "cpu" else _CHUNK_ON_GPU
+    total = torch.zeros((), dtype=torch.int64, device=flat.device)  # on the device, so that a GPU is waited for once
+    index = torch.arange(min(chunk, flat.numel()), dtype=torch.int64, device=flat.device)
+    index.mul_(c_int64(_INDEX_MULTIPLIER).value)
+    for begin in range(0, flat.numel(), chunk):
+        bits = flat[begin : begin + chunk].to(torch.int64)
+        odd = index[: bits.numel()].add(c_int64((start + begin) * _INDEX_MULTIPLIER + key).value)
+        odd = odd.bitwise_xor_(odd >> 29).mul_(c_int64(_MIX_MULTIPLIER).value)
+        odd = odd.bitwise_xor_(odd >> 32).bitwise_or_(1)
+        total += odd.mul_(bits).sum()
+    return int(total) % 2**64
+
+
+def moments_digest(moments: Mapping[str, torch.Tensor]) -> int:
+    """Return a digest of moments, which is added to that of the weights."""
+    return sum(tensor_digest(f"moment {name}", values) for name, values in moments.items())
