@@ -55,7 +55,7 @@ from actors.storage.handover import HandoverFile, remove_handover
 from actors.storage.lock import Term
 from actors.storage.run_ledger import continue_ledger, create_ledger, read_end
 from zoray._core.config.load import with_memory
-from zoray._core.coordination import settings
+from zoray._core.coordination import protocol_settings
 from zoray._core.ledger.header import recorded_dtype, shares_forwards
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol.handover import Handover
@@ -367,7 +367,7 @@ class Coordinator:
 
     def _first_state(self, ledger: Ledger, eval_batches: int, handover: Handover | None) -> State:
         end = read_end(ledger)
-        of_run = settings(self.config, eval_batches, ledger.header)
+        of_run = protocol_settings(self.config, eval_batches, ledger.header)
         state = initial_state(
             replace(of_run, offloads=True),
             ledger.next_step,

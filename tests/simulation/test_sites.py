@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from zoray._core.coordination import settings
+from zoray._core.coordination import protocol_settings
 from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.attendance import attendance
 from zoray._core.protocol import messages as m

@@ -21,7 +21,7 @@ _FOLDER_TIMEOUT = 30.0
 """The same for a folder. A replica gives up one that hangs before then, and so is not taken for lost."""
 
 
-def settings(config: RunConfig, eval_batches: int, header: Header) -> Settings:
+def protocol_settings(config: RunConfig, eval_batches: int, header: Header) -> Settings:
     """Return what the state machine needs to know of a run, whose evaluations have `eval_batches` batches."""
     committer = Committer(make_recipe(config).for_ledger(header))
     plain = Settings(

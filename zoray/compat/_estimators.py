@@ -806,5 +806,5 @@ def tolerance(config: RunConfig, header: Header) -> _optimizers.Tolerance:
 
 def settings(config: RunConfig, eval_batches: int, header: Header) -> Settings:
     """Return what the state machine needs to know of a run, with an estimator of these releases."""
-    today = replace(coordination.settings(config, eval_batches, header), tolerance=tolerance(config, header))  # type: ignore[arg-type]
+    today = replace(coordination.protocol_settings(config, eval_batches, header), tolerance=tolerance(config, header))  # type: ignore[arg-type]
     return today if config.sites else replace(today, committer=make_estimator(config).for_ledger(header))
