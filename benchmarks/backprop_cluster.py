@@ -27,16 +27,17 @@ from benchmarks.commands import rows, start, zoray
 from benchmarks.common import Row, seconds, small_run, write_section
 from benchmarks.learning_tasks import configure
 from launch.results.stored import open_run, restore
-from zoray import Ledger
+from zoray import Ledger, Muon
 from zoray._core.config.load import dump
-from zoray._core.gradients.backprop import Backprop
 from zoray._core.ledger.commits import make_commit
 from zoray._core.protocol.messages import AppendCommit, Assign, CommitDurable, Item, Kind, ReplicaReady, Reply
 from zoray._core.protocol.state import Settings, initial_state
 from zoray._core.protocol.state_machine import transition
 from zoray._core.protocol.wire import decode_reply, encode_reply, encode_request
+from zoray._core.recipe import plain_recipe
 from zoray._core.records import PassResult, PassSketches
 from zoray._core.snapshot import save
+from zoray._core.step import Committer
 
 PASSES = 256
 
@@ -59,11 +60,11 @@ def coordinator_rows(data: Path) -> Iterator[Row]:
         slopes = rng.integers(-127, 128, MATRICES * RANK**2, np.int8).tobytes()
         sketches = PassSketches(4, rng.random(MATRICES, np.float32).tobytes(), slopes)
         replies.append(encode_reply(Reply("r0", Item(Kind.PASS, 0), PassResult((), 0.0, 1.0, sketches=sketches))))
-    estimator = Backprop(PASSES, 1, 64_000, ranks=((RANK, RANK),) * MATRICES, units=(0.01,) * MATRICES)
+    recipe = plain_recipe(Muon(), PASSES, 64_000).for_ledger({"sketches": [[RANK, RANK, 0.01]] * MATRICES})
     steps = 21
     times = []
     with TemporaryDirectory() as folder, Ledger.create(folder, {}) as ledger:
-        state = initial_state(Settings(steps + 1, estimator, lambda step: 0.01), 0, ledger.head)
+        state = initial_state(Settings(steps + 1, Committer(recipe), lambda step: 0.01), 0, ledger.head)
         events = [ReplicaReady("r0", 0)]
         started = time.process_time()
         while ledger.next_step < steps:

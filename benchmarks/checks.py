@@ -19,7 +19,6 @@ import torch
 from benchmarks.common import Row, small_run, write_section
 from zoray._core.config.load import load
 from zoray._core.coordination import tolerance
-from zoray._core.gradients import make_estimator
 from zoray._core.gradients.spsa import TwoSided
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.state import Settings, initial_state
@@ -50,10 +49,8 @@ def run_passes(folder: Path, threads: int) -> None:
     for name, (keys, steps) in CASES.items():
         run = LocalRun(load(path, [*data, *keys]))
         passes = [(step, part) for step in range(steps) for part in range(len(run.config.passes))]
-        header = make_estimator(run.config).prepare(run.replica, run.batches.first())
-        estimator = make_estimator(run.config).for_ledger(header)
-        measured = [estimator.measure(run.replica, *place, run.batches.of_pass(*place)) for place in passes]
-        results[name] = tolerance(run.config, header), measured
+        measured = [run.worker.run_pass(*place) for place in passes]
+        results[name] = tolerance(run.config, run.header), measured
     (folder / f"{threads}.pickle").write_bytes(pickle.dumps(results))
 
 

@@ -14,6 +14,7 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from statistics import median
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -25,12 +26,13 @@ from benchmarks.fake_gpu import FakeGPU
 from benchmarks.learning_tasks import LORA, configure
 from benchmarks.roofline import BACKWARD_PASSES, MODELS, estimate, run_backprop
 from zoray import Commit, Replica
+from zoray._core.codecs.slopes import Rounding, SlopeCodec
 from zoray._core.directions import Layout, make_layout
-from zoray._core.gradients.backprop import Backprop
 from zoray._core.ledger.commits import SLOPE_BLOCK
-from zoray._core.optimizers.adamw import AdamW, OptimizerState
-from zoray._core.records import PassResult, PassSketches
-from zoray._core.step import LocalRun
+from zoray._core.optimizers.adamw import AdamW, Moments
+from zoray._core.recipe import plain_recipe
+from zoray._core.records import Gradient, PassResult, PassSketches
+from zoray._core.step import Committer, LocalRun
 from zoray._core.update.reference import Shard
 
 STEPS = 2
@@ -52,7 +54,7 @@ def measured_row(data: Path, title: str, keys: list[str]) -> Row:
     steps = LocalRun(configure(data, "e2e", ["optimizer=adamw", f"max_steps={1 + STEPS}", *keys])).steps()
     next(steps)
     with ExitStack() as patches:
-        for owner, name in ((AdamW, "encode"), (AdamW, "decide"), (Replica, "apply")):
+        for owner, name in ((SlopeCodec, "encode"), (Committer, "commit"), (Replica, "apply")):
             patches.enter_context(patch.object(owner, name, timed(getattr(owner, name))))
         whole = cpu_seconds(lambda: list(steps))
     return share_row(f"SmolLM2-135M, {title}, measured", sum(spent) / STEPS, whole / STEPS, 0.02)
@@ -77,22 +79,25 @@ def llama_adapter(rank: int) -> Layout:
 def coordinator_step(layout: Layout) -> Callable[[], Commit]:
     """Return a function that makes a commit of random passes."""
     blocks = layout.numel // SLOPE_BLOCK
-    slopes = PassSketches(1, bytes([80]) * blocks, np.random.default_rng(0).bytes(blocks * AdamW().codec.block_bytes))
-    results = [PassResult((), 1.0, 1.0, sketches=slopes)] * BACKWARD_PASSES
-    ranks = tuple((spec.rows, spec.cols) for spec in layout.specs)
-    estimator = Backprop(BACKWARD_PASSES, 1, 0, ranks=ranks, optimizer=AdamW())
-    return lambda: estimator.decide(0, results, learning_rate=1e-4, previous=bytes(32)).commit
+    slopes = PassSketches(
+        1, bytes([80]) * blocks, np.random.default_rng(0).bytes(blocks * Rounding(AdamW().bits).block_bytes)
+    )
+    results = [PassResult((), 0.0, 1.0, sketches=slopes, gradient_rms=1.0)] * BACKWARD_PASSES
+    header = {"sketches": [[spec.rows, spec.cols, 1.0] for spec in layout.specs]}
+    committer = Committer(plain_recipe(AdamW(), BACKWARD_PASSES, 0).for_ledger(header))
+    return lambda: committer.decide(0, results, learning_rate=1e-4, previous=bytes(32)).commit
 
 
 def gpu_seconds(layout: Layout, commit: Commit) -> float:
     """Estimate the optimizer's kernels and copies in a step on an H100."""
     with FakeGPU() as gpu:
         device = torch.device("cuda", 0)
-        state = OptimizerState(AdamW(), layout, device)
+        state = Moments(AdamW(), layout, "cuda:0")
         shards = [Shard(spec, torch.empty(spec.numel, dtype=torch.bfloat16, device=device)) for spec in layout.specs]
         gradient = torch.empty(layout.numel, device=device)
-        of_pass = gpu.run(lambda: (float(gradient.mul_(0.5).dot(gradient)), state.encode(0, gradient)))
-        of_update = gpu.run(lambda: state.apply([commit], shards))
+        codec = plain_recipe(AdamW(), BACKWARD_PASSES, 0).codec
+        of_pass = gpu.run(lambda: codec.encode(SimpleNamespace(optimizer=state), 0, Gradient(gradient, 1.0, 2)))
+        of_update = gpu.run(lambda: state.update([commit], shards))
     return sum(kernel.seconds("H100") for kernel in BACKWARD_PASSES * of_pass + of_update)
 
 

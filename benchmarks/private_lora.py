@@ -84,7 +84,7 @@ def measure(data: Path, key: str, keys: list[str]) -> list[Row]:
     (curator,) = ours.batches.of_pass(0, 0)
     terms = curator.budget.terms
     opacus = Opacus(theirs, terms)
-    assert ours.estimator.ranks and plain.estimator.ranks  # so that preparing them is not timed
+    assert ours.header and plain.header  # so that preparing them is not timed
     our_step, plain_step = (partial(next, run.steps()) for run in (ours, plain))
     to_opacus = Ratio([], [])
     to_plain = Ratio([], [])

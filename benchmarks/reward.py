@@ -42,7 +42,7 @@ def held_out(run: LocalRun) -> tuple[float, float]:
     parts = []
     texts: Counter[str] = Counter()
     for number in range(run.task.eval_batches):
-        parts.append(run.estimator.evaluate(run.replica, run.batches.of_evaluation(number)).summary())
+        parts.append(run.worker.evaluate(run.batches.of_evaluation(number)))
         texts.update(run.task.objective.completions)
     return -Evaluation.total(parts).loss, max(texts.values()) / texts.total()
 

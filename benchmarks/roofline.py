@@ -23,6 +23,7 @@ from benchmarks.fake_gpu import BANDWIDTH, FakeGPU, Kernel, Synchronization, dir
 from zoray._core.backward.selection import freeze_all_but_matrices
 from zoray._core.backward.sketcher import Sketcher
 from zoray._core.codecs.sketch_shapes import share_slopes
+from zoray._core.codecs.sketches import rounded_sketches
 from zoray._core.directions import Directions, make_layout, trainable_parameters
 from zoray._core.forward.compiled import CompiledForward
 from zoray._core.forward.model_loss import ModelLoss
@@ -161,7 +162,7 @@ def run_backprop(name: str, layers: int, tokens: int = TOKENS) -> Work:
         sketches = SketchUpdate(ranks, (1.0,) * len(ranks), bytes(sum(left * right for left, right in ranks)))
         commit = make_commit(0, 0.0, 1.0, 1.0, (), bytes(32), sketches=sketches)
         kernels = {
-            "passes": gpu.run(lambda: [sketcher.run(0, batch, ranks) for _ in range(BACKWARD_PASSES)]),
+            "passes": gpu.run(lambda: [sketched_pass(sketcher, batch, ranks) for _ in range(BACKWARD_PASSES)]),
             "update": gpu.run(lambda: memory.apply([commit])),
             "plain with weight gradients": BACKWARD_PASSES * gpu.run(lambda: plain_backward(losses, batch)),
         }
@@ -169,6 +170,13 @@ def run_backprop(name: str, layers: int, tokens: int = TOKENS) -> Work:
         model.requires_grad_(False)
         model.get_input_embeddings().register_forward_hook(lambda *call: call[-1].requires_grad_())
         return kernels | {"plain": BACKWARD_PASSES * gpu.run(lambda: plain_backward(losses, batch))}
+
+
+def sketched_pass(sketcher: Sketcher, batch: dict[str, torch.Tensor], ranks: tuple[tuple[int, int], ...]) -> None:
+    """A backward pass of Muon, with all that it copies to the host."""
+    losses, taps = sketcher.backward(0, batch, ranks)
+    losses.mean()
+    rounded_sketches(taps.sketches, ranks, int(losses.counts.sum()))
 
 
 def plain_backward(losses: ModelLoss, batch: dict[str, torch.Tensor]) -> None:

@@ -11,7 +11,6 @@ from __future__ import annotations
 import json
 import sys
 import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -19,12 +18,7 @@ from typing import Any
 import yaml
 
 from benchmarks.common import Row, write_section
-from zoray import Commit
 from zoray._core.config.load import load
-from zoray._core.data.load import load_task
-from zoray._core.loading import make_batches
-from zoray._core.schema import RunConfig
-from zoray._core.sites import Sites
 from zoray._core.step import LocalRun
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
@@ -34,48 +28,17 @@ STEPS = 300
 PER_SITE = 8
 
 
-class SitesRun(LocalRun):
-    """A run in which one replica stands in for all sites. It evaluates the first site's held-out data."""
-
-    def __init__(self, config: RunConfig) -> None:
-        super().__init__(config.at_site(min(config.sites)))
-        self.tasks = {site: load_task(config.at_site(site), self.task.tokenizer) for site in config.sites}
-
-    def steps(self) -> Iterator[Commit]:
-        """Train, and yield each commit after it is applied."""
-        config = self.config
-        sites = Sites(self.estimator, {site: task.train_size for site, task in self.tasks.items()})
-        by_site = [make_batches(config, task, self.model) for task in self.tasks.values()]
-        last = None
-        for step in range(config.max_steps):
-            results = [
-                self.estimator.measure(self.replica, step, part, batches.of_pass(step, part))
-                for batches in by_site
-                for part in range(len(config.passes))
-            ]
-            last = sites.decide(
-                step,
-                results,
-                learning_rate=config.rate_at(step),
-                previous=last.hash if last else bytes(32),
-                weight_decay=config.weight_decay,
-                state=last.method_state if last else (),
-            ).commit
-            self.replica.apply(last)
-            yield last
-
-
-def accuracies(kind: type[LocalRun], keys: dict[str, Any], folder: Path) -> list[float]:
+def accuracies(keys: dict[str, Any], folder: Path) -> list[float]:
     """Return the held-out accuracy in percent, for each seed."""
     shared = {"model": MODEL, "optimizer": "adamw", "max_steps": STEPS, "per_pass_batch_size": PER_SITE}
     (folder / "run.yaml").write_text(yaml.safe_dump(shared | keys | {"max_eval_samples": None}))
     results = []
     for seed in SEEDS:
-        run = kind(load(folder / "run.yaml", [f"seed={seed}"]))
+        run = LocalRun(load(folder / "run.yaml", [f"seed={seed}"]))
         for _ in run.steps():
             pass
         results.append(100 * run.evaluate().accuracy)
-        print(kind.__name__, seed, results[-1], flush=True)
+        print("sites" if "sites" in keys else "pooled", seed, results[-1], flush=True)
     return results
 
 
@@ -87,9 +50,9 @@ def measure(data: Path, folder: Path) -> list[Row]:
     for site, classes in CLASSES.items():
         Path(sites[site]["train"]).write_text("".join(line for line in lines if json.loads(line)["label"] in classes))
     task = {"labels": list(range(6))}
-    apart = accuracies(SitesRun, {"task": task, "sites": sites, "batch_size": PER_SITE}, folder)
+    apart = accuracies({"task": task, "sites": sites, "batch_size": PER_SITE}, folder)
     task |= {"train": str(data / "train.jsonl"), "eval": held_out}
-    pooled = accuracies(LocalRun, {"task": task, "batch_size": PER_SITE * len(sites)}, folder)
+    pooled = accuracies({"task": task, "batch_size": PER_SITE * len(sites)}, folder)
     gap = fmean(apart) - fmean(pooled)
     setting = f"{MODEL}, {STEPS} steps of {PER_SITE * len(sites)} examples, mean of {len(SEEDS)} seeds"
     return [

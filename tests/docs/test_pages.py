@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from docs import generate
+import zoray
+from docs import api, generate
 from tests.docs.pages import DOCS, PAGES, ROOT, code_blocks, sections
 from zoray import Ledger
 from zoray._core.ledger.commits import SketchUpdate, make_commit
@@ -96,3 +97,18 @@ def test_the_reader_on_the_page_of_formats_reads_a_ledger(tmp_path: Path) -> Non
     data[-33] ^= 1
     with pytest.raises(AssertionError):
         list(names["losses"](data))
+
+
+def test_the_reference_has_every_public_name_and_all_that_its_example_uses() -> None:
+    used = set(re.findall(r"\bzoray\.\w+", (ROOT / "docs" / "plain.py").read_text("utf-8")))
+    assert used and used | {f"zoray.{name}" for name in zoray.__all__ if name != "__version__"} <= api.names()
+
+
+def test_the_manual_imports_only_public_names() -> None:
+    for page in [*PAGES, ROOT / "docs" / "plain.py"]:
+        if page.name != "internals.md":  # it changes a clone
+            imported = re.findall(r"^ *from (zoray[\w.]*) import (.+)", page.read_text("utf-8"), re.MULTILINE)
+            for module, names in imported:
+                assert module in ("zoray", "zoray.rewards", "zoray.errors"), page.name
+                assert module != "zoray" or set(names.split(", ")) <= set(zoray.__all__), page.name
+    assert "_core." not in (ROOT / "docs" / "api.md").read_text("utf-8")

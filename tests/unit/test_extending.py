@@ -34,8 +34,8 @@ def follow_the_page(copy: Path) -> None:
         if title.endswith(".py"):
             (copy / title).write_text(code)
             continue
-        registry = copy / "zoray" / ("methods/__init__.py" if title == "METHODS" else "registry.py")
-        imports = re.findall(r"`(from zoray\.methods\S+ import \w+)`", page) if title == "METHODS" else []
+        registry = copy / "zoray" / "_core" / ("methods/__init__.py" if title == "METHODS" else "registry.py")
+        imports = re.findall(r"`(from zoray\._core\.methods\S+ import \w+)`", page) if title == "METHODS" else []
         (opening,) = re.findall(rf"^{title}\b.*\n", registry.read_text(), re.MULTILINE)
         registry.write_text(registry.read_text().replace(opening, "\n".join([*imports, opening + code])))
 
