@@ -1,0 +1,102 @@
+"""The keys that each part of a replica reads. `RunConfig` has a property for each of these records.
+
+A field has the name and the meaning of the configuration's attribute, so a function that takes a record also works
+with a whole `RunConfig`. To read one more key in a part, add it to that part's record.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields
+from typing import Self
+
+from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
+from zoray._core.schema.privacy import PrivacyConfig
+from zoray._core.schema.rules import EngineRules, StepShape, TrainableRules
+from zoray._core.schema.tasks import TaskSection
+from zoray._core.schema.trainables import TrainableConfig
+
+
+@dataclass(frozen=True)
+class Keys:
+    """A few attributes of a `RunConfig`."""
+
+    @classmethod
+    def of(cls, config: object) -> Self:
+        """Copy the record's fields from a configuration."""
+        return cls(**{field.name: getattr(config, field.name) for field in fields(cls)})
+
+
+@dataclass(frozen=True)
+class SourceKeys(Keys):
+    """Where the model's files are."""
+
+    model: str
+    revision: str | None
+    trust_remote_code: bool
+
+
+@dataclass(frozen=True)
+class ModelKeys(SourceKeys):
+    """What turns those files into the run's first weights."""
+
+    model_rules: int
+    dtype: str
+    device: str
+    layers: int | None
+    quantization: QuantizationConfig | None
+    seed: int
+    task: TaskSection
+    trainable_name: str
+    trainable_rule: TrainableRules[object]
+
+
+@dataclass(frozen=True)
+class PlacementKeys(Keys):
+    """Where a replica keeps its weights, and which passes must fit beside them."""
+
+    memory: MemoryConfig
+    dtype: str
+    device: str
+    gpus_per_replica: float
+    plan: StepShape
+
+
+@dataclass(frozen=True)
+class TrainableKeys(ModelKeys):
+    """What decides which of the model's parameters are trained, and which are added."""
+
+    trainable: TrainableConfig
+    trainable_tokens: list[str] | None
+    backprop_blocks: int | None
+    data_rules: int
+    privacy: PrivacyConfig | None
+    hides_data: bool
+    engine_rule: EngineRules[object]
+
+
+@dataclass(frozen=True)
+class EngineKeys(ModelKeys):
+    """What an engine needs to load the model and to start its server."""
+
+    engine_rule: EngineRules[object]
+    gpus_per_replica: float
+    threads_per_replica: int
+    directions_per_pass: int
+
+
+@dataclass(frozen=True)
+class LoadCheckKeys(ModelKeys):
+    """What the load check needs to run the plain model."""
+
+    memory: MemoryConfig
+
+
+@dataclass(frozen=True)
+class BatchKeys(Keys):
+    """Which examples make a batch, and when it is split."""
+
+    plan: StepShape
+    memory: MemoryConfig
+    seed: int
+    rows_read: int
+    per_direction_batch_size: int
