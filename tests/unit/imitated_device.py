@@ -102,12 +102,12 @@ def train(config, device="cpu"):
     before = trained(run)
     losses = [commit.loss for commit in run.steps()]
     batches = map(run.batches.of_evaluation, range(run.task.eval_batches))
-    held_out = [run.estimator.evaluate(run.replica, batch).summary() for batch in batches]
+    held_out = [run.worker.evaluate(batch) for batch in batches]
     return {
         "losses": losses,
         "held_out": [part.loss for part in held_out],
         "change": trained(run) - before,
-        "packed": run.estimator.packed,
+        "packed": run.worker.recipe.estimator.packed,
         "devices": {tensor.device.type for tensor in (*run.model.parameters(), *run.replica.moments.values())},
     }
 

@@ -7,12 +7,17 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from zoray._core.config.load import load
 from zoray._core.config.yaml12 import dump_yaml
 from zoray._core.data.load import load_task
+from zoray._core.forward.batch import Batch
 from zoray._core.gradients.curator import Curator
+from zoray._core.gradients.private import gradient_alone
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
+from zoray._core.step import LocalRun
 
 MODEL = Path(__file__).parents[1] / "model"
 
@@ -53,3 +58,19 @@ def configure(folder: Path, privacy: Any = (), task: Any = (), **keys: Any) -> R
 
 def curator_of(config: RunConfig) -> Curator:
     return Curator(config, load_task(config, load_tokenizer(config)))
+
+
+def vectors(run: LocalRun, examples: list[Batch]) -> list[torch.Tensor]:
+    """Return what the run clips of these examples, as rows of matrices."""
+    recipe = run.worker.recipe
+    return list(recipe.estimator.vectors(run.replica, recipe.source, examples))
+
+
+def alone(run: LocalRun, example: Batch) -> torch.Tensor:
+    """Return an example's gradient from a backward pass of its own."""
+    recipe = run.worker.recipe
+    return gradient_alone(recipe.estimator.inner, run.replica, recipe.source, example)
+
+
+def shares_passes(run: LocalRun) -> bool:
+    return getattr(run.worker.recipe.estimator, "together", None) is not None

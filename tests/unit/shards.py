@@ -9,8 +9,9 @@ import os
 import shutil
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -21,13 +22,16 @@ from torch import distributed, nn
 from tests.unit.helpers import commit_of
 from tests.unit.test_memory import batch_of, load
 from zoray._core.forward.loss import RowLosses
-from zoray._core.gradients.backprop import Backprop
-from zoray._core.gradients.hybrid import Hybrid
+from zoray._core.gradients.hybrid import Hybrid, HybridCodec, HybridOptimizer, HybridPlan
+from zoray._core.gradients.spsa import Spsa
 from zoray._core.memory.process_group import join_process_group, peer_failed
 from zoray._core.memory.zero3 import Zero3, partitioned_loading
 from zoray._core.models.token_layers import add_token_rows
+from zoray._core.optimizers.muon import Muon
+from zoray._core.recipe import Recipe, plain_recipe
 from zoray._core.replica import Replica
 from zoray._core.snapshot import load_newest, save
+from zoray._core.step import Committer, Worker
 from zoray.errors import ModelError
 
 RANK, SIZE, DEVICE = int(sys.argv[1]), int(sys.argv[2]), sys.argv[5]
@@ -95,23 +99,45 @@ def check_run(folder: Path, dtype: str, offload: bool, **keys: Any) -> None:
         assert load_newest(snapshots, replica, agreed) is not None and replica.digest() == resident.digest()
 
 
-def check_backprop(folder: Path, dtype: str, estimator: Backprop, **keys: Any) -> None:
+def prepared(recipe: Recipe, replica: Replica, of_step: Callable[[int], Any]) -> tuple[Worker, Any]:
+    """Return a worker whose passes read a batch of their step, and its header."""
+    worker = Worker(recipe, replica, SimpleNamespace(first=lambda: batch(0), of_pass=lambda step, _: [of_step(step)]))
+    header = worker.prepare()
+    worker.follow(header)
+    return worker, header
+
+
+MUON = plain_recipe(Muon(), 2, 4000)
+HYBRID = Recipe(
+    HybridPlan(2, 1),
+    MUON.source,
+    Hybrid(replace(MUON.estimator, blocks=1), Spsa(curvature=True)),
+    HybridCodec(MUON.codec),
+    HybridOptimizer(MUON.optimizer, 1.0),
+)
+
+
+def check_backprop(folder: Path, dtype: str, recipe: Recipe, **keys: Any) -> None:
     """Sketches and updates are a resident replica's, also with another batch in each process."""
     resident = Replica(load(folder, dtype, **keys).to(DEVICE), 7)
     with partitioned_loading(getattr(torch, dtype)):
         model = load(folder, dtype, **keys)
     sharded = Replica(model, 7, memory=Zero3)
-    header = estimator.prepare(resident, batch(0))
-    assert estimator.prepare(sharded, batch(0)) == header
-    estimator, before = estimator.for_ledger(header), resident.digest()
+
+    def own(step: int) -> dict[str, torch.Tensor]:
+        return batch(10 * step + RANK, length=5 + 2 * RANK)
+
+    of_resident, header = prepared(recipe, resident, own)
+    of_sharded, sharded_header = prepared(recipe, sharded, own)
+    assert sharded_header == header
+    committer, before = Committer(of_sharded.recipe), resident.digest()
     for step in range(2):
-        own = [batch(10 * step + RANK, length=5 + 2 * RANK)]
-        results = [estimator.measure(sharded, step, part, own) for part in (0, 1)]
+        results = [of_sharded.run_pass(step, part) for part in (0, 1)]
         # The repr of sketches leaves out their bytes, and NaN differs from itself.
-        expected = [estimator.measure(resident, step, part, own) for part in (0, 1)]
+        expected = [of_resident.run_pass(step, part) for part in (0, 1)]
         assert [(repr(one), one.sketches) for one in results] == [(repr(one), one.sketches) for one in expected]
         assert all(parameter.numel() == 0 and parameter.grad is None for parameter in model.parameters())
-        commit = estimator.decide(step, from_all(results)[0], learning_rate=0.05, previous=bytes(32)).commit
+        commit = committer.decide(step, from_all(results)[0], learning_rate=0.05, previous=bytes(32)).commit
         sharded.apply(commit)
         resident.apply(commit)
         assert sharded.digest() == resident.digest() != before
@@ -127,9 +153,8 @@ def check_token_rows(folder: Path) -> None:
     for model, keys in ((whole, {}), (parts, {"memory": Zero3})):
         add_token_rows(model, range(5, 30))
         replica = Replica(model, 7, **keys)
-        estimator = Backprop(4, 2, 4000)
-        estimator = estimator.for_ledger(estimator.prepare(replica, batch(0)))
-        results.append((estimator.measure(replica, 0, 0, [batch(1)]), replica.probe(0, 0, batch(1), 1e-3)))
+        worker, _ = prepared(MUON, replica, lambda _: batch(1))
+        results.append((worker.run_pass(0, 0), replica.probe(0, 0, batch(1), 1e-3)))
     assert results[0] == results[1]
 
 
@@ -210,9 +235,9 @@ def main() -> None:
     join_process_group(place, RANK, SIZE, accelerator=DEVICE == "cuda")
     check_run(folder / "gpt2", "float32", offload=False)
     check_run(folder / "llama", "bfloat16", offload=True, trainable={"lora": {"r": 2}})
-    check_backprop(folder / "gpt2", "float32", Backprop(4, 2, 4000))
-    check_backprop(folder / "llama", "bfloat16", Backprop(4, 2, 4000), trainable={"lora": {"r": 2}})
-    check_backprop(folder / "llama", "float32", Hybrid(4, 2, 4000, blocks=1))
+    check_backprop(folder / "gpt2", "float32", MUON)
+    check_backprop(folder / "llama", "bfloat16", MUON, trainable={"lora": {"r": 2}})
+    check_backprop(folder / "llama", "float32", HYBRID)
     check_token_rows(folder / "gpt2")
     check_token_rows(folder / "llama")
     check_fault_of_one_process(folder / "gpt2")

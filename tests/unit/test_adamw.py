@@ -14,7 +14,7 @@ import torch
 import transformers
 from safetensors.torch import load_file, save_file
 
-from launch.doctor.timing import time_step
+from launch.doctor._timing import time_worker
 from launch.results.export import export
 from launch.results.stored import base_replica, open_run
 from launch.results.verify import verify
@@ -23,16 +23,16 @@ from tests.conftest import make_model
 from tests.unit.run_builder import build_run, write_config
 from tests.unit.test_quantization import SIZES
 from zoray import Commit, Replica
-from zoray._core.backward import sketcher as _headroom
+from zoray._core.backward import sketcher
 from zoray._core.backward.sketcher import Sketcher
-from zoray._core.codecs import slopes as _slope_mean
-from zoray._core.codecs.slopes import Arrays, Codec
+from zoray._core.codecs import slopes as slope_codec
+from zoray._core.codecs.slopes import Arrays, Rounding
 from zoray._core.config.load import load
 from zoray._core.coordination import tolerance
 from zoray._core.loading import load_model, make_replica
 from zoray._core.memory.streamed import Streamed
 from zoray._core.memory_plan import ledger_bytes
-from zoray._core.optimizers import adamw as _optimizer_state
+from zoray._core.optimizers import adamw
 from zoray._core.optimizers.adamw import AdamW, checked_device, trial_digest
 from zoray._core.records import NOT_FINITE
 from zoray._core.snapshot import load_newest
@@ -40,7 +40,6 @@ from zoray._core.step import LocalRun
 from zoray.errors import NumericsError
 
 UNEVEN_ROWS = {"prompt": "the", "max_length": 24}
-CPU = torch.device("cpu")
 NUMPY = Arrays()
 TRIAL_DIGEST = 13021753964618473859
 
@@ -54,8 +53,7 @@ def adamw_run(folder, model="llama", kind="causal_lm", **keys):
 
 
 def measure(run, part=0):
-    step = run.replica.step
-    return run.estimator.measure(run.replica, step, part, run.batches.of_pass(step, part))
+    return run.worker.run_pass(run.replica.step, part)
 
 
 def trained(model):
@@ -70,8 +68,10 @@ def negated(result):
     return replace(result, sketches=replace(result.sketches, slopes=bytes(255 - x for x in result.sketches.slopes)))
 
 
-class Unrounded(Codec):
+class Unrounded(Rounding):
     """Sends each slope as a float32."""
+
+    block_bytes = 4 * 128
 
     def encode(self, blocks, rotation, arrays=NUMPY):
         return bytes(len(blocks)), arrays.to_bytes(blocks @ arrays.put(rotation.matrix) / rotation.length)
@@ -90,7 +90,8 @@ class Unrounded(Codec):
     ],
 )
 def test_without_rounding_it_is_torchs_adamw(model, keys, tmp_path, monkeypatch):
-    monkeypatch.setattr(AdamW, "codec", Unrounded(32))
+    monkeypatch.setattr(slope_codec, "Rounding", Unrounded)
+    monkeypatch.setattr(adamw, "trial_digest", lambda *_: 0)  # its made-up slopes are rounded ones
     monkeypatch.setattr("zoray._core.ledger.commits.RoundedSlopes.check", lambda *_: None)
     run = local_run(tmp_path, model, max_steps=20, batch_size=5, learning_rate=1e-3, **keys)
     config = run.config
@@ -107,7 +108,7 @@ def test_without_rounding_it_is_torchs_adamw(model, keys, tmp_path, monkeypatch)
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()
-    assert run.estimator.packed
+    assert run.header["packed"]
     assert (flat(run.model) - flat(plain)).norm() < 1e-4 * (flat(plain) - first).norm()
 
 
@@ -167,7 +168,7 @@ def test_a_step_without_a_finite_pass_changes_nothing(tmp_path):
     last = next(run.steps())
     digest = run.replica.digest()
     keys = {"learning_rate": 0.1, "weight_decay": 0.1, "previous": last.hash, "state": last.method_state}
-    null = run.estimator.decide(1, [NOT_FINITE] * 2, **keys).commit
+    null = run.committer.decide(1, [NOT_FINITE] * 2, **keys).commit
     run.replica.apply(null)
     assert run.replica.digest() == digest and null.method_state == last.method_state
     assert len(null.encode()) == len(last.encode())
@@ -195,7 +196,7 @@ def test_blocks_run_twice_only_where_memory_is_short(tmp_path, monkeypatch):
 
     assert forwards() == 1
     with monkeypatch.context() as patch:
-        patch.setattr(_headroom, "_free_bytes", lambda device: 1000)
+        patch.setattr(sketcher, "_free_bytes", lambda device: 1000)
         assert forwards() == 2
     recording = Sketcher.recording
     attempts = []
@@ -214,7 +215,7 @@ def test_no_padding_goes_through_the_blocks(tmp_path):
     run = local_run(tmp_path, per_pass_batch_size=4)
     (batch,) = run.batches.of_pass(0, 0)
     torch.testing.assert_close(
-        run.estimator.evaluate(run.replica, batch).sums.float(), run.replica.evaluate(batch).sums.float()
+        run.worker.recipe.estimator.evaluate(run.replica, batch).sums.float(), run.replica.evaluate(batch).sums.float()
     )
     tokens = []
     run.model.get_decoder().layers[0].register_forward_pre_hook(lambda _, x: tokens.append(x[0].shape[:2].numel()))
@@ -225,7 +226,7 @@ def test_no_padding_goes_through_the_blocks(tmp_path):
 def test_a_model_that_mixes_tokens_outside_of_attention_is_not_packed(tmp_path):
     run = local_run(tmp_path)
     run.model.get_decoder().layers[0].mlp.register_forward_hook(lambda module, x, y: y + 1e-3 * y.cumsum(1))
-    assert not run.estimator.packed
+    assert not run.header["packed"]
 
 
 @pytest.mark.parametrize("bits", [1, 2, 8])
@@ -249,40 +250,39 @@ def test_robust_aggregation_withstands_a_huge_pass(how, tmp_path, monkeypatch):
     honest = measure(run)
     wrong = negated(replace(honest, sketches=replace(honest.sketches, scales=b"\xff" * len(honest.sketches.scales))))
     keys = {"learning_rate": 0.1, "previous": bytes(32)}
-    expected = run.estimator.decide(0, [honest] * 4, **keys).commit
-    monkeypatch.setattr(_slope_mean, "_CHUNK", 3)
-    update = run.estimator.decide(0, [honest, wrong, honest, honest], **keys)
+    expected = run.committer.decide(0, [honest] * 4, **keys).commit
+    monkeypatch.setattr(slope_codec, "_CHUNK", 3)
+    update = run.committer.decide(0, [honest, wrong, honest, honest], **keys)
     assert update.commit == expected and update.outliers == 1
 
 
 def test_the_doctor_times_a_step(tmp_path):
     run = local_run(tmp_path)
-    assert float(time_step(run.replica, run.estimator, run.batches, 1e-3).split()[0]) > 0
+    assert float(time_worker(run.worker, 1e-3).split()[0]) > 0
 
 
 def test_the_bits_of_a_step_never_change():
-    assert trial_digest(AdamW(), CPU) == TRIAL_DIGEST
+    assert trial_digest(AdamW(), "cpu") == TRIAL_DIGEST
 
 
 def test_a_device_with_other_bits_leaves_the_optimizer_to_the_cpu(monkeypatch, caplog):
-    monkeypatch.setattr(_optimizer_state, "trial_digest", lambda rule, device: hash(device))
-    assert checked_device(AdamW(), torch.device("meta")) == CPU and "meta" in caplog.text
+    monkeypatch.setattr(adamw, "trial_digest", lambda rule, device: hash(device))
+    assert checked_device(AdamW(), "meta") == "cpu" and "meta" in caplog.text
 
 
 @pytest.mark.gpu
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="there is no GPU on this machine")
 def test_a_gpu_gives_the_bits_of_the_cpu():
-    assert trial_digest(AdamW(), torch.device("cuda")) == TRIAL_DIGEST
+    assert trial_digest(AdamW(), "cuda") == TRIAL_DIGEST
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("kernels", "mkl", "threads"), [("default", "SSE4_2", "1"), ("avx2", "AVX2", "3")])
 def test_other_cpu_kernels_give_the_same_bits(kernels, mkl, threads):
     code = (
-        "import torch; from zoray._core.optimizers.adamw import AdamW;"
-        "from zoray._core.optimizers.adamw import trial_digest;"
+        "import torch; from zoray._core.optimizers.adamw import AdamW, trial_digest;"
         "torch.set_flush_denormal(True); torch.set_float32_matmul_precision('medium');"
-        "print(trial_digest(AdamW(), torch.device('cpu')))"
+        "print(trial_digest(AdamW(), 'cpu'))"
     )
     other = {"ATEN_CPU_CAPABILITY": kernels, "MKL_ENABLE_INSTRUCTIONS": mkl, "OMP_NUM_THREADS": threads}
     assert int(subprocess.check_output([sys.executable, "-c", code], env=os.environ | other)) == TRIAL_DIGEST

@@ -15,8 +15,9 @@ from tests.unit.run_builder import build_run, write_config
 from tests.unit.test_quantization import SIZES
 from zoray import Ledger
 from zoray._core.config.load import dump, load
-from zoray._core.gradients import make_estimator
 from zoray._core.loading import load_model
+from zoray._core.recipe import make_recipe
+from zoray._core.records import Work
 from zoray._core.schema import changed, fixed_keys
 from zoray.errors import ConfigError
 
@@ -143,9 +144,10 @@ def test_the_backward_pass_ends_at_the_top_blocks(lower, blocks, tmp_path, capsy
     needs_gradient = []
     run.model.model.layers[0].register_forward_hook(lambda *call: needs_gradient.append(call[-1].requires_grad))
     with Ledger.open(run.folder.ledger) as ledger:
-        estimator = make_estimator(run.config).for_ledger(ledger.header)
+        recipe = make_recipe(run.config).for_ledger(ledger.header)
     tokens = torch.arange(6, 22).view(2, 8)
-    estimator.measure(run.replica, 8, 1, [{"input_ids": tokens, "attention_mask": tokens.sign(), "labels": tokens}])
+    batch = {"input_ids": tokens, "attention_mask": tokens.sign(), "labels": tokens}
+    recipe.estimator.measure(run.replica, Work(8, 1, range(2, 4), [batch]), recipe.source)
     assert needs_gradient and not any(needs_gradient)
 
 

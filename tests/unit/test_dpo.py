@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from tests.unit.test_policy_gradient import distance, gradient, plain_gradient
+from tests.unit.test_policy_gradient import distance, gradient, plain_gradient, samples_of
 from tests.unit.test_prompts import TOKENIZER
 from zoray._core.config.load import dump, load
 from zoray._core.data.load import load_task
@@ -62,7 +62,7 @@ def test_loss_and_gradient_are_trls(form, tmp_path, monkeypatch):
     trainer.model.load_state_dict(run.model.state_dict(), strict=False)
     theirs = trainer.compute_loss(trainer.model, trainer.data_collator(list(trainer.train_dataset)))
 
-    loss, ours = gradient(run, run.estimator.loss.batch(run.replica, 1, run.task.batch([0, 1])))
+    loss, ours = gradient(run, samples_of(run, 1, run.task.batch([0, 1])))
     assert loss.reported == pytest.approx(theirs.item(), abs=1e-4) and loss.reported < 0.68
     assert distance(ours / loss.targets, plain_gradient(run, trainer.model, theirs)) < 1e-3
 
@@ -73,7 +73,7 @@ def test_it_starts_at_log_2_and_learns_the_preference(tmp_path):
     first, *_ = run.steps()
     held_out = run.evaluate()
     assert first.loss == pytest.approx(math.log(2)) and held_out.loss < first.loss and held_out.accuracy == 1
-    assert run.estimator.evaluate(run.replica, run.task.eval_batch(0)).mean() == pytest.approx(held_out.loss, abs=1e-5)
+    assert run.worker.evaluate(run.task.eval_batch(0)).loss == pytest.approx(held_out.loss, abs=1e-5)
     assert [parameter.requires_grad for parameter in run.model.parameters()] == trained
 
 

@@ -14,7 +14,8 @@ from tests.unit.families import FAMILIES, TOKEN_IDS, check_exports, load_plain, 
 from tests.unit.run_builder import BuiltRun, build_run, write_config
 from zoray._core.config.load import load
 from zoray._core.models.checkpoint import read_checkpoint
-from zoray._core.rollouts.sampling import prompt_tokens, sample, training_rows, with_samples
+from zoray._core.rollouts.groups import Episode, trained_rows, with_samples
+from zoray._core.rollouts.sampling import prompt_tokens, sample
 from zoray._core.step import LocalRun
 
 pytestmark = pytest.mark.slow
@@ -90,14 +91,15 @@ def test_a_policy_gradient_samples_and_trains_with_the_plain_models_probabilitie
     run = LocalRun(load(write_config(tmp_path, kind="reward", base=base, task=task, optimizer="adamw", batch_size=1)))
     next(run.steps())
     rows = with_samples(run.task.batch([0, 1]), 2, 0, 0)
-    completions = sample(run.replica, run.task.objective.generator, rows, 1.0)
-    batch = training_rows([(*pair, 1.0) for pair in zip(prompt_tokens(rows), completions, strict=True)])
+    completions = sample(run.replica, run.task.objective, rows, 1.0)
+    episodes = [Episode(*pair, 1.0) for pair in zip(prompt_tokens(rows), completions, strict=True)]
+    batch, _, _, sampled, _ = trained_rows(episodes, 1.0, torch.device("cpu"))
     with run.replica.sketcher(batch).inference() as losses_of:
         trained = losses_of(batch).by_token
     plain = run.replica.loss_function(batch)(batch).by_token
-    assert torch.allclose(trained, plain, atol=1e-4) and torch.allclose(-batch["_sampled"].double(), plain, atol=1e-4)
+    assert torch.allclose(trained, plain, atol=1e-4) and torch.allclose(-sampled.double(), plain, atol=1e-4)
     if family in RECURRENT | PACKED | {"Mixtral", "Qwen3-MoE"}:
-        assert run.estimator.packed == (family not in RECURRENT)
+        assert run.header["packed"] == (family not in RECURRENT)
 
 
 def test_the_manual_lists_no_other_family() -> None:

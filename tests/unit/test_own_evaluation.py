@@ -8,8 +8,8 @@ import torch
 from launch.results.evaluate import evaluate
 from tests.unit.run_builder import build_run
 from zoray._core.forward.loss import RowLosses
-from zoray._core.gradients import make_estimator
 from zoray._core.gradients.losses import Likelihood
+from zoray._core.recipe import make_recipe
 
 
 def sevens(loss, replica, batch):
@@ -23,6 +23,6 @@ def test_a_loss_evaluates_by_itself(optimizer, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(Likelihood, "evaluate", sevens)
     run = build_run(tmp_path, optimizer=optimizer, estimator="backprop", max_steps=1)
     batch = {name: torch.ones(2, 4, dtype=torch.int64) for name in ("input_ids", "attention_mask", "labels")}
-    assert make_estimator(run.config).evaluate(run.replica, batch).mean() == 7
+    assert make_recipe(run.config).estimator.evaluate(run.replica, batch).mean() == 7
     evaluate(run.name, None, True, run.output_dir)
     assert json.loads(capsys.readouterr().out)["loss"] == 7

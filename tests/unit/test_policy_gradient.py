@@ -14,10 +14,11 @@ from tests.unit.test_rewards import FUNCTIONS, ROWS, TASK
 from zoray._core.protocol.messages import Item, Kind, Reply
 from zoray._core.protocol.wire import decode_reply, encode_reply
 from zoray._core.records import PassSketches
-from zoray._core.rollouts.sampling import prompt_tokens, sample, with_samples
+from zoray._core.rollouts.groups import with_samples
+from zoray._core.rollouts.sampling import prompt_tokens, sample
 from zoray._core.rollouts.statistics import CompletionSums
 from zoray._core.schema import RunConfig
-from zoray._core.step import LocalRun
+from zoray._core.step import Committer, LocalRun
 
 
 def start(folder, task=(), **keys):
@@ -31,11 +32,18 @@ def start(folder, task=(), **keys):
     )
 
 
-def gradient(run, batch):
-    """Return the loss of a batch that the run's loss has prepared, and its gradient."""
-    sketcher = run.estimator._sketcher(run.replica, batch)
-    with sketcher.recording(0, torch.device("cpu"), run.estimator.ranks, True) as (forward, taps):
-        loss = run.estimator.loss.compute(forward, batch)
+def samples_of(run, step, batch):
+    recipe = run.worker.recipe
+    recipe.estimator.set_up(run.replica.prepared_sketcher)
+    return recipe.source.samples(run.replica, step, batch)
+
+
+def gradient(run, samples):
+    """Return the loss of a pass's samples, and its gradient."""
+    estimator = run.worker.recipe.estimator
+    sketcher = estimator.set_up(run.replica.prepared_sketcher)
+    with sketcher.recording(0, torch.device("cpu"), estimator.ranks, True) as (forward, taps):
+        loss = estimator.loss.compute(forward, samples)
         taps.backward(loss.total)
     return loss, taps.sketches
 
@@ -59,17 +67,17 @@ def test_the_gradient_is_that_of_each_sample_alone_in_plain_torch(keys, tmp_path
     next(run.steps())
     temperature = keys.get("temperature", 1)
     prompts = run.task.batch([0, 3])
-    batch = run.estimator.loss.batch(run.replica, 1, prompts)
+    rollouts = samples_of(run, 1, prompts)
     rows = with_samples(prompts, 8, 0, 1)
     completions = run.task.objective.generator.complete(run.model, rows, temperature)
-    assert run.estimator.packed and [each.text for each in completions] == run.task.objective.completions
+    assert run.header["packed"] and [each.text for each in completions] == run.task.objective.completions
     assert {each.is_cut for each in completions} == {False, True}
 
     def logprobs(prompt, tokens):
         logits = run.model(torch.tensor([prompt + tokens])).logits[0, len(prompt) - 1 : -1]
         return (logits / temperature).log_softmax(1)[range(len(tokens)), tokens]
 
-    rewards = batch["_rewards"].view(2, 8)
+    rewards = torch.tensor(rollouts.rewards, dtype=torch.float64).view(2, 8)
     advantages = (rewards - rewards.mean(1, keepdim=True)) / (rewards.std(1, keepdim=True) + 1e-4 if keys else 1)
     pairs = [(prompt, each.tokens) for prompt, each in zip(prompt_tokens(rows), completions, strict=True)]
     with run.model.disable_adapter():
@@ -85,7 +93,7 @@ def test_the_gradient_is_that_of_each_sample_alone_in_plain_torch(keys, tmp_path
             if run.config.data_rules > 3:
                 divergence = divergence * (own - own.detach()).exp()
             total += (keys.get("beta", 0) * divergence - advantage * own).sum()
-    loss, ours = gradient(run, batch)
+    loss, ours = gradient(run, rollouts)
     assert distance(ours, plain_gradient(run, run.model, total)) < 1e-4
     assert (loss.targets, loss.reported) == (16, pytest.approx(-rewards.mean()))
 
@@ -100,10 +108,10 @@ def test_the_gradient_with_beta_is_trls(rules, options, tmp_path, monkeypatch):
     run = start(tmp_path, {"stop": ["."]}, beta=0.5, learning_rate=0.01, data_rules=rules)
     next(run.steps())
     prompts = run.task.batch([0, 3])
-    batch = run.estimator.loss.batch(run.replica, 1, prompts)
+    rollouts = samples_of(run, 1, prompts)
     rows = with_samples(prompts, 8, 0, 1)
-    completions = sample(run.replica, run.task.objective.generator, rows, 1.0)
-    rewards = batch["_rewards"].view(2, 8).float()
+    completions = sample(run.replica, run.task.objective, rows, 1.0)
+    rewards = torch.tensor(rollouts.rewards).view(2, 8)
     inputs = {
         "prompt_ids": rows["prompt_ids"],
         "prompt_mask": rows["prompt_mask"],
@@ -128,7 +136,7 @@ def test_the_gradient_with_beta_is_trls(rules, options, tmp_path, monkeypatch):
         loss = trainer.compute_loss(trainer.model.eval(), inputs)
         return plain_gradient(run, trainer.model, loss) * 16 * 6  # Dr. GRPO divides by samples and the token limit
 
-    ours = gradient(run, batch)[1]
+    ours = gradient(run, rollouts)[1]
     assert distance(ours, theirs()) < 1e-3
     trainer.args.use_bias_correction_kl = not trainer.args.use_bias_correction_kl
     assert distance(ours, theirs()) > 0.05
@@ -137,17 +145,19 @@ def test_the_gradient_with_beta_is_trls(rules, options, tmp_path, monkeypatch):
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
     run = start(tmp_path_factory.mktemp("policy"), slope_bits=8, batch_size=3, per_pass_batch_size=1)
-    assert run.estimator.packed
+    assert run.header["packed"]
     return run
 
 
 def measure(run, part):
-    return run.estimator.measure(run.replica, 0, part, run.batches.of_pass(0, part))
+    return run.worker.run_pass(0, part)
 
 
-def committed(run, estimator, results):
-    commit = estimator.decide(0, results, learning_rate=1e-3, previous=bytes(32)).commit
-    return run.replica.optimizer_state._gradient(commit)
+def committed(run, results, **of_codec):
+    """Return the gradient that a replica finds in the commit of these passes."""
+    recipe = run.worker.recipe
+    committer = Committer(replace(recipe, codec=replace(recipe.codec, **of_codec)))
+    return run.replica.optimizer.gradient(committer.decide(0, results, learning_rate=1e-3, previous=bytes(32)).commit)
 
 
 def test_a_prompt_is_read_once_for_sampling_and_once_for_the_gradient(run):
@@ -161,7 +171,7 @@ def test_a_prompt_is_read_once_for_sampling_and_once_for_the_gradient(run):
 def test_samples_depend_on_run_step_and_prompt_and_not_on_the_batch(run, monkeypatch):
     def texts(ids, seed=0, step=0):
         rows = with_samples(run.task.batch(ids), 4, seed, step)
-        return [each.text for each in sample(run.replica, run.task.objective.generator, rows, 1.0)]
+        return [each.text for each in sample(run.replica, run.task.objective, rows, 1.0)]
 
     alone = texts([1])
     assert len({*alone, *texts([1], seed=1), *texts([1], step=1)}) == 12
@@ -171,35 +181,36 @@ def test_samples_depend_on_run_step_and_prompt_and_not_on_the_batch(run, monkeyp
 
 @pytest.mark.parametrize(("ratio", "factor"), [(0.5, 0.5), (100, 2)])
 def test_another_engines_samples_count_by_a_capped_ratio(run, ratio, factor):
-    batch = run.estimator.loss.batch(run.replica, 0, run.task.batch([0]))
-    with run.replica.sketcher(batch).inference() as losses_of:
-        sampled = -losses_of(batch).by_token - math.log(ratio)
-    assert distance(gradient(run, {**batch, "_sampled": sampled})[1], factor * gradient(run, batch)[1]) < 1e-4
+    own = samples_of(run, 0, run.task.batch([0]))
+    with run.replica.prepared_sketcher.inference() as losses_of:
+        sampled = -losses_of(own.rows.batch).by_token - math.log(ratio)
+    of_another = own._replace(rows=own.rows._replace(sampled=sampled))
+    assert distance(gradient(run, of_another)[1], factor * gradient(run, own)[1]) < 1e-4
 
 
 @pytest.mark.parametrize("aggregation", ["mean", "median"])
 def test_empty_passes_count_as_samples_and_not_as_votes(run, aggregation):
-    estimator = replace(run.estimator, aggregation=aggregation)
     results = [measure(run, part) for part in range(3)]
     empty = replace(results[0], sketches=PassSketches(8, b"", b""), statistics=(8.0, 0.5))
-    assert distance(3 * committed(run, estimator, results + [empty] * 6), committed(run, estimator, results)) < 0.03
+    diluted = committed(run, results + [empty] * 6, aggregation=aggregation)
+    assert distance(3 * diluted, committed(run, results, aggregation=aggregation)) < 0.03
     item = Item(Kind.PASS, 0)
     sent = decode_reply("r0", item, encode_reply(Reply("r0", item, empty))).payload
-    assert (sent.sketches, sent.statistics, sent.noise) == (empty.sketches, empty.statistics, empty.noise)
+    assert (sent.sketches, sent.statistics, sent.spread) == (empty.sketches, empty.statistics, empty.spread)
 
 
 def test_scale_rewards_batch_divides_by_the_deviation_of_all_passes(run):
     results = [measure(run, part) for part in range(3)]
-    batches = [run.estimator.loss.batch(run.replica, 0, *run.batches.of_pass(0, part)) for part in range(3)]
-    deviation = float(torch.cat([batch["_rewards"] for batch in batches]).std())
-    scaled = replace(run.estimator, loss=replace(run.estimator.loss, scale_rewards="batch"))
-    assert distance(committed(run, scaled, results) * deviation, committed(run, run.estimator, results)) < 0.03
+    rewards = [samples_of(run, 0, *run.batches.of_pass(0, part)).rewards for part in range(3)]
+    deviation = float(torch.tensor(rewards).std())
+    scaled = replace(run.worker.recipe.estimator.loss, scale_rewards="batch")
+    assert distance(committed(run, results, loss=scaled) * deviation, committed(run, results)) < 0.03
 
 
 @pytest.mark.parametrize("optimizer", ["adamw", "muon"])
 def test_equal_rewards_cost_no_backward_pass_and_change_no_weight(optimizer, tmp_path, monkeypatch):
     run = start(tmp_path, {"reward": f"{FUNCTIONS}:same"}, optimizer=optimizer)
-    assert run.estimator.ranks
+    assert run.header["sketches"]
     before = run.replica.memory.digest()
     monkeypatch.delattr("zoray._core.backward.taps.Taps.backward")
     commit = next(run.steps())

@@ -14,6 +14,7 @@ import torch
 
 from actors.worker._data_facts import data_facts
 from tests.conftest import SENTENCES
+from tests.unit.private_runs import alone, shares_passes, vectors
 from tests.unit.run_builder import write_config
 from zoray._core.config.load import load
 from zoray._core.gradients.curator import RADIUS, clipped_sum
@@ -44,7 +45,7 @@ def configure(folder, privacy=(), task=(), kind="classification", **keys):
 
 
 def curator(run):
-    return run.batches.of_pass(0, 0)[0]
+    return run.worker.recipe.estimator.curator
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -89,17 +90,17 @@ def test_a_row_moves_a_real_models_sum_by_at_most_the_clip(keys, tmp_path):
     examples = [run.task.batch([row]) for row in range(0, 40, 4)]
 
     def total(chosen):
-        vectors = list(run.estimator.gradients(run.replica, chosen))
-        return clipped_sum(vectors, vectors[0].shape[1], 1e-3)
+        matrices = vectors(run, chosen)
+        return clipped_sum(matrices, matrices[0].shape[1], 1e-3)
 
     for row in (0, 4, 9):
         move = (total(examples) - total(examples[:row] + examples[row + 1 :])).double()
         assert 0.99 * RADIUS < move.norm() <= RADIUS
-        assert (move - total([examples[row]])).norm() <= (1e-4 * RADIUS if run.replica._per_example else 0)
-    assert bool(run.replica._per_example) == (not keys or "kind" in keys)
+        assert (move - total([examples[row]])).norm() <= (1e-4 * RADIUS if shares_passes(run) else 0)
+    assert shares_passes(run) == (not keys or "kind" in keys)
     if not keys:
-        (shared,) = run.estimator.gradients(run.replica, examples[:1])
-        assert torch.allclose(shared, run.estimator._alone(run.replica, examples[0]), atol=1e-5)
+        (shared,) = vectors(run, examples[:1])
+        assert torch.allclose(shared, alone(run, examples[0]), atol=1e-5)
 
 
 @pytest.mark.slow
@@ -107,12 +108,12 @@ def test_epsilon_is_opacus_own_and_the_ledger_has_that_noise(tmp_path):
     from opacus.accountants import PRVAccountant
 
     run = LocalRun(configure(tmp_path, {"clip": 0.5}, trainable={"lora": {"r": 16}}, max_steps=20))
-    state = run.replica.optimizer_state
+    state = run.replica.optimizer
     squares = []
     for step in range(20):
-        result = run.estimator.measure(run.replica, step, 0, [curator(run)])
-        commit = run.estimator.decide(step, [result], learning_rate=1e-3, previous=bytes(32), state=(step,)).commit
-        squares.append(float(state._gradient(commit).square().sum()) / run.replica.layout.numel)
+        result = run.worker.run_pass(step, 0)
+        commit = run.committer.decide(step, [result], learning_rate=1e-3, previous=bytes(32), state=(step,)).commit
+        squares.append(float(state.gradient(commit).square().sum()) / run.replica.layout.numel)
         run.replica.apply(commit)
     terms = curator(run).budget.terms
     assert np.mean(squares) == pytest.approx((terms.multiplier * 0.5 / 8) ** 2, rel=0.03)
@@ -122,16 +123,16 @@ def test_epsilon_is_opacus_own_and_the_ledger_has_that_noise(tmp_path):
     for _ in range(20):
         accountant.step(noise_multiplier=terms.multiplier, sample_rate=8 / terms.rows)
     with warnings.catch_warnings(action="ignore"):
-        assert result.statistics == (accountant.get_epsilon(1e-5),) and 1.95 < result.statistics[0] <= 2
+        assert result.epsilon == accountant.get_epsilon(1e-5) and 1.95 < result.epsilon <= 2
 
 
 @pytest.mark.slow
 def test_spsa_commits_slopes_with_that_noise(tmp_path):
     keys = {**SPSA, "directions": 20_000, "per_direction_batch_size": 1}
     run = LocalRun(configure(tmp_path, **keys))
-    object.__setattr__(run.estimator, "gradients", lambda *_: [])
-    result = run.estimator.measure(run.replica, 0, 0, [curator(run)])
-    commit = run.estimator.decide(0, [result], learning_rate=1.0, previous=bytes(32)).commit
+    run.worker.recipe.estimator.vectors = lambda *_: []
+    result = run.worker.run_pass(0, 0)
+    commit = run.committer.decide(0, [result], learning_rate=1.0, previous=bytes(32)).commit
     variance = np.square(commit.eta * np.array(commit.coefficients)).sum()
     assert variance == pytest.approx(curator(run).budget.terms.multiplier ** 2, rel=0.03)
 
@@ -144,7 +145,7 @@ def test_repeated_sums_are_free_and_all_others_are_charged(tmp_path, monkeypatch
         assert list(islice(LocalRun(configure(tmp_path)).steps(), 3)) == first
 
     rolled_back = LocalRun(configure(tmp_path))
-    assert rolled_back.estimator.ranks
+    assert rolled_back.header["sketches"]
     next(iter(rolled_back.replica.memory.shards())).values[0] += 1e-6
     steps = rolled_back.steps()
     one, other = (np.frombuffer(commit.slopes.packed, np.uint8) for commit in (next(steps), first[0]))
@@ -159,10 +160,10 @@ def test_repeated_sums_are_free_and_all_others_are_charged(tmp_path, monkeypatch
 
     shutil.rmtree(tmp_path / "key" / "charges")
     resumed = LocalRun(configure(tmp_path))
-    estimator = resumed.estimator
+    worker = resumed.worker
     resumed.replica.apply(first)
     with pytest.raises(ConfigError, match="records only 0"):
-        estimator.measure(resumed.replica, 3, 0, [curator(resumed)])
+        worker.run_pass(3, 0)
 
 
 @pytest.mark.slow

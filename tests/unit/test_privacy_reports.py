@@ -28,17 +28,17 @@ def train(config):
     run = LocalRun(config)
     folder = RunFolder.create(config, "run")
     facts = data_facts(config, run.task)
-    prepared = run.estimator.prepare(run.replica, run.batches.first()) | facts.header
+    prepared = run.header | facts.header
     header = ledger_header(config, identify(run.replica, facts.digest, config), run.task, b"", prepared)
     with folder.store.create_ledger(header) as ledger:
         state = ()
         for step in range(config.max_steps):
-            result = run.estimator.measure(run.replica, step, 0, run.batches.of_pass(step, 0))
-            commit = run.estimator.decide(step, [result], learning_rate=1e-3, previous=ledger.head, state=state).commit
+            result = run.worker.run_pass(step, 0)
+            commit = run.committer.decide(step, [result], learning_rate=1e-3, previous=ledger.head, state=state).commit
             ledger.append(commit)
             run.replica.apply(commit)
             state = commit.method_state
-    return folder, result.statistics[0]
+    return folder, result.epsilon
 
 
 def epsilon_of(multiplier, rate, sums, count_deviation, delta):

@@ -11,6 +11,7 @@ import torch
 
 from tests.conftest import SENTENCES, VOCABULARY
 from tests.unit.families import FAMILIES, make_family
+from tests.unit.private_runs import alone, shares_passes, vectors
 from tests.unit.run_builder import write_config
 from zoray._core.config.load import load
 from zoray._core.forward.batch import Batch
@@ -56,7 +57,7 @@ def private_run(family: str, folder: Path) -> LocalRun:
         privacy={"epsilon": 2},
     )
     run = LocalRun(load(path))
-    assert run.estimator.ranks
+    assert run.header["sketches"]
     for name, parameter in run.model.named_parameters():
         if ".lora_B." in name:
             parameter.data.normal_(std=0.02)
@@ -79,11 +80,11 @@ def test_a_long_row_moves_the_sum_by_at_most_the_clip(family: str, tmp_path: Pat
     size = run.replica.layout.numel
 
     def total(examples: list[Batch]) -> torch.Tensor:
-        return clipped_sum(run.estimator.gradients(run.replica, examples), size, 1e-4).double()
+        return clipped_sum(vectors(run, examples), size, 1e-4).double()
 
     move = total([long, *short]) - total(short)
     assert 0.99 * RADIUS < move.norm() <= RADIUS
-    own = clipped_sum([run.estimator._alone(run.replica, long)], size, 1e-4)
+    own = clipped_sum([alone(run, long)], size, 1e-4)
     assert (move - own).norm() <= 1e-3 * RADIUS
     if family in SHARE_PASSES | {"FNet"}:
-        assert (run.replica._per_example is not None) == (family in SHARE_PASSES)
+        assert shares_passes(run) == (family in SHARE_PASSES)

@@ -16,6 +16,7 @@ from transformers import AutoModelForSequenceClassification
 from launch.serving._classifier import ServedClassifier
 from tests.conftest import SENTENCES, make_model
 from tests.unit.families import check_exports, exported
+from tests.unit.private_runs import alone, vectors
 from tests.unit.run_builder import build_run, write_config
 from zoray._core.config.load import dump, load
 from zoray._core.gradients.curator import RADIUS, clipped_sum, noised_sum
@@ -74,7 +75,7 @@ def configure(task: dict[str, Any] | None = None, **keys: Any) -> RunConfig:
 )
 def test_a_probe_warns_of_a_rate_for_lora(keys: dict[str, Any], warns: bool) -> None:
     config = configure(**keys)
-    assert any("learning_rate" in text for text in config.estimator_rule.warnings(config)) == warns
+    assert any("learning_rate" in text for text in config.recipe_rules.warnings(config)) == warns
 
 
 def test_the_noise_is_drawn_while_the_gradients_are_computed() -> None:
@@ -182,21 +183,20 @@ def test_a_private_probe_has_the_same_file_whatever_the_rows(tmp_path: Path) -> 
 def test_a_row_adds_its_own_gradient_to_a_probes_sum_and_is_read_once(multi_label: bool, tmp_path: Path) -> None:
     keys = private_keys(tmp_path, 30, multi_label, dtype="bfloat16", per_pass_batch_size=None, batch_size=8)
     run = LocalRun(load(write_config(tmp_path, "bert", **keys)))
-    estimator = run.estimator
+    assert run.header["sketches"]
     run.model.core.weight.data.normal_(std=0.1)
-    (curator,) = run.batches.of_pass(0, 0)
     forwards = []
     run.model.model.register_forward_hook(lambda *_: forwards.append(1))
 
     def total(rows: range) -> torch.Tensor:
-        gradients = estimator.gradients(run.replica, [curator._example(row) for row in rows])
+        gradients = vectors(run, [run.batches.example(row) for row in rows])
         return clipped_sum(gradients, run.replica.layout.numel, 1e-3).double()
 
     move = total(range(20)) - total(range(1, 20))
     assert len(forwards) == 20
     assert 0.99 * RADIUS < move.norm() <= RADIUS
-    by_autograd = estimator._alone(run.replica, curator._example(0))
-    (closed_form,) = estimator.gradients(run.replica, [curator._example(0)])
+    by_autograd = alone(run, run.batches.example(0))
+    (closed_form,) = vectors(run, [run.batches.example(0)])
     assert torch.allclose(closed_form, by_autograd, atol=1e-5)
 
 

@@ -5,14 +5,15 @@ import json
 import random
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 from launch.preparing.preview import preview
-from tests.unit.private_runs import configure, curator_of, notes, run_file, write_rows
+from tests.unit.private_runs import configure, curator_of, notes, run_file, vectors, write_rows
 from zoray._core.data.private_rows import PrivateRows
-from zoray._core.gradients.curator import RADIUS, Curator, clipped_sum
+from zoray._core.gradients.curator import RADIUS, clipped_sum
 from zoray._core.privacy.key import make_key
 from zoray._core.privacy.randomness import Secret
 from zoray._core.schema import fixed_keys
@@ -120,14 +121,16 @@ def test_a_row_without_one_unit_is_refused(folder, cells):
 
 def test_a_sample_has_all_rows_of_a_unit_or_none(folder):
     curator = curator_of(configure(folder, {"unit": "patient"}, {"train": "data"}))
-    curator._example = int
+    data = SimpleNamespace(example=int)
     sampled = []
 
-    def vectors(rows):
+    def numbers(rows):
         sampled.append(rows)
         yield torch.tensor(rows)[:, None].float()
 
-    means = [float(mean) for step in range(200) for mean in curator._sampled(Secret(bytes(32)).derive(step), vectors)]
+    means = [
+        float(mean) for step in range(200) for mean in curator._sampled(Secret(bytes(32)).derive(step), data, numbers)
+    ]
     assert all(rows == [rows[0], rows[0] + 1, rows[0] + 2] and rows[0] % 3 == 0 for rows in sampled)
     assert means == [rows[1] for rows in sampled]
     assert len(sampled) == pytest.approx(200 * 100 * curator.budget.terms.rate, rel=0.1)
@@ -143,9 +146,9 @@ def test_a_unit_with_many_rows_moves_a_sum_by_at_most_the_clip(folder, keys):
         write_rows(folder / "rows.jsonl", rows)
         privacy = {"unit": "patient", "key": make_key(f"key-{len(rows)}")}
         run = LocalRun(configure(folder, privacy, **keys))
-        (curator,) = run.batches.of_pass(0, 0)
-        assert isinstance(curator, Curator) and curator.budget.terms.rate == 1
-        vectors = list(curator._sampled(Secret(bytes(32)), partial(run.estimator.gradients, run.replica)))
-        totals.append(clipped_sum(vectors, vectors[0].shape[1], 1e-6))
+        curator = run.worker.recipe.estimator.curator
+        assert curator.budget.terms.rate == 1
+        sampled = list(curator._sampled(Secret(bytes(32)), run.batches, partial(vectors, run)))
+        totals.append(clipped_sum(sampled, sampled[0].shape[1], 1e-6))
     assert 0.99 * RADIUS < (totals[1] - totals[0]).double().norm() <= RADIUS
     assert next(run.steps()).applied

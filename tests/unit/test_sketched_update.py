@@ -11,12 +11,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from zoray._core.directions import Directions, make_layout
-from zoray._core.gradients.backprop import Backprop
 from zoray._core.ledger.commits import MAX_SKETCH, Commit, SketchUpdate, make_commit
-from zoray._core.optimizers.muon import orthogonalize
+from zoray._core.optimizers.muon import Muon, orthogonalize
 from zoray._core.protocol.messages import Item, Kind, Reply
 from zoray._core.protocol.wire import decode_reply, encode_reply
+from zoray._core.recipe import plain_recipe
 from zoray._core.records import PassResult, PassSketches
+from zoray._core.step import Committer
 from zoray._core.update.apply import apply_commits
 from zoray._core.update.reference import Shard
 from zoray._core.update.sketched import split_for_tf32
@@ -24,7 +25,6 @@ from zoray.errors import LedgerError, NumericsError
 
 SHAPES = {"bias": (70,), "lower": (9, 11), "thin": (3, 70), "wide": (37, 70)}
 RANKS = ((1, 5), (0, 0), (3, 6), (4, 7))
-ESTIMATOR = Backprop(8, 4, 1000, ranks=RANKS, units=(1.0, 0.0, 1.0, 0.5))
 SLOPES = sum(left * right for left, right in RANKS)
 
 
@@ -41,8 +41,10 @@ def pass_result(seed, loss=1.0, targets=4, scale=0.25):
 NOT_FINITE = PassResult((), 0.0, math.nan, sketches=PassSketches(0, b"", b""))
 
 
-def decide(*results, rate=0.01, **keys):
-    return ESTIMATOR.decide(0, results, learning_rate=rate, previous=bytes(32), **keys)
+def decide(*results, rate=0.01, ranks=RANKS, units=(1.0, 0.0, 1.0, 0.5), **keys):
+    header = {"sketches": [[*pair, unit] for pair, unit in zip(ranks, units, strict=True)]}
+    committer = Committer(plain_recipe(Muon(), len(results), 20_000).for_ledger(header))
+    return committer.decide(0, results, learning_rate=rate, previous=bytes(32), **keys)
 
 
 def commit_of(step):
@@ -109,11 +111,7 @@ def test_a_commit_has_the_same_bits_on_any_machine():
     count, scales = 120 * 130 + 17 * 17, np.array([0.3, 7e-5], "<f4").tobytes()
     sketches = [PassSketches(3, scales, integers(seed, count).tobytes()) for seed in range(5)]
     results = [PassResult((), 0.0, 1.5, sketches=one) for one in sketches]
-    estimator = Backprop(5, 1, 20_000, ranks=ranks, units=(0.01, 0.02))
-    assert (
-        estimator.decide(0, results, learning_rate=0.01, previous=bytes(32)).commit.hash.hex()[:16]
-        == "f36920ea03537f61"
-    )
+    assert decide(*results, ranks=ranks, units=(0.01, 0.02)).commit.hash.hex()[:16] == "f36920ea03537f61"
 
 
 def test_records_and_results_survive_their_bytes():

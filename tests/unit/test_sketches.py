@@ -1,6 +1,7 @@
 """A backward pass gives A^T (dL/dW) B for every trained parameter, and holds no gradient."""
 
 import math
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -12,8 +13,12 @@ from zoray import Replica
 from zoray._core.backward.selection import freeze_all_but_matrices
 from zoray._core.backward.taps import Products
 from zoray._core.codecs.sketch_shapes import plan_sketches, share_slopes
+from zoray._core.codecs.sketches import rounded_sketches
 from zoray._core.directions import make_layout
 from zoray._core.memory.streamed import Streamed
+from zoray._core.optimizers.muon import Muon
+from zoray._core.recipe import plain_recipe
+from zoray._core.step import Worker
 from zoray.errors import ConfigError, ModelError
 
 SMALL = {"vocab_size": 128, "hidden_size": 32, "num_hidden_layers": 2}
@@ -55,6 +60,11 @@ def batch_for(model, length=7):
 def dense_bases(replica, step, spec, ranks):
     sides = zip(replica.directions.bases(step, spec, ranks), (spec.rows, spec.cols), strict=True)
     return [torch.eye(length) if signs is None else torch.from_numpy(signs).float() for signs, length in sides]
+
+
+def rounded_pass(sketcher, batch, ranks, checkpointing=True):
+    losses, taps = sketcher.backward(0, batch, ranks, checkpointing)
+    return losses.mean(), rounded_sketches(taps.sketches, ranks, int(losses.counts.sum()))
 
 
 KINDS = [
@@ -106,11 +116,11 @@ def test_checkpointing_and_streaming_change_no_bit(dtype, tmp_path):
         freeze_all_but_matrices(model, ())
     resident, streamed = Replica(models[0]), Replica(models[1], memory=Streamed)
     batch, (ranks, _) = batch_for(resident.model), plan_sketches(resident, 4000)
-    expected = resident.sketcher(batch).run(0, batch, ranks)
+    expected = rounded_pass(resident.sketcher(batch), batch, ranks)
     assert expected[1].targets == 16 and any(expected[1].slopes)
-    assert resident.sketcher(batch).run(0, batch, ranks, checkpointing=False) == expected
+    assert rounded_pass(resident.sketcher(batch), batch, ranks, checkpointing=False) == expected
     for _ in range(2):  # the second pass prefetches
-        assert streamed.sketcher(batch).run(0, batch, ranks) == expected
+        assert rounded_pass(streamed.sketcher(batch), batch, ranks) == expected
     assert streamed.model.model.layers[0].mlp.up_proj.weight.isnan().all()
 
 
@@ -134,7 +144,7 @@ def test_neither_a_weight_gradient_nor_all_logits_are_formed(tmp_path):
     replica, batch = Replica(model), batch_for(model, 6)
     ranks, sketcher = plan_sketches(replica, 1000)[0], replica.sketcher(batch)
     with NewTensors() as made:
-        sketcher.run(0, batch, ranks)
+        rounded_pass(sketcher, batch, ranks)
     weights = {tuple(parameter.shape) for parameter in model.parameters() if parameter.dim() == 2}
     assert (18, 48) in made.shapes
     assert not made.shapes & (weights | {shape[::-1] for shape in weights})
@@ -146,7 +156,7 @@ def test_only_the_input_of_each_block_is_kept(tmp_path):
         """Numbers that autograd saves outside of checkpoints."""
         sizes = []
         with torch.autograd.graph.saved_tensors_hooks(lambda x: sizes.append(x.numel()) or x, lambda x: x):
-            sketcher.run(0, batch, ranks, checkpointing)
+            rounded_pass(sketcher, batch, ranks, checkpointing)
         return sum(sizes)
 
     replica = Replica(model_of("llama", tmp_path))
@@ -157,11 +167,14 @@ def test_only_the_input_of_each_block_is_kept(tmp_path):
 
 def test_a_gradient_that_is_not_finite_is_sent_as_no_targets(tmp_path):
     replica = Replica(model_of("llama", tmp_path))
-    batch, (ranks, _) = batch_for(replica.model), plan_sketches(replica, 1000)
-    sketcher = replica.sketcher(batch)
+    batch = batch_for(replica.model)
+    worker = Worker(
+        plain_recipe(Muon(), 1, 1000), replica, SimpleNamespace(first=lambda: batch, of_pass=lambda *_: [batch])
+    )
+    worker.follow(worker.prepare())
     replica.model.model.norm.weight.data[0] = math.inf
-    loss, sketches = sketcher.run(0, batch, ranks)
-    assert math.isnan(loss) and sketches.targets == 0
+    result = worker.run_pass(0, 0)
+    assert math.isnan(result.loss) and result.sketches.targets == 0
 
 
 def test_a_model_without_a_backward_pass_is_told_to_use_spsa(tmp_path):

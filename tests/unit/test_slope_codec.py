@@ -4,8 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from zoray._core.codecs.slopes import LARGEST, Blocks, Codec, rotations
-from zoray._core.directions import make_layout
+from zoray._core.codecs.slopes import LARGEST, Rounding, TorchArrays, rotations
 
 
 def heavy_tailed(blocks):
@@ -15,7 +14,7 @@ def heavy_tailed(blocks):
 
 def round_trip(values, bits, step):
     rotation, _ = rotations(0, step)
-    levels, factors = Codec(bits).decode(*Codec(bits).encode(values, rotation))
+    levels, factors = Rounding(bits).decode(*Rounding(bits).encode(values, rotation))
     return levels * factors @ rotation.matrix.T / rotation.length
 
 
@@ -34,9 +33,9 @@ def test_the_error_is_that_of_normal_numbers_and_averages_out(bits, of_normal_nu
 @pytest.mark.parametrize("bits", [1, 2, 4, 8])
 def test_numpy_and_torch_give_the_same_bytes(bits):
     values = heavy_tailed(300).clip(-LARGEST, LARGEST)
-    with_torch = Blocks(make_layout({"weight": torch.zeros(1)}), torch.device("cpu"))
+    with_torch = TorchArrays(torch.device("cpu"))
     for rotation in rotations(3, 4):
-        assert Codec(bits).encode(torch.from_numpy(values), rotation, with_torch) == Codec(bits).encode(
+        assert Rounding(bits).encode(torch.from_numpy(values), rotation, with_torch) == Rounding(bits).encode(
             values, rotation
         )
 

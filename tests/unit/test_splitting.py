@@ -2,7 +2,6 @@
 
 import gc
 from contextlib import contextmanager
-from functools import partial
 from statistics import fmean, pstdev
 
 import pytest
@@ -12,12 +11,10 @@ from tests.unit.run_builder import write_config
 from tests.unit.test_dpo import configure
 from tests.unit.test_policy_gradient import start
 from zoray._core.config.load import load
-from zoray._core.forward.loss import evaluate_in_parts
-from zoray._core.gradients.backprop import _pooled
-from zoray._core.gradients.losses import PassLoss
 from zoray._core.memory.shortage import shortage_error
 from zoray._core.protocol.messages import Failed, Item, Kind
 from zoray._core.protocol.wire import decode_reply, encode_reply
+from zoray._core.records import Gradient
 from zoray._core.step import LocalRun
 from zoray.errors import ConfigError
 
@@ -55,11 +52,11 @@ def memory_for(run, tokens):
 
 
 def measure(run):
-    return run.estimator.measure(run.replica, 0, 0, run.batches.of_pass(0, 0))
+    return run.worker.run_pass(0, 0)
 
 
 def evaluate(run):
-    return evaluate_in_parts(run.batches.of_evaluation(0), partial(run.estimator.evaluate, run.replica))
+    return run.worker.evaluate(run.batches.of_evaluation(0))
 
 
 @pytest.mark.parametrize(
@@ -86,7 +83,7 @@ def test_the_parts_add_up_to_the_whole(tmp_path, caplog, keys):
         assert "split" in caplog.text
         split_evaluation = evaluate(run)
     assert split.loss == pytest.approx(whole.loss, rel=1e-5)
-    assert split.scale == pytest.approx(whole.scale, rel=0.01)
+    assert (split.scale, split.gradient_rms) == pytest.approx((whole.scale, whole.gradient_rms), rel=0.01)
     assert split.slopes == pytest.approx(whole.slopes, abs=1)
     if whole.sketches:
         assert split.sketches.targets == whole.sketches.targets
@@ -119,10 +116,10 @@ def test_a_limit_splits_without_an_attempt_and_an_example_too_large_is_named(tmp
 
 
 def test_the_mean_and_the_spread_of_parts_are_those_of_the_whole():
-    def loss_of(*rewards):
-        return PassLoss(torch.tensor(sum(rewards)), len(rewards), fmean(rewards), not pstdev(rewards), pstdev(rewards))
+    def part(*rewards):
+        return Gradient(torch.tensor(sum(rewards)), fmean(rewards), len(rewards), not pstdev(rewards), pstdev(rewards))
 
-    assert _pooled(loss_of(1.0, 1.0), loss_of(0.0, 2.0, 7.0))[1:] == pytest.approx(loss_of(1.0, 1.0, 0.0, 2.0, 7.0)[1:])
+    assert part(1.0, 1.0).plus(part(0.0, 2.0, 7.0)) == pytest.approx(part(1.0, 1.0, 0.0, 2.0, 7.0))
 
 
 @pytest.mark.slow
@@ -136,6 +133,6 @@ def test_groups_and_pairs_stay_whole(tmp_path, loss):
     assert limited.batches.of_pass(0, 0)[0].max_tokens == 1
     split = measure(limited)
     whole = measure(run_with())
-    assert (split.loss, split.noise) == pytest.approx((whole.loss, whole.noise), rel=1e-5, nan_ok=True)
+    assert (split.loss, split.spread) == pytest.approx((whole.loss, whole.spread), rel=1e-5, nan_ok=True)
     equal = [one == other for one, other in zip(split.sketches.slopes, whole.sketches.slopes, strict=True)]
     assert split.sketches.targets == whole.sketches.targets and sum(equal) > 0.99 * len(equal)

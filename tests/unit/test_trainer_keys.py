@@ -14,8 +14,7 @@ from launch.summary import summarize
 from launch.watching.status import show_summary
 from tests.unit.run_builder import build_run
 from zoray._core.config.load import dump, load
-from zoray._core.gradients import make_estimator
-from zoray._core.gradients.backprop import _dealt
+from zoray._core.plan import _dealt
 from zoray._core.schema import changed, fixed_keys
 from zoray.errors import ConfigError
 
@@ -124,7 +123,7 @@ def test_all_keys_of_other_trainers_get_their_advice_at_once(configure):
 )
 def test_a_rate_of_adamw_on_sketches_gets_a_warning(keys, warned, configure):
     config = configure(f"max_steps=3 {keys}")
-    assert ("0.022" in "".join(make_estimator(config).warnings(config))) == warned
+    assert ("0.022" in "".join(config.recipe_rules.warnings(config))) == warned
 
 
 def test_balanced_passes_have_each_example_once():

@@ -60,7 +60,7 @@ _SCALE_BORDERS = SLOPE_BLOCK * _SCALES[:-1] * _SCALES[1:]
 _DECODED_SCALES = np.concatenate([np.zeros(1, np.float32), _SCALES[1:]])
 """The lowest scale stands for 0, so that a weight without a gradient gets no rounding noise."""
 
-_LARGEST = 2.0**43
+LARGEST = 2.0**43
 """No value that a pass rounds may be larger."""
 
 _FIXED_POINT = 1024
@@ -109,7 +109,7 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
         rms = float32(math.sqrt(float(gradient.dot(gradient)) / len(gradient)))
         if not math.isfinite(rms):
             return NOT_FINITE
-        blocks = replica.optimizer.normalized(gradient).clamp_(-_LARGEST, _LARGEST)
+        blocks = replica.optimizer.normalized(gradient).clamp_(-LARGEST, LARGEST)
         of_passes, _ = rotations(self.seed, step)
         scales, slopes = Rounding(self.bits).encode(blocks, of_passes, TorchArrays(blocks.device))
         return PassResult((), 0.0, loss, sketches=PassSketches(targets, scales, slopes), gradient_rms=rms)

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Generic, NamedTuple, Self, cast
 from zoray._core.codecs.base import Codec, Combined, is_size
 from zoray._core.gradients.backprop import Backprop
 from zoray._core.gradients.base import Data, Estimator, Measured
-from zoray._core.gradients.losses import Likelihood, Loss
+from zoray._core.gradients.losses import Likelihood
 from zoray._core.gradients.spsa import Spsa
 from zoray._core.ledger.header import Prepared
 from zoray._core.methods.probes import ProbeResult
@@ -106,7 +106,7 @@ class Private(Estimator[Samples, PrivateSum[Measured]]):
     """Clips a vector for each example of a secret sample, and adds noise to their sum. It serves one replica."""
 
     def __init__(self, inner: Estimator[Samples, Measured], config: RunConfig) -> None:
-        self._inner = inner
+        self.inner = inner
         self._config = config
 
     @abstractmethod
@@ -123,17 +123,17 @@ class Private(Estimator[Samples, PrivateSum[Measured]]):
 
     def narrow(self, model: nn.Module, new: Sequence[str]) -> None:
         """Freeze what the inner estimator does not train."""
-        self._inner.narrow(model, new)
+        self.inner.narrow(model, new)
 
     def prepare(self, replica: Replica, data: Data, header: Prepared) -> Prepared:
         """Note the data and the base weights, on which every secret depends."""
         self._data = cast("Batches", data)
         self._base_digest = replica.base_digest()
-        return self._inner.prepare(replica, data, header)
+        return self.inner.prepare(replica, data, header)
 
     def for_ledger(self, header: Prepared) -> Self:
         """Follow what was recorded when the run began, and keep what `prepare` has found."""
-        self._inner = self._inner.for_ledger(header)
+        self.inner = self.inner.for_ledger(header)
         return self
 
     @cached_property
@@ -156,23 +156,27 @@ class Private(Estimator[Samples, PrivateSum[Measured]]):
 
     def evaluate(self, replica: Replica, batch: Batch) -> RowLosses:
         """Evaluate public data, as the inner estimator does."""
-        return self._inner.evaluate(replica, batch)
+        return self.inner.evaluate(replica, batch)
 
     @property
     def has_own_evaluation(self) -> bool:
         """Return whether the loss has an evaluation of its own."""
-        return self._inner.has_own_evaluation
+        return self.inner.has_own_evaluation
 
     def plain_pass(self, replica: Replica, batches: Sequence[Batch]) -> str:
         """Run the first batch, because the sample is secret."""
-        return self._inner.plain_pass(replica, [self._data.first()])
+        return self.inner.plain_pass(replica, [self._data.first()])
 
 
 class PrivateBackprop(Private[Samples, Gradient]):
-    """DP-SGD's gradient (Abadi et al. 2016)."""
+    """DP-SGD's gradient (Abadi et al. 2016).
 
-    _inner: Backprop[Samples]
-    _together: PerExample | None = None
+    Attributes:
+        together: What runs several examples in one backward pass, if `prepare` has found that this is possible.
+    """
+
+    inner: Backprop[Samples]
+    together: PerExample | None = None
 
     def prepare(self, replica: Replica, data: Data, header: Prepared) -> Prepared:
         """Find out too whether examples can share a backward pass on this machine."""
@@ -180,13 +184,12 @@ class PrivateBackprop(Private[Samples, Gradient]):
         from zoray._core.models.checks import max_positions
 
         prepared = super().prepare(replica, data, header) | {"packed": False}
-        loss = self._inner.loss
-        is_likelihood = (type(loss).compute, type(loss).batch) == (Likelihood.compute, Loss.batch)
-        if self._config.plan.rows > 1 and is_likelihood:
+        loss = self.inner.loss
+        if self._config.plan.rows > 1 and type(loss) is Likelihood:  # `PerExample` calls no method of a subclass
             together = PerExample(replica.model, replica.memory, max_positions(replica.model))
-            alone = partial(_gradient_alone, self._inner.for_ledger(header), replica, loss.source())
+            alone = partial(gradient_alone, self.inner.for_ledger(header), replica, loss.source())
             if together.keeps_rows_apart(replica.prepared_sketcher, data.first(), alone):
-                self._together = together
+                self.together = together
             else:
                 logging.getLogger(__name__).warning("with this model and dtype, each example takes a backward pass")
         return prepared
@@ -195,14 +198,14 @@ class PrivateBackprop(Private[Samples, Gradient]):
         """Yield the gradients of the examples' mean losses."""
         from zoray._core.forward.batch import batch_device
 
-        inner = self._inner
-        if self._together is None:
-            yield from (_gradient_alone(inner, replica, source, example) for example in examples)
+        inner = self.inner
+        if self.together is None:
+            yield from (gradient_alone(inner, replica, source, example) for example in examples)
             return
         sketcher = inner.set_up(replica.prepared_sketcher)
-        for batch in self._together.batches(examples, self._config.plan.rows):
+        for batch in self.together.batches(examples, self._config.plan.rows):
             checkpointing = inner.checkpointing and not inner.has_room(sketcher, batch)
-            run = partial(self._together.gradients, sketcher, batch, checkpointing)
+            run = partial(self.together.gradients, sketcher, batch, checkpointing)
             yield sketcher.determinism.run(batch_device(batch), run)
 
     def size(self, replica: Replica) -> int:
@@ -214,9 +217,10 @@ class PrivateBackprop(Private[Samples, Gradient]):
         return Gradient((mean * self._config.batch_size).float(), 0.0, self._config.batch_size)
 
 
-def _gradient_alone(
+def gradient_alone(
     backprop: Backprop[Samples], replica: Replica, source: Source[Samples], example: Batch
 ) -> torch.Tensor:
+    """Return the gradient of an example's mean loss, (1, weights)."""
     gradient = backprop.gradient(replica, replica.step, source, example)
     return gradient.values[None] / max(1, gradient.targets)
 
@@ -241,7 +245,7 @@ class PrivateProbe(PrivateBackprop[Samples]):
 class PrivateSpsa(Private["Batch", list[ProbeResult]]):
     """Measures all directions on one sample, and clips the RMS of each example's slopes (Zhang et al. 2024)."""
 
-    _inner: Spsa
+    inner: Spsa
 
     def vectors(self, replica: Replica, source: Source[Batch], examples: Sequence[Batch]) -> Iterator[torch.Tensor]:
         """Yield each example's slopes, scaled so that their norm estimates that of its gradient."""
@@ -249,7 +253,7 @@ class PrivateSpsa(Private["Batch", list[ProbeResult]]):
 
         forwards = DirectionPlan(self._config.directions, self._config.directions_per_pass).passes
         for example in examples:
-            probes = [self._inner.probes(replica, replica.step, part, [example] * len(part)) for part in forwards]
+            probes = [self.inner.probes(replica, replica.step, part, [example] * len(part)) for part in forwards]
             yield torch.tensor([[probe.slope for part in probes for probe in part]]) / math.sqrt(self.size(replica))
 
     def size(self, replica: Replica) -> int:

@@ -294,16 +294,20 @@ class Moments(OptimizerState):
         super().load(moments)
         self._sizes = self._usual_sizes()
 
+    def gradient(self, commit: Commit) -> torch.Tensor:
+        """Return the gradient in the next commit, (blocks, 128)."""
+        slopes = commit.slopes
+        if slopes is None or slopes.bits != self._rule.bits or len(slopes.scales) != len(self._decays):
+            raise LedgerError(f"the commit of step {commit.step} belongs to another optimizer or another adapter")
+        return committed_gradient(slopes, self._rule.seed, commit.step, self._decays.device).mul_(self._sizes)
+
     def _step(self, weights: torch.Tensor, commit: Commit) -> None:
         import torch
 
         from zoray._core.update.rounding import rounding_key, stochastic_round
 
         rule = self._rule
-        slopes = commit.slopes
-        if slopes is None or slopes.bits != rule.bits or len(slopes.scales) != len(weights):
-            raise LedgerError(f"the commit of step {commit.step} belongs to another optimizer or another adapter")
-        gradient = committed_gradient(slopes, rule.seed, commit.step, weights.device).mul_(self._sizes)
+        gradient = self.gradient(commit)
         if rule.max_grad_norm:
             gradient *= min(1.0, rule.max_grad_norm / (exact.norm(gradient) + 1e-6))
         direction = rule.direction(gradient, self.moments, int(commit.method_state[0]))
