@@ -81,6 +81,7 @@ class Journal:
         self._sent = 0
         self._received = 0
         self._log = file_logger(folder, private=private)
+        self.ledger: Ledger | None = None
         self._ledger: Ledger | None = None
 
     def write_during(self, term: Term) -> None:
@@ -150,6 +151,10 @@ class Journal:
     def note_refusal(self, text: str) -> None:
         """Keep for the status why the latest replica could not join. The text is empty if it has joined."""
         self.progress = replace(self.progress, refusal=text)
+
+    def note_held_out(self, owner: str, digest: str) -> None:
+        """Keep the digest of an owner's held-out data, which tells whether two evaluations can be compared."""
+        self._site_digests[owner] = digest
 
     def count_processes(self, processes: int) -> None:
         """Note how many processes the replicas have from now on."""
@@ -226,8 +231,8 @@ class Journal:
 
     def _digest(self, step: int, digest: int) -> None:
         row = {"step": step, "digest": f"{digest:016x}"}
-        if self.folder.store.is_remote and self._ledger is not None:
-            row["head"] = self._ledger.hash_before(step).hex()  # see `RunFolder.agreed_digests`
+        if self.folder.store.is_remote and (ledger := self.ledger or self._ledger) is not None:
+            row["head"] = ledger.hash_before(step).hex()  # see `RunFolder.agreed_digests`
         self.folder.append("digests", row)
 
     def _count_bytes(self) -> None:

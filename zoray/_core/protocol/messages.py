@@ -49,6 +49,16 @@ class DigestValue:
 Payload = PassResult | Evaluation | DigestValue
 
 
+def replica_name(number: int, owner: str) -> str:
+    """Return a name that tells the replica's owner, as in `r3@north`. So every message and handover tells it too."""
+    return f"r{number}@{owner}".removesuffix("@")
+
+
+def replica_owner(replica: str) -> str:
+    """Return the owner in a replica's name."""
+    return replica.partition("@")[2]
+
+
 # Events
 
 
