@@ -11,34 +11,11 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
-from launch.commands._copy import copy
-from launch.commands._keygen import keygen
-from launch.commands.answers import answers
-from launch.commands.doctor import doctor
-from launch.commands.download import download
-from launch.commands.evaluate import evaluate
-from launch.commands.export import export
-from launch.commands.init import init
-from launch.commands.listing import listing
-from launch.commands.log import log
-from launch.commands.logs import logs
-from launch.commands.migrate import migrate
-from launch.commands.monitor import monitor
-from launch.commands.plan import plan
-from launch.commands.plot import plot
-from launch.commands.preview import preview
-from launch.commands.render import render
-from launch.commands.resume import resume
-from launch.commands.scale import scale
-from launch.commands.serve import serve
-from launch.commands.status import status
-from launch.commands.stop import stop
-from launch.commands.submit import submit
-from launch.commands.train import train
-from launch.commands.tune import tune
-from launch.commands.upload import upload
-from launch.commands.verify import verify
-from launch.commands.watch import watch
+from launch.commands._cluster import download, logs, render, submit, upload
+from launch.commands._prepare import doctor, init, keygen, plan, preview, tune
+from launch.commands._results import answers, copy, evaluate, export, migrate, serve, verify
+from launch.commands._train import resume, scale, stop, train
+from launch.commands._watch import listing, log, monitor, plot, status, watch
 from launch.kubernetes import pod_commands
 from zoray._core import __version__
 from zoray.errors import ZorayError

@@ -1,4 +1,4 @@
-"""The verbs of the command line, one a file: arguments, options and help.
+"""The arguments, options and help of the commands, in one module for each panel of `zoray --help`.
 
-Each imports its implementation only when it runs, so that `zoray --help` does not wait for torch or Ray.
+A command imports its implementation only when it runs, so that `zoray --help` does not wait for torch or Ray.
 """

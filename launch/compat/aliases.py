@@ -15,11 +15,7 @@ from typing import Any
 import typer
 
 from actors.worker.yielding import serving_request
-from launch.commands.download import download
-from launch.commands.logs import logs
-from launch.commands.render import render
-from launch.commands.submit import submit
-from launch.commands.upload import upload
+from launch.commands._cluster import download, logs, render, submit, upload
 from launch.kubernetes import pod_commands
 from launch.serving.replies import JSON, error_reply, model_card
 from launch.serving.request import RequestError

@@ -16,7 +16,8 @@ from pathlib import Path, PurePath
 from typing import Any
 
 from launch._bucket_inputs import with_inputs_in_bucket
-from launch._private_files import hidden_data, private_paths
+from launch._policy import policy_of
+from launch._policy.uploads import private_paths
 from launch.jobs.job_client import ENDED, FOLDER_KEY, JobServer
 from launch.jobs.remote import print_output
 from launch.local_files import paths_relative_to
@@ -56,42 +57,17 @@ def submit(
         raise RunError(f"The cluster has a run {name} already.", where=server.address, advice="choose another run_name")
     config = config.model_copy(update={"run_name": name})
     config = with_inputs_in_bucket(config, config.output_dir)
+    policy = policy_of(config)
     hidden: list[Path] = []
     if working_dir is not None:
-        config, hidden = _for_upload(config, working_dir.resolve())
+        folder = working_dir.resolve()
+        config, hidden = policy.for_working_dir(paths_relative_to(folder, config), folder)
+    advice = policy.upload_advice if working_dir is None else ""
     for path in config.files:
         if os.path.isabs(path) and exists(path):
-            could_upload = working_dir is None and not config.privacy
-            advice = "; `--working-dir` uploads a folder with small files" if could_upload else ""
             print(f"note: {path} is not uploaded. The cluster must have it at this path{advice}", file=sys.stderr)
     command = train_command(config, "" if working_dir is None else "$ZORAY_START")
     _start(server, os.path.join(config.output_dir, name), command, working_dir, hidden, follow)
-
-
-def _for_upload(config: RunConfig, folder: Path) -> tuple[RunConfig, list[Path]]:
-    """Return the configuration for a job that starts in an upload of the folder, and the data to leave out of that."""
-    moved = paths_relative_to(folder, config)
-    hidden = hidden_data(config, folder)
-    if config.sites or not hidden:
-        return moved, hidden
-    assert config.privacy is not None
-    key = os.path.expanduser(config.privacy.key or "")
-    has_no_other_way = key and not all(_on_one_volume(key, path) for path in hidden)
-    if has_no_other_way and moved.task.train != config.task.train:
-        print(
-            "warning: the private data are uploaded, and whoever can use Ray's dashboard can read them. Better put "
-            "them beside privacy.key, and name them by their path on the cluster",
-            file=sys.stderr,
-        )
-        return moved, []
-    # The cluster must have the key at its path here, and so has the other files of that volume.
-    kept = ("train",) if config.privacy.public_eval else ("train", "eval")
-    task = moved.task.model_copy(update={name: getattr(config.task, name) for name in kept})
-    return moved.model_copy(update={"task": task}), hidden
-
-
-def _on_one_volume(key: str, data: Path) -> bool:
-    return os.path.isdir(key) and os.stat(key).st_dev == data.stat().st_dev
 
 
 def train_command(config: RunConfig, start: str = "") -> str:

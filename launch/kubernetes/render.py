@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
 import sys
-from copy import deepcopy
 from importlib.metadata import version
 from pathlib import Path
 
 from launch._bucket_inputs import with_inputs_in_bucket
+from launch._policy import policy_of
 from launch.kubernetes._credentials import give_credentials
 from launch.kubernetes.options import check_options
 from launch.kubernetes.plain import plain_objects
@@ -28,13 +27,11 @@ from launch.kubernetes.templates import (
     worker_group,
 )
 from launch.local_files import local_files, with_cluster_paths
-from launch.runtime.preflight import _check_rows
 from zoray._core.config.load import RunFile, dump
 from zoray._core.files import exists, is_uri
 from zoray._core.runs import new_name
 from zoray._core.schema import RunConfig
 from zoray._core.schema.paths import listed
-from zoray._core.schema.sites import SITE_LABEL, SiteConfig
 from zoray.errors import ConfigError
 
 
@@ -70,12 +67,15 @@ def render(
     check_options({"--service-account": service_account, "--image-pull-secret": image_pull_secret})
     run_file = RunFile(config_path, overrides)
     local = run_file.complete()
-    _check_sites(local, plain)
+    policy = policy_of(local)
+    policy.check_pods(plain)
     _check_combination(local, plain, queue, pods_per_replica)
     if max_replicas is not None:
         _check_max_replicas(max_replicas, local, plain, queue)
     name = job_name(local, Path(config_path).stem)
-    _check_local_data(local)
+    for paths, held_out in policy.data_sets():
+        if all(map(exists, listed(paths))):  # KubeRay would repeat their error with each retry
+            policy.check_rows(paths, held_out)
     uploaded = with_inputs_in_bucket(local, local.output_dir, upload=False)
     if not is_uri(local.output_dir):
         claim = claim or "zoray"
@@ -100,7 +100,7 @@ def render(
         _limit_replicas(job, config, max_replicas or config.replicas, pods_per_replica)
         if queue:
             _put_in_queue(job, queue)
-        _divide_workers(job, config)
+        job["spec"]["rayClusterSpec"]["workerGroupSpecs"] = policy.worker_groups(worker_group(job))
         objects.append(job)
     for described in objects:
         described["metadata"]["namespace"] = namespace
@@ -141,13 +141,6 @@ def _check_max_replicas(max_replicas: int, config: RunConfig, plain: bool, queue
     if max_replicas < config.replicas:
         what = f"The run begins with {config.replicas} replicas, which is more than {max_replicas}."
         raise ConfigError(what, where="--max-replicas", advice=f"give at least {config.replicas}, or lower `replicas`")
-
-
-def _check_local_data(config: RunConfig) -> None:
-    """Read the first rows of the data that this machine has: KubeRay would repeat their error with each retry."""
-    for path, held_out in ((config.task.train, False), (config.task.eval, True)):
-        if path is not None and not config.sites and all(map(exists, listed(path))):
-            _check_rows(config, path, held_out)
 
 
 def _config_map(name: str, config: RunConfig) -> Object:
@@ -200,7 +193,7 @@ def _put_in_queue(job: Object, queue: str) -> None:
 
 
 def _print_notes(config: RunConfig, config_path: str, overrides: list[str]) -> None:
-    notes = _site_notes(config)
+    notes = policy_of(config).cluster_notes()
     if not config.gpus_per_replica:
         notes.append("the replicas use CPUs; add gpus_per_replica=1 for GPUs")
     passes = len(config.passes)
@@ -217,61 +210,3 @@ def _print_notes(config: RunConfig, config_path: str, overrides: list[str]) -> N
         notes.append(f"{place} must have {', '.join(files)}; `{upload}` copies them")
     for note in notes:
         print(f"note: {note}", file=sys.stderr)
-
-
-# A worker group for each site, on the site's nodes, and with a volume and a Secret that no other pod has.
-
-
-_MOUNT = "/site"
-
-
-def _check_sites(config: RunConfig, plain: bool) -> None:
-    """Raise ConfigError if the run's sites cannot be rendered, or their files would be where all pods see them."""
-    if config.sites and plain:
-        what = "A plain run has one Deployment of workers, and each site needs a group of its own."
-        raise ConfigError(what, where="--plain", advice="leave it out, for a RayJob")
-    for name, site in (config.sites or {}).items():
-        for path in _on_volume(site, config):
-            if not Path(os.path.normpath(path)).is_relative_to(_MOUNT):
-                what = f"{path} is not on the site's own volume, which its pods have at {_MOUNT}."
-                advice = f"write {_MOUNT}/{Path(path).name}, or an address on an object store"
-                raise ConfigError(what, where=f"sites.{name}", advice=advice)
-
-
-def _divide_workers(job: Object, config: RunConfig) -> None:
-    """Replace the finished worker group of a RayJob by one for each site, if the run has sites."""
-    if config.sites:
-        groups = [_group(worker_group(job), name, site, config) for name, site in config.sites.items()]
-        job["spec"]["rayClusterSpec"]["workerGroupSpecs"] = groups
-
-
-def _site_notes(config: RunConfig) -> list[str]:
-    """Return what the cluster must have for each site."""
-    notes = []
-    for name, site in (config.sites or {}).items():
-        storage = "its data on the volume claim" if _on_volume(site, config) else "any keys of its store in the Secret"
-        notes.append(f"site {name} needs nodes with the label {SITE_LABEL}={name}, and {storage} {_own_name(name)}")
-    return notes
-
-
-def _group(workers: Object, name: str, site: SiteConfig, config: RunConfig) -> Object:
-    # KubeRay gives a group's `labels` to Ray's nodes, and the autoscaler reads them. It ignores those of `ray start`.
-    group = deepcopy(workers) | {"groupName": name, "labels": {SITE_LABEL: name}}
-    pod = group["template"]
-    pod["spec"].setdefault("nodeSelector", {})[SITE_LABEL] = name
-    container(pod)["envFrom"].append({"secretRef": {"name": _own_name(name), "optional": True}})
-    if _on_volume(site, config):
-        read_only = config.privacy is None  # replicas charge the budget beside its key
-        claim = {"claimName": _own_name(name), "readOnly": read_only}
-        pod["spec"]["volumes"].append({"name": "site", "persistentVolumeClaim": claim})
-        container(pod)["volumeMounts"].append({"name": "site", "mountPath": _MOUNT, "readOnly": read_only})
-    return group
-
-
-def _on_volume(site: SiteConfig, config: RunConfig) -> list[str]:
-    key = config.privacy.key if config.privacy else None
-    return [path for path in (*listed(site.train), *listed(site.eval), *listed(key)) if not is_uri(path)]
-
-
-def _own_name(site: str) -> str:
-    return f"zoray-site-{site}"

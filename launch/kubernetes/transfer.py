@@ -12,7 +12,8 @@ from pathlib import Path
 from subprocess import PIPE, Popen
 
 from launch._bucket_inputs import with_inputs_in_bucket
-from launch._private_files import hidden_data, is_private_file
+from launch._policy import policy_of
+from launch._policy.uploads import is_private_file
 from launch.kubernetes import archive
 from launch.kubernetes.templates import VOLUME
 from launch.kubernetes.volume_pod import VolumePod
@@ -132,24 +133,15 @@ def _files_to_upload(config: RunConfig, config_path: str, also: Sequence[Path]) 
             what = f"{path} is neither beside the configuration nor in the working directory."
             raise DataError(what, where=config_path, advice="move or link it there, and name it by a relative path")
         files |= archive.files_in(path, str(path.relative_to(folder)))
-    files = _without_private(files, config, folders)
+    hidden = policy_of(config).kept_off_volume(folders)
+    if left_out := sorted(name for name, path in files.items() if is_private_file(path, hidden)):
+        print(f"note: keys and the data of sites stay on this machine: {shorten(left_out)}", file=sys.stderr)
+    for name in left_out:
+        del files[name]
     for path in files.values():
         if not (path.is_file() and os.access(path, os.R_OK)):
             raise DataError(f"{path} is not a file that can be read.", advice="check its path and its permissions")
     return files
-
-
-def _without_private(files: dict[str, Path], config: RunConfig, folders: Sequence[Path]) -> dict[str, Path]:
-    """Leave out keys, and the data of sites. A private run without sites reads its data from the volume."""
-    hidden = {path for folder in folders for path in hidden_data(config, folder)}
-    if hidden and not config.sites:
-        warning = "the private data go to the cluster's volume, where whoever can mount it can read them"
-        print(f"warning: {warning}", file=sys.stderr)
-        hidden = set()
-    kept = {name: path for name, path in files.items() if not is_private_file(path, hidden)}
-    if left_out := sorted(files.keys() - kept.keys()):
-        print(f"note: keys and the data of sites stay on this machine: {shorten(left_out)}", file=sys.stderr)
-    return kept
 
 
 def _check_exit(process: Popen[bytes]) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import secrets
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from math import floor, prod
@@ -16,17 +15,12 @@ from pydantic import ValidationError
 from rich.console import Console
 from rich.table import Table
 
+from launch._policy import policy_of
 from launch.terminal.console import size
 from zoray._core.config.load import RunFile
-from zoray._core.data.private_rows import PrivateRows
-from zoray._core.gradients.curator import request_of
 from zoray._core.memory_plan import Needs, Shapes, ledger_bytes, needs, shapes_of
-from zoray._core.privacy.account import Account, priced
-from zoray._core.privacy.accounting import spent
-from zoray._core.privacy.key import read_key
-from zoray._core.privacy.randomness import Secret
 from zoray._core.schema import RunConfig
-from zoray.errors import ConfigError, DataError, ResourceError
+from zoray.errors import ConfigError, ResourceError
 
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([KMGT]?)(i?)B?", re.IGNORECASE)
 
@@ -82,9 +76,7 @@ def plan(
     replicas = machine.holds(config, need)
     machines = machine.needed(config, need)
     changes = [] if machines else list(_changes_that_fit(config, shapes, machine))
-    privacy: dict[str, Any] = {}
-    if config.privacy:
-        privacy = _privacy_facts(config)
+    data_facts, data_lines = policy_of(config).plan_report()
     if as_json:
         facts = {
             "model": config.model,
@@ -96,11 +88,11 @@ def plan(
             "replicas_per_machine": replicas,
             "changes": changes,
         }
-        print(json.dumps(facts | {"privacy": privacy} if privacy else facts))
+        print(json.dumps(facts | data_facts))
     else:
         _print(config, shapes, need, machine, replicas)
-        if privacy:
-            print(*_privacy_lines(privacy), sep="\n")
+        for line in data_lines:
+            print(line)
     if not machines:
         advice = f"add one of: {'; '.join(changes)}" if changes else "use larger machines or a smaller model"
         raise ResourceError("Not one replica fits on such a machine.", where="memory", advice=advice)
@@ -179,49 +171,3 @@ def _print(config: RunConfig, shapes: Shapes, need: Needs, machine: Machine, rep
     ledger = ledger_bytes(config, shapes)
     per_step = size(ledger // config.max_steps)
     console.print(f"The ledger grows by {per_step} a step, to {size(ledger)} at the end.", markup=False)
-
-
-# The part of `zoray plan` that shows a private run's noise. It binds the key to nothing.
-
-
-def _privacy_facts(config: RunConfig) -> dict[str, Any]:
-    """Return the values of the ledger's header, the epsilon that they give, and `notes`.
-
-    A plan needs neither the data nor the key, so what is missing or would be refused is only a note.
-    """
-    assert config.privacy is not None
-    notes = []
-    try:
-        rows = PrivateRows(config)
-        request = request_of(config, rows)
-        notes += [_line(fault) for fault in rows.faults]
-        try:
-            key = read_key(config.privacy.key, request.site)
-        except ConfigError as error:
-            notes.append(f"{error.what} The run's count will have other noise, so its values will differ a little.")
-            terms = priced(request.terms, request.count, Secret(secrets.token_bytes(32)))
-        else:
-            terms = Account(key, request).quote()
-        epsilon = spent(terms, terms.steps)
-    except (ConfigError, DataError) as error:
-        # The text of a DataError may quote a cell, and the plan may run where the cluster keeps its output.
-        reason = _line(error) if isinstance(error, ConfigError) else "`zoray preview` says why the data cannot be read."
-        return {"notes": [*notes, f"The noise is not known. {reason}"]}
-    return {**terms.published, "epsilon": epsilon, "delta": terms.delta, "notes": notes + terms.warnings}
-
-
-def _privacy_lines(facts: dict[str, Any]) -> list[str]:
-    """Return `_privacy_facts` as text."""
-    lines = [f"note: {note}" for note in facts["notes"]]
-    if "epsilon" not in facts:
-        return lines
-    return [
-        f"Privacy: {facts['sums']} sums with noise multiplier {facts['noise_multiplier']:.5g} and sampling rate "
-        f"{facts['sampling_rate']:.5g}, and a noised count of {facts['count']} with deviation "
-        f"{facts['count_deviation']:.5g}, spend epsilon {facts['epsilon']:.3g} at delta {facts['delta']:g}.",
-        *lines,
-    ]
-
-
-def _line(error: ConfigError | DataError) -> str:
-    return f"{error.what} {error.advice or ''}".strip()

@@ -10,6 +10,7 @@ import torch
 from rich.console import Console
 from rich.progress import track
 
+from launch._policy import policy_of
 from launch.results.stored import open_for_held_out, open_task, place_of, restore
 from launch.terminal._best_step import step_to_load
 from launch.terminal.console import plain_console
@@ -37,8 +38,8 @@ def evaluate(run: str, step: int | None, as_json: bool, output_dir: str, overrid
         plain_console(stderr=True).print(f"warning: {warning}")
     if not task.eval_batches:
         where = f"{folder.address}/config.yaml, task.eval"
-        key = f"sites.{config.site}.eval" if config.site else "task.eval"
-        raise ConfigError("The run has no held-out data.", where=where, advice=f"add {key}=PATH to the command")
+        advice = f"add {policy_of(config).data_section()}.eval=PATH to the command"
+        raise ConfigError("The run has no held-out data.", where=where, advice=advice)
     if not config.gpus_per_replica:
         torch.set_num_threads(config.threads_per_replica)
     replica.objective = task.objective

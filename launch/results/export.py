@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from safetensors import SafetensorError
 
+from launch._policy import policy_of
 from launch.results.stored import (
     base_replica,
     has_examples,
@@ -26,11 +26,9 @@ from zoray._core import files as stores
 from zoray._core.data.encoders.choices import prompt_with_examples
 from zoray._core.data.prompting import save_prompting
 from zoray._core.export import Comparison, Export
-from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import Ledger
 from zoray._core.models.base_settings import save_tokenizer
 from zoray._core.models.source import load_tokenizer
-from zoray._core.runs import RunFolder
 from zoray._core.schema import LabelWordsTask, RunConfig
 from zoray._core.snapshot import replay
 from zoray._core.trainables import make_trainable
@@ -69,7 +67,7 @@ def export(run: str, to: str, step: int | None, adapter: bool, output_dir: str, 
                 comparison = exporter.check(staging)
             changes = save_prompting(config, ledger.header.get("prompting"), tokenizer, staging)
             tokenizer_notes = save_tokenizer(config, tokenizer, staging)
-            _state_privacy(folder, config, ledger.next_step, staging)
+            policy_of(config).extend_model_card(folder, ledger.next_step, staging / "README.md")
             if prompt is not None:
                 (staging / "prompt.txt").write_text(prompt, encoding="utf-8")
     except (OSError, SafetensorError) as error:
@@ -124,59 +122,3 @@ def _require_new(to: str) -> None:
     if names:
         raise RunError(f"The folder to export to is not empty: {shorten(names)}.", where=to, advice="name another one")
     stores.check_writable(to)
-
-
-# The part of an export's model card that states its privacy.
-
-
-def _state_privacy(folder: RunFolder, config: RunConfig, steps: int, export: Path) -> None:
-    """Add a private run's epsilon to the export's README.md. If the tables lack steps, the budget is the bound."""
-    privacy = config.privacy
-    if privacy is None:
-        return
-    row = folder.last("steps")
-    spent = row.get("epsilon", privacy.epsilon) if row and row["step"] + 1 >= steps else privacy.epsilon
-    unit = f"all rows with one value of the column {_as_text(privacy.unit)}" if privacy.unit else "one row"
-    if config.sites:
-        unit += " at one site"
-    text = (
-        "\n## Differential privacy\n\n"
-        f"This model was fine-tuned with (ε, δ)-differential privacy for {unit}, "
-        f"added or removed: ε = {spent:g} of a budget of {privacy.epsilon:g}, and δ = {privacy.delta:g}. The run had "
-        f"Poisson sampling, a clip of {privacy.clip:g} for each {'such unit' if privacy.unit else 'example'}, Gaussian "
-        "noise, and the PRV accountant. The base model's training data, held-out data, and runs with other keys are "
-        "not covered.\n"
-    )
-    if config.trainable_rule.files:
-        text += (
-            "\nThe adapter's bases came from a file, and the guarantee does not cover the data that they were computed "
-            "from.\n"
-        )
-    with folder.store.open_ledger(quick=True) as ledger:
-        text += _mechanisms(ledger.header)
-    with (export / "README.md").open("a", encoding="utf-8") as card:
-        card.write(text)
-
-
-def _mechanisms(header: Header) -> str:
-    """Return a table from which epsilon can be computed. A ledger of release 0.3.0 lacks its values."""
-    records = {site: facts.get("privacy") for site, facts in header.get("sites", {}).items()}
-    rows = [
-        f"| {data} | {record['noise_multiplier']} | {record['sampling_rate']} | {record['sums']} | {record['count']} "
-        f"| {record['count_deviation']} |\n"
-        for data, record in (records or {"all": header.get("privacy")}).items()
-        if record
-    ]
-    if not rows:
-        return ""
-    return (
-        "\nThe budget pays for one Gaussian count, and for these subsampled Gaussian sums. A run that ended early has "
-        "made fewer.\n\n"
-        "| data | noise multiplier | sampling rate | sums | noised count | deviation of the count |\n"
-        "|---|---|---|---|---|---|\n" + "".join(rows)
-    )
-
-
-def _as_text(name: str) -> str:
-    """Quote a name so that Markdown shows it as it is."""
-    return '"' + re.sub(r"([!-/:-@\[-`{-~])", r"\\\1", " ".join(name.split())) + '"'

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from actors.worker._redaction import redacted_unless_terminal
-from launch.terminal.console import plain_console
+from launch._policy import policy_of
 from launch.watching.log import open_ledger
 from zoray._core.config.file_forms import with_held_out_forms
 from zoray._core.data.base import Task
@@ -60,12 +60,8 @@ def open_run(
 
 def open_for_held_out(run: str, output_dir: str, overrides: Sequence[str]) -> tuple[RunFolder, RunConfig, Ledger]:
     """Open a run as `open_run` does, for a command that only prints. So its held-out data may be private."""
-    privacy = RunFolder.find(run, output_dir).config().privacy
-    if privacy is None:
-        return open_run(run, output_dir, overrides=overrides)
-    if not privacy.public_eval:
-        plain_console(stderr=True).print("note: epsilon does not cover this output. Keep it as secret as the data.")
-    return open_run(run, output_dir, overrides=[*overrides, "privacy.public_eval=true"])
+    policy = policy_of(RunFolder.find(run, output_dir).config())
+    return open_run(run, output_dir, overrides=[*overrides, *policy.allow_held_out()])
 
 
 def require_model(config: RunConfig) -> None:
@@ -144,7 +140,7 @@ def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any) -> Task:
         with redacted_unless_terminal(config):
             task = load_task(with_held_out_forms(config), tokenizer)
     except DataError as error:
-        section = f"sites.{config.site}" if config.site else "task"
+        section = policy_of(config).data_section()
         paths = {f"{section}.train": config.task.train, f"{section}.eval": config.task.eval}
         missing = [f"{key}=PATH" for key, path in paths.items() if not all(map(exists, listed(path)))]
         if not missing:

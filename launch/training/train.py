@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
+import signal
 import threading
 import time
-from collections.abc import Collection
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,11 +15,11 @@ from actors.storage._access import lock_of
 from actors.storage._scaling import forget_replaced, scaled
 from actors.storage.lock import RunLock
 from launch._bucket_inputs import with_inputs_in_bucket
+from launch._policy import policy_of
 from launch.jobs._live_status import publishing
+from launch.runtime._preflight import check_inputs, check_machine, check_output, check_snapshots
 from launch.runtime._scheduled import how_it_goes_on, job_of
 from launch.runtime.cluster import connect
-from launch.runtime.preflight import _check_output, check_inputs, check_machine, check_snapshots
-from launch.runtime.signals import on_signal
 from launch.summary import summarize
 from launch.terminal.console import clock, plain_console
 from launch.terminal.display import Display
@@ -61,7 +62,7 @@ def train(config_path: str, overrides: list[str]) -> None:
     """
     config = RunFile(config_path, overrides).complete()
     # First, because the cache for models is often on the same volume.
-    _check_output(config.output_dir)
+    check_output(config.output_dir)
     check_machine(config)
     check_inputs(config)
     config = pin_revision(config)
@@ -167,7 +168,7 @@ def _run(folder: RunFolder, config: RunConfig, lock: RunLock, resume: bool = Fal
         os._exit(STOPPED)
 
     with Display(folder) as display, ExitStack() as job:
-        with on_signal(exit_now):
+        with _on_signal(exit_now):
             display.say("starting Ray")
             embedded = connect()
             gpus = ray.cluster_resources().get("GPU")  # type: ignore[no-untyped-call]
@@ -184,7 +185,7 @@ def _run(folder: RunFolder, config: RunConfig, lock: RunLock, resume: bool = Fal
             folder.write_config(config)
         remove_start_error(folder)
         began = time.monotonic()
-        with on_signal(supervisor.stop):
+        with _on_signal(supervisor.stop):
             finish = supervisor.run()
         if supervisor.interrupted and supervisor.without_coordinator and embedded:
             # `timeout`, Slurm and systemd send a signal to every process of a command, so to this run's Ray too.
@@ -205,11 +206,33 @@ def _run(folder: RunFolder, config: RunConfig, lock: RunLock, resume: bool = Fal
     _raise_unless_done(finish, folder, supervisor.interrupted)
 
 
+@contextmanager
+def _on_signal(action: Callable[[], None]) -> Iterator[None]:
+    """Call `action` during the block on Ctrl-C, on SIGTERM, and once when the terminal is closed.
+
+    The action must not raise: an exception in the middle of Ray's C++ code aborts the process.
+    """
+
+    def on_closed_terminal(*_: object) -> None:
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+        nowhere = os.open(os.devnull, os.O_WRONLY)  # what is printed from now on would be an error
+        os.dup2(nowhere, 1)
+        os.dup2(nowhere, 2)
+        action()
+
+    before = {number: signal.signal(number, lambda *_: action()) for number in (signal.SIGINT, signal.SIGTERM)}
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as under nohup
+        before[signal.SIGHUP] = signal.signal(signal.SIGHUP, on_closed_terminal)
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
 def _describe_run(config: RunConfig, progress: Progress) -> str:
     trained = "all" if progress.trainable == progress.weights else f"{progress.trainable:,}"
-    step = make_recipe(config).description
-    if config.sites:
-        step += f", at each of {len(config.sites)} sites"
+    step = policy_of(config).describe_step(make_recipe(config).description)
     first = f", continuing with step {progress.step}" if progress.step else ""
     replicas = "1 replica" if progress.replicas == 1 else f"{progress.replicas} replicas"
     return f"{progress.weights:,} weights, {trained} of them trained; {step}; {replicas}{first}"

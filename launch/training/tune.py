@@ -11,8 +11,9 @@ from pathlib import Path
 from rich.console import Console
 
 from actors.cluster.pool import ReplicaPool
+from launch._policy import policy_of
+from launch.runtime._preflight import check_inputs, check_machine
 from launch.runtime.cluster import connect
-from launch.runtime.preflight import check_inputs, check_machine
 from launch.training.halving import Result, Trial, compare, halve
 from launch.training.trials import Search
 from zoray._core.config.load import RunFile
@@ -44,9 +45,6 @@ def tune(
     rates = _numbers(learning_rates, "--learning-rates")
     epsilon_values = _numbers(epsilons, "--epsilons")
     config, configured_rate = _load(path, overrides)
-    if config.privacy:
-        what = "A private run cannot be tuned: each trial would spend its budget again."
-        raise ConfigError(what, where="privacy", advice="Tune a run file with similar public data, and no privacy.")
     if not (rates or configured_rate) and not config.minimizes_loss:
         what = "Only for a loss can a first learning rate be guessed."
         raise ConfigError(what, where="--learning-rates", advice="give some to try, as in 1e-4,1e-3,1e-2")
@@ -105,13 +103,7 @@ def _load(path: str, overrides: Sequence[str]) -> tuple[RunConfig, float | None]
         if in_file:
             raise
         config = RunFile(path, ["learning_rate=0", *overrides]).complete()
-    if config.sites:
-        what = "`zoray tune` compares trials batch by batch, and sites report only totals."
-        raise ConfigError(what, where="sites", advice="Tune on the data of one site, as task.train and task.eval.")
-    if config.task.eval is None:
-        raise ConfigError(
-            "Trials are compared by their held-out loss.", where="task.eval", advice="Name held-out data."
-        )
+    policy_of(config).check_tuning()
     return config, config.peak_rate or None
 
 

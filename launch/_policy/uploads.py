@@ -4,29 +4,22 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from glob import glob
 from pathlib import Path
 
 from zoray._core.files import is_uri
-from zoray._core.schema import RunConfig
-from zoray._core.schema.paths import listed
 
 
-def hidden_data(config: RunConfig, folder: Path) -> list[Path]:
-    """Return the local files and folders of a run's private data, or of its sites' data.
+def local_paths(paths: Iterable[str]) -> list[str]:
+    """Return those paths that are not addresses on an object store."""
+    return [path for path in paths if not is_uri(path)]
 
-    Args:
-        folder: The folder in which relative paths begin.
-    """
-    if config.sites:
-        paths = [path for site in config.sites.values() for path in (*listed(site.train), *listed(site.eval))]
-    elif config.privacy:
-        paths = [*listed(config.task.train), *(() if config.privacy.public_eval else listed(config.task.eval))]
-    else:
-        return []
+
+def local_matches(paths: Iterable[str], folder: Path) -> list[Path]:
+    """Return the files and folders of this machine that paths or patterns name. Relative ones begin in `folder`."""
     matches: list[Path] = []
-    for path in (os.path.expanduser(path) for path in paths if not is_uri(path)):
+    for path in map(os.path.expanduser, local_paths(paths)):
         names = [path] if os.path.exists(folder / path) else glob(path, root_dir=folder, recursive=True)
         matches += [(folder / name).resolve() for name in names]
     return matches

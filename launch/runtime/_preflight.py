@@ -6,27 +6,22 @@ import os
 import re
 import socket
 from importlib.util import find_spec
-from itertools import islice
 from pathlib import Path
 
 import psutil
 
-from actors.worker._redaction import redacted_unless_terminal
+from launch._policy import policy_of
 from zoray._core import files as stores
 from zoray._core.functions import import_function
 from zoray._core.memory_plan import needs, stored_shapes
 from zoray._core.runs import RunFolder, require_writable
 from zoray._core.schema import CausalLMTask, GenerationTask, LabelWordsTask, RunConfig
-from zoray._core.schema.paths import Paths
 from zoray._core.schema.prompt import columns
 from zoray._core.schema.tasks import PromptTask
 from zoray.errors import ConfigError, ResourceError, RunError
 
-_ROWS = 2000
-"""Rows of each data set that are read before a run starts."""
 
-
-def _check_output(place: str) -> None:
+def check_output(place: str) -> None:
     """Refuse a folder that cannot be written, or a bucket that cannot be read. Its lock will test the writes."""
     if stores.is_uri(place):
         RunFolder(place).store.has_ledger()
@@ -43,49 +38,21 @@ def check_inputs(config: RunConfig) -> None:
     from zoray._core.models.seq2seq import check_seq2seq, is_seq2seq
     from zoray._core.models.source import find
 
-    if config.privacy:
-        from zoray._core.privacy.key import check_key_place, read_key
-
-        check_key_place(config.privacy.key, {"output_dir": config.output_dir, "snapshot_dir": config.snapshot_dir})
-        if not config.sites:
-            read_key(config.privacy.key)
+    policy = policy_of(config)
+    policy.check_key()
     find(config, weights=False)
     if is_seq2seq(config):
         check_seq2seq(config)
     if isinstance(config.task, PromptTask | CausalLMTask):
-        _check_prompt(config.task.prompt or "", isinstance(config.task, LabelWordsTask | GenerationTask))
-    task = config.task
-    for path, held_out in ((task.train, False), (task.eval, True)):
-        if path is None or config.sites:
-            continue
-        _check_rows(config, path, held_out)
-    if config.privacy and not config.sites:
-        from zoray._core.data.private_rows import PrivateRows
-
-        with redacted_unless_terminal(config):
-            PrivateRows(config).check()
-    task.try_functions()
+        check_prompt(config.task.prompt or "", isinstance(config.task, LabelWordsTask | GenerationTask))
+    policy.check_data()
+    config.task.try_functions()
     if ":" in config.objective:
-        import_function(config.objective, "objective", task.functions_dir)
+        import_function(config.objective, "objective", config.task.functions_dir)
 
 
-def _check_rows(config: RunConfig, path: Paths, held_out: bool) -> None:
-    """Read the first rows of a data set, and raise DataError if they do not fit the task."""
-    from zoray._core.data.forms import files_by_form
-    from zoray._core.data.labels import number_of_label
-    from zoray._core.data.source import find_files, read_rows
-
-    rules = config.data_rules
-    files = find_files(path, rules=rules, held_out=held_out)
-    with redacted_unless_terminal(config):
-        for form, of_form in files_by_form(config.task, files):
-            for cells, place in islice(read_rows(of_form, form.columns, rules=rules), _ROWS):
-                if isinstance(form, LabelWordsTask):
-                    number_of_label(form, cells, place, rules)
-
-
-def _check_prompt(prompt: str, needs_columns: bool) -> None:
-    """Refuse what is valid, and surely not meant."""
+def check_prompt(prompt: str, needs_columns: bool) -> None:
+    """Raise ConfigError for a prompt template that is valid, but surely a mistake."""
     if "\\n" in re.sub(r"\{.*?\}", "", prompt):
         what = f"{prompt!r} has a backslash and an n, and no line break."
         raise ConfigError(what, where="task.prompt", advice="Write it in double quotes.")
@@ -95,11 +62,7 @@ def _check_prompt(prompt: str, needs_columns: bool) -> None:
 
 
 def check_snapshots(folder: RunFolder, config: RunConfig) -> None:
-    """Refuse a `snapshot_dir` that cannot be written, or that contains snapshots of another run.
-
-    Raises:
-        RunError: with what is wrong.
-    """
+    """Raise RunError if `snapshot_dir` cannot be written, or contains snapshots of another run."""
     if config.snapshot_dir is None:
         return
     where = folder.snapshots_of(config)
@@ -121,9 +84,7 @@ def check_machine(config: RunConfig) -> None:
     Raises:
         ConfigError, ResourceError: one of them is missing.
     """
-    if config.site is not None:
-        what = "A run trains at all of its sites, and site is for commands that read the data of one."
-        raise ConfigError(what, where="site", advice="Leave it out.")
+    policy_of(config).check_training()
     if os.environ.get("RAY_ADDRESS"):
         return
     from actors.reporting.trackers import require
@@ -138,11 +99,7 @@ def check_machine(config: RunConfig) -> None:
 
 
 def check_port(port: int, where: str = "metrics_port") -> None:
-    """Refuse a port that another process listens on; 0 is any free one.
-
-    Raises:
-        ResourceError: the port is taken.
-    """
+    """Raise ResourceError if another process listens on a port. Port 0 is any free one."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -159,14 +116,14 @@ def _check_memory(config: RunConfig) -> None:
         return
     sizes = needs(config, shapes).host
     per_replica = config.memory.shards * (sum(sizes.values()) - sizes["activations"])
-    per_replica *= len(config.sites or [None])  # this machine stands in for each site
+    per_replica *= policy_of(config).replica_groups()  # this machine runs them all
     free = psutil.virtual_memory().available
     if config.replicas * per_replica > free:
-        raise ResourceError(
-            f"{config.replicas} replicas need {config.replicas * per_replica / 2**30:.1f} GiB of memory, and "
-            f"{free / 2**30:.1f} GiB are free.",
-            where="replicas",
-            advice=f"use at most {free // per_replica}, or see `zoray plan`"
-            if free >= per_replica
-            else "see `zoray plan`",
-        )
+        need = config.replicas * per_replica
+        what = f"{config.replicas} replicas need {need / 2**30:.1f} GiB of memory, and {free / 2**30:.1f} GiB are free."
+        fewer = f"use at most {free // per_replica}, or " if free >= per_replica else ""
+        raise ResourceError(what, where="replicas", advice=f"{fewer}see `zoray plan`")
+
+
+_check_output = check_output
+_check_prompt = check_prompt

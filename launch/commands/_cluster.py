@@ -1,0 +1,173 @@
+"""The commands that take a run to a cluster, and bring its result back."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from launch.commands._options import (
+    DEFAULT_IMAGE,
+    Address,
+    Claim,
+    Config,
+    Follow,
+    Image,
+    Namespace,
+    Overrides,
+    PullSecret,
+    Run,
+    Runs,
+    ServiceAccount,
+    Step,
+    WorkingDir,
+)
+
+
+def submit(
+    config: Config,
+    overrides: Overrides = None,
+    address: Address = None,
+    follow: Follow = False,
+    working_dir: WorkingDir = None,
+) -> None:
+    """Start a run on a cluster, from any machine. Ctrl-C ends this command, not the run."""
+    import launch.jobs.submit
+
+    launch.jobs.submit.submit(config, overrides or [], address, follow, working_dir)
+
+
+def logs(run: Run, address: Address = None, follow: Follow = False) -> None:
+    """Show what a submitted run prints, or the log of a run in a bucket."""
+    if "://" in run and address is None:
+        from launch.watching._logs import print_log
+
+        print_log(run, follow)
+        return
+    import launch.jobs.remote
+
+    launch.jobs.remote.logs(run, address, follow)
+
+
+def render(
+    config: Config,
+    overrides: Overrides = None,
+    image: Image = DEFAULT_IMAGE,
+    namespace: Namespace = "zoray",
+    storage_claim: Annotated[
+        str | None,
+        typer.Option(
+            help="PersistentVolumeClaim to mount as /zoray; by default `zoray`, or none for a run in a bucket."
+        ),
+    ] = None,
+    memory: Annotated[
+        str | None, typer.Option(help="Memory of a worker pod, as 16Gi; by default an estimate from the model.")
+    ] = None,
+    spot: Annotated[bool, typer.Option("--spot", help="Prefer spot machines for workers.")] = False,
+    queue: Annotated[str | None, typer.Option(help="Kueue LocalQueue that admits the RayJob.")] = None,
+    auth: Annotated[bool, typer.Option(help="Ray's token authentication.")] = True,
+    retries: Annotated[int, typer.Option(min=0, help="How often a failed run is resumed on a new head.")] = 3,
+    ttl: Annotated[
+        int | None,
+        typer.Option(min=0, help="Seconds until a finished run's head is deleted; by default 300, never with --plain."),
+    ] = None,
+    pods_per_replica: Annotated[int, typer.Option(min=1, help="Pods over which the shards of a replica spread.")] = 1,
+    plain: Annotated[bool, typer.Option("--plain", help="A Job and a Deployment, which need no operator.")] = False,
+    network_policy: Annotated[bool, typer.Option(help="A NetworkPolicy that keeps other pods out.")] = True,
+    service_account: ServiceAccount = None,
+    image_pull_secret: PullSecret = None,
+    max_replicas: Annotated[
+        int | None, typer.Option(min=1, help="Up to how many replicas `zoray scale` gets pods; by default `replicas`.")
+    ] = None,
+) -> None:
+    """Print a run as Kubernetes objects, by default a RayJob for KubeRay. Pipe them into `kubectl apply -f -`."""
+    import launch.kubernetes.render
+
+    launch.kubernetes.render.render(
+        config,
+        overrides or [],
+        image=image,
+        namespace=namespace,
+        claim=storage_claim,
+        memory=memory,
+        spot=spot,
+        queue=queue,
+        auth=auth,
+        retries=retries,
+        ttl=ttl,
+        pods_per_replica=pods_per_replica,
+        plain=plain,
+        network_policy=network_policy,
+        service_account=service_account,
+        image_pull_secret=image_pull_secret,
+        max_replicas=max_replicas,
+    )
+
+
+def upload(
+    config: Config,
+    overrides: Overrides = None,
+    also: Annotated[
+        list[Path] | None, typer.Option(help="Another file or folder, such as a module that your reward imports.")
+    ] = None,
+    replace: Annotated[bool, typer.Option("--replace", help="Overwrite files that have other content.")] = False,
+    image: Image = DEFAULT_IMAGE,
+    namespace: Namespace = "zoray",
+    storage_claim: Claim = "zoray",
+    service_account: ServiceAccount = None,
+    image_pull_secret: PullSecret = None,
+) -> None:
+    """Copy the local model, data and functions of a configuration to its bucket, or to a Kubernetes volume."""
+    from launch.kubernetes import transfer
+    from launch.kubernetes.volume_pod import VolumePod
+
+    pod = VolumePod(
+        image, namespace, storage_claim, service_account=service_account, image_pull_secret=image_pull_secret
+    )
+    transfer.upload(config, overrides or [], also or [], replace, pod)
+
+
+def download(
+    run: Annotated[str, typer.Argument(help="Name of a run, or the path of its folder on the volume.")],
+    to: Annotated[Path, typer.Option(help="Folder to make on this machine; with --log, a file.")],
+    step: Step = None,
+    adapter: Annotated[bool, typer.Option("--adapter", help="The LoRA adapter alone, not merged.")] = False,
+    output_dir: Runs = "runs",
+    memory: Annotated[str | None, typer.Option(help="Memory of the pod, as 16Gi; by default it has no limit.")] = None,
+    image: Image = DEFAULT_IMAGE,
+    namespace: Namespace = "zoray",
+    storage_claim: Claim = "zoray",
+    service_account: ServiceAccount = None,
+    image_pull_secret: PullSecret = None,
+    log: Annotated[bool, typer.Option("--log", help="The run's log in place of its model.")] = False,
+) -> None:
+    """Export a run in a pod of a Kubernetes cluster, and copy the model to this machine."""
+    from launch.kubernetes import transfer
+    from launch.kubernetes._log import download_log
+    from launch.kubernetes.volume_pod import VolumePod
+    from zoray.errors import ConfigError
+
+    if log and (adapter or step is not None):
+        raise ConfigError("--step and --adapter choose a model, not a log.", where="--log", advice="leave them out")
+    if "://" in run or "://" in output_dir:  # this machine reaches a bucket without a pod
+        if log:
+            download_log(run, output_dir, to, None)
+        else:
+            import launch.results.export
+
+            launch.results.export.export(run, str(to), step, adapter, output_dir)
+        return
+
+    arguments = [f"--output-dir={output_dir}"]
+    if step is not None:
+        arguments.append(f"--step={step}")
+    if adapter:
+        arguments.append("--adapter")
+    pod = VolumePod(
+        image, namespace, storage_claim, memory, service_account=service_account, image_pull_secret=image_pull_secret
+    )
+    if log:
+        download_log(run, output_dir, to, pod)
+    else:
+        transfer.download(run, to, arguments, pod)

@@ -1,0 +1,92 @@
+"""The commands that start, change and stop a run."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from launch.commands._options import (
+    Address,
+    Config,
+    Follow,
+    Overrides,
+    Run,
+    Runs,
+    WorkingDir,
+    job_server,
+    on_cluster,
+)
+
+
+def train(
+    config: Config,
+    overrides: Overrides = None,
+    or_resume: Annotated[
+        bool, typer.Option("--or-resume", help="Continue the run of this run_name if there is one: safe to repeat.")
+    ] = False,
+) -> None:
+    """Start a run and show it until it ends. Ctrl-C stops it at the last committed step."""
+    import launch.training.repeat
+    import launch.training.train
+    from launch.runtime._scheduled import warn_if_unscheduled
+
+    if or_resume:
+        launch.training.repeat.train_or_resume(config, overrides or [])
+    else:
+        warn_if_unscheduled()
+        launch.training.train.train(config, overrides or [])
+
+
+def resume(
+    run: Run,
+    overrides: Overrides = None,
+    output_dir: Runs = "runs",
+    break_lock: Annotated[
+        bool, typer.Option("--break-lock", help="Take the run over from a machine that has its lock and is gone.")
+    ] = False,
+    repair: Annotated[
+        bool, typer.Option("--repair", help="If the ledger is damaged, go on from the last step before the damage.")
+    ] = False,
+    address: Address = None,
+    follow: Follow = False,
+    working_dir: WorkingDir = None,
+) -> None:
+    """Continue a run after its last committed step."""
+    if server := job_server(address):
+        import launch.jobs.submit
+
+        flags = {"--break-lock": break_lock, "--repair": repair}
+        words = [*(overrides or []), *(flag for flag, given in flags.items() if given)]
+        launch.jobs.submit.resume(run, words, server, output_dir, follow, working_dir)
+        return
+    import launch.training.train
+    from launch.runtime._scheduled import warn_if_unscheduled
+
+    warn_if_unscheduled()
+    launch.training.train.resume(run, overrides or [], output_dir, break_lock, repair)
+
+
+def scale(
+    run: Run,
+    replicas: Annotated[int, typer.Argument(help="How many replicas there should be.")],
+    memory: Annotated[
+        str | None, typer.Option(help="Section `memory` of replicas started from now on: '{kind: zero3, shards: 2}'.")
+    ] = None,
+    output_dir: Runs = "runs",
+    address: Address = None,
+) -> None:
+    """Change the number of replicas while a run goes on. Its result stays the same."""
+    words = ["--memory", memory] if memory else []
+    if not on_cluster(address, output_dir, "scale", run, str(replicas), *words):
+        import launch.watching.status
+
+        launch.watching.status.scale(run, replicas, output_dir, memory)
+
+
+def stop(run: Run, output_dir: Runs = "runs", address: Address = None) -> None:
+    """Stop a run at its last committed step. `zoray resume` continues it."""
+    if not on_cluster(address, output_dir, "stop", run):
+        import launch.watching.status
+
+        launch.watching.status.stop(run, output_dir)

@@ -1,0 +1,85 @@
+"""The commands that show runs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from launch.commands._options import (
+    Address,
+    Json,
+    Run,
+    Runs,
+    job_server,
+    on_cluster,
+)
+
+
+def listing(as_json: Json = False, output_dir: Runs = "runs", address: Address = None) -> None:
+    """Show all runs."""
+    if server := job_server(address):
+        import launch.jobs.remote
+
+        launch.jobs.remote.listing(server, as_json, output_dir)
+        return
+    import launch.watching.status
+
+    launch.watching.status.listing(as_json, output_dir)
+
+
+def status(run: Run, as_json: Json = False, output_dir: Runs = "runs", address: Address = None) -> None:
+    """Show where a run is, or what came of it."""
+    if not on_cluster(address, output_dir, "status", run, *(["--json"] if as_json else [])):
+        import launch.watching.status
+
+        launch.watching.status.show(run, as_json, output_dir)
+
+
+def watch(run: Run, output_dir: Runs = "runs", address: Address = None) -> None:
+    """Show a run live until it ends. Ctrl-C ends only this command."""
+    if server := job_server(address):
+        import launch.jobs.remote
+
+        launch.jobs.remote.logs(run, server, follow=True)
+        return
+    import launch.watching.status
+
+    launch.watching.status.watch(run, output_dir)
+
+
+def log(
+    run: Run,
+    as_json: Annotated[bool, typer.Option("--json", help="One JSON object a line, with all coefficients.")] = False,
+    parquet: Annotated[Path | None, typer.Option(help="Write a Parquet file.")] = None,
+    last: Annotated[int | None, typer.Option(min=1, help="Only the last so many steps.")] = None,
+    output_dir: Runs = "runs",
+) -> None:
+    """Show the steps in a run's ledger."""
+    import launch.watching.log
+
+    launch.watching.log.log(run, as_json, parquet, last, output_dir)
+
+
+def plot(
+    run: Run,
+    to: Annotated[Path | None, typer.Option(help="The PNG; by default plot.png in the run's folder.")] = None,
+    output_dir: Runs = "runs",
+) -> None:
+    """Draw loss, evaluations, gradient size and step time."""
+    import launch.watching.plot
+
+    launch.watching.plot.plot(run, to, output_dir)
+
+
+def monitor(
+    output_dir: Runs = "runs",
+    port: Annotated[int, typer.Option(help="Port of Prometheus, on this machine only.")] = 9090,
+    grafana_port: Annotated[int, typer.Option("--grafana-port", help="Port of Grafana, on this machine only.")] = 3000,
+    interval: Annotated[float, typer.Option(min=0.1, max=300, help="Seconds between two scrapes.")] = 5.0,
+) -> None:
+    """Start Prometheus, and Grafana if it is installed, for the runs of this machine. Ctrl-C ends them."""
+    import launch.watching.monitor
+
+    launch.watching.monitor.monitor(output_dir, port, grafana_port, interval)
