@@ -86,6 +86,16 @@ class ExamplePlan(Plan):
         """Return the one key that makes a pass smaller, with its value."""
         return {"per_pass_batch_size": self.rows}
 
+    @property
+    def perturbed_forwards(self) -> int:
+        """Return 0: a pass backpropagates."""
+        return 0
+
+    @property
+    def first_rows(self) -> int:
+        """Return the size of `first_batch`."""
+        return 1
+
     def batches(self, task: Task, step: int, part: int) -> list[Batch]:
         """Return one batch. Unless passes are balanced, its examples are of like length, the longest in pass 0."""
         examples = task.longest_first(task.of_step(self.seed, step, self.batch_size))
@@ -139,6 +149,11 @@ class DirectionPlan(Plan):
             "directions_per_pass": min(self.directions, self.directions_per_pass),
             "per_direction_batch_size": self.batch_size,
         }
+
+    @property
+    def perturbed_forwards(self) -> int:
+        """Return two for each direction of a pass, and one for the curvature."""
+        return 2 * len(self.passes[0]) + self.curvature
 
     def runs_alone(self, part: int) -> bool:
         """Return whether a pass measures the curvature, or is a last one with fewer directions."""

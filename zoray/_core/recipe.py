@@ -41,6 +41,7 @@ from zoray._core.schema.parts import find_part
 from zoray._core.schema.rules import RecipeRules
 from zoray._core.schema.section import invalid
 from zoray._core.schema.tasks import section_of
+from zoray.errors import ConfigError
 
 if TYPE_CHECKING:
     from zoray._core.forward.objective import Objective
@@ -85,8 +86,16 @@ class Recipes(RecipeRules[RunConfig]):
 
 
 def make_recipe(config: RunConfig) -> Recipe:
-    """Return the stages of a run's steps."""
-    return cast(type[Recipes], config.recipe_rules).recipe(config)
+    """Return the stages of a run's steps.
+
+    Raises:
+        ConfigError: The run is private, and an added estimator is not.
+    """
+    recipe = cast(type[Recipes], config.recipe_rules).recipe(config)
+    if config.privacy and not isinstance(recipe.codec, PrivateCodec):
+        advice = "Set optimizer to adamw, or estimator to spsa."
+        raise ConfigError(f"Estimator {config.estimator} adds no noise.", where="privacy", advice=advice)
+    return recipe
 
 
 def plain_recipe(optimizer: GradientOptimizer[Any] | None, passes: int, budget: int) -> Recipe:
