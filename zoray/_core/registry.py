@@ -25,12 +25,12 @@ class Registry(UserDict[str, Any]):
 
 
 TASKS = Registry(
-    causal_lm="zoray._core.schema.tasks.causal:CausalLMTask",
-    classification="zoray._core.schema.tasks.classification:ClassificationTask",
-    prompted="zoray._core.schema.tasks.classification:LabelWordsTask",
-    multiple_choice="zoray._core.schema.tasks.multiple_choice:MultipleChoiceTask",
-    generation="zoray._core.schema.tasks.generation:GenerationTask",
-    reward="zoray._core.schema.tasks.reward:RewardTask",
+    causal_lm="zoray._core.schema.tasks:CausalLMTask",
+    classification="zoray._core.schema.tasks:ClassificationTask",
+    prompted="zoray._core.schema.tasks:LabelWordsTask",
+    multiple_choice="zoray._core.schema.tasks:MultipleChoiceTask",
+    generation="zoray._core.schema.tasks:GenerationTask",
+    reward="zoray._core.schema.tasks:RewardTask",
 )
 """`task.kind` names one of these. `prompted` is no kind of its own: it stands for a classification with a prompt."""
 

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import codecs
 import io
+import json
 import os
 import re
 import stat
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -27,22 +28,22 @@ from ruamel.yaml.resolver import VersionedResolver
 from zoray.errors import ConfigError, reason
 
 MAX_SIZE = 250_000
-"""A run file has at most so many bytes."""
+"""Most bytes of a run file."""
 
 MAX_DEPTH = 32
-"""Mappings and lists nest at most so deep."""
+"""Deepest nesting of mappings and lists."""
 
 MAX_VALUES = 10_000
-"""A run file has at most so many keys and values. An alias counts as all that it stands for."""
+"""Most keys and values of a run file. An alias counts as all that it stands for."""
 
 _TAG = "tag:yaml.org,2002:"
 _NUMBER = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)[eE][-+]?\d+")
-"""`ruamel.yaml` misses `.1e5`, which YAML 1.2 has."""
+"""A number with an exponent. `ruamel.yaml` misses `.1e5`, which YAML 1.2 has."""
 
 _YAML_1_1 = VersionedResolver(version=(1, 1))
 
 _PIPED: dict[int, bytes] = {}
-"""What has come through each pipe, by inode. Some commands read their run file twice, and it may be /dev/stdin."""
+"""Content of each pipe that was read, by inode. Some commands read their run file twice, and it may be /dev/stdin."""
 
 Keys = tuple[str, ...]
 """The path of a key: ("task", "train"). An item of a list has its index as key."""
@@ -92,15 +93,29 @@ _Representer.add_representer(str, _Representer.text)
 _Representer.add_representer(float, _Representer.number)
 
 
+class _ManifestRepresenter(_Representer):
+    """Writes a text of several lines as a block."""
+
+    def text(self, value: str) -> Any:
+        if "\n" in value and value.replace("\n", "").isprintable():
+            return self.represent_scalar(f"{_TAG}str", value, style="|")
+        if re.fullmatch(r"\d[-\d.eE]*", value):  # kubectl reads more forms of numbers than YAML has
+            return self.represent_scalar(f"{_TAG}str", value, style="'")
+        return super().text(value)
+
+
+_ManifestRepresenter.add_representer(str, _ManifestRepresenter.text)
+
+
 @dataclass(slots=True)
 class Document:
     """A configuration's data, and where each key was given.
 
     Attributes:
-        source: is the file, for messages.
-        lines: has the line of each key in the file.
-        overrides: are `key=value` from the command line, by their keys.
-        spellings: keeps unquoted values as they were written: `1.10` for the number 1.1.
+        source: Name of the file, for messages.
+        lines: Line of each key in the file.
+        overrides: The `key=value` words of the command line, by their keys.
+        spellings: Unquoted values as they were written: `1.10` for the number 1.1.
     """
 
     source: str
@@ -118,12 +133,16 @@ class Document:
                 return f"{self.source}, line {line}"
         return self.source
 
+    def forget(self, keys: Keys) -> None:
+        """Drop the spellings of a key and of all keys below it."""
+        self.spellings = {known: text for known, text in self.spellings.items() if known[: len(keys)] != keys}
+
 
 def read_document(file: Path) -> Document:
     """Parse a file that holds a mapping.
 
     Raises:
-        ConfigError: it cannot be read, is not YAML, is beyond the limits, is no mapping, or has a key twice.
+        ConfigError: It cannot be read, is not YAML, is beyond the limits, is no mapping, or has a key twice.
     """
     document = Document(str(file), {})
     data = parse(_read_text(file), str(file), document)
@@ -138,7 +157,7 @@ def parse(text: str, where: str, document: Document | None = None, keys: Keys = 
     """Return the value of some YAML. Its lines and spellings are noted in `document`, under `keys`.
 
     Raises:
-        ConfigError: it is not YAML, is beyond the limits, or has a key twice.
+        ConfigError: It is not YAML, is beyond the limits, or has a key twice.
     """
     with _as_config_error(text, where):
         _check_limits(text, where)
@@ -151,15 +170,40 @@ def parse(text: str, where: str, document: Document | None = None, keys: Keys = 
         return constructor.construct_document(root)
 
 
+def parse_all(text: str) -> list[Any]:
+    """Return the documents of a file that Zoray ships. No limits are checked."""
+    return list(_yaml().load_all(text))
+
+
 def dump_yaml(data: dict[str, Any]) -> str:
     """Return the data as YAML that `read_document` reads back."""
+    return _dump([data], _Representer)
+
+
+def dump_manifests(objects: Sequence[dict[str, Any]]) -> str:
+    """Return one document for each object, as kubectl, Prometheus and Grafana read them."""
+    return _dump(objects, _ManifestRepresenter)
+
+
+def in_yaml(value: object) -> str:
+    """Return a value as YAML of one line."""
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{in_yaml(name)}: {in_yaml(inner)}" for name, inner in value.items()) + "}"
+    if isinstance(value, list):
+        return "[" + ", ".join(map(in_yaml, value)) + "]"
+    if isinstance(value, str) and re.fullmatch(r"[\w/][\w./-]*", value) and parse(value, "") == value:
+        return value
+    return json.dumps(value, ensure_ascii=not str(value).isprintable(), default=str)
+
+
+def _dump(documents: Sequence[Any], representer: type[_Representer]) -> str:
     yaml = _yaml()
-    yaml.Representer = _Representer
+    yaml.Representer = representer
     yaml.default_flow_style = False
     yaml.sort_base_mapping_type_on_output = False  # type: ignore[assignment]
     yaml.width = MAX_SIZE  # a folded text is not always read back equal
     stream = io.StringIO()
-    yaml.dump(data, stream)
+    yaml.dump_all(documents, stream)
     return stream.getvalue()
 
 

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from pydantic import field_validator
 
+from zoray._core.registry import TRAINABLES
 from zoray._core.schema import section
 from zoray._core.schema.section import Section, invalid, refuse_credentials
+from zoray._core.schema.tasks import ClassificationTask, section_of
+from zoray._core.schema.trainables import trainable_name
+from zoray._core.versions import versioned
 
 PRIVATE_DEFAULTS = {
     "batch_size": 128,
@@ -20,6 +25,14 @@ PRIVATE_DEFAULTS = {
     "check_share": 0.0,
 }
 """Noise is the same for any batch, so large ones learn more. Even slopes of 4 bits would add 3 % to its variance."""
+
+_BACKPROP_BATCH_SIZE = 1024
+"""Batch size with backprop, a fifth of 5,000 rows. At a given epsilon, signal over noise grows with the batch."""
+
+_PROBE_RATE = 0.2
+"""Learning rate of a linear probe, whose features have a norm near 1. Half and twice it score alike on TREC."""
+
+_NOT_FOR_A_PROBE = ("backprop_blocks", "trainable_tokens", "num_train_epochs")
 
 
 class PrivacyConfig(Section):
@@ -51,6 +64,43 @@ class PrivacyConfig(Section):
     @classmethod
     def _has_no_credentials(cls, value: str | None) -> str | None:
         return refuse_credentials(value, "privacy.key")
+
+
+@versioned("rules", rules_3="_private_training:no_defaults")
+def with_private_backprop_defaults(given: dict[str, Any], rules: Any, allows_probe: bool) -> dict[str, Any]:
+    """Return the keys of a run that backpropagates, with the batch size and the trainable that privacy calls for.
+
+    Args:
+        rules: The run's `data_rules`.
+        allows_probe: Whether the run's optimizer and loss can train a linear probe.
+    """
+    if given.get("privacy") is None:
+        return given
+    if given.get("batch_size") is None:
+        given = given | {"batch_size": _BACKPROP_BATCH_SIZE}
+    if given.get("trainable") is None and allows_probe and _suits_a_probe(given):
+        given = given | {"trainable": "head"}
+    return given
+
+
+def _suits_a_probe(given: Mapping[str, Any]) -> bool:
+    """Return whether the task has a classification head, and the run no key that a linear probe would refuse."""
+    memory = given.get("memory")
+    kind = memory.get("kind") if isinstance(memory, Mapping) else getattr(memory, "kind", None)
+    return (
+        issubclass(section_of(given.get("task")), ClassificationTask)
+        and given.get("model_rules") != 1  # there, `head` is a pattern
+        and kind in (None, "resident")
+        and not any(given.get(key) for key in _NOT_FOR_A_PROBE)
+    )
+
+
+def private_probe_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the learning rate of a private linear probe that backpropagates, and nothing for any other run."""
+    classifies = section_of(given.get("task")).classifies
+    name = trainable_name(given.get("trainable"), classifies=classifies, model_rules=given.get("model_rules"))
+    is_private_probe = given.get("privacy") is not None and TRAINABLES[name].is_linear_probe
+    return {"learning_rate": _PROBE_RATE} if is_private_probe else {}
 
 
 def check_privacy(config: Any) -> None:

@@ -1,7 +1,8 @@
-"""What a configuration asks of the estimator, the trainable and the engine that it names, before anything is loaded.
+"""The hooks through which a configuration asks its estimator, trainable and engine for defaults and checks.
 
-`Recipes`, `Trainable` and `Engine` add what a replica asks of them. The coordinator and the command line import
-their modules too, so these import torch only inside of the methods that replicas call.
+`Recipes`, `Trainable` and `Engine` add what a replica needs. The coordinator and the command line import their
+modules too, so those import torch only inside the methods that replicas call. An argument `given` is the keys of a
+run file before validation.
 """
 
 from __future__ import annotations
@@ -23,14 +24,14 @@ else:
     EngineName = Literal[*ENGINES]
 
 _Config = TypeVar("_Config", default=Any)
-"""Stands for `RunConfig`, which is built on this module."""
+"""`RunConfig`, which cannot be imported here because it is built on this module."""
 
 
 class StepShape(ABC):
     """The sizes of a step. `Plan` adds which examples its passes read.
 
     Attributes:
-        more_passes: What a user changes to give a step more passes.
+        more_passes: Advice on how to give a step more passes.
     """
 
     more_passes: ClassVar[str]
@@ -38,7 +39,7 @@ class StepShape(ABC):
     @property
     @abstractmethod
     def passes(self) -> list[range]:
-        """Return what each pass of a step has: numbers of directions, or of examples."""
+        """Return the indices of the directions or examples in each pass (micro-batch) of a step."""
 
     @property
     @abstractmethod
@@ -60,16 +61,28 @@ class StepShape(ABC):
         """Return by how many examples a step advances in the data."""
         return self.examples
 
+    @property
+    def perturbed_forwards(self) -> int:
+        """Return how many forwards of a batch the largest pass runs side by side; 0 if it backpropagates one."""
+        return 2 * len(self.passes[0])
+
+    @property
+    def first_rows(self) -> int:
+        """Return the number of examples in the batch on which a replica tries its model."""
+        return self.rows
+
 
 class RecipeRules(Generic[_Config]):
     """The keys of one value of `estimator`. `zoray._core.recipe` has the subclasses.
 
     Attributes:
         keys: Keys that belong to this estimator alone, each with the nearest key of another one.
+        implied_by: Keys that choose this estimator in a file that names none.
         backpropagates: Whether passes differentiate a loss.
     """
 
     keys: ClassVar[Mapping[str, str | None]] = {}
+    implied_by: ClassVar[tuple[str, ...]] = ()
     backpropagates: ClassVar[bool] = False
 
     @classmethod
@@ -88,17 +101,29 @@ class RecipeRules(Generic[_Config]):
         return set(cls.keys)
 
     @classmethod
-    def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the defaults that depend on the keys of the run file, which are not checked yet.
+    def with_early_defaults(cls, given: dict[str, Any]) -> dict[str, Any]:
+        """Return the keys with those of this estimator's defaults on which other defaults depend."""
+        return given
 
-        They win over all others.
-        """
+    @classmethod
+    def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Return defaults for the given keys. They win over the device's, the trainable's and the task's."""
         return {}
 
     @classmethod
     def trainable(cls, given: Mapping[str, Any]) -> Any:
         """Return the run file's value of `trainable` with this estimator's defaults; None if neither has one."""
         return given.get("trainable")
+
+    @classmethod
+    def loss_for_pairs(cls, given: Mapping[str, Any]) -> str | None:
+        """Return the `loss` to fill in if the data turn out to be preference pairs, or None."""
+        return None
+
+    @classmethod
+    def compiles(cls, config: _Config) -> bool:
+        """Return whether this estimator's passes can be compiled."""
+        return False
 
     @classmethod
     def rate_for_model(cls, config: _Config, hidden_size: Callable[[], int]) -> float | None:
@@ -114,33 +139,34 @@ class RecipeRules(Generic[_Config]):
     def check(cls, config: _Config) -> None:
         """Raise `invalid` for a run that this estimator cannot train."""
 
+    @classmethod
+    def check_private(cls, config: _Config) -> None:
+        """Raise `invalid` for a run with `privacy` whose guarantee this estimator cannot keep."""
+
 
 class TrainableRules(Generic[_Config]):
-    """The keys of a kind of trainable, and what it means for the rest of a run."""
+    """The keys of a kind of trainable, and what it means for the rest of a run.
+
+    Attributes:
+        section: Class of `trainable: {NAME: {...}}`, whose only field is NAME; None if there are no settings.
+        is_adapter: Whether the base weights are frozen, which quantization and `zoray export --adapter` need.
+        has_file: Whether the first replica computes something from the data, which the run keeps as core.safetensors.
+        is_linear_probe: Whether all steps share their examples, which the frozen model reads once, and the output is
+            a logit for each label.
+        compiles: Whether long runs on GPUs gain from compiled passes.
+        takes_seq2seq: Whether it works with encoder-decoder models.
+        few_shot_examples: Default of `task.examples`.
+        trains_tokens: Whether it takes `trainable_tokens`. A run keeps such tokens as core.safetensors.
+    """
 
     section: ClassVar[type[Section] | None] = None
-    """The class of `trainable: {NAME: {...}}`, with the one field NAME; None if there are no settings."""
-
     is_adapter: ClassVar[bool] = False
-    """The base weights are frozen. So they may be quantized, and `zoray export --adapter` works."""
-
     has_file: ClassVar[bool] = False
-    """The first replica computes something from the data, and the run keeps it as core.safetensors."""
-
     is_linear_probe: ClassVar[bool] = False
-    """Each step has the same examples, the frozen model reads them once, and the output is a logit for each label."""
-
     compiles: ClassVar[bool] = True
-    """Long runs on GPUs gain from compiled passes."""
-
     takes_seq2seq: ClassVar[bool] = True
-    """It works with encoder-decoder models."""
-
     few_shot_examples: ClassVar[int] = 0
-    """The default of `task.examples`."""
-
     trains_tokens: ClassVar[bool] = False
-    """It takes `trainable_tokens`. A run that has such tokens keeps them as core.safetensors."""
 
     def __init__(self, config: _Config) -> None:
         self.config = config
@@ -152,7 +178,7 @@ class TrainableRules(Generic[_Config]):
 
     @classmethod
     def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the defaults that depend on the keys of the run file, which are not checked yet."""
+        """Return defaults for the given keys."""
         return {}
 
     def check(self) -> None:
@@ -160,24 +186,26 @@ class TrainableRules(Generic[_Config]):
 
     @property
     def lora_rank(self) -> int | None:
-        """Return the largest rank of a LoRA adapter of the layers that equals what is trained, or None if none does."""
+        """Return the largest rank of the trained weights as a LoRA adapter, or None if they have no such form."""
         return None
 
     @property
     def files(self) -> list[str]:
-        """Return what replicas read besides the model and the data."""
+        """Return the files that replicas read besides the model and the data."""
         return []
 
 
 class EngineRules(Generic[_Config]):
-    """What it means for a run that a certain engine runs its model."""
+    """The keys and limits of the engine that runs a model.
+
+    Attributes:
+        is_external: Whether another process has the base weights. A replica then has only the adapter, on the CPU.
+        title: Name of the engine in messages.
+        has_server: Whether each replica starts a server process.
+    """
 
     is_external: ClassVar[bool] = False
-    """Another process has the base weights. A replica has the adapter alone, on the CPU."""
-
     title: ClassVar[str] = "transformers"
-    """Messages call the engine by this name."""
-
     has_server: ClassVar[bool] = False
 
     def __init__(self, config: _Config) -> None:

@@ -23,6 +23,14 @@ from zoray._core.schema.hidden_data import check_hidden_data, hiding_key
 from zoray._core.schema.keys import ONLY_IF_SET, TopLevelKeys, TrackerName
 from zoray._core.schema.paths import listed
 from zoray._core.schema.privacy import check_privacy
+from zoray._core.schema.replica_keys import (
+    BatchKeys,
+    EngineKeys,
+    LoadCheckKeys,
+    ModelKeys,
+    PlacementKeys,
+    TrainableKeys,
+)
 from zoray._core.schema.rules import EngineRules, RecipeRules, StepShape, TrainableRules
 from zoray._core.schema.section import invalid
 from zoray._core.schema.sites import with_site_files
@@ -162,9 +170,49 @@ class RunConfig(TopLevelKeys):
         """Return whether no row, token or completion may show in what leaves a replica, or in what the run stores."""
         return hiding_key(vars(self)) is not None
 
+    @property
+    def loss_objective(self) -> Any:
+        """Return the `Objective` that the run's loss puts in place of a multiple choice's own, or None."""
+        return self.recipe_rules.objective(self)
+
+    @property
+    def device(self) -> str:
+        """Return where a replica's weights are: `cuda` or `cpu`."""
+        return "cuda" if self.gpus_per_replica > 0 and not self.engine_rule.is_external else "cpu"
+
+    @property
+    def model_keys(self) -> ModelKeys:
+        """Return the keys for finding and loading the model."""
+        return ModelKeys.of(self)
+
+    @property
+    def placement_keys(self) -> PlacementKeys:
+        """Return the keys for placing the weights."""
+        return PlacementKeys.of(self)
+
+    @property
+    def trainable_keys(self) -> TrainableKeys:
+        """Return the keys for choosing the trained parameters."""
+        return TrainableKeys.of(self)
+
+    @property
+    def engine_keys(self) -> EngineKeys:
+        """Return the keys of the engine."""
+        return EngineKeys.of(self)
+
+    @property
+    def load_check_keys(self) -> LoadCheckKeys:
+        """Return the keys of the load check."""
+        return LoadCheckKeys.of(self)
+
+    @property
+    def batch_keys(self) -> BatchKeys:
+        """Return the keys of a replica's batches."""
+        return BatchKeys.of(self)
+
     def at_site(self, site: str) -> RunConfig:
-        """Return the configuration of a site's replicas. Its fixed keys are those of the whole run."""
-        return RunConfig.model_validate({**self.model_dump(), "site": site})
+        """Return the configuration of a site's replicas, with the same fixed keys. A run without sites is site ""."""
+        return RunConfig.model_validate({**self.model_dump(), "site": site}) if site else self
 
     def rate_at(self, step: int) -> float:
         """Return the learning rate of a step."""

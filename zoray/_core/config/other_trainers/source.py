@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import re
 from collections.abc import Callable, Mapping
@@ -13,7 +12,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from zoray._core.config.recognize import from_keys
-from zoray._core.config.yaml12 import Keys, parse
+from zoray._core.config.yaml12 import Keys, in_yaml
 from zoray._core.registry import OPTIMIZERS
 from zoray._core.schema.defaults import unused_keys
 from zoray._core.schema.tasks import TaskSection, section_of
@@ -249,14 +248,3 @@ def items(value: object) -> list[Any]:
     if value is None:
         return []
     return value if isinstance(value, list) else [value]
-
-
-def in_yaml(value: object) -> str:
-    """Return a value as YAML of one line."""
-    if isinstance(value, dict):
-        return "{" + ", ".join(f"{in_yaml(name)}: {in_yaml(inner)}" for name, inner in value.items()) + "}"
-    if isinstance(value, list):
-        return "[" + ", ".join(map(in_yaml, value)) + "]"
-    if isinstance(value, str) and re.fullmatch(r"[\w/][\w./-]*", value) and parse(value, "") == value:
-        return value
-    return json.dumps(value, ensure_ascii=not str(value).isprintable(), default=str)

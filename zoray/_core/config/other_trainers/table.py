@@ -9,8 +9,8 @@ from typing import Any
 
 from zoray._core.config.other_trainers import data_sets, rules
 from zoray._core.config.other_trainers.rules import always, lost, needless, renamed, switch, unsupported
-from zoray._core.config.other_trainers.source import THEIR_SECTIONS, Advice, Rule, Source, in_yaml, is_on
-from zoray._core.config.yaml12 import Keys
+from zoray._core.config.other_trainers.source import THEIR_SECTIONS, Advice, Rule, Source, is_on
+from zoray._core.config.yaml12 import Keys, in_yaml
 
 _Table = dict[str, Rule]
 """A key of such a table lists names, separated by spaces. `*` in a name stands for any text."""
