@@ -37,7 +37,8 @@ from zoray._core.plan import DirectionPlan, ExamplePlan, Plan, SharedBatchPlan
 from zoray._core.registry import ESTIMATOR_VARIANTS, LOSSES, OPTIMIZERS
 from zoray._core.rollouts.source import Examples, Source
 from zoray._core.schema import RunConfig
-from zoray._core.schema.parts import find_part
+from zoray._core.schema.names import find_part
+from zoray._core.schema.privacy import private_probe_defaults, with_private_backprop_defaults
 from zoray._core.schema.rules import RecipeRules
 from zoray._core.schema.section import invalid
 from zoray._core.schema.tasks import section_of
@@ -84,6 +85,13 @@ class Recipes(RecipeRules[RunConfig]):
     def recipe(cls, config: RunConfig) -> Recipe:
         """Return the stages of a run's steps."""
 
+    @classmethod
+    def check_private(cls, config: RunConfig) -> None:
+        """Refuse a method that needs more than noised slopes."""
+        if config.method_rule.estimator != "two_sided":
+            what = f"Method {config.method} needs exact losses, which are not private."
+            raise invalid("method", what, "Leave method out, and give a learning_rate.")
+
 
 def make_recipe(config: RunConfig) -> Recipe:
     """Return the stages of a run's steps.
@@ -111,6 +119,7 @@ class BackpropRecipes(Recipes):
     """`estimator: backprop`, with any loss and any optimizer."""
 
     backpropagates = True
+    implied_by = ("optimizer", "loss")
     keys: ClassVar[Mapping[str, str | None]] = {
         "batch_size": "per_direction_batch_size",
         "per_pass_batch_size": "directions_per_pass",
@@ -173,6 +182,25 @@ class BackpropRecipes(Recipes):
         return loss_class(vars(config)).from_config(config).objective()
 
     @classmethod
+    def with_early_defaults(cls, given: dict[str, Any]) -> dict[str, Any]:
+        """Add the defaults of the task, and those of privacy."""
+        given = section_of(given.get("task")).for_backprop(given)
+        allows_probe = given.get("optimizer") == "adamw" and given.get("loss") in (None, "likelihood")
+        return with_private_backprop_defaults(given, given.get("data_rules"), allows_probe)
+
+    @classmethod
+    def loss_for_pairs(cls, given: Mapping[str, Any]) -> str | None:
+        """Return DPO for AdamW, unless a loss is given."""
+        return "dpo" if given.get("optimizer") == "adamw" and given.get("loss") is None else None
+
+    @classmethod
+    def check_private(cls, config: RunConfig) -> None:
+        """Refuse Muon."""
+        if config.optimizer == "muon":
+            what = "Privacy works with AdamW and with SPSA, not with muon."
+            raise invalid("optimizer", what, "Set optimizer to adamw.")
+
+    @classmethod
     def used_keys(cls, given: Mapping[str, Any]) -> set[str]:
         """Leave out the keys of other optimizers and losses. The hybrid reads `epsilon` too."""
         of_parts = {key for part in (*OPTIMIZERS.values(), *LOSSES.values()) for key in part.keys}
@@ -187,7 +215,7 @@ class BackpropRecipes(Recipes):
     @classmethod
     def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
         """Return the loss, and the learning rate, which is None if it depends on the model."""
-        return {"loss": loss_name(given), "learning_rate": default_rate(given)}
+        return {"loss": loss_name(given), "learning_rate": default_rate(given)} | private_probe_defaults(given)
 
     @classmethod
     def rate_for_model(cls, config: RunConfig, hidden_size: Callable[[], int]) -> float | None:
@@ -240,6 +268,11 @@ class SpsaRecipes(Recipes):
     def recipe(cls, config: RunConfig) -> Recipe:
         """Return the variant's stages."""
         return _variant(config).recipe(config)
+
+    @classmethod
+    def compiles(cls, config: RunConfig) -> bool:
+        """Return True, except for a subclass that is registered under another name."""
+        return config.estimator == "spsa"
 
     @classmethod
     def check(cls, config: RunConfig) -> None:
