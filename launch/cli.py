@@ -1,4 +1,4 @@
-"""The command `zoray`: gathers the verbs of `launch.commands`, and turns errors into exit statuses."""
+"""The command `zoray`: gathers the commands of `launch.commands`, and turns errors into exit statuses."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ _PANELS: dict[str, list[Callable[..., None]]] = {
 """The commands, as `zoray --help` groups them."""
 
 _RENAMED = {"listing": "list", "evaluate": "eval"}
-"""Functions whose command has the name of a Python builtin."""
+"""Command names that are Python builtins, by the name of their function."""
 
 _OVERRIDES_LIKE_OPTIONS = (preview, plan, doctor, tune, train)
-"""These take `--max_steps=50` for an override, whose error says how to write it."""
+"""Commands that read `--max_steps=50` as an override, so that its error can say how to write one."""
 
 app = typer.Typer(
     name="zoray",
@@ -45,7 +45,7 @@ app = typer.Typer(
 
 
 def main() -> None:
-    """Run the command. An error of the user's is a few lines of text, and decides the exit status."""
+    """Run the command. A ZorayError is printed without a traceback, and decides the exit status."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # as stderr has it: a locale may lack any character
     try:

@@ -52,6 +52,6 @@ def local_files(config: RunConfig, config_path: str) -> dict[str, Path]:
 
 
 def _own_modules(config: RunConfig) -> list[str]:
-    """Return the files of the user's objective and reward, as in `my/rewards.py` for `my.rewards:length`."""
+    """Return the files of the user's functions, such as `my/rewards.py` for `my.rewards:length`."""
     modules = [function.partition(":")[0] for function in config.functions if ":" in function]
     return [module.replace(".", "/") + ".py" for module in modules if not module.startswith("zoray.")]

@@ -1,4 +1,4 @@
-"""What only the table of old names (`zoray.compat.aliases`) refers to, and needs the package `launch`.
+"""Old functions of `launch`, to which only the table of old names (`zoray.compat.aliases`) refers.
 
 Programs written for release 0.2.0 put a served model into an `http.server` of their own.
 """

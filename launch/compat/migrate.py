@@ -60,13 +60,13 @@ def migrate(run: str, to: str | None = None, output_dir: str = "runs", overrides
     """Write an old run as a new one, and print what could not be carried over. The old folder is only read.
 
     Args:
-        run: is its path, or its name under `output_dir`.
-        to: is the new run's folder. Default: NAME-migrated, beside the old one.
-        overrides: are `key=value` for the new run, such as where the model and the data are on this machine.
+        run: Path of the old run, or its name under `output_dir`.
+        to: The new run's folder. Default: NAME-migrated, beside the old one.
+        overrides: `key=value` for the new run, such as where the model and the data are on this machine.
 
     Raises:
-        RunError: neither ledger nor snapshot can be used, or `to` exists.
-        ModelError, DataError: the model or the data are missing, or not those of the run.
+        RunError: Neither ledger nor snapshot can be used, or `to` exists.
+        ModelError, DataError: The model or the data are missing, or not those of the run.
     """
     # Transformers imports DeepSpeed if it is there, which otherwise warns of a machine without a GPU.
     os.environ.setdefault("DS_ACCELERATOR", "cpu")
@@ -186,7 +186,7 @@ def _carry_ledger(old: OldRun, config: RunConfig, task: Task, folder: RunFolder)
 
 
 def _evaluation_row(row: dict[str, Any]) -> dict[str, Any]:
-    """Return an old row has means and a standard error; today's have the sums too."""
+    """Add the sums that today's rows have to an old row, which has only means and a standard error."""
     count = row["count"]
     loss = row["loss"]
     squares = count * loss**2 + row["standard_error"] ** 2 * count * (count - 1)

@@ -26,7 +26,7 @@ def publishing(show: Callable[[RunStatus], None]) -> Callable[[RunStatus], None]
 
     def publish(status: RunStatus) -> None:
         show(status)
-        # A driver on Ray Client has no node. Without the file, a job asks the run.
+        # A driver on Ray Client has no node. Without the file, `zoray status` starts a job on the head.
         with suppress(OSError, AttributeError):
             temporary = Path(logs_folder(), f"{name}.tmp")
             temporary.write_bytes(to_json(status) + b"\n")

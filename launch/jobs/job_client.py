@@ -21,7 +21,7 @@ from urllib.request import Request, proxy_bypass, urlopen
 from zoray.errors import ConfigError, ResourceError, RunError
 
 Job = dict[str, Any]
-"""Return Ray's description of a job."""
+"""Ray's description of a job."""
 
 FOLDER_KEY = "zoray_run"
 """Key in the metadata of a run's job. The value is the run's folder on the cluster."""
@@ -38,7 +38,7 @@ class JobServer:
     """Client for Ray's job server. It uses the REST API, because importing Ray's own client takes seconds.
 
     Args:
-        address: locates Ray's dashboard, with or without `http://`. Default: $RAY_ADDRESS, or else 127.0.0.1:8265.
+        address: Address of Ray's dashboard, with or without `http://`. Default: $RAY_ADDRESS, or else 127.0.0.1:8265.
     """
 
     def __init__(self, address: str | None = None) -> None:
@@ -69,7 +69,7 @@ class JobServer:
             raise ConfigError(f"The folder cannot be uploaded: {reason}", where="--working-dir") from None
 
     def job(self, job: str) -> Job:
-        """Ray's description of a job."""
+        """Return Ray's description of a job."""
         return dict(self._request("GET", job))
 
     def delete(self, job: str) -> None:
@@ -78,20 +78,16 @@ class JobServer:
 
     def runs(self) -> dict[str, Job]:
         """Return the latest job of each run, by the run's name."""
-        return dict(self._jobs())
+        return dict(self.history())
 
-    def _jobs(self) -> list[tuple[str, Job]]:
+    def history(self) -> list[tuple[str, Job]]:
         """Return the jobs of all runs, oldest first, each with its run's name."""
         jobs = [job for job in self._request("GET") if FOLDER_KEY in (job["metadata"] or {})]
         jobs.sort(key=lambda job: job["start_time"])
         return [(PurePath(job["metadata"][FOLDER_KEY]).name, job) for job in jobs]
 
     def run(self, name: str) -> Job:
-        """Return the latest job of a run.
-
-        Raises:
-            RunError: there is none.
-        """
+        """Return the latest job of a run, or raise RunError if there is none."""
         runs = self.runs()
         if name not in runs:
             advice = (
@@ -102,9 +98,9 @@ class JobServer:
         return runs[name]
 
     def folder(self, run: str, output_dir: str) -> str:
-        """Return a run's folder on the cluster: `run` itself if it is a path.
+        """Return a run's folder on the cluster.
 
-        An `output_dir` other than "runs" decides.
+        That is `run` itself if it is a path. Otherwise the run's job names it, unless `output_dir` is not the default.
         """
         if os.path.dirname(run):
             return run
@@ -117,7 +113,7 @@ class JobServer:
         return [line for line in text.splitlines() if not _LINES_OF_RAY.search(line)]
 
     def follow(self, job: str, seconds: float = 1.0) -> Iterator[str]:
-        """Yield the lines that a job prints until it ends; `seconds` pass between two requests."""
+        """Yield the lines that a job prints until it ends, polling at an interval of `seconds`."""
         shown = 0
         ended = False
         while not ended:
@@ -183,7 +179,7 @@ def _find_token() -> str:
 
 
 def _bypass_proxy(host: str) -> None:
-    """Let this process, and Ray's client in it, ask a host of the local network directly: a proxy would not find it."""
+    """Add a host of the local network to `no_proxy`, which Ray's client reads too. A proxy would not find it."""
     local = "." not in host
     with suppress(ValueError):
         local = ip_address(host).is_private

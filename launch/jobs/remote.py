@@ -13,23 +13,30 @@ from launch.jobs.job_client import ENDED, Job, JobServer
 from zoray.errors import ResourceError
 
 _JOB_STATES = {"starting": "running", "done": "succeeded", "numerics": "failed", "storage": "failed"}
-"""States of a run for which its job has another word."""
+"""The state of Ray's job for each state of a run that is named differently."""
+
+_COMMAND = re.compile(r"`(zoray (\w+) [^`]+)`|^  (zoray (\w+) .+)$", re.MULTILINE)
+"""A command that a message advises: in backticks, or indented on a line of its own."""
+
+_WITH_ADDRESS = ("resume", "stop", "scale", "status", "watch", "logs")
+_ON_THE_HEAD = ("export", "eval", "verify", "migrate")
 
 
 def logs(run: str, address: str | None, follow: bool = False) -> None:
     """Print what a run has printed, and with `follow` what it prints until it ends.
 
     Raises:
-        RunError: there is no such run.
-        ResourceError, SystemExit: as `submit`.
+        RunError: There is no such run.
+        ResourceError: The job server does not reply.
+        SystemExit: With `follow`, the run has failed, or Ctrl-C was pressed.
     """
     server = JobServer(address)
     job = server.run(run)["submission_id"]
-    outputs = [server.output(other["submission_id"]) for name, other in server._jobs() if name == run]
+    outputs = [server.output(other["submission_id"]) for name, other in server.history() if name == run]
     if any("resumed at step" in line or "continuing with step" in line for line in outputs[0]):
         print(f"note: {run} began outside of this head's jobs; log.txt in its folder has it all", file=sys.stderr)
     for lines in outputs[:-1] if follow else outputs:
-        print(_from_afar("\n".join(lines), server.address))
+        print(_for_remote_user("\n".join(lines), server.address))
     if follow:
         print_output(server, job, run, follow=True)
 
@@ -38,15 +45,15 @@ def run_on_head(address: str, command: str, run: str, *words: str, output_dir: s
     """Run `zoray COMMAND RUN WORDS` on the cluster's head, and print its output.
 
     Raises:
-        ResourceError: the job server does not reply.
-        SystemExit: the command's exit status, unless it is 0.
+        ResourceError: The job server does not reply.
+        SystemExit: The command has failed. This has its exit status.
     """
     server = JobServer(address)
     as_json = "--json" in words
     if command == "status" and output_dir == "runs" and _show_without_a_job(server, run, as_json):
         return
     output, status = server.run_command(command, server.folder(run, output_dir), *words)
-    print(output if as_json else _from_afar(output, server.address), file=sys.stderr if status else sys.stdout)
+    print(output if as_json else _for_remote_user(output, server.address), file=sys.stderr if status else sys.stdout)
     if status:
         raise SystemExit(status)
 
@@ -70,14 +77,14 @@ def listing(address: str, as_json: bool = False, output_dir: str = "runs") -> No
     """Print the runs of a cluster: those that were submitted to its head, and the others in `output_dir` there.
 
     Raises:
-        ResourceError: the job server does not reply, or the head cannot list its runs.
+        ResourceError: The job server does not reply, or the head cannot list its runs.
     """
     server = JobServer(address)
     rows = _stored_runs(server, output_dir)
     for name, job in server.runs().items():
         state = "stopped" if job["driver_exit_code"] == 130 else job["status"].lower()
         if state not in ("stopped", "succeeded") or name not in rows:  # otherwise its folder knows best
-            rows[name] = {"name": name, "state": state, "text": _last_words(server, job)}
+            rows[name] = {"name": name, "state": state, "text": _latest_activity(server, job)}
     if as_json:
         print(json.dumps(list(rows.values())))
         return
@@ -87,8 +94,8 @@ def listing(address: str, as_json: bool = False, output_dir: str = "runs") -> No
         print(f"no runs in {output_dir} on the head: start one with `zoray submit CONFIG`")
 
 
-def _last_words(server: JobServer, job: Job) -> str:
-    """Return what a job's run does, or else the last thing that it has said about itself."""
+def _latest_activity(server: JobServer, job: Job) -> str:
+    """Return what a job's run is doing, or else its last line of progress or error."""
     status = fetch(server, job)
     if status is not None and status.progress.activity != "training":
         return f"step {status.progress.step}/{status.progress.max_steps}  {status.progress.activity}"
@@ -105,7 +112,7 @@ def _stored_runs(server: JobServer, output_dir: str) -> dict[str, dict[str, str]
     if status:
         raise ResourceError(f"The head cannot list its runs: {output.removeprefix('error: ')}", where=server.address)
     rows = {}
-    # Warnings of libraries may stand around the line of JSON.
+    # Libraries may print warnings before and after the line of JSON.
     for run in json.loads(next(line for line in output.splitlines() if line.startswith(("[{", "[]")))):
         steps = f"step {run['step']}/{run['max_steps'] or '?'}"
         text = f"{steps}  {run['text']}" if run["text"] else steps
@@ -117,7 +124,7 @@ def print_output(server: JobServer, job: str, run: str, follow: bool) -> None:
     """Print a run's output until the run ends, or without `follow` until it starts."""
     try:
         for line in server.follow(job):
-            print(_from_afar(line, server.address), flush=True)
+            print(_for_remote_user(line, server.address), flush=True)
             if line.startswith("error: "):
                 follow = True
             elif not follow and not line.startswith(("warning: ", "note: ")):
@@ -133,15 +140,7 @@ def print_output(server: JobServer, job: str, run: str, follow: bool) -> None:
         raise SystemExit(ended["driver_exit_code"] or 1)
 
 
-# Adapts the commands that a cluster's head advises to a user who reads them on another machine.
-
-
-_COMMAND = re.compile(r"`(zoray (\w+) [^`]+)`|^  (zoray (\w+) .+)$", re.MULTILINE)
-_WITH_ADDRESS = ("resume", "stop", "scale", "status", "watch", "logs")
-_ON_THE_HEAD = ("export", "eval", "verify", "migrate")
-
-
-def _from_afar(output: str, address: str) -> str:
+def _for_remote_user(output: str, address: str) -> str:
     """Add `--address` to the commands in a head's output, or say that they must run on the head."""
 
     def adapted(match: re.Match[str]) -> str:

@@ -28,7 +28,7 @@ from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, RunError, shorten
 
 _HIDDEN_KEY = "zoray_hidden_data"
-"""In a job's metadata: the paths of the data that its upload has left out, as JSON. `resume` leaves them out too."""
+"""Key in a job's metadata for the paths that its upload has left out, as JSON. `resume` leaves them out too."""
 
 
 def submit(
@@ -37,17 +37,16 @@ def submit(
     """Start a run on a cluster.
 
     Args:
-        config_path, overrides: mean what they do in `zoray train`.
-        address: names the job server (see `JobServer`).
-        follow: says whether to print the run's output until it ends; otherwise until it starts.
-        working_dir: is the folder with the user's own code. Every process of the run can import it. Privacy keys
-            in it are left out, and so are the data of a private run or of sites.
+        address: Address of the job server (see `JobServer`).
+        follow: Whether to print the run's output until it ends, and not only until it starts.
+        working_dir: Folder with the user's own code, which every process of the run can import. Privacy keys in it
+            are left out, and so are the data of a private run or of sites.
 
     Raises:
-        ConfigError: the configuration or the folder cannot be used.
-        RunError: the cluster has a run of this name.
-        ResourceError: the job server does not answer.
-        SystemExit: the exit status of the run if it has ended; 130 after Ctrl-C.
+        ConfigError: The configuration or the folder cannot be used.
+        RunError: The cluster has a run of this name.
+        ResourceError: The job server does not reply.
+        SystemExit: The run has ended, with this exit status. After Ctrl-C it is 130.
     """
     server = JobServer(address)
     config = RunFile(config_path, overrides).complete()
@@ -98,11 +97,10 @@ def resume(
 ) -> None:
     """Run `zoray resume RUN ARGUMENTS` on a cluster that has the run's folder.
 
-    `working_dir`: as for `submit`.
+    `submit` describes the other arguments and errors.
 
     Raises:
-        RunError: it is in progress.
-        ResourceError, SystemExit: as `submit`.
+        RunError: The run is in progress.
     """
     server = JobServer(address)
     job = server.runs().get(PurePath(run).name)
@@ -132,7 +130,7 @@ def _runtime_env(working_dir: Path | None, hidden: Sequence[Path] = ()) -> dict[
 
 
 def _excludes(folder: Path, hidden: Sequence[Path]) -> list[str]:
-    """Name the keys and the hidden data in a folder, and return them as patterns of .gitignore, which Ray takes."""
+    """Print the keys and the hidden data in a folder, and return them as the .gitignore patterns that Ray takes."""
     names = [str(path.relative_to(folder)) for path in private_paths(folder, set(hidden))]
     if "." in names:
         what = f"{folder} is the folder of a privacy key, which is never uploaded."

@@ -6,7 +6,7 @@ from launch.kubernetes.templates import Object
 
 
 def give_credentials(pod: Object, service_account: str | None, image_pull_secret: str | None) -> None:
-    """Name them in a pod template. Without an account, KubeRay gives each head a new one with a random name."""
+    """Add both to a pod template. Without an account, KubeRay gives each head a new one with a random name."""
     if service_account:
         pod["spec"]["serviceAccountName"] = service_account
     if image_pull_secret:

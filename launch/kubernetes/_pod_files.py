@@ -7,10 +7,10 @@ from launch.kubernetes.templates import VOLUME
 
 
 class PodFiles:
-    """They are on the volume. Without one, each pod has its own folder, which it fills from the run's Secret.
+    """A folder on the volume. Without a volume, each pod has its own, which it fills from the run's Secret.
 
     Args:
-        in_secret: says whether the run has no volume.
+        in_secret: Whether the run has no volume.
     """
 
     def __init__(self, name: str, objects: RunObjects, in_secret: bool) -> None:
@@ -19,13 +19,13 @@ class PodFiles:
         self._in_secret = in_secret
 
     def fetch(self) -> None:
-        """Get what a head has published."""
+        """Fetch the files that a head has published."""
         if self._in_secret:
             self.folder.mkdir(parents=True, exist_ok=True)
-            for name, content in self._objects._read_secret().items():
+            for name, content in self._objects.read_secret().items():
                 (self.folder / name).write_bytes(content)
 
     def publish(self) -> None:
-        """Show the files to the workers, and to later heads."""
+        """Make the files available to the workers, and to later heads."""
         if self._in_secret:
-            self._objects._write_secret({file.name: file.read_text() for file in self.folder.iterdir()})
+            self._objects.write_secret({file.name: file.read_text() for file in self.folder.iterdir()})

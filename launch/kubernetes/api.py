@@ -1,4 +1,4 @@
-"""What the pods of a plain run ask of Kubernetes' API server: all that the Role in `launch/plain.yaml` allows."""
+"""A client of Kubernetes' API server for the pods of a plain run. It does all that the Role in `launch/plain.yaml` allows."""
 
 from __future__ import annotations
 
@@ -42,14 +42,16 @@ class RunObjects:
         return int(self._request("GET", self._scale)["spec"].get("replicas", 0))
 
     def scale_workers(self, pods: int) -> None:
-        """Do what `kubectl scale` does."""
+        """Set the number of worker pods, as `kubectl scale` does."""
         self._request("PATCH", self._scale, {"spec": {"replicas": pods}})
 
-    def _read_secret(self) -> dict[str, bytes]:
+    def read_secret(self) -> dict[str, bytes]:
+        """Return the files in the Secret that the pods share, by name."""
         encoded = self._request("GET", self._secret).get("data", {})
         return {name: base64.b64decode(content) for name, content in encoded.items()}
 
-    def _write_secret(self, files: dict[str, str]) -> None:
+    def write_secret(self, files: dict[str, str]) -> None:
+        """Add files to that Secret, or replace them."""
         self._request("PATCH", self._secret, {"stringData": files})
 
     def _request(self, method: str, path: str, patch: Any = None, may_be_missing: bool = False) -> Any:

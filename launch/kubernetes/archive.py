@@ -1,4 +1,4 @@
-"""Files as a tar stream between this machine and a pod. They arrive all, or none of them."""
+"""Files as a tar stream between this machine and a pod. Either all of them arrive, or none."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import IO
 from zoray.errors import ResourceError
 
 _END = ".end-of-stream"
-"""The last member. Tar does not notice a stream that breaks between two files."""
+"""Name of the last member. Tar does not notice a stream that breaks between two files."""
 
 _LEFT_OUT = {".git", ".cache", "__pycache__"}
 
@@ -55,8 +55,8 @@ def receive(stream: IO[bytes], folder: Path) -> None:
     """Put the files of a stream into a folder, once all of them have arrived.
 
     Raises:
-        ResourceError: the stream ends early, or has anything but files within the folder.
-        OSError: the folder cannot be written.
+        ResourceError: The stream ends early, or has anything but files within the folder.
+        OSError: The folder cannot be written.
     """
     with tempfile.TemporaryDirectory(prefix=".incoming-", dir=folder) as staging:
         for name in _unpack(stream, Path(staging)):

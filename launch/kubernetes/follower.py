@@ -22,11 +22,11 @@ _INTERVAL = 1.0
 
 
 class PodFollower:
-    """Runs beside `zoray train` in the head's pod.
+    """Scales a run to its worker pods. It runs beside `zoray train` in the head's pod.
 
     Args:
-        started_job: is a file on the volume, with the uid of the last Job that has started the workers.
-        publish: shows that file to later heads, if there is no volume.
+        started_job: File on the volume with the uid of the last Job that has started the workers.
+        publish: Function that makes that file available to later heads, if there is no volume.
     """
 
     def __init__(
@@ -46,7 +46,7 @@ class PodFollower:
         self._target = config.replicas
 
     def run(self) -> NoReturn:
-        """Follow the Deployment for ever. The run goes on while the API server fails."""
+        """Follow the Deployment forever. The run goes on while the API server fails."""
         warned = False
         while True:
             try:
@@ -62,7 +62,7 @@ class PodFollower:
         """Pass a change of the number of pods on to the run.
 
         Raises:
-            ResourceError: the API server has failed.
+            ResourceError: The API server has failed.
         """
         if not self._has_started:
             self._target = self._first_target()

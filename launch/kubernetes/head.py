@@ -27,10 +27,10 @@ _STEP_TIMEOUT = 60
 """Seconds that the run has to finish its step after SIGTERM. The pod is killed after 90."""
 
 _FAILURE_SECONDS = 35
-"""A failure is exported for so many seconds: two scrapes of k8s/monitoring/podmonitor.yaml."""
+"""Seconds for which a failure is exported: two scrapes of k8s/monitoring/podmonitor.yaml."""
 
 _RAY_OPTIONS = ("--head", f"--port={GCS_PORT}", "--no-monitor")
-"""The monitor is Ray's autoscaler."""
+"""Options of `ray start` for every head. The monitor is Ray's autoscaler."""
 
 
 def run_head(
@@ -43,11 +43,12 @@ def run_head(
 ) -> int:
     """Run a command on a new Ray cluster, and let the run follow the number of worker pods. Return the exit status.
 
-    `secret` says whether the pods share a Secret in place of a volume.
+    Args:
+        secret: Whether the pods share a Secret in place of a volume.
 
     Raises:
-        ResourceError: this is not a pod.
-        SystemExit: after a SIGTERM while the command does not run.
+        ResourceError: This is not a pod.
+        SystemExit: A SIGTERM has come while the command was not running.
     """
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(_STOPPED))
     objects = RunObjects(name)

@@ -1,4 +1,4 @@
-"""A run as built-in kinds: the pods of its RayJob in a Job and a Deployment. `launch/plain.yaml` has the rest.
+"""A run without KubeRay: the pods of its RayJob in a Job and a Deployment. `launch/plain.yaml` has the rest.
 
 What KubeRay's operator would do for the pods, `launch.kubernetes.head` and `launch.kubernetes.worker` do in them.
 """
@@ -10,8 +10,8 @@ import shlex
 from launch.kubernetes.templates import VOLUME, Object, container, head_group, read_template, worker_group
 from launch.runtime._scheduled import JOB_VARIABLE
 
-# The head has no dashboard, and so no job server: its pod runs the command itself.
 _UNUSED_PORTS = ("dashboard", "client")
+"""Ports of a RayJob's head that a plain head lacks. It needs no job server, because its pod runs the command itself."""
 
 
 def plain_objects(ray_job: Object, *, auth: bool, retries: int, ttl: int | None, pods_per_replica: int) -> list[Object]:

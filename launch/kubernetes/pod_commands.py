@@ -1,4 +1,4 @@
-"""The hidden commands `zoray pod ...`, which only pods run. Each imports late, as the others do."""
+"""The hidden commands `zoray pod ...`, which only pods run. Each imports its implementation when it runs."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def log(run: str, output_dir: str) -> None:
 
 @contextmanager
 def _on_volume() -> Iterator[Path]:
-    """Yield the working directory, which is the volume. Its errors are explained."""
+    """Yield the working directory, which is the volume. An OSError in the block becomes a StorageError."""
     try:
         yield Path.cwd()
     except OSError as error:

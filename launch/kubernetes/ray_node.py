@@ -18,13 +18,13 @@ from zoray.errors import ResourceError
 GCS_PORT = 6379
 
 LIFELINE_PORT = 6380
-"""The head accepts connections here while its Ray is up, and sends nothing. They break when its pod ends."""
+"""Port on which the head accepts connections while its Ray is up. It sends nothing. They break when its pod ends."""
 
 _POLL_SECONDS = 0.05
 
 
 def pod_address_family() -> socket.AddressFamily:
-    """Return whether this pod's own address is IPv4 or IPv6, as an address family."""
+    """Return the family of this pod's own address: IPv4 or IPv6."""
     return socket.AF_INET6 if ":" in os.environ["POD_IP"] else socket.AF_INET
 
 
@@ -63,7 +63,7 @@ class RayNode:
             raise _failure("Ray's raylet has ended.")
 
     def wait_until_started(self) -> None:
-        """Wait for a `ray start` without `--block`. Raises ResourceError as `check`."""
+        """Wait for a `ray start` without `--block`. Raise ResourceError as `check` does."""
         while self._starter.poll() is None:
             self.check()
             time.sleep(_POLL_SECONDS)

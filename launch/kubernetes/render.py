@@ -7,6 +7,7 @@ import shlex
 import sys
 from importlib.metadata import version
 from pathlib import Path
+from typing import NamedTuple
 
 from launch._bucket_inputs import with_inputs_in_bucket
 from launch._policy import policy_of
@@ -35,6 +36,24 @@ from zoray._core.schema.paths import listed
 from zoray.errors import ConfigError
 
 
+class _Storage(NamedTuple):
+    """Where pods find a run and the files that `zoray upload` copies.
+
+    Attributes:
+        title: Its name in messages.
+        claim: The default of `--storage-claim`.
+        root: The folder outside which no path of the rendered run can be uploaded.
+    """
+
+    title: str
+    claim: str | None
+    root: Path
+
+
+_ON_VOLUME = _Storage("the cluster's volume", "zoray", VOLUME)
+_IN_BUCKET = _Storage("the bucket", None, Path("/"))
+
+
 def render(
     config_path: str,
     overrides: list[str],
@@ -60,8 +79,8 @@ def render(
     `zoray render --help` describes the arguments. The image must have the version of Ray that is installed here.
 
     Raises:
-        ConfigError: an option or the configuration is wrong, or run_name cannot name Kubernetes objects.
-        DataError: data on this machine do not fit the task.
+        ConfigError: An option or the configuration is wrong, or run_name cannot name Kubernetes objects.
+        DataError: Data on this machine do not fit the task.
     """
     check_options({"--image": image, "--namespace": namespace, "--storage-claim": claim, "--memory": memory or None})
     check_options({"--service-account": service_account, "--image-pull-secret": image_pull_secret})
@@ -77,15 +96,14 @@ def render(
         if all(map(exists, listed(paths))):  # KubeRay would repeat their error with each retry
             policy.check_rows(paths, held_out)
     uploaded = with_inputs_in_bucket(local, local.output_dir, upload=False)
-    if not is_uri(local.output_dir):
-        claim = claim or "zoray"
+    storage = _IN_BUCKET if is_uri(local.output_dir) else _ON_VOLUME
     config = with_cluster_paths(uploaded, config_path).model_copy(
         update={"run_name": name, "metrics_port": METRICS_PORT}
     )
     if not run_file.has_rate:  # the head finds the default, or keeps the rate of a run that is lengthened
         config = config.model_copy(update={"learning_rate": None})
 
-    job = read_ray_job(name, image, claim)
+    job = read_ray_job(name, image, claim or storage.claim)
     labels = dict(job["metadata"]["labels"])
     _fill_pods(job, config, memory or worker_memory(local, pods_per_replica), pods_per_replica, spot)
     for group in (head_group(job), worker_group(job)):
@@ -106,7 +124,7 @@ def render(
         described["metadata"]["namespace"] = namespace
         described["metadata"].setdefault("labels", labels)
     print(to_yaml(objects), end="")
-    _print_notes(local, config_path, overrides)
+    _print_notes(local, storage, config_path, overrides)
 
 
 def job_name(config: RunConfig, stem: str) -> str:
@@ -144,7 +162,7 @@ def _check_max_replicas(max_replicas: int, config: RunConfig, plain: bool, queue
 
 
 def _config_map(name: str, config: RunConfig) -> Object:
-    """Return the run's ConfigMap. It is immutable: a changed run file would else fail only at the next head."""
+    """Return the run's ConfigMap. It is immutable: a changed run file would otherwise fail only at the next head."""
     data = {"run.yaml": dump(config), "ray_bootstrap_config.yaml": "{}"}
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "immutable": True, "data": data}
 
@@ -172,7 +190,7 @@ def _fill_ray_job(job: Object, config: RunConfig, auth: bool, retries: int, ttl:
 
 
 def _limit_replicas(job: Object, config: RunConfig, replicas: int, pods_per_replica: int) -> None:
-    """Let the autoscaler add pods for so many replicas, and tell `zoray scale` on the head."""
+    """Let the autoscaler add pods for up to `replicas` replicas, and tell `zoray scale` on the head."""
     pods = pods_for(config.model_copy(update={"replicas": replicas}), pods_per_replica)
     worker_group(job)["maxReplicas"] = pods
     limit = {"name": "ZORAY_MAX_REPLICAS", "value": str(replicas_on(pods, config, pods_per_replica))}
@@ -192,7 +210,7 @@ def _put_in_queue(job: Object, queue: str) -> None:
     workers["replicas"] = workers["minReplicas"] = workers["maxReplicas"]
 
 
-def _print_notes(config: RunConfig, config_path: str, overrides: list[str]) -> None:
+def _print_notes(config: RunConfig, storage: _Storage, config_path: str, overrides: list[str]) -> None:
     notes = policy_of(config).cluster_notes()
     if not config.gpus_per_replica:
         notes.append("the replicas use CPUs; add gpus_per_replica=1 for GPUs")
@@ -200,13 +218,11 @@ def _print_notes(config: RunConfig, config_path: str, overrides: list[str]) -> N
     if config.replicas > passes:
         notes.append(f"only {passes} of {config.replicas} replicas work at a time: {config.plan.more_passes}")
     files = local_files(config, config_path)
-    in_bucket = is_uri(config.output_dir)
-    outside = [path for path in files if not in_bucket and not (VOLUME / path).is_relative_to(VOLUME)]
+    outside = [path for path in files if not (VOLUME / path).is_relative_to(storage.root)]
     upload = shlex.join(["zoray", "upload", config_path, *overrides])
     for path in outside:
         notes.append(f"{path} is only on this machine: move it beside the configuration, and render again")
     if files and not outside:
-        place = "the bucket" if in_bucket else "the cluster's volume"
-        notes.append(f"{place} must have {', '.join(files)}; `{upload}` copies them")
+        notes.append(f"{storage.title} must have {', '.join(files)}; `{upload}` copies them")
     for note in notes:
         print(f"note: {note}", file=sys.stderr)

@@ -12,10 +12,10 @@ from zoray.errors import ModelError
 
 GPU = "nvidia.com/gpu"
 UNKNOWN_MEMORY = "8Gi"
-"""A worker pod on CPUs gets this memory if the model cannot be read."""
+"""Memory of a worker pod on CPUs if the model cannot be read."""
 
 _UNKNOWN_GIB_PER_PROCESS = 16
-"""The same for each process that has CUDA or vLLM, whose libraries alone take up to 10 GiB."""
+"""GiB in that case for each process with CUDA or vLLM, whose libraries alone take up to 10 GiB."""
 
 
 def replicas_per_pod(config: RunConfig) -> int:
@@ -25,12 +25,12 @@ def replicas_per_pod(config: RunConfig) -> int:
 
 
 def pods_for(config: RunConfig, pods_per_replica: int) -> int:
-    """Return the worker pods that the configuration's replicas need."""
+    """Return the number of worker pods that the configuration's replicas need."""
     return math.ceil(config.replicas / _sharing(config, pods_per_replica)) * pods_per_replica
 
 
 def replicas_on(pods: int, config: RunConfig, pods_per_replica: int) -> int:
-    """Return the replicas that fit on some worker pods."""
+    """Return the number of replicas that fit on a number of worker pods."""
     return pods * _sharing(config, pods_per_replica) // pods_per_replica
 
 
@@ -67,5 +67,5 @@ def size_workers(group: Object, config: RunConfig, memory: str, pods_per_replica
 
 
 def _sharing(config: RunConfig, pods_per_replica: int) -> int:
-    """Return the replicas that have processes in one pod."""
+    """Return the number of replicas that have processes in one pod."""
     return replicas_per_pod(config) if pods_per_replica == 1 else 1

@@ -33,5 +33,5 @@ def avoid_spot(pod: Object) -> None:
 
 
 def tolerate(taint: str) -> dict[str, str]:
-    """Let a pod run on machines with this taint."""
+    """Return the toleration that lets a pod run on machines with this taint."""
     return {"key": taint, "operator": "Exists", "effect": "NoSchedule"}

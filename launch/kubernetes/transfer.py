@@ -30,14 +30,13 @@ def upload(config_path: str, overrides: list[str], also: Sequence[Path], replace
     """Copy the local files that a configuration names to where the rendered run looks for them.
 
     Args:
-        also: holds further files or folders, beside the configuration or in the working directory.
-        replace: says whether to overwrite files of other content. Runs that have read them can then no longer be
-            resumed.
+        also: Further files or folders, beside the configuration or in the working directory.
+        replace: Whether to overwrite files with other content. Runs that have read them can no longer be resumed.
 
     Raises:
-        DataError: a file is missing or lies elsewhere, or the volume has another one of its name.
-        ResourceError: the pod does not start.
-        SystemExit: the pod has failed, and has said why.
+        DataError: A file is missing or outside those folders, or the volume has a different one of that name.
+        ResourceError: The pod does not start.
+        SystemExit: The pod has failed, and has said why.
     """
     config = RunFile(config_path, overrides).complete()
     if is_uri(config.output_dir):
@@ -71,12 +70,12 @@ def download(run: str, to: Path, export_arguments: Sequence[str], pod: VolumePod
     """Export a run in a pod, and copy the result into a new folder of this machine.
 
     Args:
-        export_arguments: are further arguments of `zoray export`.
+        export_arguments: Further arguments of `zoray export`.
 
     Raises:
-        RunError: the folder is not empty or cannot be written.
-        ResourceError: the pod does not start, runs out of memory, or the connection breaks.
-        SystemExit: the export has failed, and has said why.
+        RunError: The folder is not empty or cannot be written.
+        ResourceError: The pod does not start, runs out of memory, or the connection breaks.
+        SystemExit: The export has failed, and has said why.
     """
     to = to.expanduser()
     try:

@@ -19,9 +19,9 @@ _START_TIMEOUT = 900.0
 """Seconds for a node to come up and to pull the image."""
 
 _LIFETIME = 12 * 3600
-"""Seconds after which a pod ends that nobody has deleted."""
+"""Seconds after which a pod ends if nobody has deleted it."""
 
-_HOPELESS = ("ErrImageNeverPull", "ImagePullBackOff", "InvalidImageName", "CreateContainerConfigError")
+_FATAL_REASONS = ("ErrImageNeverPull", "ImagePullBackOff", "InvalidImageName", "CreateContainerConfigError")
 
 
 @dataclass
@@ -29,7 +29,7 @@ class VolumePod:
     """A pod like a run's workers, without Ray and GPUs. It exists within a `with` block.
 
     Attributes:
-        memory: is its request and limit. None: no limit.
+        memory: The pod's memory request and limit, or None for no limit.
     """
 
     image: str
@@ -92,7 +92,7 @@ class VolumePod:
             if status["phase"] == "Running":
                 return
             obstacle = _obstacle(status)
-            if status["phase"] != "Pending" or obstacle.startswith(_HOPELESS) or time.monotonic() > deadline:
+            if status["phase"] != "Pending" or obstacle.startswith(_FATAL_REASONS) or time.monotonic() > deadline:
                 what = f"A pod with the image {self.image} does not start: {obstacle or status['phase']}"
                 advice = "check --image (or ZORAY_IMAGE), --image-pull-secret, --storage-claim and --memory"
                 raise ResourceError(what, where=f"namespace {self.namespace}", advice=advice)
@@ -112,7 +112,7 @@ class VolumePod:
 
 
 def _obstacle(status: Object) -> str:
-    """Return what Kubernetes says keeps a pod from running, or empty if it is just starting."""
+    """Return Kubernetes' reason why a pod does not run, or an empty string if it is just starting."""
     states = [state for entry in status.get("containerStatuses", ()) for state in entry["state"].values()]
     states += [condition for condition in status.get("conditions", ()) if condition["type"] == "PodScheduled"]
     explained = (f"{state['reason']}: {state['message']}" for state in (*states, status) if state.get("message"))

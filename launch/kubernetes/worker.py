@@ -1,4 +1,4 @@
-"""`zoray pod worker`: the first process of a plain run's worker pod. It lends the pod to one head after the other."""
+"""`zoray pod worker`: the first process of a plain run's worker pod. It joins one head after the other."""
 
 from __future__ import annotations
 
@@ -18,20 +18,21 @@ from zoray.errors import ResourceError
 _POLL_SECONDS = 0.25
 
 _JOB_INTERVAL = 2.0
-"""Seconds between two questions whether the Job has ended, while there is no head."""
+"""Seconds between two checks of whether the Job has ended, while there is no head."""
 
 _KEEPALIVE = {socket.TCP_KEEPIDLE: 10, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPCNT: 6}
-"""A head whose machine is silent for 40 s counts as gone."""
+"""Socket options with which a head counts as gone once its machine has been silent for 40 s."""
 
 
 def run_worker(name: str, ray_options: Sequence[str], secret: bool = False) -> NoReturn:
     """Join the run's head, and each that replaces it. When the run has ended, scale its workers to 0.
 
-    `secret` says whether the pods share a Secret in place of a volume.
+    Args:
+        secret: Whether the pods share a Secret in place of a volume.
 
     Raises:
         ResourceError: Ray has failed in this pod. The kubelet then starts the container again.
-        SystemExit: after SIGTERM.
+        SystemExit: A SIGTERM has come.
     """
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     objects = RunObjects(name)
@@ -58,7 +59,7 @@ def _watch(node: RayNode, lifeline: socket.socket) -> None:
 
 def _wait_for_head(head: str, objects: RunObjects) -> socket.socket:
     """Connect to a head whose Ray is up. The connection becomes readable when that head is gone."""
-    next_question = time.monotonic()
+    next_check = time.monotonic()
     while True:
         lifeline = socket.socket(pod_address_family())  # with both families, DNS would be asked five times as often
         lifeline.settimeout(1.0)
@@ -68,9 +69,9 @@ def _wait_for_head(head: str, objects: RunObjects) -> socket.socket:
         except OSError:
             lifeline.close()
             time.sleep(_POLL_SECONDS)
-        if time.monotonic() >= next_question:
+        if time.monotonic() >= next_check:
             _end_workers_with_job(objects)
-            next_question = time.monotonic() + _JOB_INTERVAL
+            next_check = time.monotonic() + _JOB_INTERVAL
     lifeline.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in _KEEPALIVE.items():
         lifeline.setsockopt(socket.IPPROTO_TCP, option, value)

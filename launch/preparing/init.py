@@ -20,7 +20,16 @@ from zoray.errors import ConfigError, RunError
 _FILES = Path(__file__).parents[1] / "examples"
 
 _HELD_OUT = 24
-"""The last rows of messages.tsv, which become eval.jsonl."""
+"""The number of rows at the end of messages.tsv that become eval.jsonl."""
+
+_MODULES = {"reward": ["rewards.py"]}
+"""The Python files of the examples that have any."""
+
+_WIDTH = 116
+"""Width of the report of a conversion."""
+
+_HEADINGS = {"to do": "To do before you train:", "differs": "Left out or replaced, which changes the run:"}
+"""Heading of the report's section for each effect of a key that has no exact counterpart."""
 
 
 def _chat(team: str, message: str) -> dict[str, Any]:
@@ -41,7 +50,7 @@ EXAMPLES: dict[str, Callable[[str, str], dict[str, Any]]] = {
     "classification": _classification,
     "reward": _reward,
 }
-"""Makes a row of each example's data."""
+"""For each example, the function that makes a row of its data from a team and a message."""
 
 
 def init(example: str, to: Path, source: Path | None = None) -> None:
@@ -51,15 +60,14 @@ def init(example: str, to: Path, source: Path | None = None) -> None:
         source: A run file of TRL, Axolotl or LLaMA-Factory, which is converted in place of an example.
 
     Raises:
-        ConfigError: there is no such example, or the file cannot be converted.
-        RunError: one of the files exists, or the folder cannot be written.
+        ConfigError: There is no such example, or the file cannot be converted.
+        RunError: One of the files exists, or the folder cannot be written.
     """
     report = ""
     if source is not None:
         if example != "chat":
             advice = "leave one of them out; --to names the folder"
             raise ConfigError(f"Both the example {example!r} and --from are given.", where="zoray init", advice=advice)
-
         text, report = _converted(source.expanduser(), to.expanduser())
         texts = {"run.yaml": text}
     elif example in EXAMPLES:
@@ -100,17 +108,7 @@ def _files_of(example: str) -> dict[str, str]:
         "train.jsonl": "".join(rows[:-_HELD_OUT]),
         "eval.jsonl": "".join(rows[-_HELD_OUT:]),
     }
-    if example == "reward":
-        files["rewards.py"] = (_FILES / "rewards.py").read_text("utf-8")
-    return files
-
-
-# `zoray init --from`: the text of a converted run file, and the report on what became of its keys.
-
-
-_WIDTH = 116
-
-_HEADINGS = {"to do": "To do before you train:", "differs": "Left out or replaced, which changes the run:"}
+    return files | {name: (_FILES / name).read_text("utf-8") for name in _MODULES.get(example, ())}
 
 
 def _converted(source: Path, folder: Path) -> tuple[str, str]:
@@ -149,5 +147,5 @@ def _section(heading: str, entries: Iterable[str]) -> list[str]:
 
 
 def _printable(text: str) -> str:
-    """Escape what would end a comment, or steer a terminal."""
+    """Escape what would end a comment, or control a terminal."""
     return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)

@@ -27,7 +27,7 @@ _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([KMGT]?)(i?)B?", re.IGNORECASE)
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """Bytes of a machine's memory and of each of its GPUs."""
+    """A machine to plan for: the bytes of its memory, its number of GPUs, and the bytes of each."""
 
     host: int
     gpus: int = 0
@@ -66,8 +66,8 @@ def plan(
     `zoray plan --help` describes the arguments.
 
     Raises:
-        ConfigError, ModelError: the configuration is wrong, or the model has no description.
-        ResourceError: not one replica fits.
+        ConfigError, ModelError: The configuration is wrong, or the model's shapes cannot be read.
+        ResourceError: Not one replica fits.
     """
     config = RunFile(path, overrides).complete()
     shapes = shapes_of(config)

@@ -25,7 +25,7 @@ def show_answers(run: str, count: int, output_dir: str, overrides: Sequence[str]
     """Print up to `count` completions, or predicted label words that training has changed.
 
     Raises:
-        ConfigError: the run has no held-out data, or neither label words nor rewards.
+        ConfigError: The run has no held-out data, or neither label words nor rewards.
     """
     folder, config, ledger = open_for_held_out(run, output_dir, overrides)
     has_rewards = isinstance(config.task, RewardTask)

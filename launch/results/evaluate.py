@@ -27,7 +27,7 @@ def evaluate(run: str, step: int | None, as_json: bool, output_dir: str, overrid
     """Print the mean loss over all held-out examples, its standard error, and the accuracy of a classification.
 
     Raises:
-        ConfigError: the run has no held-out data.
+        ConfigError: The run has no held-out data.
     """
     folder, config, ledger = open_for_held_out(run, output_dir, overrides)
     step = step_to_load(folder, config, ledger.next_step, step)

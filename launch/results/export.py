@@ -41,8 +41,8 @@ def export(run: str, to: str, step: int | None, adapter: bool, output_dir: str, 
     `zoray export --help` describes the arguments.
 
     Raises:
-        NumericsError: loaded again, the export is not the trained model. Nothing of it is left.
-        RunError: the folder is not empty or cannot be written, or `adapter` is asked of a run without one.
+        NumericsError: The export, loaded again, is not the trained model. Nothing of it is left.
+        RunError: The folder is not empty or cannot be written, or `adapter` is asked of a run without one.
     """
     # Transformers imports DeepSpeed if it is there, which otherwise warns of a machine without a GPU.
     os.environ.setdefault("DS_ACCELERATOR", "cpu")
@@ -94,7 +94,7 @@ def _require_exportable(config: RunConfig, name: str, adapter: bool) -> None:
 
 
 def _report(comparison: Comparison | None, merged: bool) -> None:
-    """Say how close the export is to the trained model."""
+    """Print how close the export is to the trained model."""
     if comparison is None:
         plain_console().print("the export has the trained weights; only the run's engine can run them")
         return

@@ -36,12 +36,12 @@ def open_run(
     """Open a run for reading, and return its folder, its configuration and its ledger.
 
     Args:
-        quick: checks only the ledger's end (see `Ledger.open`).
-        overrides: are `key=value`, for what does not change the run: where its model and its data are on this machine.
+        quick: Whether to check only the ledger's end (see `Ledger.open`).
+        overrides: `key=value` for what does not change the run, such as where its model and its data are.
 
     Raises:
-        RunError: there is no such run, it has no ledger, or an override would make it another run.
-        LedgerError: the ledger is damaged, or config.yaml was edited to compute something else.
+        RunError: There is no such run, it has no ledger, or an override would make it another run.
+        LedgerError: The ledger is damaged, or config.yaml was edited to compute something else.
     """
     folder = RunFolder.find(run, output_dir)
     config = folder.config(list(overrides))
@@ -65,11 +65,7 @@ def open_for_held_out(run: str, output_dir: str, overrides: Sequence[str]) -> tu
 
 
 def require_model(config: RunConfig) -> None:
-    """Look for the run's base model.
-
-    Raises:
-        ModelError: it is not where the run had it.
-    """
+    """Raise ModelError if the run's base model is not where the run had it."""
     try:
         find(config, weights=False)
     except ModelError as error:
@@ -81,7 +77,7 @@ def base_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replic
     """Load a replica of the run's base model, at step 0.
 
     Raises:
-        ModelError: the model cannot be loaded any more.
+        ModelError: The model cannot be loaded any more.
     """
     from transformers.utils import logging
 
@@ -133,8 +129,8 @@ def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any) -> Task:
     """Open the run's task.
 
     Raises:
-        DataError: the data are not where the run had them.
-        LedgerError: the training data have changed, and prompts or classes are made of them.
+        DataError: The data are not where the run had them.
+        LedgerError: The training data have changed, and prompts or classes are made of them.
     """
     try:
         with redacted_unless_terminal(config):
@@ -159,7 +155,7 @@ def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any) -> Task:
 
 
 def has_examples(config: RunConfig) -> bool:
-    """Return whether prompts begin with rows of the training data."""
+    """Return whether prompts begin with few-shot examples from the training data."""
     if not isinstance(config.task, LabelWordsTask):
         return False
     return bool(config.task.examples or config.trainable_rule.few_shot_examples)
@@ -178,10 +174,10 @@ def require_step(ledger: Ledger, step: int | None) -> None:
 
 
 def restore(folder: RunFolder, config: RunConfig, ledger: Ledger, step: int | None = None) -> Replica:
-    """Return a replica with a run's weights at a step (by default the last one), made with the help of its snapshots.
+    """Return a replica with a run's weights at a step (by default the last one), replayed from the nearest snapshot.
 
     Raises:
-        ZorayError: the run's model or the step does not exist.
+        ZorayError: The run's model or the step does not exist.
     """
     require_step(ledger, step)
     replica = base_replica(folder, config, ledger)

@@ -15,9 +15,9 @@ def verify(run: str, output_dir: str, overrides: Sequence[str] = ()) -> None:
     """Check all hashes, then replay from the base model, without snapshots, to every recorded digest.
 
     Raises:
-        LedgerError: the ledger is damaged, belongs to another model, or has lost its last commits.
-        NumericsError: replay gives other weights than the replicas had.
-        RunError: there is no such run.
+        LedgerError: The ledger is damaged, belongs to another model, or has lost its last commits.
+        NumericsError: Replay gives other weights than the replicas had.
+        RunError: There is no such run.
     """
     console = plain_console()
     # Read the digests before the ledger: a run in progress keeps recording digests of later commits.

@@ -33,7 +33,7 @@ def check_inputs(config: RunConfig) -> None:
     """Look for the model and the data, read the first rows, and import the user's objective.
 
     Raises:
-        ModelError, DataError, ConfigError: one of them is missing or does not fit the task.
+        ModelError, DataError, ConfigError: One of them is missing or does not fit the task.
     """
     from zoray._core.models.seq2seq import check_seq2seq, is_seq2seq
     from zoray._core.models.source import find
@@ -82,7 +82,7 @@ def check_machine(config: RunConfig) -> None:
     """Look for the run's libraries, a free port and enough memory, if it will use this machine.
 
     Raises:
-        ConfigError, ResourceError: one of them is missing.
+        ConfigError, ResourceError: One of them is missing.
     """
     policy_of(config).check_training()
     if os.environ.get("RAY_ADDRESS"):

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from zoray._core.runs import RunFolder
 
 JOB_VARIABLE = "ZORAY_JOB"
-"""Set in the pods of a run to its object's kind and name, as `rayjob/first`."""
+"""Environment variable in a run's pods with the kind and name of its object, such as `rayjob/first`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ def how_to_continue(folder: RunFolder) -> str:
 
 
 def how_it_goes_on(folder: RunFolder) -> str:
-    """Return what follows when a run's head is taken away."""
+    """Return who continues a run after its head is evicted."""
     if job := job_of(folder):
         return f"the next head of {job} continues it"
     return how_to_continue(folder)

@@ -9,18 +9,16 @@ import warnings
 from contextlib import nullcontext
 from typing import Any
 
-from actors.cluster._ray_private import (
-    without_raylet_messages,
-)
+from actors.cluster._ray_private import without_raylet_messages
 from launch.runtime.local_ray import start_local_ray
 from zoray.errors import ResourceError, reason
 
 
 def connect() -> bool:
-    """Start or join Ray; returns whether Ray was started for this run alone.
+    """Start or join Ray, and return whether Ray was started for this run alone.
 
     Raises:
-        ResourceError: the cluster cannot be reached, or Ray does not start.
+        ResourceError: The cluster cannot be reached, or Ray does not start.
     """
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")

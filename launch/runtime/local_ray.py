@@ -1,4 +1,4 @@
-"""Starts a Ray for one run on this machine: it listens on loopback, contacts nobody, and writes nothing in the home."""
+"""Starts a Ray for one run on this machine: it listens on loopback, contacts nobody, and writes nothing in $HOME."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from zoray.errors import reason
 _OBJECT_STORE_BYTES = 100 << 20
 
 _ATTEMPTS = 3
-"""On a busy machine Ray misses limits that no option raises: 15 s for a raylet's agents, and 30 s for the raylet."""
+"""Attempts to start Ray. A busy machine can miss its fixed timeouts: 15 s for a raylet's agents, 30 s for the raylet."""
 
 _RETRY_TIMEOUT = 90.0
-"""Seconds that a later attempt adds to the 30."""
+"""Seconds that a later attempt adds to the raylet's timeout."""
 
 _WATCH_INTERVAL = 1.0
 _KILL_TIMEOUT = 5.0
@@ -46,7 +46,7 @@ def start_local_ray(**options: Any) -> None:
     os.environ.update(_LOOPBACK)
     for attempt in range(1, _ATTEMPTS + 1):
         processes = _Processes()
-        # Not at first: it chooses ports that another process may take before Ray does.
+        # Not in the first attempt: it chooses ports that another process may take before Ray does.
         more_time = nullcontext() if attempt == 1 else waiting_for_raylet(_RETRY_TIMEOUT)
         try:
             with processes.watching(), without_api_server(), more_time:

@@ -13,9 +13,8 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from actors.worker.yielding import serving_request
 from launch.results.stored import place_of
-from launch.serving.replies import model_card
+from launch.serving._app import new_application
 from launch.serving.request import RequestError
-from launch.serving.routes import _MAX_REQUEST_BYTES, _errors_as_json
 from launch.serving.served import Served
 from zoray._core.data.encoders.classification import tokenize_texts
 from zoray._core.models.source import load_tokenizer
@@ -48,23 +47,20 @@ class ServedClassifier(Served):
     def application(self) -> web.Application:
         """Return the server of the classifier."""
 
-        async def models(_: web.Request) -> web.Response:
-            return web.json_response({"object": "list", "data": [model_card(self.name)]})
-
         async def classify(request: web.Request) -> web.Response:
             body = await request.read()
             with serving_request(self.genesis):
                 return web.json_response(await asyncio.to_thread(self.classify, body))
 
-        app = web.Application(middlewares=[_errors_as_json], client_max_size=_MAX_REQUEST_BYTES)
-        app.add_routes([web.get("/v1/models", models), web.post("/classify", classify)])
+        app = new_application(self.name)
+        app.add_routes([web.post("/classify", classify)])
         return app
 
     def classify(self, body: bytes) -> dict[str, Any]:
         """Return the labels of each input of a request, and the probability of each class.
 
         Raises:
-            RequestError: the request is refused.
+            RequestError: The request is refused.
         """
         has_pairs = self._task.text_pair_column is not None
         form = '{"input": [["first text", "second text"], ...]}' if has_pairs else '{"input": ["a text", ...]}'

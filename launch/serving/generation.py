@@ -16,7 +16,7 @@ from zoray._core.models.seq2seq import generate
 from zoray._core.models.source import padding_id
 
 _GREEDY_BELOW = 1e-5
-"""Dividing logits by a smaller temperature may overflow."""
+"""Temperature below which decoding is greedy, because dividing the logits by it may overflow."""
 
 _CONTEXT_TOKENS = 8
 """Tokens of the prompt that are decoded with a completion: some tokenizers drop the space before a first word."""
@@ -27,9 +27,9 @@ class Delta:
     """What one token adds to a completion.
 
     Attributes:
-        choice: is the number of the completion.
-        text: may be empty.
-        finish_reason: is `stop` or `length` in a completion's last delta, which stands for no token.
+        choice: Index of the completion.
+        text: The new text, which may be empty.
+        finish_reason: `stop` or `length` in a completion's last delta, which stands for no token.
     """
 
     choice: int
@@ -41,10 +41,10 @@ class Detokenizer:
     """Turns tokens into text as they come. It holds back an incomplete character or stop string.
 
     Args:
-        before: holds the tokens that the text continues.
+        before: The tokens that the text continues.
 
     Attributes:
-        stopped: says whether a stop string has been generated. The text ends before it.
+        stopped: Whether a stop string has been generated. The text ends before it.
     """
 
     def __init__(self, tokenizer: Any, before: Sequence[int], stops: Sequence[str]) -> None:

@@ -38,8 +38,8 @@ class Prompts:
     A token or a position beyond the model's embeddings is checked here: on CUDA it would leave the GPU unusable.
 
     Args:
-        config: is that of the run whose chat template is used. Default: the tokenizer's template.
-        variables: are those that the template had in training.
+        config: Configuration of the run whose chat template is used. Default: the tokenizer's template.
+        variables: The template's variables in training.
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class Prompts:
         """Return the request's prompts.
 
         Raises:
-            RequestError: the model cannot read one, or has no room for its completion.
+            RequestError: The model cannot read one, or has no room for its completion.
         """
         name = "messages" if request.chat else "prompt"
         given: Any = request.messages if request.chat else request.prompt

@@ -26,8 +26,8 @@ class Reply:
     Each token gives a piece, which may be empty. So the server can notice at any token that its client has left.
 
     Args:
-        version: names the weights that generated it.
-        prompt_tokens: counts the tokens of all prompts.
+        version: Name of the weights that generated it.
+        prompt_tokens: Number of tokens in all prompts.
     """
 
     def __init__(self, request: Request, version: str, prompt_tokens: int) -> None:
@@ -96,7 +96,7 @@ def model_card(name: str) -> dict[str, Any]:
 
 
 def error_reply(error: Exception) -> tuple[int, dict[str, Any]]:
-    """Return the HTTP status and the body for an error. One that is no fault of the request is logged too."""
+    """Return the HTTP status and the body for an error. An unexpected error is logged too."""
     param = code = None
     if isinstance(error, RequestError):
         status = error.status

@@ -31,16 +31,16 @@ _ONLY_DEFAULT: dict[str, Any] = {
 """Parameters that are not supported, each with the value that asks for nothing. Many clients send these."""
 
 _NOTES = ("metadata", "prompt_cache_key", "safety_identifier", "user")
-"""Parameters that say who asks, and have no effect on a reply."""
+"""Parameters that identify the caller, and have no effect on a reply."""
 
 
 class RequestError(ValueError):
     """A request that is refused.
 
     Args:
-        param: is the parameter at fault.
-        code: is OpenAI's name of the error.
-        status: is the HTTP status.
+        param: The parameter at fault.
+        code: OpenAI's name of the error.
+        status: The HTTP status.
     """
 
     def __init__(self, message: str, param: str | None = None, code: str | None = None, status: int = 400) -> None:
@@ -92,7 +92,7 @@ class Request(BaseModel):
 
     @property
     def stops(self) -> list[str]:
-        """Return the texts that end a completion."""
+        """Return the stop strings."""
         return [self.stop] if isinstance(self.stop, str) else self.stop
 
 
@@ -100,7 +100,7 @@ def parse(body: Mapping[str, Any]) -> Request:
     """Parse the request in a JSON object. A null is the parameter's default.
 
     Raises:
-        RequestError: a parameter is wrong, missing or not supported.
+        RequestError: A parameter is wrong, missing or not supported.
     """
     given = {name: value for name, value in body.items() if value is not None and name not in _NOTES}
     try:

@@ -9,9 +9,9 @@ from contextlib import closing, suppress
 from typing import Any
 
 from aiohttp import web
-from aiohttp.typedefs import Handler
 
 from actors.worker.yielding import serving_request
+from launch.serving._app import new_application
 from launch.serving.replies import EVENTS, error_reply, event, model_card
 from launch.serving.request import RequestError
 from launch.serving.served import Pieces, Served
@@ -19,14 +19,9 @@ from launch.serving.served import Pieces, Served
 COMPLETIONS = {"/v1/completions": "prompt", "/v1/chat/completions": "messages"}
 """Each route that generates, and the parameter that it needs."""
 
-_MAX_REQUEST_BYTES = 4 << 20
-
 
 def application(served: Served) -> web.Application:
     """Return the server of a model."""
-
-    async def models(_: web.Request) -> web.Response:
-        return web.json_response({"object": "list", "data": [model_card(served.name)]})
 
     async def model(request: web.Request) -> web.Response:
         name = request.match_info["name"]
@@ -39,8 +34,8 @@ def application(served: Served) -> web.Application:
         with serving_request(served.genesis):
             return await _complete(served, request, body)
 
-    app = web.Application(middlewares=[_errors_as_json], client_max_size=_MAX_REQUEST_BYTES)
-    app.add_routes([web.get("/v1/models", models), web.get("/v1/models/{name:.+}", model)])
+    app = new_application(served.name)
+    app.add_routes([web.get("/v1/models/{name:.+}", model)])
     app.add_routes(web.post(path, completions) for path in COMPLETIONS)
     return app
 
@@ -49,7 +44,7 @@ def read_body(path: str, content: bytes) -> dict[str, Any]:
     """Return the JSON object of a request to one of `COMPLETIONS`.
 
     Raises:
-        RequestError: it is none, or lacks what the route needs.
+        RequestError: The body is no JSON object, or lacks what the route needs.
     """
     try:
         body = json.loads(content)
@@ -60,20 +55,9 @@ def read_body(path: str, content: bytes) -> dict[str, Any]:
     return body
 
 
-@web.middleware
-async def _errors_as_json(request: web.Request, handler: Handler) -> web.StreamResponse:
-    try:
-        return await handler(request)
-    except web.HTTPException as error:
-        status, body = error_reply(RequestError(f"{request.method} {request.path}: {error.text}", status=error.status))
-    except Exception as error:
-        status, body = error_reply(error)
-    return web.json_response(body, status=status)
-
-
 async def _complete(served: Served, request: web.Request, body: dict[str, Any]) -> web.StreamResponse:
     loop = asyncio.get_running_loop()
-    # A thread of its own: in a shared pool, waiting requests would take the threads of the one that is answered.
+    # A thread of its own: in a shared pool, waiting requests would take the threads of the one that is being served.
     with closing(_RequestThread()) as thread:
         content_type, pieces = await loop.run_in_executor(thread, served.answer, body)
         try:

@@ -19,15 +19,15 @@ from zoray._core.schema import ClassificationTask
 from zoray.errors import LedgerError, ResourceError
 
 _POLL_SECONDS = 1.0
-"""How often the run's ledger is read."""
+"""Seconds between two reads of the run's ledger."""
 
 
 def serve(run: str, host: str, port: int, output_dir: str, overrides: Sequence[str] = ()) -> None:
     """Serve a run until Ctrl-C.
 
     Raises:
-        RunError: there is no such run, or it is a linear probe on label words.
-        ResourceError: the port is taken, or the host is not this machine.
+        RunError: There is no such run, or it is a linear probe on label words.
+        ResourceError: The port is taken, or the host is not this machine.
     """
     _listen(host, port).close()  # report a wrong address before the model is loaded
     task = RunFolder.find(run, output_dir).config(list(overrides)).task

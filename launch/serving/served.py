@@ -34,19 +34,19 @@ Pieces = Generator[bytes, None, None]
 """A reply's body. Closing it ends the work on it."""
 
 _KEPT_ADAPTERS = 8
-"""How many of the newest adapters vLLM keeps, for the requests that still use them."""
+"""The number of recent adapters that vLLM keeps, for the requests that still use them."""
 
 
 class Served:
     """A run's model that follows the run's ledger, and generates in this process, for one request at a time.
 
     Args:
-        run: is the name or path of the run.
-        output_dir: is the folder the runs are in.
-        overrides: are `key=value`, for where the run's model is.
+        run: Name or path of the run.
+        output_dir: Folder of the runs.
+        overrides: `key=value` for where the run's model is.
 
     Raises:
-        RunError: the run's model generates no text.
+        RunError: The run's model generates no text.
     """
 
     _generates = True
@@ -82,7 +82,7 @@ class Served:
         """Apply the run's new commits. If it has removed some that the model has, the server must start again.
 
         Raises:
-            ZorayError: the ledger is damaged, or has lost commits that the model has.
+            ZorayError: The ledger is damaged, or has lost commits that the model has.
         """
         with open_ledger(self._folder) as ledger:
             step = self._replica.step
@@ -98,10 +98,10 @@ class Served:
         """Reply to a request for completions, or for chat completions if it has `messages`.
 
         Returns:
-            Its content type, and its pieces.
+            The reply's content type, and its pieces.
 
         Raises:
-            RequestError: the request is refused.
+            RequestError: The request is refused.
         """
         parsed = parse(request)
         content_type = EVENTS if parsed.stream else JSON

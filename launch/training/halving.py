@@ -12,21 +12,21 @@ Losses = tuple[float, ...]
 
 
 class Trial(NamedTuple):
-    """The values that are tried."""
+    """The hyperparameters of one trial."""
 
     learning_rate: float
     epsilon: float
 
 
 class Result(NamedTuple):
-    """What came of a trial after some steps."""
+    """A trial's held-out losses after some steps."""
 
     trial: Trial
     losses: Losses
 
     @property
     def loss(self) -> float:
-        """Return the mean held-out loss, or infinite if the trial diverged."""
+        """Return the mean held-out loss, or infinity if the trial diverged."""
         return fmean(self.losses) if self.losses and all(map(math.isfinite, self.losses)) else math.inf
 
 
@@ -34,7 +34,7 @@ def halve(trials: Sequence[Trial], steps: int, run: Callable[[Sequence[Trial], i
     """Run all trials for a few steps, the better half for twice as many, and so on, until two have run for `steps`.
 
     Args:
-        run: trains trials up to a step and evaluates them.
+        run: Function that trains trials up to a step, and evaluates them.
 
     Returns:
         The results of the last round, the best first.

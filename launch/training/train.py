@@ -42,7 +42,7 @@ STOPPED = 130
 """Exit status of a run that was stopped and can be resumed, as after Ctrl-C."""
 
 _ERRORS: dict[str, type[ZorayError]] = {"numerics": NumericsError, "storage": LedgerError, "failed": RunError}
-"""What is raised for each end of a run that is an error."""
+"""The error class for each reason with which a run can fail."""
 
 
 class Stopped(SystemExit):
@@ -57,8 +57,8 @@ def train(config_path: str, overrides: list[str]) -> None:
     """Start a run and show it until it ends. If it ends before its first step, its folder is deleted.
 
     Raises:
-        ZorayError: the run cannot start, or failed.
-        Stopped: it was stopped.
+        ZorayError: The run cannot start, or failed.
+        Stopped: The run was stopped.
     """
     config = RunFile(config_path, overrides).complete()
     # First, because the cache for models is often on the same volume.
@@ -90,15 +90,15 @@ def resume(
     """Continue a run after its last committed step. If it is finished, print its result.
 
     Args:
-        run: is its name, or the path of its folder.
-        overrides: are the keys of the configuration to change.
-        output_dir: is the folder of the runs.
-        break_lock: says whether to continue even if another machine seems to run it.
-        repair: says whether to keep the commits before the damage, if the ledger is damaged.
+        run: Name of the run, or the path of its folder.
+        overrides: `key=value` for each key of the configuration to change.
+        output_dir: Folder of the runs.
+        break_lock: Whether to continue even if another machine seems to run it.
+        repair: Whether to keep the commits before the damage, if the ledger is damaged.
 
     Raises:
-        ZorayError: the run cannot continue; the error names the key if an override would change what it computes.
-        Stopped: it was stopped again.
+        ZorayError: The run cannot continue; the error names the key if an override would change what it computes.
+        Stopped: The run was stopped again.
     """
     folder = RunFolder.find(run, output_dir)
     config = folder.config(overrides)

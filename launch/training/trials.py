@@ -57,7 +57,7 @@ class Search:
         return results
 
     def words(self, trial: Trial) -> str:
-        """Return the values of a trial that the configuration does not have already."""
+        """Describe a trial: its learning rate, and its epsilon if that differs from the configuration's."""
         epsilon = "" if trial.epsilon == self._config.epsilon else f", epsilon {trial.epsilon:g}"
         return f"learning_rate {trial.learning_rate:g}{epsilon}"
 

@@ -35,12 +35,12 @@ def tune(
     steps: int | None,
     as_json: bool,
 ) -> None:
-    """Search, and print the best values, how sure they are, and the command that trains with them.
+    """Search, and print the best values, their standard errors, and the command that trains with them.
 
     `zoray tune --help` describes the arguments. With `as_json`, all but the JSON is printed on standard error.
 
     Raises:
-        ZorayError: the configuration is wrong, a run fails, or no trial is better than the base model.
+        ZorayError: The configuration is wrong, a run fails, or no trial is better than the base model.
     """
     rates = _numbers(learning_rates, "--learning-rates")
     epsilon_values = _numbers(epsilons, "--epsilons")
@@ -87,7 +87,7 @@ def tune(
 
 
 def _lead(best: Result, other: Result, search: Search) -> str:
-    """Say by how much the best trial is ahead of another, and whether that may be chance."""
+    """Describe by how much the best trial is ahead of another, and whether that may be chance."""
     lead, error = compare(best.losses, other.losses)
     sure = "surely better" if lead > 2 * error else "not surely better"
     return f"{sure} than {search.words(other.trial)}, by {lead:.4f} ± {error:.4f}"

@@ -47,14 +47,14 @@ _DROPPED: dict[str, Any] = {
 """Keys that are gone, each with the value at which nothing is lost."""
 
 _METHODS = {"curvature": "curvature", "none": "mezo", "loss_deviation": "fzoo"}
-"""Maps the old `optimizer.normalize` to today's `method`."""
+"""Today's `method` for each value of the old `optimizer.normalize`."""
 
 
 def translate(old: Document) -> tuple[dict[str, Any], list[str]]:
-    """Return the today's keys for an old configuration, and a sentence for each setting that they do not have.
+    """Return today's keys for an old configuration, and a sentence for each setting that they do not have.
 
     Raises:
-        RunError: what the run trained does not exist any more.
+        RunError: What the run trained does not exist any more.
     """
     data = deepcopy(old.data)
     _require_trainable(data, old)

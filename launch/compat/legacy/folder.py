@@ -60,15 +60,15 @@ class OldRun:
     """An old run, with its ledger checked.
 
     Attributes:
-        folder: locates its files. Metrics have the same names as today.
-        document: is its config.yaml.
-        header, commits: come from its ledger, up to the first damaged record.
-        digests: are the digests (hex) of the weights that its replicas agreed on, by step.
-        damage: is what was found damaged, and left out.
+        folder: The run's files. Metrics have the same names as today.
+        document: Its config.yaml.
+        header, commits: The contents of its ledger, up to the first damaged record.
+        digests: The digests (hex) of the weights that its replicas agreed on, by step.
+        damage: A sentence for each part that was found damaged, and left out.
 
     Raises:
-        RunError: there is no such run, or it is of today's format.
-        LedgerError: the header of its ledger is damaged.
+        RunError: There is no such run, or it is of today's format.
+        LedgerError: The header of its ledger is damaged.
     """
 
     def __init__(self, run: str, output_dir: str) -> None:
