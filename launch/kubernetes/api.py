@@ -1,4 +1,4 @@
-"""A client of Kubernetes' API server for the pods of a plain run. It does all that the Role in `launch/plain.yaml` allows."""
+"""A client of Kubernetes' API server for a plain run's pods: all that the Role in `launch/plain.yaml` allows."""
 
 from __future__ import annotations
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import json
-import re
 from pathlib import Path
 from typing import Any
 
-import yaml
+from zoray._core.config.yaml12 import dump_manifests, parse_all
 
 Object = dict[str, Any]
 """A Kubernetes object, or a part of one."""
@@ -26,7 +25,7 @@ def read_template(file: str, name: str) -> list[Object]:
     """Return the objects of a template in `launch/`, for the run of this name."""
     text = TEMPLATE.with_name(file).read_text().replace("first-run", name)
     # Through JSON, so that parts that YAML's anchors share can be changed one by one.
-    return list(json.loads(json.dumps(list(yaml.safe_load_all(text)))))
+    return list(json.loads(json.dumps(parse_all(text))))
 
 
 def read_ray_job(name: str, image: str, claim: str | None) -> Object:
@@ -63,19 +62,4 @@ def container(pod: Object) -> Object:
 
 def to_yaml(objects: list[Object]) -> str:
     """Return the objects as documents for `kubectl apply`."""
-    return yaml.dump_all(objects, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=120)
-
-
-class _Dumper(yaml.SafeDumper):
-    def ignore_aliases(self, data: Any) -> bool:
-        """Write repeated parts out."""
-        return True
-
-
-def _represent_text(dumper: _Dumper, text: str) -> yaml.Node:
-    # PyYAML leaves `y` and `1e3` unquoted, and kubectl would read them as a truth value and a number.
-    quote = "'" if re.fullmatch(r"[yYnN]|\d[-\d.eE]*", text) else None
-    return dumper.represent_scalar("tag:yaml.org,2002:str", text, style="|" if "\n" in text else quote)
-
-
-_Dumper.add_representer(str, _represent_text)
+    return dump_manifests(objects)

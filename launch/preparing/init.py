@@ -13,8 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from zoray._core.config.conversion import Conversion, convert
-from zoray._core.config.other_trainers.source import in_yaml
-from zoray._core.config.yaml12 import dump_yaml
+from zoray._core.config.yaml12 import dump_yaml, in_yaml
 from zoray.errors import ConfigError, RunError
 
 _FILES = Path(__file__).parents[1] / "examples"

@@ -10,7 +10,6 @@ from math import floor, prod
 from typing import Any
 
 import psutil
-import yaml
 from pydantic import ValidationError
 from rich.console import Console
 from rich.table import Table
@@ -18,6 +17,7 @@ from rich.table import Table
 from launch._policy import policy_of
 from launch.terminal.console import size
 from zoray._core.config.load import RunFile
+from zoray._core.config.yaml12 import in_yaml
 from zoray._core.memory_plan import Needs, Shapes, ledger_bytes, needs, shapes_of
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, ResourceError
@@ -142,7 +142,7 @@ def _changes_that_fit(config: RunConfig, shapes: Shapes, machine: Machine) -> It
             except ValidationError:  # this kind of run cannot have it
                 continue
             if machine.processes(changed, needs(changed, shapes)):
-                text = yaml.safe_dump(value, default_flow_style=True, sort_keys=False).removesuffix("...\n").strip()
+                text = in_yaml(value)
                 yield f"{key}='{text}'" if " " in text else f"{key}={text}"
                 break
 

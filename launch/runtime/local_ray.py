@@ -18,7 +18,7 @@ from zoray.errors import reason
 _OBJECT_STORE_BYTES = 100 << 20
 
 _ATTEMPTS = 3
-"""Attempts to start Ray. A busy machine can miss its fixed timeouts: 15 s for a raylet's agents, 30 s for the raylet."""
+"""Attempts to start Ray. A busy machine can miss its fixed timeouts: 30 s for a raylet, 15 s for its agents."""
 
 _RETRY_TIMEOUT = 90.0
 """Seconds that a later attempt adds to the raylet's timeout."""
