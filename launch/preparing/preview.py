@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from rich.console import Console
 from rich.text import Text
 
-from launch.runtime.preflight import _check_prompt
+from launch.runtime._preflight import check_prompt
 from launch.terminal.console import plain_console
 from zoray._core.config.load import RunFile
 from zoray._core.data.class_labels.classes import Classes, read_classes
@@ -91,7 +91,7 @@ def preview(config_path: str, overrides: list[str], as_json: bool = False, count
         ZorayError: the run would not start with these rows.
     """
     config = RunFile(config_path, overrides).complete()
-    _check_prompt(getattr(config.task, "prompt", None) or "", isinstance(config.task, LabelWordsTask | GenerationTask))
+    check_prompt(getattr(config.task, "prompt", None) or "", isinstance(config.task, LabelWordsTask | GenerationTask))
     with _without_torch(config):
         data = _Preview(config, load_tokenizer(config))
         try:

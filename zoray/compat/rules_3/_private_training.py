@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from zoray._core.schema import RunConfig
 
 
-def no_defaults(given: dict[str, Any], rules: Any) -> dict[str, Any]:
+def no_defaults(given: dict[str, Any], rules: Any, allows_probe: bool = False) -> dict[str, Any]:
     """Return the keys as they are: a private run trains LoRA on batches of 128."""
     return given
 

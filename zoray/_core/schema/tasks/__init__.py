@@ -9,9 +9,8 @@ from pydantic import BaseModel, PlainSerializer, PlainValidator
 from pydantic_core import PydanticCustomError
 
 from zoray._core.registry import TASKS
-from zoray._core.schema.parts import find_part
+from zoray._core.schema.names import find_part, meant
 from zoray._core.schema.section import invalid
-from zoray._core.schema.spelling import meant
 from zoray._core.schema.tasks.base import FUNCTION, CellKind, PromptTask, TaskSection
 from zoray._core.schema.tasks.causal import CausalLMTask
 from zoray._core.schema.tasks.classification import ClassificationTask, LabelWordsTask
