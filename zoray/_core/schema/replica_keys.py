@@ -6,12 +6,13 @@ with a whole `RunConfig`. To read one more key in a part, add it to that part's 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, fields
-from typing import Self
+from typing import Any, Self
 
 from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
 from zoray._core.schema.privacy import PrivacyConfig
-from zoray._core.schema.rules import EngineRules, StepShape, TrainableRules
+from zoray._core.schema.rules import EngineRules, RecipeRules, StepShape, TrainableRules
 from zoray._core.schema.tasks import TaskSection
 from zoray._core.schema.trainables import TrainableConfig
 
@@ -100,3 +101,28 @@ class BatchKeys(Keys):
     seed: int
     rows_read: int
     per_direction_batch_size: int
+
+
+@dataclass(frozen=True)
+class DataKeys(Keys):
+    """What a task, its encoders and its readers need to turn files into batches."""
+
+    task: TaskSection
+    data_rules: int
+    model: str
+    model_keys: ModelKeys
+    trainable_rule: TrainableRules[object]
+    privacy: PrivacyConfig | None
+    site: str | None
+    hides_data: bool
+    objective: str
+    loss: str | None
+    loss_objective: Any
+    recipe_rules: type[RecipeRules[Any]]
+    seed: int
+    plan: StepShape
+    per_direction_batch_size: int
+    directions_per_pass: int
+    rows_read: int
+    max_eval_samples: int | None
+    size_warnings: Callable[[int], list[str]]
