@@ -1,29 +1,15 @@
 """The coordinator of a run: the one process that hands out passes and writes commits. It holds no weights.
 
-`Coordinator.run` runs the training loop. This is the same loop without a cluster::
-
-    replicas = [zoray.Replica(copy.deepcopy(model), run_seed=0) for _ in range(2)]
-    commit = None
-    with open("commits.bin", "wb") as ledger:
-        for step in range(1000):
-            probes = []
-            for k in range(16):  # hand out passes, and collect their losses
-                replica = replicas[k % 2]  # any replica will do: all give the same result
-                probes.append(replica.probe(step, k, batch(step, k), epsilon=1e-3))
-            commit = zoray.commit(step, probes, learning_rate=1e-4, after=commit)  # decide
-            ledger.write(commit.encode())  # write
-            for replica in replicas:  # tell
-                replica.apply(commit)
-
-The loop of a cluster does one thing at a time too. What it adds is that replicas join, leave, die and are late,
-and that another coordinator may take over at any moment (`launch.runtime.supervisor`).
+`Coordinator.run` is the training loop on a cluster, as `zoray._core.step.LocalRun` is in one process. It takes one
+event at a time, lets the state machine decide what follows from it, and carries that out: assign passes, sum their
+results, append the commit, report the step. Replicas may join, leave, die and straggle meanwhile, and another
+coordinator may take over at any moment (`launch.runtime.supervisor`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import gc
-import os
 import secrets
 import socket
 import time
@@ -31,32 +17,24 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
-from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
-from urllib.parse import urlsplit
-
-import ray
 
 from actors.cluster.fleet import Events, Fleet
 from actors.cluster.pool import ReplicaPool
-from actors.replica import HandshakeReply
-from actors.reporting._relay import Relay
+from actors.reporting._frontend import Frontend
 from actors.reporting.describe import describe, describe_progress
 from actors.reporting.exporter import Exporter
 from actors.reporting.journal import Journal
-from actors.reporting.server import Server, serve, serve_in_place
 from actors.reporting.status import Progress, RunStatus
 from actors.reporting.trackers import Trackers, require
-from actors.storage._access import begin_writing, end_writing, lock_of, off_loop, shows_job
 from actors.storage._scaling import record_scaling
 from actors.storage.handover import HandoverFile, remove_handover
-from actors.storage.lock import Term
 from actors.storage.run_ledger import continue_ledger, create_ledger, read_end
 from zoray._core.config.load import with_memory
 from zoray._core.coordination import protocol_settings
-from zoray._core.ledger.header import recorded_dtype, shares_forwards
+from zoray._core.ledger.header import recorded_dtype
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.membership import check_target
@@ -81,8 +59,7 @@ from zoray._core.protocol.state import State, initial_state
 from zoray._core.protocol.state_machine import transition
 from zoray._core.runs import RunFolder, storage_error
 from zoray._core.schema import RunConfig
-from zoray._core.store.bucket import BucketStore
-from zoray._core.store.manifest import Manifest
+from zoray._core.store.lock import Term
 from zoray.errors import LedgerError, ResourceError, StoppedAtStart, ZorayError
 
 _Result = TypeVar("_Result")
@@ -95,15 +72,15 @@ class Coordinator:
     """Coordinates one run. Ray makes it an actor, whose methods other processes call while `run` goes on.
 
     Args:
-        path: is the path or URI of the run.
-        embedded: Ray runs on this machine for this run alone.
-        pool: starts the replicas' processes, and may keep them for other runs; by default they end with this one.
+        path: Path or URI of the run.
+        embedded: Whether Ray runs on this machine for this run alone.
+        pool: Source of the replicas' processes, which may keep them for other runs. By default they end with this one.
     """
 
     def __init__(self, config: RunConfig, path: str, embedded: bool = False, pool: ReplicaPool | None = None) -> None:
         self.config = config
         self.folder = RunFolder(path)
-        self.lock = lock_of(self.folder)
+        self.lock = self.folder.store.lock()
         self.term = self.lock.term
         self.events: Events = asyncio.Queue()
         self.exporter = Exporter(self.folder.name, config.model, config.max_steps, config.estimator)
@@ -118,13 +95,12 @@ class Coordinator:
             config.privacy is not None,
         )
         pool = pool or ReplicaPool(keep=False, embedded=embedded)
-        self.fleet = Fleet(config, str(self.folder.snapshots_of(config)), self.journal, self.events, pool)
+        self.fleet = Fleet(config, self.folder.snapshots_of(config), self.journal, self.events, pool)
         self.ledger: Ledger | None = None
         self.state: State | None = None
         self.finish: Finish | None = None
-        self._server: Server | None = None
+        self._frontend = Frontend(self)
         self._handover_file: HandoverFile | None = None
-        self._relay: Relay | None = None
         self._waits_for_store = False
         self._thread = ThreadPoolExecutor(1, "compute")  # one, so that an obsolete sum does not double the memory
         self._computing: asyncio.Task[None] | None = None
@@ -142,7 +118,7 @@ class Coordinator:
             self._cancel_computation()
             self._thread.shutdown(wait=False)
             if self.finish is not None and self.finish.reason not in ("done", "stopped"):
-                await self._export_failure(self.finish.reason)
+                await self._frontend.export_failure(self.finish.reason)
             await self._close()
 
     async def _loop(self, clock: Callable[[], float]) -> Finish:
@@ -209,33 +185,31 @@ class Coordinator:
         """Call a function that uses the run's store. Replicas and users are served meanwhile."""
         self._waits_for_store = True
         try:
-            return await off_loop(self.folder, function, *arguments)
+            return await self.folder.store.off_loop(function, *arguments)
         finally:
             self._waits_for_store = False
 
     def sees(self, term: Term) -> bool:
         """Return whether this machine has the run's folder as the supervisor has it."""
-        return shows_job(self.folder, term)
+        return self.folder.store.shows(term)
 
-    def _manifest_after(self, version: int) -> Manifest | None:
-        """Return the manifest of a run in a bucket if it is newer, which saves the supervisor from polling that."""
-        assert isinstance(self.folder.store, BucketStore)
-        manifest = self.folder.store.manifests.stored
-        return manifest if manifest.version > version else None
+    def poll(self, version: int) -> tuple[RunStatus, object]:
+        """Return the status, and what the supervisor's store lacks of this one's changes (`RunStore.adopt`)."""
+        return self.status(), self.folder.store.changes_since(version)
 
     async def prepare(self, resume: bool = False, break_lock: bool = False, term: Term | None = None) -> Progress:
         """Start or adopt replicas, and create or open the ledger. `progress` says meanwhile what is being done.
 
         Args:
-            resume: go on with the run's ledger; otherwise it gets a new one.
-            break_lock: take the run from another machine that may still write it (see `RunLock.acquire`).
-            term: comes from a supervisor, which has the run's lock. Without one, this coordinator takes the lock.
+            resume: Whether to go on with the run's ledger. Otherwise it gets a new one.
+            break_lock: Whether to take the run from another machine that may still write it.
+            term: Term from a supervisor, which has the run's lock. Without one, this coordinator takes the lock.
 
         Raises:
-            ZorayError: the run cannot start, or another coordinator has it.
+            ZorayError: The run cannot start, or another coordinator has it.
         """
         self.term = term or (await self._in_store(self.lock.acquire, break_lock)).term
-        await self._in_store(begin_writing, self.folder, self.term)
+        await self._in_store(self.folder.store.begin_writing, self.term)
         self.term.check()
         self.journal.write_during(self.term)
         before = self.folder.read_state()
@@ -244,15 +218,13 @@ class Coordinator:
             handover = self._inherit(resume)
             if handover is not None:
                 await self._in_store(self.journal.carry_on_counting)
-            url = await self._serve(before.get("metrics_url", ""))
-            self._write_state("starting", metrics_url=url)
+            await self._frontend.serve(before.get("metrics_url", ""))
             if resume:  # before the model is loaded, so that damaged files are reported at once
                 self.ledger = await self._in_store(partial(self.folder.store.open_ledger, writable=True, quick=True))
                 self.fleet.trainable_file = await self._in_store(self.folder.read_trainable_file, self.ledger)
                 self.fleet.dtype = recorded_dtype(self.ledger.header)  # a takeover may be given `auto`
                 self.fleet._expect(self.ledger.header)
-            if isinstance(self.folder.store, BucketStore):
-                self._relay = Relay(self, self.folder.store.manifests)
+            self._frontend.start_relay()
             first = await self.fleet.start(self.term, handover)
             self.term.check()
             await self._in_store(self._record_dtype)
@@ -262,12 +234,12 @@ class Coordinator:
                 await self._in_store(
                     continue_ledger, self.ledger, self.folder, self.config, first, self.term.is_takeover
                 )
-            await self._in_store(self._announce, first, url, resume)
+            await self._in_store(self._frontend.announce, self.ledger, first, self.fleet.members.target, resume)
             self.state = await self._in_store(self._first_state, self.ledger, first.eval_batches, handover)
             self.fleet.admit(self.ledger)
         except BaseException as error:
             if isinstance(error, ZorayError) and not isinstance(error, StoppedAtStart):
-                await self._export_failure("failed")
+                await self._frontend.export_failure("failed")
             if resume and self.term.holds():
                 with suppress(OSError):
                     self.folder.write_state(before)  # how the run ended is still true
@@ -282,14 +254,14 @@ class Coordinator:
         self.fleet.stop_start()
 
     def scale(self, target: int, memory: str | None = None) -> RunStatus:
-        """Change the number of replicas while the run goes on; returns where the run was before.
+        """Change the number of replicas while the run goes on, and return the status from before.
 
         Args:
-            target: counts all replicas, also those that run already.
-            memory: is the section `memory`, as YAML, of the replicas that start from now on. None keeps it.
+            target: Number of replicas, including those that run already.
+            memory: The section `memory`, as YAML, of the replicas that start from now on. None keeps it.
 
         Raises:
-            ConfigError: the run cannot have this number of replicas, or there is no such memory.
+            ConfigError: The run cannot have this number of replicas, or there is no such memory.
         """
         before = self.status()
         config = None if memory is None else with_memory(self.config, memory)
@@ -298,15 +270,14 @@ class Coordinator:
             self._handover_file.memory = memory
         self.fleet.scale(target, config)
         record_scaling(self.folder, before.progress.step, target, memory)
-        self._warn_of_idle_replicas(target)
+        self._frontend.warn_of_idle_replicas(target)
         return before
 
     def progress(self) -> Progress:
         """Return where the run is, and what it is doing; also while it is being prepared."""
         progress = describe_progress(self.journal.progress, self.fleet.members, self.state, self.fleet.activity)
-        store = self.folder.store
-        if self._waits_for_store and isinstance(store, BucketStore) and store.objects.trouble:
-            return replace(progress, activity=f"waiting for the bucket: {store.objects.trouble}")
+        if self._waits_for_store and (trouble := self.folder.store.trouble()):
+            return replace(progress, activity=trouble)
         return progress
 
     def status(self) -> RunStatus:
@@ -326,10 +297,9 @@ class Coordinator:
         self.term.check()
         self.journal.report(record)
         self.fleet.step_committed()
-        if self._relay is not None:
-            self._relay.note_status()
-            if record.evaluation is not None:  # no successor would repeat it
-                await self._in_store(self.folder.store.flush)
+        self._frontend.relay.note_status()
+        if record.evaluation is not None:  # no successor would repeat it
+            await self._in_store(self.folder.store.flush)
         if record.update is not None and not record.update.commit.applied:
             self.fleet.ask_for_reports()  # they may know why nothing was learned
 
@@ -353,18 +323,6 @@ class Coordinator:
         if self._handover_file is not None and self.finish is None:
             self._handover_file.update(self.fleet.members, self.state, stopping)
 
-    async def _serve(self, last_url: str) -> str:
-        """Start the HTTP server; returns the URL of the metrics. A successor keeps the port if it can."""
-        self.term.check()  # the server writes a new token
-        port = self.config.metrics_port
-        if self.term.is_takeover:
-            self._server = await serve_in_place(self, port or urlsplit(last_url).port or 0, wait=port > 0)
-        else:
-            self._server = serve(self, port)
-        if port not in (0, self._server.server_port):
-            self.journal.warn(f"port {port} is still in use: metrics are on port {self._server.server_port}")
-        return self._server.metrics_url
-
     def _first_state(self, ledger: Ledger, eval_batches: int, handover: Handover | None) -> State:
         end = read_end(ledger)
         of_run = protocol_settings(self.config, eval_batches, ledger.header)
@@ -385,31 +343,6 @@ class Coordinator:
             self.config = self.config.with_dtype(self.fleet.dtype)
             self.folder.write_config(self.config)
             self.journal.say(f"dtype: auto is {self.config.dtype}, by the first replica's device")
-
-    def _announce(self, first: HandshakeReply, url: str, resume: bool) -> None:
-        """Say in the log, the metrics and the run's state that training begins."""
-        assert self.ledger is not None
-        # With a linear probe, only the first step reads text, and no rate can be given.
-        examples = 0 if self.config.trainable_rule.is_linear_probe else self.config.plan.examples
-        tokens = examples * first.tokens_per_example
-        self.journal.begin(self.ledger.next_step, url, tokens, first.weights, first.trainable, first.eval_digest)
-        self.journal._ledger = self.ledger
-        self.journal.warn(*self.ledger.warnings)
-        self._warn_of_idle_replicas(self.fleet.members.target)
-        if self.term.is_takeover:
-            self.journal.say(f"taken over on {socket.gethostname()} at step {self.ledger.next_step}")
-        else:
-            self.journal.say(f"{'resumed' if resume else 'started'} at step {self.ledger.next_step}")
-            # If they cannot, the replica has warned of it.
-            if shares_forwards(self.ledger.header) and not self.config.engine_rule.is_external:
-                self.journal.say("self-check on the first batch: all directions of a pass can share one forward")
-        self._write_state("running", metrics_url=url)
-
-    def _warn_of_idle_replicas(self, replicas: int) -> None:
-        passes = len(self.config.passes)
-        if replicas > passes:
-            advice = f"in a new run, {self.config.plan.more_passes}"
-            self.journal.warn(f"at most {passes} of {replicas} replicas work at a time, one on each pass; {advice}")
 
     async def _tick(self) -> None:
         """Let the state machine look for stragglers, ten times a second."""
@@ -437,34 +370,13 @@ class Coordinator:
             return Finish("failed", step, error.what, error.advice, lacks_resources=True)
         return Finish("storage" if isinstance(error, LedgerError) else "failed", step, error.what, error.advice)
 
-    async def _export_failure(self, reason: str) -> None:
-        """Let Prometheus see that the run has failed, before the metrics end with this process."""
-        if self._server is not None and self.term.holds():
-            self.exporter.failed(reason)
-            await self._server.wait_for_scrape()
-
-    def _write_state(self, state: str, **more: object) -> None:
-        """Tell other processes who runs this run and where, or how it ended."""
-        self.term.check()
-        writer = {
-            "host": socket.gethostname(),
-            "pid": os.getpid(),
-            "node": ray.get_runtime_context().get_node_id(),
-            "epoch": self.term.epoch,
-        }
-        now = datetime.now(UTC).isoformat(timespec="seconds")
-        trainable = self.journal.progress.trainable
-        self.folder.write_state({"state": state, "at": now, **writer, "trainable": trainable, **more})
-
     async def _close(self) -> None:
         """End the replicas, write down how the run ended, and release its lock."""
         holds = self.term.holds()
-        if self._relay is not None:
-            self._relay.close()
+        self._frontend.relay.close()
         async with AsyncExitStack() as cleanup:  # all of these are done, in reverse order, even if one fails
-            cleanup.push_async_callback(self._in_store, end_writing, self.folder, self.lock)
-            if self._server is not None:
-                cleanup.push_async_callback(self._server.close)
+            cleanup.push_async_callback(self._in_store, self.folder.store.end_writing, self.lock)
+            cleanup.push_async_callback(self._frontend.close_server)
             if self.ledger is not None:
                 cleanup.push_async_callback(self._in_store, self.ledger.close)
             if holds:
@@ -474,4 +386,6 @@ class Coordinator:
             if self.finish is not None and holds:
                 with suppress(OSError):
                     self.journal.finish(self.finish)
-                    self._write_state(self.finish.reason, step=self.finish.step, text=self.finish.text)
+                    self._frontend.write_state(
+                        self.term, self.finish.reason, step=self.finish.step, text=self.finish.text
+                    )

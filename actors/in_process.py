@@ -22,11 +22,11 @@ def run_here(
     """Run a coordinator in this process to the end of the run. `ReplicaPool` has an example.
 
     Args:
-        show: is called four times a second.
-        resume: says whether to go on with the ledger in the folder.
+        show: Function that gets the progress four times a second.
+        resume: Whether to go on with the ledger in the folder.
 
     Raises:
-        ZorayError: the run cannot start. How it ended otherwise is in the status: `state` and `text`.
+        ZorayError: The run cannot start. How it ended otherwise is in the status: `state` and `text`.
     """
 
     async def follow() -> RunStatus:

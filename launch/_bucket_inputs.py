@@ -15,6 +15,7 @@ from functools import cached_property, partial
 from itertools import takewhile
 from pathlib import Path
 
+from launch._policy import policy_of
 from zoray._core import files as stores
 from zoray._core.functions import has_module
 from zoray._core.schema import RunConfig
@@ -70,11 +71,11 @@ def with_inputs_in_bucket(config: RunConfig, runs: str, upload: bool = True) -> 
     """Return the configuration with addresses in place of this machine's paths. For a folder of runs, nothing changes.
 
     Args:
-        runs: is the address that the run is in.
-        upload: says whether to upload what is not there yet.
+        runs: Address that the run is in.
+        upload: Whether to upload what is not there yet.
 
     Raises:
-        ZorayError: a file cannot be read, or the bucket cannot be written.
+        ZorayError: A file cannot be read, or the bucket cannot be written.
     """
     if not stores.is_uri(runs):
         return config
@@ -89,8 +90,7 @@ def with_inputs_in_bucket(config: RunConfig, runs: str, upload: bool = True) -> 
         return f"{runs.rstrip('/')}/{source.name_of(local)}"
 
     task: dict[str, Paths] = {}
-    # Whoever may read a private run must not find its data beside it.
-    for key in ("eval",) if config.privacy else ("train", "eval"):
+    for key in policy_of(config).bucket_data:
         if paths := getattr(config.task, key):
             data_files = partial(_data_files, rules=config.data_rules, held_out=key == "eval")
             addresses = [moved(path, data_files) for path in listed(paths)]

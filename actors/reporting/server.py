@@ -5,7 +5,8 @@
     /stop                            needs the run's token
 
 The reply is a `RunStatus` as JSON, from before the change. The token is in the run's folder, in a file that only the
-owner of the run can read. The server of a local run listens on loopback alone, that of a cluster on all interfaces.
+owner of the run can read. A bucket has no token, because all its readers could use it: requests go through its relay.
+The server of a local run listens on loopback alone, that of a cluster on all interfaces.
 """
 
 from __future__ import annotations
@@ -14,13 +15,12 @@ import asyncio
 import errno
 import ipaddress
 import math
-import os
 import secrets
 import socket
 import time
 from contextlib import suppress
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 import ray
 from aiohttp import web
@@ -30,10 +30,7 @@ from zoray.compat.aliases import with_old_keys
 from zoray.errors import ConfigError, ResourceError
 
 if TYPE_CHECKING:
-    from actors.reporting.exporter import Exporter
-    from actors.reporting.journal import Journal
-    from actors.reporting.status import RunStatus
-    from zoray._core.runs import RunFolder
+    from actors.reporting._controlled import Controlled
 
 _PORT_TIMEOUT = 15.0
 """Seconds that a successor waits for the port of the last coordinator."""
@@ -42,31 +39,18 @@ _SCRAPE_TIMEOUT = 35.0
 """Seconds from one scrape to the next, at most, of a Prometheus that watches the run."""
 
 
-class _Coordinator(Protocol):
-    """The part of `actors.coordinator.Coordinator` that the server exposes."""
-
-    folder: RunFolder
-    exporter: Exporter
-    journal: Journal
-
-    def status(self) -> RunStatus: ...
-
-    def scale(self, target: int, memory: str | None = None) -> RunStatus: ...
-
-    def stop(self) -> None: ...
-
-
 class Server:
     """Serves a coordinator in its event loop, from now until `close`.
 
     Attributes:
-        server_port: is the port of `listener`.
+        server_port: Port of `listener`.
     """
 
-    def __init__(self, coordinator: _Coordinator, listener: socket.socket) -> None:
+    def __init__(self, coordinator: Controlled, listener: socket.socket) -> None:
         self.server_port: int = listener.getsockname()[1]
         self._coordinator = coordinator
-        self._token = _write_new_token(coordinator.folder)
+        self._token = secrets.token_urlsafe()
+        coordinator.folder.store.keep_token(self._token)
         self._scraped = asyncio.Event()
         self._last_scrape = -math.inf
         app = web.Application()
@@ -131,11 +115,11 @@ class Server:
             raise web.HTTPForbidden
 
 
-def serve(coordinator: _Coordinator, port: int) -> Server:
+def serve(coordinator: Controlled, port: int) -> Server:
     """Start a server on a port, or on any free one (0). Call it in the coordinator's event loop.
 
     Raises:
-        ResourceError: the port is taken.
+        ResourceError: The port is taken.
     """
     try:
         listener = socket.create_server((_interface(), port))
@@ -150,11 +134,11 @@ def serve(coordinator: _Coordinator, port: int) -> Server:
     return Server(coordinator, listener)
 
 
-async def serve_in_place(coordinator: _Coordinator, port: int, wait: bool) -> Server:
+async def serve_in_place(coordinator: Controlled, port: int, wait: bool) -> Server:
     """Start a server on the port of the last coordinator, or else on any free one.
 
     Args:
-        wait: says whether to wait for the port. A frozen process has it until Ray has killed it.
+        wait: Whether to wait for the port. A frozen process has it until Ray has killed it.
     """
     deadline = time.monotonic() + (_PORT_TIMEOUT if wait else 0.0)
     while True:
@@ -172,14 +156,3 @@ def _interface() -> str:
         return address if ipaddress.IPv4Address(address).is_loopback else ""
     except ValueError:  # a node may go by its name
         return ""
-
-
-def _write_new_token(folder: RunFolder) -> str:
-    token = secrets.token_urlsafe()
-    if folder.store.is_remote:
-        return token  # whoever may read the bucket could use it. Requests go through the manifest instead
-    path = folder.token_path
-    path.unlink(missing_ok=True)
-    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-        file.write(token)
-    return token

@@ -33,8 +33,8 @@ def scaled(folder: RunFolder, config: RunConfig, given: Collection[str] = ()) ->
     """Return the configuration that continues a run, with what `zoray scale` has set and nothing has replaced since.
 
     Args:
-        config: The configuration as the user gives it now. Where it differs from the run's own, it counts.
-        given: Keys that count even if they have the value that the run began with.
+        config: The configuration as the user gives it now. It wins where it differs from the run's own.
+        given: Keys that win even if they have the value that the run began with.
     """
     # In this order: a job that starts meanwhile calls `forget_replaced` before it writes config.yaml.
     replaced = _replaced(folder, config, given)
@@ -45,7 +45,7 @@ def scaled(folder: RunFolder, config: RunConfig, given: Collection[str] = ()) ->
 
 
 def forget_replaced(folder: RunFolder, step: int, config: RunConfig, given: Collection[str] = ()) -> None:
-    """Forget what `scaled` passes over. Call it with the run's lock, before `config` becomes the run's own."""
+    """Forget what `scaled` ignores. Call it with the run's lock, before `config` becomes the run's own."""
     folder.forget("scaling", after=sys.maxsize)  # a row that a crash has cut short would spoil the next
     if keys := _replaced(folder, config, given) & _remembered(folder).keys():
         folder.append("scaling", {"step": step, **dict.fromkeys(sorted(keys))})

@@ -1,33 +1,31 @@
-"""handover.json in a run's folder: what the next coordinator of the same job needs besides the ledger.
+"""What the next coordinator of the same job needs besides the ledger.
 
-It is written before the coordinator acts, and a bucket is too slow for that. Such a run keeps it in Ray's head.
+It is written before the coordinator acts, as a note of its `Term`: handover.json in a folder, and in Ray's head for a
+run in a bucket. It is not durable: without it, new replicas replay the ledger.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from actors.storage._bucket_lock import BucketTerm
-from actors.storage._job_notes import read_note, remove_note, write_note
-from actors.storage.lock import Term
 from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.membership import Membership
 from zoray._core.protocol.state import State
+from zoray._core.store.lock import Term
 
 NAME = "handover.json"
 
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """The content of the file.
+    """The content of the note.
 
     Attributes:
-        job: identifies the job (see `Term`). The file of another job says nothing of this one's replicas.
-        memory: is the section `memory` that `zoray scale` has set for new replicas, as YAML.
+        job: `Term.job`. The note of another job says nothing of this one's replicas.
+        memory: The section `memory` that `zoray scale` has set for new replicas, as YAML.
     """
 
     job: str
@@ -39,13 +37,13 @@ _JSON = TypeAdapter(Stored)
 
 
 class HandoverFile:
-    """The file during one coordinator's term.
+    """The note during one coordinator's term.
 
     Args:
-        target: says how many replicas a new run should have.
+        target: Number of replicas of a new run.
 
     Attributes:
-        memory: becomes `Stored.memory` with the next `update`.
+        memory: `Stored.memory` of the next `update`.
     """
 
     def __init__(self, term: Term, target: int) -> None:
@@ -78,33 +76,17 @@ class HandoverFile:
 
 def read_handover(term: Term) -> Stored | None:
     """Return what an earlier coordinator of this job has left, or None if that is missing or half written."""
-    with suppress(FileNotFoundError, ValueError):
-        content = read_note(term.job, NAME) if isinstance(term, BucketTerm) else _path(term).read_bytes()
-        stored = _JSON.validate_json(content or b"")
+    with suppress(ValueError):
+        stored = _JSON.validate_json(term.read_note(NAME) or b"")
         return stored if stored.job == term.job else None
     return None
 
 
 def write_handover(term: Term, stored: Stored) -> None:
-    """Replace the file, unless the term is over. It is not synced: without it, new replicas replay the ledger."""
-    term.check()
-    if isinstance(term, BucketTerm):
-        write_note(term.job, NAME, _JSON.dump_json(stored))
-        return
-    new = _path(term).with_name(f"{NAME}.{term.epoch}.tmp")
-    new.write_bytes(_JSON.dump_json(stored))
-    term.check()
-    new.replace(_path(term))
+    """Replace the note, or raise a `LedgerError` if the term is over."""
+    term.write_note(NAME, _JSON.dump_json(stored))
 
 
 def remove_handover(term: Term) -> None:
-    """Delete the file, and what coordinators that died have written of it."""
-    if isinstance(term, BucketTerm):
-        remove_note(term.job, NAME)
-        return
-    for path in term.lock_path.parent.glob(f"{NAME}*"):
-        path.unlink(missing_ok=True)
-
-
-def _path(term: Term) -> Path:
-    return term.lock_path.with_name(NAME)
+    """Delete the note."""
+    term.remove_note(NAME)

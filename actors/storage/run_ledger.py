@@ -1,4 +1,4 @@
-"""The ledger of a run when a coordinator begins: creates it or checks it, and reads where it ends."""
+"""Creates or checks the ledger of a run when a coordinator begins, and reads where it ends."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ class LedgerEnd(NamedTuple):
     """What the state machine needs of the last commits.
 
     Attributes:
-        skipped: counts the null commits in a row, up to the number that ends a run.
-        method_state: is the method's state in the last commit.
+        skipped: Number of null commits in a row, up to the number that ends a run.
+        method_state: The method's state in the last commit.
     """
 
     skipped: int
@@ -44,7 +44,7 @@ def continue_ledger(
     """Make the ledger of a run ready for its next step.
 
     Raises:
-        ZorayError: the first replica has another model, data or configuration than the ledger.
+        ZorayError: The first replica has another model, data or configuration than the ledger.
     """
     check_header(ledger.header, first.identity, config, folder.store.locate("config.yaml"))
     # A user who resumes has fixed the task's function, so the steps that it gave no value for are made again.

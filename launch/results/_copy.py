@@ -8,7 +8,6 @@ from contextlib import suppress
 from itertools import islice
 from typing import get_args
 
-from actors.storage._access import lock_of
 from launch._bucket_inputs import with_inputs_in_bucket
 from launch.results.stored import open_run
 from launch.summary import in_progress
@@ -17,11 +16,9 @@ from zoray._core import files as stores
 from zoray._core.ledger.log import Ledger
 from zoray._core.runs import RunFolder, Table, table_name
 from zoray._core.store.base import LOG, STATE, StorageError
-from zoray._core.store.manifest import VERSIONS
-from zoray._core.store.texts import CHUNKS
 from zoray.errors import RunError
 
-_NOT_AS_FILES = {"config.yaml", "ledger", "metrics", "snapshots", LOG, STATE, VERSIONS, CHUNKS}
+_NOT_AS_FILES = {"config.yaml", "ledger", "metrics", "snapshots", LOG, STATE}
 _OF_A_JOB = {"lock", "token", "handover.json"}
 
 _LINES_AT_ONCE = 10_000
@@ -31,7 +28,7 @@ def copy(run: str, to: str, output_dir: str, overrides: Sequence[str] = ()) -> N
     """Copy a run that is not in progress to a new path or address. If that fails, nothing of the copy is left.
 
     Raises:
-        ZorayError: the run is in progress or damaged, the place is taken, or a store fails.
+        ZorayError: The run is in progress or damaged, the place is taken, or a store fails.
     """
     source, config, ledger = open_run(run, output_dir, overrides=overrides)
     if in_progress(source):
@@ -43,10 +40,10 @@ def copy(run: str, to: str, output_dir: str, overrides: Sequence[str] = ()) -> N
     moved = [f"output_dir={json.dumps(place.output_dir)}", f"run_name={place.name}", "snapshot_dir=null"]
     config = source.config([*overrides, *moved])
     target = RunFolder.create(config, place.name)
-    with ledger, lock_of(target):
+    with ledger, target.store.lock():
         try:
             target.write_config(with_inputs_in_bucket(config, target.output_dir))
-            _copy_files(source.address, target.address, _NOT_AS_FILES | _OF_A_JOB)
+            _copy_files(source.address, target.address, _NOT_AS_FILES | _OF_A_JOB | source.store.own_names)
             _copy_files(snapshots, target.snapshots_of(config))
             _copy_texts(source, target, ledger)
             target.store.copy_ledger(ledger)
@@ -76,8 +73,8 @@ def _copy_texts(source: RunFolder, target: RunFolder, ledger: Ledger) -> None:
     def lines_of(table: Table) -> Iterator[str]:
         for row in source.scan(table):
             row.pop("head", None)
-            if table == "digests" and target.store.is_remote and row["step"] <= ledger.next_step:
-                row["head"] = ledger.hash_before(row["step"]).hex()  # see `RunFolder.agreed_digests`
+            if table == "digests" and row["step"] <= ledger.next_step:
+                row |= target.store.head_column(ledger, row["step"])
             yield json.dumps(row) + "\n"
 
     texts = {table_name(table): lines_of(table) for table in get_args(Table)}

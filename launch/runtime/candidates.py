@@ -17,9 +17,9 @@ from actors.cluster._ray_private import draining_nodes
 from actors.cluster.machines import head_node, host_names, worker_nodes
 from actors.cluster.remote import remote_class
 from actors.coordinator import Coordinator
-from actors.storage.lock import Term
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig
+from zoray._core.store.lock import Term
 
 _HEAD_TIMEOUT = 360.0
 """Seconds for a coordinator's process to start on the head, which is the last resort."""
@@ -34,7 +34,7 @@ _STANDBY_INTERVAL = 3.0
 """Seconds between two checks of the standby."""
 
 _WORKERS_TRIED = 3
-"""Machines on which a coordinator is tried before the head. They may not see the run's folder."""
+"""Number of machines on which a coordinator is tried before the head. They may not see the run's folder."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,9 +42,9 @@ class Candidate:
     """A coordinator's actor and its machine.
 
     Attributes:
-        sees_folder: is Ray's reference to whether it sees the run's folder.
-        has_replied: says whether it has replied before.
-        asked: says when `sees_folder` was asked for.
+        sees_folder: Ray's reference to whether it sees the run's folder.
+        has_replied: Whether it has replied before.
+        asked: Monotonic time at which `sees_folder` was asked for.
     """
 
     actor: Any
@@ -58,12 +58,12 @@ class Candidates:
     """Starts the coordinators of one job, and keeps a standby, so that a takeover need not wait for a new process.
 
     Args:
-        embedded: says whether Ray runs on this machine for this run alone.
-        log: writes to the run's log.
+        embedded: Whether Ray runs on this machine for this run alone.
+        log: Logger of the run's log.
 
     Attributes:
-        head: is the id of Ray's head.
-        unusable: holds the ids of the workers that get no coordinator any more.
+        head: Id of Ray's head.
+        unusable: Ids of the workers that get no coordinator any more.
     """
 
     def __init__(self, folder: RunFolder, config: RunConfig, embedded: bool, log: logging.Logger) -> None:
@@ -145,7 +145,7 @@ class Candidates:
 
 
 def is_ready(call: Any, timeout: float) -> bool:
-    """Return whether a call to an actor has ended within so many seconds."""
+    """Return whether a call to an actor has ended within `timeout` seconds."""
     ready, _ = ray.wait([call], timeout=timeout)
     return bool(ready)
 
@@ -154,9 +154,8 @@ def start_coordinator(folder: RunFolder, config: RunConfig, embedded: bool, node
     """Start a coordinator of a run, as an actor. It dies with this process.
 
     Args:
-        folder, config: describe the run.
-        embedded: is what `launch.runtime.cluster.connect` returned.
-        node: is the id of its machine; by default the head.
+        embedded: Whether Ray runs on this machine for this run alone.
+        node: Id of its machine; by default the head.
     """
     place = NodeAffinitySchedulingStrategy(node or head_node(), soft=False)
     options = {"num_cpus": 0, "scheduling_strategy": place, "max_concurrency": 64}

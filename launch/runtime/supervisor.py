@@ -9,7 +9,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any, Literal
 
@@ -21,15 +20,15 @@ from actors.cluster.failures import as_zoray_error
 from actors.cluster.pool import ReplicaPool
 from actors.cluster.processes import ReplicaProcesses
 from actors.reporting.status import Progress, RunStatus
+from actors.storage._head_notes import HeadNotes
 from actors.storage.handover import read_handover, remove_handover
-from actors.storage.lock import RunLock
 from actors.storage.run_log import file_logger
 from launch.runtime._scheduled import how_it_goes_on, how_to_continue
 from launch.runtime.candidates import Candidate, Candidates, is_ready
 from zoray._core.protocol.messages import Finish
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig
-from zoray._core.store.bucket import BucketStore
+from zoray._core.store.lock import Lock
 from zoray.errors import LedgerError, ResourceError, StoppedAtStart, ZorayError
 
 REPLY_TIMEOUT = 10.0
@@ -55,18 +54,18 @@ class Supervisor:
     """The coordinators of one job, one after the other. As a context manager, it leaves no process behind.
 
     Args:
-        lock: is the run's lock, already acquired.
-        embedded: says whether Ray runs on this machine for this run alone.
-        show: is given the run's status a few times a second.
+        lock: The run's lock, already acquired.
+        embedded: Whether Ray runs on this machine for this run alone.
+        show: Function that gets the run's status a few times a second.
 
     Attributes:
-        progress: is the latest that a coordinator has reported.
-        interrupted: says whether the run was stopped by a signal, or because Ray's head is about to be taken away.
-        without_coordinator: says whether the run has ended while it had none.
+        progress: The latest that a coordinator has reported.
+        interrupted: Whether the run was stopped by a signal, or because Ray's head is about to be taken away.
+        without_coordinator: Whether the run has ended while it had none.
     """
 
     def __init__(
-        self, folder: RunFolder, config: RunConfig, lock: RunLock, embedded: bool, show: Callable[[RunStatus], None]
+        self, folder: RunFolder, config: RunConfig, lock: Lock, embedded: bool, show: Callable[[RunStatus], None]
     ) -> None:
         self.progress = Progress(0, config.max_steps)
         self.interrupted = False
@@ -76,7 +75,7 @@ class Supervisor:
         self._lock = lock
         self._embedded = embedded
         self._show = show
-        self._term = replace(lock.term, supervised=True)
+        self._term = lock.supervise(HeadNotes())
         self._log = file_logger(folder, "supervisor", private=config.privacy is not None)
         self._candidates = Candidates(folder, config, embedded, self._log)
         self._active: Candidate | None = None
@@ -111,7 +110,7 @@ class Supervisor:
         """Start a coordinator, and wait until the run has a ledger and a replica has the model.
 
         Raises:
-            ZorayError: the run cannot start.
+            ZorayError: The run cannot start.
         """
         try:
             return self._begin_term()
@@ -122,7 +121,7 @@ class Supervisor:
         """Wait for the end of the run. `prepare` comes first.
 
         Raises:
-            ZorayError: no coordinator can go on with it.
+            ZorayError: No coordinator can go on with it.
         """
         while True:
             assert self._active is not None
@@ -130,7 +129,7 @@ class Supervisor:
                 finish: Finish = self._follow(self._active.actor.run.remote(), standby=True)
                 with suppress(RayError, _TermEnded):
                     self.progress = ray.get(self._active.actor.progress.remote(), timeout=REPLY_TIMEOUT)
-                    self._fetch_manifest(self._active.actor, REPLY_TIMEOUT)
+                    self._poll(self._active.actor, REPLY_TIMEOUT)
                 return finish
             except _TermEnded as ended:
                 try:
@@ -172,20 +171,17 @@ class Supervisor:
     def _begin_term(self) -> Progress:
         self._active = self._candidates.take(self._term)
         if self._active is None:
-            lack = "lacks the bucket's credentials" if self._folder.store.is_remote else "does not see the run's folder"
-            raise _TermEnded(f"cannot start on Ray's head, or {lack} there")
+            raise _TermEnded(f"cannot start on Ray's head, or {self._folder.store.out_of_reach} there")
         resume = self._folder.store.has_ledger()
         self.progress = self._follow(self._active.actor.prepare.remote(resume, term=self._term))
         return self.progress
 
     def _follow(self, call: Any, standby: bool = False) -> Any:
-        """Wait for the result of a call to the coordinator.
-
-        Meanwhile it is asked for its status, which shows that it lives.
+        """Wait for the result of a call to the coordinator, and poll it meanwhile, which shows that it lives.
 
         Raises:
-            _TermEnded: it has died, does not reply, or has to leave its machine.
-            ZorayError: the call has raised it.
+            _TermEnded: It has died, does not reply, or has to leave its machine.
+            ZorayError: The call has raised it.
         """
         assert self._active is not None
         actor = self._active.actor
@@ -196,8 +192,7 @@ class Supervisor:
                 for _ in range(self._stops - self._stops_sent):
                     actor.stop.remote()
                     self._stops_sent += 1
-                self._fetch_manifest(actor, timeout)
-                self._note(_reply(actor.status.remote(), timeout))
+                self._note(self._poll(actor, timeout))
                 self._handle_drains()
                 if standby and time.monotonic() - began > _STANDBY_AFTER:
                     self._candidates.keep_standby(self._term, self._active)
@@ -215,12 +210,12 @@ class Supervisor:
         except RayError:
             raise _TermEnded("has died") from None
 
-    def _fetch_manifest(self, actor: Any, timeout: float) -> None:
-        """Learn what the coordinator has written to a bucket: the log to show, and that it has renewed the lock."""
-        if isinstance(self._folder.store, BucketStore):
-            manifests = self._folder.store.manifests
-            if manifest := _reply(actor._manifest_after.remote(manifests.stored.version), timeout):
-                manifests.adopt(manifest)
+    def _poll(self, actor: Any, timeout: float) -> RunStatus:
+        """Return the coordinator's status. Take in what it has written: the log to show, and the lock's renewal."""
+        status: RunStatus
+        status, changes = _reply(actor.poll.remote(self._folder.store.version()), timeout)
+        self._folder.store.adopt(changes)
+        return status
 
     def _note(self, status: RunStatus) -> None:
         self.progress = status.progress

@@ -14,7 +14,7 @@ def lengthened(begun: RunConfig, config: RunConfig, has_rate: bool) -> RunConfig
     """Return a run file's configuration with the run's own value of what follows from its length.
 
     Args:
-        has_rate: says whether the file gives `learning_rate`. The default depends on `max_steps`.
+        has_rate: Whether the file gives `learning_rate`. The default depends on `max_steps`.
     """
     if (begun.estimator, begun.method) != (config.estimator, config.method):
         return config  # another run, whose rate means something else
@@ -38,7 +38,7 @@ def length_advice(folder: RunFolder, key: str) -> str:
 
 
 def check_length(config: RunConfig, committed: int) -> None:
-    """Raise RunError if the run has more steps already than it is to have."""
+    """Raise a `RunError` if the run has more steps already than it is to have."""
     if config.max_steps < committed:
         what = f"max_steps is {config.max_steps}, but {committed} steps are committed."
         advice = f"it is the run's total: for {config.max_steps} more, give max_steps={committed + config.max_steps}"
@@ -46,7 +46,7 @@ def check_length(config: RunConfig, committed: int) -> None:
 
 
 def check_upload(config: RunConfig) -> None:
-    """Raise DataError if the run has read files from an upload that is gone."""
+    """Raise a `DataError` if the run has read files from an upload that is gone."""
     gone = [relative for path in config.files if (relative := within_upload(path)) and not exists(path)]
     if gone:
         what = f"The run has read {shorten(gone)} from an upload, which Ray has deleted since."

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import shutil
 import time
 from collections.abc import Mapping
 from contextlib import suppress
 
-from actors.storage._access import lock_of, owner_of
+from launch._policy import policy_of
 from launch.runtime._scheduled import how_to_continue
-from launch.runtime.preflight import _check_output
 from launch.terminal.console import plain_console
 from launch.training._resuming import length_advice, lengthened
 from launch.training.train import Stopped, continue_run, train
@@ -17,8 +15,6 @@ from launch.watching._start_error import write_start_error
 from zoray._core.config.load import RunFile
 from zoray._core.runs import RunFolder, StorageError
 from zoray._core.schema import RunConfig, changed, with_rules_of
-from zoray._core.store.manifest import VERSIONS
-from zoray._core.store.texts import CHUNKS
 from zoray.errors import ConfigError, RunError, ZorayError
 
 LOCK_TIMEOUT = 180.0
@@ -45,8 +41,8 @@ def train_or_resume(config_path: str, overrides: list[str]) -> None:
     fails, `zoray status` says why.
 
     Raises:
-        ZorayError: the run cannot start or continue, or failed.
-        Stopped: it was stopped by a signal. If `zoray stop` stopped it, the command ends with status 0, so that a
+        ZorayError: The run cannot start or continue, or failed.
+        Stopped: It was stopped by a signal. If `zoray stop` stopped it, the command ends with status 0, so that a
             scheduler does not start it again.
     """
     run_file = RunFile(config_path, overrides)
@@ -55,9 +51,9 @@ def train_or_resume(config_path: str, overrides: list[str]) -> None:
         what = "--or-resume cannot tell which run to continue: run_name is not given."
         raise ConfigError(what, where=f"{config_path}, run_name", advice="name the run: run_name=...")
     folder = RunFolder.at(config.output_dir, config.run_name)
-    _check_output(folder.address)
+    folder.store.check_access()
     _wait_for_other(folder)
-    if not folder.store.has_ledger() and _exists(folder):
+    if not folder.store.has_ledger() and folder.store.exists():
         # Another process may have made it a moment ago, or be handing its lock to the coordinator.
         time.sleep(1.0)
         _wait_for_other(folder)
@@ -77,7 +73,7 @@ def train_or_resume(config_path: str, overrides: list[str]) -> None:
     except ZorayError as error:
         with suppress(StorageError):
             if _has_failed_to_start(folder, before):
-                write_start_error(folder, error, private=config.privacy is not None)
+                write_start_error(folder, error, policy_of(config).stored_error(error))
         raise
 
 
@@ -105,40 +101,30 @@ def _as_begun(
 
 def _has_failed_to_start(folder: RunFolder, state_before: Mapping[str, object]) -> bool:
     """Return whether the run's own state tells nothing of an error, and no other job is at work on it."""
-    if owner_of(folder) is not None:
+    if folder.store.owner() is not None:
         return False
     return not folder.store.has_ledger() or folder.read_state() == state_before
 
 
-def _exists(folder: RunFolder) -> bool:
-    return bool(folder.store.names()) if folder.store.is_remote else folder.path.is_dir()
-
-
 def _delete(folder: RunFolder) -> None:
-    with lock_of(folder):
-        if folder.store.has_ledger():  # another process has begun it meanwhile
-            return
-        if folder.store.is_remote:
-            folder.store.delete()
-            return
-        aside = folder.set_aside()
-    shutil.rmtree(aside, ignore_errors=True)  # on NFS, only once the lock's files are closed
+    with folder.store.lock() as lock:
+        if not folder.store.has_ledger():  # another process may have begun it meanwhile
+            folder.store.delete(lock)
 
 
 def _is_abandoned(folder: RunFolder) -> bool:
     """Return whether a folder is what a run leaves that is killed before its first step, and contains nothing else."""
     names = {name for name in folder.store.names() if not name.startswith(".") and not name.endswith(".tmp")}
-    own = {VERSIONS, CHUNKS} if folder.store.is_remote else set()
-    return _exists(folder) and names - own <= _MADE_BEFORE_FIRST_STEP
+    return folder.store.exists() and names - folder.store.own_names <= _MADE_BEFORE_FIRST_STEP
 
 
 def _wait_for_other(folder: RunFolder) -> None:
     """Wait until no other process has the run, but not forever: the lock then refuses, and says why."""
-    owner = owner_of(folder)
+    owner = folder.store.owner()
     if owner is None:
         return
     who = f"process {owner['pid']} on {owner['host']}"
     plain_console().print(f"{folder.name} is run by {who}: waiting up to {LOCK_TIMEOUT:g} s for it to end")
     deadline = time.monotonic() + LOCK_TIMEOUT
-    while owner_of(folder) is not None and time.monotonic() < deadline:
+    while folder.store.owner() is not None and time.monotonic() < deadline:
         time.sleep(1.0)

@@ -11,17 +11,15 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 
 from zoray._core.runs import RunFolder, StorageError
-from zoray._core.store.bucket import BucketStore
 from zoray.errors import RunError, ZorayError
 
 
-def write_start_error(folder: RunFolder, error: ZorayError, private: bool) -> None:
+def write_start_error(folder: RunFolder, error: ZorayError, text: str) -> None:
     """Keep an error, if the store works: a second error would hide the first.
 
     Args:
-        private: Whether the run is private. Its error may quote data, and is left out.
+        text: What may be stored of the error's message.
     """
-    text = "the run is private, so only the job's output has the message" if private else str(error)
     at = datetime.now(UTC).isoformat(timespec="seconds")
     content = f"The last start of {folder.name} failed at {at}, with status {error.exit_code}: {text}\n"
     with suppress(OSError, StorageError):
@@ -38,14 +36,9 @@ def read_start_error(folder: RunFolder) -> str:
 
 def remove_start_error(folder: RunFolder) -> None:
     """Remove the error of an earlier start, now that one has succeeded. That is no reason for the run to fail."""
-    if not read_start_error(folder):
-        return
-    parent = RunFolder.at(folder.output_dir)
-    with suppress(OSError, StorageError):
-        if isinstance(parent.store, BucketStore):
-            parent.store.objects.remove([_name(folder)])
-        else:
-            (parent.path / _name(folder)).unlink()
+    if read_start_error(folder):
+        with suppress(OSError, StorageError):
+            RunFolder.at(folder.output_dir).store.remove(_name(folder))
 
 
 @contextmanager

@@ -17,11 +17,10 @@ from pathlib import Path
 from urllib.parse import urlsplit
 from urllib.request import ProxyHandler, build_opener
 
-import yaml
-
 from launch.summary import in_progress
 from launch.terminal.console import plain_console
-from zoray._core.files import is_uri
+from zoray._core.config.yaml12 import dump_manifests, parse_all
+from zoray._core.files import local_or
 from zoray._core.runs import RunFolder
 from zoray.errors import ResourceError
 
@@ -36,16 +35,16 @@ def monitor(output_dir: str, port: int, grafana_port: int, interval: float) -> N
     """Watch the runs below a folder until Ctrl-C.
 
     Args:
-        output_dir: is the folder of the runs.
-        port, grafana_port: are where the servers listen, on this machine only.
-        interval: holds the seconds between two scrapes.
+        output_dir: Folder of the runs.
+        port, grafana_port: Ports of the servers, which listen on this machine only.
+        interval: Seconds between two scrapes.
 
     Raises:
         ResourceError: Prometheus is not installed, or ends by itself.
     """
     runs = RunFolder.at(output_dir).address
     console = plain_console()
-    folder = Path("runs" if is_uri(runs) else runs, ".monitor").absolute()
+    folder = Path(local_or(runs, "runs"), ".monitor").absolute()
     url = f"http://127.0.0.1:{port}"
     prometheus = find_prometheus()
     grafana = find_grafana()
@@ -105,14 +104,14 @@ class Server:
             )
 
     def check(self) -> None:
-        """Raise ResourceError, with the last line of its log, if the process has ended."""
+        """Raise a `ResourceError`, with the last line of its log, if the process has ended."""
         status = self._process.poll()
         if status is not None:
             last_line = (self.log.read_text(errors="replace").strip() or "nothing").splitlines()[-1]
             raise ResourceError(f"{self.name} has ended with status {status}: {last_line}", where=str(self.log))
 
     def wait_until_ready(self, url: str) -> None:
-        """Wait until the process replies at `url`. Raises ResourceError if it ends instead."""
+        """Wait until the process replies at `url`, and raise a `ResourceError` if it ends instead."""
         direct = build_opener(ProxyHandler({}))  # a proxy does not know this machine's own address
         while True:
             self.check()
@@ -143,7 +142,7 @@ def write_settings(folder: Path, url: str, interval: float) -> None:
         "jsonData": {"timeInterval": every},
     }
     files = {
-        "rules.yaml": yaml.safe_load((SHIPPED / "prometheusrule.yaml").read_text())["spec"],
+        "rules.yaml": parse_all((SHIPPED / "prometheusrule.yaml").read_text())[0]["spec"],
         "prometheus.yml": {
             "global": {"scrape_interval": every, "scrape_timeout": every, "evaluation_interval": every},
             "rule_files": ["rules.yaml"],
@@ -155,7 +154,7 @@ def write_settings(folder: Path, url: str, interval: float) -> None:
     for name, content in files.items():
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(yaml.safe_dump(content))
+        path.write_text(dump_manifests([content]))
 
 
 def write_targets(folder: Path, runs: Path | str) -> list[str]:
@@ -174,7 +173,7 @@ def write_targets(folder: Path, runs: Path | str) -> list[str]:
 
 
 def find_prometheus() -> str:
-    """Return the path of the program, or raise ResourceError if it is not installed."""
+    """Return the path of the program, or raise a `ResourceError` if it is not installed."""
     program = shutil.which("prometheus")
     if program is None:
         advice = "`apt-get install prometheus` or `brew install prometheus`; `zoray watch` and `plot` work without it"

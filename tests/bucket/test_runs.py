@@ -14,7 +14,6 @@ from typer.testing import CliRunner
 from actors.cluster.pool import ReplicaPool
 from actors.coordinator import Coordinator
 from actors.in_process import run_here
-from actors.storage._access import lock_of
 from launch._bucket_inputs import with_inputs_in_bucket
 from launch.cli import app
 from launch.control import Run
@@ -129,7 +128,7 @@ def test_a_killed_and_a_frozen_coordinator_are_replaced(runs, pool, tmp_path, mo
 
     script = faults()
     epoch = 1
-    with lock_of(folder) as lock, Supervisor(folder, config, lock, True, show) as supervisor:
+    with folder.store.lock() as lock, Supervisor(folder, config, lock, True, show) as supervisor:
         supervisor.prepare()
         finish = supervisor.run()
     assert finish.reason == RunFolder(folder.address).read_state()["state"] == "stopped" and len(pids) == 1
@@ -198,7 +197,7 @@ def test_a_start_that_was_killed_or_has_failed_leaves_its_name_free(runs, tmp_pa
         raise RunError("no Ray")
 
     path = write_config(tmp_path, output_dir=runs)
-    lock_of(RunFolder.create(load(path), "")).acquire().release()
+    RunFolder.create(load(path), "").store.lock().acquire().release()
     monkeypatch.setattr("launch.training.train.connect", fail)
     for options in (["--or-resume"], [], ["--or-resume"]):
         with pytest.raises(RunError, match="no Ray"):

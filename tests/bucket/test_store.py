@@ -12,11 +12,10 @@ from functools import partial
 import pytest
 import s3fs
 
-from actors.storage._access import lock_of, owner_of
 from launch.watching.status import show
 from tests.bucket import seaweed
 from tests.bucket.proxy import Request, error
-from zoray._core import file_clients as _store_clients
+from zoray._core import file_clients
 from zoray._core.ledger.commits import RoundedSlopes, make_commit
 from zoray._core.ledger.log import Ledger
 from zoray._core.runs import RunFolder, StorageError
@@ -107,10 +106,11 @@ def test_a_commit_in_flight_is_kept_or_refused_when_a_successor_begins(runs, pro
 
 def test_one_of_two_clusters_gets_a_run_and_a_replaced_one_writes_nothing(runs):
     (folder,) = race(lambda: new_run(runs), lambda: new_run(runs))
-    (lock,) = race(lock_of(elsewhere(folder)).acquire, lock_of(elsewhere(folder)).acquire)
-    old = lock._store
+    rivals = {store.lock(): store for store in (elsewhere(folder).store, elsewhere(folder).store)}
+    (lock,) = race(*(lock.acquire for lock in rivals))
+    old = rivals[lock]
     old.create_ledger({})
-    with lock_of(folder).acquire(break_lock=True):
+    with folder.store.lock().acquire(break_lock=True):
         ledger = folder.store.open_ledger(writable=True)
         old.write_state({"state": "late"})
         for late in (lambda: old.open_ledger(writable=True), lock.next_term, lambda: old.write("a", b""), old.delete):
@@ -118,8 +118,8 @@ def test_one_of_two_clusters_gets_a_run_and_a_replaced_one_writes_nothing(runs):
                 late()
         assert not lock.term.holds()
         lock.release()
-        assert [commit_to(ledger)] == stored(folder) and owner_of(elsewhere(folder))
-    assert elsewhere(folder).read_state() == {} and owner_of(elsewhere(folder)) is None
+        assert [commit_to(ledger)] == stored(folder) and elsewhere(folder).store.owner()
+    assert elsewhere(folder).read_state() == {} and elsewhere(folder).store.owner() is None
 
 
 def test_another_machine_keeps_the_run_until_it_is_silent_or_its_pod_is_replaced(runs, monkeypatch):
@@ -128,16 +128,16 @@ def test_another_machine_keeps_the_run_until_it_is_silent_or_its_pod_is_replaced
     folder.store.manifests.update(lambda version: replace(version, owner=owner))
     monkeypatch.setenv("ZORAY_JOB_UID", "another")
     with pytest.raises(RunError, match="may still be written"):
-        lock_of(folder).acquire()
+        folder.store.lock().acquire()
     monkeypatch.setenv("ZORAY_JOB_UID", "one")
-    assert owner_of(folder) is None
+    assert folder.store.owner() is None
     monkeypatch.delenv("ZORAY_JOB_UID")
-    monkeypatch.setattr("actors.storage._bucket_lock.STALE_AFTER", 0.0)
-    lock_of(folder).acquire().release()
+    monkeypatch.setattr("zoray._core.store.bucket_lock.STALE_AFTER", 0.0)
+    folder.store.lock().acquire().release()
 
 
 def test_failing_requests_and_paged_listings_lose_and_repeat_nothing(runs, proxy, monkeypatch):
-    monkeypatch.setattr(_store_clients, "REPLY_TIMEOUT", 1.0)
+    monkeypatch.setattr(file_clients, "REPLY_TIMEOUT", 1.0)
     monkeypatch.setattr(objects, "COMMAND_TIMEOUT", 120.0)
     monkeypatch.setattr(texts, "TAIL_SIZE", 50)
     faults = {
@@ -162,7 +162,7 @@ def test_failing_requests_and_paged_listings_lose_and_repeat_nothing(runs, proxy
     proxy.rule = rule
     folder = new_run(runs)
     commits = []
-    with lock_of(folder), folder.store.create_ledger({}) as ledger:
+    with folder.store.lock(), folder.store.create_ledger({}) as ledger:
         for step, fault in enumerate(faults.values()):
             next_write.append(fault)
             commits.append(commit_to(ledger))
@@ -183,7 +183,7 @@ def test_expired_credentials_are_read_again(runs, proxy, monkeypatch):
         return error(400, "ExpiredToken")
 
     folder = new_run(runs)
-    with lock_of(folder), folder.store.create_ledger({}) as ledger:
+    with folder.store.lock(), folder.store.create_ledger({}) as ledger:
         proxy.rule = expire
         assert [commit_to(ledger)] == stored(folder)
 
@@ -229,7 +229,7 @@ def test_a_reader_sees_a_run_and_cannot_take_it(runs, proxy, monkeypatch):
         monkeypatch.setenv(name, value)
     folder = RunFolder.find("a", runs)
     with pytest.raises(StorageError, match="denied"):
-        lock_of(folder).acquire()
+        folder.store.lock().acquire()
     with pytest.raises(RunError, match="one of: a"):
         RunFolder.find(f"{runs}/b")
 

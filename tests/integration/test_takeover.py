@@ -10,7 +10,6 @@ import ray
 
 from actors.cluster.claims import ClaimedReplicaActor, Superseded
 from actors.cluster.remote import remote_class
-from actors.storage.lock import RunLock
 from launch.control import Run
 from launch.runtime import supervisor as supervising
 from launch.runtime.supervisor import Supervisor
@@ -23,7 +22,10 @@ pytestmark = pytest.mark.slow
 @contextlib.contextmanager
 def supervised(config, show):
     folder = RunFolder.create(config, "test")
-    with RunLock(folder.path) as lock, Supervisor(folder, config, lock, True, lambda s: show(folder, s)) as supervisor:
+    with (
+        FolderLock(folder.path) as lock,
+        Supervisor(folder, config, lock, True, lambda s: show(folder, s)) as supervisor,
+    ):
         supervisor.prepare()
         yield folder, supervisor
 

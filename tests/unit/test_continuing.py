@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 from typer.testing import CliRunner
 
-from actors.storage._access import lock_of
 from actors.storage._scaling import record_scaling
+from launch._policy.private import PrivatePolicy
 from launch.cli import app
 from launch.jobs.remote import print_output
 from launch.training import train
@@ -128,7 +128,7 @@ def test_the_status_of_a_run_says_why_it_was_not_continued(stopped, run_file, st
 
 def test_a_run_that_another_job_has_or_that_fails_later_has_no_failed_start(stopped, run_file, monkeypatch):
     monkeypatch.setattr("launch.training.repeat.LOCK_TIMEOUT", 0.0)
-    with lock_of(stopped), pytest.raises(RunError):
+    with stopped.store.lock(), pytest.raises(RunError):
         zoray("train", "--or-resume", run_file)
     assert read_start_error(stopped) == ""
 
@@ -143,7 +143,8 @@ def test_a_run_that_another_job_has_or_that_fails_later_has_no_failed_start(stop
 
 
 def test_the_error_of_a_private_run_is_not_kept(stopped):
-    write_start_error(stopped, DataError("the row 'secret' is wrong"), private=True)
+    error = DataError("the row 'secret' is wrong")
+    write_start_error(stopped, error, PrivatePolicy(stopped.config()).stored_error(error))
     assert "status 3" in read_start_error(stopped) and "secret" not in read_start_error(stopped)
 
 

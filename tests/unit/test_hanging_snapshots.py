@@ -12,7 +12,6 @@ import pytest
 import torch
 from safetensors.torch import load
 
-from actors.worker import _uploads
 from tests.unit.test_snapshot import new_replica
 from zoray._core import files as stores
 from zoray._core import snapshot
@@ -23,8 +22,9 @@ from zoray._core.replica import Replica
 @pytest.fixture
 def thawed(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(snapshot, "_STALL_SECONDS", 0.1)
-    for name in ("_BETWEEN_SNAPSHOTS", "_FLUSH", "_AT_END"):
-        monkeypatch.setattr(_uploads, name, 0.05)
+    for name in ("_BETWEEN_SNAPSHOTS", "_AT_END"):
+        monkeypatch.setattr(snapshot, name, 0.05)
+    monkeypatch.setattr(stores, "_FOLDER_TIMEOUTS", stores.Timeouts(listing=0.1, flush=0.05, write=30.0))
     event = threading.Event()
     yield event
     event.set()
@@ -45,7 +45,7 @@ def test_a_hang_holds_neither_the_replica_nor_the_end(tmp_path, monkeypatch, cap
     monkeypatch.setattr(owner, call, lambda *given, **named: thawed.wait() and original(*given, **named))
     folder = str(tmp_path / "snapshots")
     replica = new_replica()
-    uploads = _uploads.Uploads(folder, replica, keep=2)
+    uploads = snapshot.Uploads(folder, replica, keep=2)
     agreed = {}
     for is_last in (False, False, True):
         advance(replica)
@@ -55,12 +55,12 @@ def test_a_hang_holds_neither_the_replica_nor_the_end(tmp_path, monkeypatch, cap
 
     # The weights have changed since. Only a snapshot that was written before that may be completed.
     monkeypatch.setattr(snapshot, "_STALL_SECONDS", 60.0)
+    monkeypatch.setattr(stores, "_FOLDER_TIMEOUTS", stores.Timeouts(listing=60.0, flush=60.0, write=60.0))
     thawed.set()
     uploads._upload._thread.join()
     assert snapshot._is_complete(folder, 1) == is_whole
     assert snapshot.load_newest(folder, new_replica(), agreed) == (b"\1" if is_whole else None)
 
-    monkeypatch.setattr(_uploads, "_FLUSH", 60.0)
     uploads.save(is_last=False)
     assert snapshot.load_newest(folder, new_replica(), agreed) == b"\3"
 
@@ -76,11 +76,11 @@ def test_a_slow_folder_is_waited_for(tmp_path, monkeypatch, caplog):
             yield chunk
 
     monkeypatch.setattr(snapshot, "_safetensors", slowly)
-    monkeypatch.setattr(_uploads, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    monkeypatch.setattr(_uploads, "wait", lambda *_: None)  # looks at the clock all the time
+    monkeypatch.setattr(snapshot, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(snapshot, "wait", lambda *_: None)  # looks at the clock all the time
     replica = new_replica()
     advance(replica)
-    _uploads.Uploads(str(tmp_path), replica, keep=2).save(is_last=True)
+    snapshot.Uploads(str(tmp_path), replica, keep=2).save(is_last=True)
     assert clock.now > 2 * snapshot._STALL_SECONDS and snapshot._is_complete(str(tmp_path), 1) and not caplog.messages
 
 

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from actors.storage.lock import RunLock, held_by
 from zoray._core.runs import RunFolder
+from zoray._core.store.folder_lock import FolderLock, held_by
 from zoray.errors import RunError
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -25,8 +25,8 @@ OTHER = {"host": "elsewhere", "pid": 17, "since": "2026-01-02T03:04:05+00:00", "
 HOLDER = """
 import sys
 from pathlib import Path
-from actors.storage.lock import RunLock
-RunLock(Path(sys.argv[1])).acquire()
+from zoray._core.store.folder_lock import FolderLock
+FolderLock(Path(sys.argv[1])).acquire()
 print("held", flush=True)
 sys.stdin.readline()
 """
@@ -60,15 +60,15 @@ def holder(folder: Path) -> Iterator[subprocess.Popen[str]]:
 
 def test_a_lock_is_taken_and_given_back(folder: Path) -> None:
     assert held_by(folder) is None
-    with RunLock(folder) as taken:
+    with FolderLock(folder) as taken:
         owner = held_by(folder)
         assert owner is not None and (owner["host"], owner["pid"]) == (socket.gethostname(), os.getpid())
         assert taken.renew() and not taken.lost
         with pytest.raises(RunError, match=f"process {os.getpid()}"):
-            RunLock(folder).acquire(break_lock=True)
+            FolderLock(folder).acquire(break_lock=True)
     assert held_by(folder) is None and not taken.renew()
     taken.release()
-    RunLock(folder).acquire().release()
+    FolderLock(folder).acquire().release()
     assert sorted(os.listdir(folder)) == [".flock", "lock"]
 
 
@@ -77,39 +77,39 @@ def test_another_process_keeps_the_run_until_it_is_killed(folder: Path) -> None:
         write(folder, (folder / "lock").read_bytes(), age=1000.0)  # it hangs, perhaps, but it is there
         for break_lock in (False, True):
             with pytest.raises(RunError, match=f"process {other.pid} on {socket.gethostname()}") as caught:
-                RunLock(folder).acquire(break_lock)
+                FolderLock(folder).acquire(break_lock)
             assert "zoray stop a" in str(caught.value.advice)
         assert held_by(folder) is not None
         other.kill()
         other.wait()
         assert held_by(folder) is None
-        RunLock(folder).acquire().release()
+        FolderLock(folder).acquire().release()
 
 
 @pytest.mark.parametrize("content", [json.dumps(OTHER).encode(), b'{"host": "elsewh', b"\0" * 80, b"[1]", b"{}"])
 def test_another_machine_keeps_the_run_while_it_shows_that_it_is_alive(folder: Path, content: bytes) -> None:
     write(folder, content, age=10.0)
     with pytest.raises(RunError, match="may still be written") as caught:
-        RunLock(folder).acquire()
+        FolderLock(folder).acquire()
     assert "--break-lock" in str(caught.value.advice) and (folder / "lock").read_bytes() == content
     assert held_by(folder) is not None
     write(folder, content, age=31.0)
     assert held_by(folder) is None
-    RunLock(folder).acquire().release()
+    FolderLock(folder).acquire().release()
 
 
 def test_another_machine_that_is_known_to_be_gone_is_overridden(folder: Path) -> None:
     write(folder, json.dumps(OTHER).encode(), age=1.0)
-    with RunLock(folder).acquire(break_lock=True) as taken:
+    with FolderLock(folder).acquire(break_lock=True) as taken:
         assert json.loads(taken.path.read_text())["host"] == socket.gethostname()
 
 
 def test_a_process_notices_that_its_run_was_taken(folder: Path) -> None:
-    with RunLock(folder) as taken:
+    with FolderLock(folder) as taken:
         write(folder, json.dumps(OTHER).encode(), age=0.0)
         assert not taken.renew() and taken.lost
     assert json.loads((folder / "lock").read_text()) == OTHER
-    with RunLock(folder).acquire(break_lock=True) as taken:
+    with FolderLock(folder).acquire(break_lock=True) as taken:
         taken.path.unlink()
         assert not taken.renew() and taken.lost
 
@@ -119,11 +119,11 @@ def test_without_flock_the_time_of_change_decides(folder: Path, monkeypatch: pyt
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
 
     monkeypatch.setattr(fcntl, "flock", missing)
-    with RunLock(folder):
+    with FolderLock(folder):
         with pytest.raises(RunError, match="may still be written"):
-            RunLock(folder).acquire()
+            FolderLock(folder).acquire()
         os.utime(folder / "lock", (0, 0))
-        RunLock(folder).acquire().release()
+        FolderLock(folder).acquire().release()
 
 
 def test_a_look_does_not_pass_for_a_writer(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -140,12 +140,12 @@ def test_a_look_does_not_pass_for_a_writer(folder: Path, monkeypatch: pytest.Mon
             os.close(looking)
 
     monkeypatch.setattr(fcntl, "flock", first)
-    RunLock(folder).acquire().release()
+    FolderLock(folder).acquire().release()
 
 
 def test_a_folder_that_is_missing_or_replaced(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(RunError, match=r"(?s)No such file.*nowhere"):
-        RunLock(folder / "nowhere").acquire()
+        FolderLock(folder / "nowhere").acquire()
     flock = fcntl.flock
 
     def replaced(fd: int, kind: int) -> None:
@@ -157,8 +157,8 @@ def test_a_folder_that_is_missing_or_replaced(folder: Path, monkeypatch: pytest.
 
     monkeypatch.setattr(fcntl, "flock", replaced)
     with pytest.raises(RunError, match="replaced at this moment"):
-        RunLock(folder).acquire()
-    RunLock(folder).acquire().release()
+        FolderLock(folder).acquire()
+    FolderLock(folder).acquire().release()
 
 
 @pytest.mark.parametrize("host", ["elsewhere", socket.gethostname()])
@@ -171,17 +171,17 @@ def test_the_flock_that_nfs_keeps_for_a_dead_machine_does_not_keep_the_run(
         fcntl.flock(kept, fcntl.LOCK_EX)
         write(folder, claim, age=1.0)
         with pytest.raises(RunError, match="--break-lock"):
-            RunLock(folder).acquire()
+            FolderLock(folder).acquire()
         write(folder, claim, age)
         assert (held_by(folder) is not None) == break_lock
-        with RunLock(folder).acquire(break_lock), pytest.raises(RunError, match=f"process {os.getpid()}"):
-            RunLock(folder).acquire(break_lock=True)
+        with FolderLock(folder).acquire(break_lock), pytest.raises(RunError, match=f"process {os.getpid()}"):
+            FolderLock(folder).acquire(break_lock=True)
 
 
 def test_a_new_pod_of_the_same_name_does_not_wait_if_the_flock_is_free(folder: Path) -> None:
     write(folder, json.dumps({**OTHER, "host": socket.gethostname(), "system": "of the pod before"}).encode(), age=1.0)
     assert held_by(folder) is None
-    RunLock(folder).acquire().release()
+    FolderLock(folder).acquire().release()
 
 
 def test_a_process_of_an_earlier_release_keeps_its_run(folder: Path) -> None:
@@ -190,8 +190,8 @@ def test_a_process_of_an_earlier_release_keeps_its_run(folder: Path) -> None:
         fcntl.flock(held, fcntl.LOCK_EX)
         assert held_by(folder) is not None
         with pytest.raises(RunError, match="is being written"):
-            RunLock(folder).acquire()
-    RunLock(folder).acquire().release()
+            FolderLock(folder).acquire()
+    FolderLock(folder).acquire().release()
 
 
 def test_a_run_on_an_smb_mount_of_another_user(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -205,7 +205,7 @@ def test_a_run_on_an_smb_mount_of_another_user(folder: Path, monkeypatch: pytest
     monkeypatch.setattr(os, "utime", lambda file, times=None: refuse() if times else touch(file))
     RunFolder(folder).write_state({"state": "running"})
     assert RunFolder(folder).read_state() == {"state": "running"}
-    with RunLock(folder) as lock, lock.path.open() as claim:
+    with FolderLock(folder) as lock, lock.path.open() as claim:
         fcntl.flock(claim, fcntl.LOCK_EX | fcntl.LOCK_NB)  # so nobody else has one
         touch(lock.path, (0, 0))
         assert lock.renew() and lock.path.stat().st_mtime > 0

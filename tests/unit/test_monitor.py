@@ -11,12 +11,12 @@ from types import SimpleNamespace
 import pytest
 import yaml
 
-from actors.storage.lock import RunLock
 from launch.watching import monitor
 from launch.watching.monitor import SHIPPED, Server, find_prometheus, write_settings, write_targets
 from tests.unit.run_builder import write_config
 from zoray._core.config.load import load
 from zoray._core.runs import RunFolder
+from zoray._core.store.folder_lock import FolderLock
 from zoray.errors import ResourceError
 
 ROOT = Path(__file__).parents[2]
@@ -37,7 +37,7 @@ def test_runs_in_progress_are_found_and_others_are_not(tmp_path: Path) -> None:
     folders = {name: RunFolder.create(config.model_copy(update={"run_name": name}), name) for name in ("a", "b", "c")}
     for name, state in (("a", "running"), ("b", "done"), ("c", "running")):
         folders[name].write_state({"state": state, "metrics_url": "http://192.0.2.1:77/metrics"})
-    with RunLock(folders["a"].path), RunLock(folders["b"].path):
+    with FolderLock(folders["a"].path), FolderLock(folders["b"].path):
         assert write_targets(site, runs) == ["a"]
         (group,) = json.loads((site / "targets.json").read_text())
         assert group == {"targets": ["192.0.2.1:77"], "labels": {"cluster": "local", "namespace": "runs"}}

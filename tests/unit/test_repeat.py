@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from actors.storage.lock import RunLock
 from launch.training import repeat, train
 from launch.training.train import Stopped
 from tests.unit.run_builder import BuiltRun, build_run, write_config
 from zoray._core.config.load import load
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig, changed
+from zoray._core.store.folder_lock import FolderLock
 from zoray.errors import ConfigError, DataError, RunError
 
 
@@ -66,7 +66,7 @@ def test_keys_that_change_no_result_count_from_then_on(
 
 def test_a_run_that_another_process_has_is_waited_for(built: BuiltRun, monkeypatch: pytest.MonkeyPatch) -> None:
     waits: list[float] = []
-    with RunLock(built.folder.path) as lock:
+    with FolderLock(built.folder.path) as lock:
 
         def the_other_ends(seconds: float) -> None:
             waits.append(seconds)
@@ -84,7 +84,7 @@ def test_two_commands_of_one_name_do_not_start_the_same_run(
 ) -> None:
     command = str(built.folder.config_path), ["run_name=a", f"output_dir={new.path.parent}"]
     monkeypatch.setattr(repeat, "LOCK_TIMEOUT", 0.0)
-    with RunLock(new.path), pytest.raises(RunError, match="is being written by process"):
+    with FolderLock(new.path), pytest.raises(RunError, match="is being written by process"):
         repeat.train_or_resume(*command)
     assert new.config_path.is_file()
     monkeypatch.setattr(repeat, "train", lambda *arguments: None)
@@ -96,7 +96,7 @@ def test_a_run_that_is_just_starting_is_not_taken_for_an_abandoned_one(
     new: RunFolder, built: BuiltRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has no lock for an instant: before it takes one, and when it hands that to the coordinator."""
-    lock = RunLock(new.path)
+    lock = FolderLock(new.path)
     monkeypatch.setattr(repeat, "LOCK_TIMEOUT", 0.0)
     monkeypatch.setattr(time, "sleep", lambda seconds: seconds < 1.0 or lock.acquire())
     with pytest.raises(RunError, match="is being written by process"):
@@ -119,9 +119,9 @@ def test_a_failed_start_deletes_its_own_folder_alone(
 ) -> None:
     """Another process may have taken it over by then."""
     command = str(built.folder.config_path), ["run_name=a", f"output_dir={tmp_path}"]
-    path, others = tmp_path / "a", list[RunLock]()
+    path, others = tmp_path / "a", list[FolderLock]()
 
-    def fail(folder: RunFolder, config: object, lock: RunLock) -> None:
+    def fail(folder: RunFolder, config: object, lock: FolderLock) -> None:
         assert folder.path == path and path.exists()
         lock.release()
         if others:
@@ -132,7 +132,7 @@ def test_a_failed_start_deletes_its_own_folder_alone(
     with pytest.raises(RunError, match="refused"):
         train.train(*command)
     assert not path.exists()
-    others.append(RunLock(path))
+    others.append(FolderLock(path))
     with pytest.raises(RunError, match="refused"):
         train.train(*command)
     assert path.exists()

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from actors.storage.lock import RunLock
-from zoray._core.runs import RunFolder, require_writable
+from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig
+from zoray._core.store.folder_lock import FolderLock
 from zoray.errors import RunError
 
 
@@ -114,9 +114,9 @@ def foreign_volume() -> Iterator[Path]:
 @pytest.mark.parametrize(
     "write",
     [
-        lambda volume: require_writable(volume / "runs"),
+        lambda volume: RunFolder(volume / "runs").store.check_access(),
         lambda volume: RunFolder.create(config(volume / "runs"), "x"),
-        lambda volume: RunLock(volume / "old").acquire(),
+        lambda volume: FolderLock(volume / "old").acquire(),
     ],
 )
 def test_a_volume_of_another_user_is_a_fault_of_the_disk_with_advice(write: Any, foreign_volume: Path) -> None:

@@ -15,9 +15,9 @@ import torch
 from fsspec.implementations.memory import MemoryFileSystem
 from torch import nn
 
-from actors.worker import _uploads
 from tests.conftest import S3
 from zoray._core import files as stores
+from zoray._core import snapshot
 from zoray._core.ledger.commits import make_commit
 from zoray._core.ledger.log import Ledger
 from zoray._core.replica import Replica
@@ -167,10 +167,10 @@ def test_a_frozen_store_costs_only_snapshots(ledger, tmp_path, monkeypatch, capl
     thawed = threading.Event()
     put_file = MemoryFileSystem.put_file
     monkeypatch.setattr(MemoryFileSystem, "put_file", lambda *arguments: thawed.wait() and put_file(*arguments))
-    monkeypatch.setattr(_uploads, "_BETWEEN_SNAPSHOTS", 0.0)
+    monkeypatch.setattr(snapshot, "_BETWEEN_SNAPSHOTS", 0.0)
     folder = f"memory://{tmp_path.name}"
     replica = new_replica()
-    uploads = _uploads.Uploads(folder, replica, keep=2)
+    uploads = snapshot.Uploads(folder, replica, keep=2)
     agreed = {}
     for commit in ledger.commits(0, 3):
         replica.apply(commit)

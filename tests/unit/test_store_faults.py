@@ -18,7 +18,7 @@ import pytest
 from launch._bucket_inputs import _Input
 from tests.bucket.proxy import Proxy, Reply, Request, error, serving
 from tests.conftest import S3
-from zoray._core import file_clients as _store_clients
+from zoray._core import file_clients
 from zoray._core import files as stores
 from zoray._core.store import objects
 from zoray._core.store.base import StorageError
@@ -46,8 +46,8 @@ def listener(s3: S3, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
         address = f"http://127.0.0.1:{listener.getsockname()[1]}"
         monkeypatch.setenv("AWS_ENDPOINT_URL", address)
-        monkeypatch.setattr(_store_clients, "REPLY_TIMEOUT", 0.2)
-        monkeypatch.setattr(_store_clients, "UPLOAD_ATTEMPTS", 1)
+        monkeypatch.setattr(file_clients, "REPLY_TIMEOUT", 0.2)
+        monkeypatch.setattr(file_clients, "UPLOAD_ATTEMPTS", 1)
         monkeypatch.setattr(objects, "COMMAND_TIMEOUT", 0.0)
         yield listener
 
@@ -113,7 +113,7 @@ def test_every_request_for_snapshots_and_inputs_to_a_silent_store_ends(silent: s
 
 
 def test_a_slow_write_may_take_longer_than_the_timeout(listener: socket.socket, monkeypatch) -> None:
-    monkeypatch.setattr(_store_clients, "REPLY_TIMEOUT", 1.5)
+    monkeypatch.setattr(file_clients, "REPLY_TIMEOUT", 1.5)
 
     def read_slowly() -> None:
         with suppress(OSError), listener.accept()[0] as connection, connection.makefile("rb") as stream:
@@ -145,7 +145,7 @@ def test_a_command_repeats_a_request_that_failed_late(s3: S3, proxy: Proxy, monk
 
 @pytest.mark.parametrize("kind", ["input", "snapshot"])
 def test_a_500_in_a_multipart_upload_repeats_that_part_alone(s3: S3, proxy: Proxy, tmp_path, monkeypatch, kind) -> None:
-    monkeypatch.setattr(_store_clients, "_PART_BYTES", 5 * MIB)
+    monkeypatch.setattr(file_clients, "_PART_BYTES", 5 * MIB)
     monkeypatch.setattr(objects, "COMMAND_TIMEOUT", 0.0)
     content = os.urandom(11 * MIB)
     parts = []
@@ -202,7 +202,7 @@ def test_a_write_over_https_is_sent_again_whole(s3: S3, tmp_path, monkeypatch) -
 
 
 def test_an_upload_that_broke_off_goes_on_with_the_missing_files(s3: S3, proxy: Proxy, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(_store_clients, "UPLOAD_ATTEMPTS", 1)
+    monkeypatch.setattr(file_clients, "UPLOAD_ATTEMPTS", 1)
     monkeypatch.setattr(objects, "COMMAND_TIMEOUT", 0.0)
     files = [tmp_path / name for name in "abc"]
     for file in files:

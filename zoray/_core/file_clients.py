@@ -1,4 +1,4 @@
-"""fsspec's clients of S3 and Google Cloud Storage, set up so that no request waits forever.
+"""The one wrapper of fsspec: clients of local files, S3 and Google Cloud Storage, whose requests never wait forever.
 
 A request fails once no byte has moved for `REPLY_TIMEOUT`. A limit on its whole duration would end slow transfers too.
 The libraries are imported on first use: most commands do without them, and s3fs and gcsfs are optional.
@@ -10,15 +10,16 @@ import asyncio
 import errno
 import inspect
 import logging
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 REPLY_TIMEOUT = 20.0
 """Seconds without a byte to or from the store after which a request has failed."""
 
 UPLOAD_ATTEMPTS = 5
-"""How often each part of an upload to S3 is tried. The pauses between the attempts are 15 s at most."""
+"""Attempts for each part of an upload to S3, with pauses of 15 s at most. gcsfs always makes six."""
 
 _CONNECT_TIMEOUT = 5.0
 _CONNECTIONS = 64
@@ -36,12 +37,105 @@ _GOOGLE = ("gs", "gcs")
 _log = logging.getLogger("zoray._core.files")
 
 
-def connect(path: str, attempts: int, resumes: bool = False) -> tuple[Any, str]:
-    """Return the fsspec file system of a path or URI, and the path within it.
+class Client:
+    """A file system of fsspec. Its methods raise that library's errors.
+
+    Attributes:
+        path: The address that `connect` was given, as a path within the file system.
+    """
+
+    def __init__(self, filesystem: Any, path: str) -> None:
+        self.path = path
+        self._filesystem = filesystem
+
+    def children(self, folder: str) -> set[str]:
+        """Return the paths of the files and folders in a folder, or none if it does not exist."""
+        with suppress(FileNotFoundError):
+            # A store may have an empty object for the folder itself, called "folder/".
+            paths = set(self._filesystem.ls(folder, detail=False)) - {f"{folder.rstrip('/')}/"}
+            return {path.rstrip("/") for path in paths}
+        return set()
+
+    def files(self, path: str) -> list[dict[str, Any]]:
+        """Return fsspec's records of the files in a folder, or of those that a path or pattern names, by name."""
+        filesystem = self._filesystem
+        listing = filesystem.glob(path, detail=True).values() if "*" in path else filesystem.ls(path, detail=True)
+        files = [info for info in listing if info["type"] != "directory" and not str(info["name"]).endswith("/")]
+        return sorted(files, key=lambda info: str(info["name"]))
+
+    def sizes(self, folder: str) -> dict[str, int]:
+        """Return the size in bytes of each file at any depth below a folder, by its path."""
+        return {path: info["size"] for path, info in self._filesystem.find(folder, detail=True).items()}
+
+    def uri(self, path: str) -> str:
+        return str(self._filesystem.unstrip_protocol(path))
+
+    def open(self, path: str) -> IO[bytes]:
+        file: IO[bytes] = self._filesystem.open(path, "rb")
+        return file
+
+    def read(self, path: str) -> bytes | None:
+        """Return the content of an object, with one request, or None if there is none."""
+        options = {} if self._is_s3 else {"concurrency": 1}  # or gcsfs may ask for the size first, and list
+        with suppress(FileNotFoundError):
+            return bytes(self._filesystem.cat_file(path, **options))
+        return None
+
+    def write(self, path: str, content: bytes) -> None:
+        self._filesystem.pipe_file(path, content)
+
+    def create(self, path: str, content: bytes) -> None:
+        """Write an object, or raise if it exists."""
+        self._filesystem.pipe_file(path, content, mode="create")
+
+    def download(self, paths: list[str], targets: list[str]) -> None:
+        self._filesystem.get(paths, targets)
+
+    def upload(self, file: Path, path: str) -> None:
+        """Copy a local file of any size, or a folder. A part of a file that fails is sent again, and no other."""
+        if file.is_dir():
+            self._filesystem.put(str(file), path, recursive=True)
+        elif self._is_s3:
+            part_bytes = max(_PART_BYTES, file.stat().st_size // _MAX_PARTS + 1)
+            self._filesystem.put_file(str(file), path, chunksize=part_bytes, max_concurrency=_PARALLEL_PARTS)
+        else:
+            self._filesystem.put_file(str(file), path)
+
+    def delete(self, paths: list[str], recursive: bool = False) -> None:
+        """Delete files, or with `recursive` folders, if they exist. Where S3 denies that, only warn."""
+        with suppress(FileNotFoundError):
+            if self._is_s3:
+                self._delete_from_s3(self._filesystem.expand_path(paths, recursive=True) if recursive else paths)
+            else:
+                self._filesystem.rm(paths, recursive=recursive)
+
+    def forget_credentials(self) -> None:
+        """Make the next `connect` read the credentials again: they may have expired."""
+        self._filesystem.clear_instance_cache()
+
+    @property
+    def _is_s3(self) -> bool:
+        return hasattr(self._filesystem, "call_s3")
+
+    def _delete_from_s3(self, paths: list[str]) -> None:
+        bucket = self.path.partition("/")[0]
+        keys = [{"Key": path.partition("/")[2]} for path in paths if path != bucket]
+        for start in range(0, len(keys), _MAX_DELETES):
+            # S3 names the keys that it has not deleted in a reply with status 200, which s3fs's `rm` drops.
+            batch = {"Objects": keys[start : start + _MAX_DELETES], "Quiet": True}
+            for error in self._filesystem.call_s3("delete_objects", Bucket=bucket, Delete=batch).get("Errors", ()):
+                if error.get("Code") == "AccessDenied":
+                    _warn_of_denied_deletes(bucket)
+                elif error.get("Code") != "NoSuchKey":
+                    raise OSError(errno.EIO, f"{error.get('Key')} was not deleted: {error.get('Message')}")
+
+
+def connect(path: str, uploads: bool = False, resumes: bool = False) -> Client:
+    """Return the client of a path or URI. By default it tries a request to S3 once, and the caller retries.
 
     Args:
-        attempts: How often a request to S3 is tried. gcsfs always tries six times.
-        resumes: Whether a download from S3 is in parallel ranges, and goes on after a broken connection.
+        uploads: Whether a request to S3 has `UPLOAD_ATTEMPTS`.
+        resumes: Whether it has two, and a download is in parallel ranges and goes on after a broken connection.
 
     Raises:
         ImportError: The library of the protocol is not installed.
@@ -50,11 +144,11 @@ def connect(path: str, attempts: int, resumes: bool = False) -> tuple[Any, str]:
 
     protocol, separator, inner = path.partition("://")
     if separator and protocol in _GOOGLE:
-        return _google_filesystem(), inner.rstrip("/")
+        return Client(_google_filesystem(), inner.rstrip("/"))
     if not (separator and protocol in _S3):
-        filesystem, inner = fsspec.url_to_fs(path, use_listings_cache=False)
-        return filesystem, inner
+        return Client(*fsspec.url_to_fs(path, use_listings_cache=False))
     fsspec.get_filesystem_class(protocol)  # its ImportError names s3fs, and not a library of that
+    attempts = UPLOAD_ATTEMPTS if uploads else 2 if resumes else 1
     config = {
         "connect_timeout": _CONNECT_TIMEOUT,
         "read_timeout": REPLY_TIMEOUT,
@@ -67,45 +161,7 @@ def connect(path: str, attempts: int, resumes: bool = False) -> tuple[Any, str]:
         path, use_listings_cache=False, config_kwargs=config, max_concurrency=concurrency
     )
     filesystem.retries = 3 if resumes else 1
-    return filesystem, inner
-
-
-def read(filesystem: Any, path: str) -> bytes:
-    """Return the content of an object, with one request."""
-    options = {} if _is_s3(filesystem) else {"concurrency": 1}  # or gcsfs may ask for the size first, and list
-    return bytes(filesystem.cat_file(path, **options))
-
-
-def upload(filesystem: Any, file: Path, path: str) -> None:
-    """Write a local file of any size as an object. A part that fails is sent again, and no other."""
-    options = {}
-    if _is_s3(filesystem):
-        options["chunksize"] = max(_PART_BYTES, file.stat().st_size // _MAX_PARTS + 1)
-        options["max_concurrency"] = _PARALLEL_PARTS
-    filesystem.put_file(str(file), path, **options)
-
-
-def delete(filesystem: Any, paths: list[str], recursive: bool = False) -> None:
-    """Delete files, or with `recursive` folders. Where S3 denies that, warn: what stays only takes room and time.
-
-    Raises:
-        OSError: The store has failed, or has refused the whole request.
-    """
-    if not _is_s3(filesystem):
-        filesystem.rm(paths, recursive=recursive)
-        return
-    bucket = paths[0].partition("/")[0]
-    if recursive:
-        paths = filesystem.expand_path(paths, recursive=True)
-    keys = [{"Key": path.partition("/")[2]} for path in paths if path != bucket]
-    for start in range(0, len(keys), _MAX_DELETES):
-        # S3 names the keys that it has not deleted in a reply with status 200, which s3fs's `rm` drops.
-        batch = {"Objects": keys[start : start + _MAX_DELETES], "Quiet": True}
-        for error in filesystem.call_s3("delete_objects", Bucket=bucket, Delete=batch).get("Errors", ()):
-            if error.get("Code") == "AccessDenied":
-                _warn_of_denied_deletes(bucket)
-            elif error.get("Code") != "NoSuchKey":
-                raise OSError(errno.EIO, f"{error.get('Key')} was not deleted: {error.get('Message')}")
+    return Client(filesystem, inner)
 
 
 @cache
@@ -115,10 +171,6 @@ def _warn_of_denied_deletes(bucket: str) -> None:
         "allow s3:DeleteObject",
         bucket,
     )
-
-
-def _is_s3(filesystem: Any) -> bool:
-    return hasattr(filesystem, "call_s3")
 
 
 @cache

@@ -1,6 +1,6 @@
-"""Files in local folders and on object stores (`s3://`, `gs://`), through fsspec.
+"""Files by path or URI: in local folders, and on object stores (`s3://`, `gs://`).
 
-What fails raises an OSError, mostly a `StoreError` that says what to do. Credentials come from the environment
+What fails raises an `OSError`, mostly a `StoreError` that says what to do. Credentials come from the environment
 (`AWS_ACCESS_KEY_ID`, `~/.aws`, a role of the machine), and so does the address of a server that is not Amazon's
 (`AWS_ENDPOINT_URL`).
 """
@@ -8,21 +8,21 @@ What fails raises an OSError, mostly a `StoreError` that says what to do. Creden
 from __future__ import annotations
 
 import hashlib
+import math
 import os
 import re
 import shutil
 import tempfile
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
 from glob import glob
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import IO, NamedTuple
 
 import psutil
 
-from zoray._core import file_clients as _store_clients
-from zoray._core import files as stores
+from zoray._core.file_clients import Client, connect
 
 _CREDENTIALS = re.compile(r"(?<=://).*:.*@")
 STORE_ADVICE = (
@@ -53,9 +53,61 @@ class File(NamedTuple):
         return self.path.rpartition("/")[2]
 
 
+class Timeouts(NamedTuple):
+    """Seconds to wait for the place of a snapshot.
+
+    Attributes:
+        listing: For a listing, or None if requests have timeouts of their own.
+        flush: For written files to become durable, before a replica goes on. A stop would cut them off.
+        write: For a whole snapshot, before its replica counts as lost.
+    """
+
+    listing: float | None
+    flush: float
+    write: float
+
+
+# A mount hangs if its server is gone, and nothing interrupts the call. A replica gives it up before `write` is over.
+_FOLDER_TIMEOUTS = Timeouts(listing=20.0, flush=5.0, write=30.0)
+# An object store may be slow. One that does not reply at all is noticed earlier.
+_URI_TIMEOUTS = Timeouts(listing=None, flush=0.0, write=3600.0)
+
+
+def timeouts_of(path: str) -> Timeouts:
+    """Return how long to wait for a path or URI."""
+    return _URI_TIMEOUTS if is_uri(path) else _FOLDER_TIMEOUTS
+
+
 def is_uri(path: str) -> bool:
     """Return whether a path is on an object store. Otherwise it is local, or a name on the Hugging Face hub."""
     return "://" in path
+
+
+def local_paths(paths: Iterable[str]) -> list[str]:
+    """Return the paths that are no URIs."""
+    return [path for path in paths if not is_uri(path)]
+
+
+def local_or(path: str, fallback: str) -> str:
+    """Return a local path as it is, and `fallback` in place of a URI."""
+    return fallback if is_uri(path) else path
+
+
+def expanded(path: str) -> str:
+    """Return a URI as it is, and a local path with `~` expanded."""
+    return path if is_uri(path) else str(Path(path).expanduser())
+
+
+def absolute(path: str, start: str = "") -> str:
+    """Return a URI without a final slash, and a local path as seen from `start` or the working directory."""
+    if is_uri(path):
+        return path.rstrip("/")
+    return os.path.join(start, expanded(path)) if start else str(Path(path).expanduser().absolute())
+
+
+def resolved(path: str) -> str:
+    """Return a URI as it is, and a local path as an absolute one without links."""
+    return path if is_uri(path) else os.path.realpath(os.path.expanduser(path))
 
 
 def has_keys(path: str) -> bool:
@@ -69,7 +121,9 @@ def shown(path: str) -> str:
 
 
 def bucket_fault(address: str) -> str | None:
-    """Say why runs cannot be kept at a URI, or return None if they can."""
+    """Say why runs cannot be kept at a URI. Return None if they can, and for a local path."""
+    if not is_uri(address):
+        return None
     protocol, _, path = address.partition("://")
     if has_keys(address):
         return "The address contains credentials or a query; credentials belong in the environment."
@@ -90,46 +144,74 @@ def list_files(path: str) -> list[File]:
 
     A path may have a `*`, for files whose names are alike.
     """
-    with _connected(path) as (filesystem, inner):
-        listing = filesystem.glob(inner, detail=True).values() if "*" in inner else filesystem.ls(inner, detail=True)
-        entries = sorted(listing, key=lambda info: str(info["name"]))
-        # A store may have an empty object for the folder itself, called "folder/".
-        files = [info for info in entries if info["type"] != "directory" and not str(info["name"]).endswith("/")]
+    with _connected(path) as client:
+        files = client.files(client.path)
         if not is_uri(path):
             return [File(info["name"], info["size"], str(os.stat(info["name"]).st_mtime_ns)) for info in files]
         # What a store says of a file includes a hash of its content, or when it was last changed.
-        return [File(filesystem.unstrip_protocol(info["name"]), info["size"], str(info)) for info in files]
+        return [File(client.uri(info["name"]), info["size"], str(info)) for info in files]
 
 
 def list_names(path: str) -> list[str]:
     """Return the names of the files and folders in a folder, or none if it does not exist."""
-    with _connected(path) as (filesystem, inner), suppress(FileNotFoundError):
-        # A store may have an empty object for the folder itself, as in `list_files`.
-        names = [name for name in filesystem.ls(inner, detail=False) if name != f"{inner.rstrip('/')}/"]
-        return sorted(name.rstrip("/").rpartition("/")[2] for name in names)
-    return []
+    with _connected(path) as client:
+        return sorted(child.rpartition("/")[2] for child in client.children(client.path))
+
+
+def exists(path: str | Path) -> bool:
+    """Return whether there is a local file or folder, or files that a pattern such as `data/train-*` matches."""
+    return os.path.exists(path) or bool(glob(str(path)))
+
+
+def nearest_existing(path: Path) -> Path:
+    """Return a local path if it exists, and otherwise the nearest folder above it that does."""
+    return next(place for place in (path, *path.absolute().parents) if os.path.exists(place))
+
+
+def free_bytes(path: str) -> float:
+    """Return the space for new files at a path, which is unlimited on an object store."""
+    return math.inf if is_uri(path) else shutil.disk_usage(nearest_existing(Path(path))).free
 
 
 def open_file(path: str) -> IO[bytes]:
     """Open a file for reading."""
-    with _connected(path) as (filesystem, inner):
-        file: IO[bytes] = filesystem.open(inner, "rb")
-        return file
+    with _connected(path) as client:
+        return client.open(client.path)
 
 
 def download(files: Sequence[File], folder: Path) -> None:
     """Copy files into a local folder, under their names."""
     if files:
-        with _connected(files[0].path) as (filesystem, _):
-            filesystem.get([file.path for file in files], [str(folder / file.name) for file in files])
+        with _connected(files[0].path) as client:
+            client.download([file.path for file in files], [str(folder / file.name) for file in files])
+
+
+@cache
+def local_copy(path: str) -> str:
+    """Return a local path as it is, and for a URI a copy of its file or folder, which a machine's processes share.
+
+    It is meant for code and other small inputs.
+
+    Raises:
+        StoreError: It cannot be downloaded.
+    """
+    if not is_uri(path):
+        return path
+    path = path.rstrip("/")
+    files = list_files(f"{path}/**") or list_files(path)
+    copy = cache_root() / "inputs" / hashlib.sha256(str(files).encode()).hexdigest()[:32]
+    parent, _, name = path.partition("://")[2].rpartition("/")
+    for file in files:
+        target = copy / file.path.partition("://")[2].removeprefix(parent).lstrip("/")
+        if ".." not in target.relative_to(copy).parts and not target.exists():
+            with new_files(str(target.parent)) as staging:
+                download([file], staging)
+    return str(copy / name)
 
 
 @contextmanager
 def local_folder(path: str, unneeded: Container[str] = ()) -> Iterator[Path]:
-    """Yield a folder as a local one.
-
-    That is itself, or a copy without unneeded files that is deleted at the end of the block.
-    """
+    """Yield a local folder as it is, and for a URI a temporary copy without the `unneeded` files."""
     if not is_uri(path):
         yield Path(path)
         return
@@ -148,12 +230,9 @@ def new_files(path: str, last: str | None = None) -> Iterator[Path]:
         yield folder
         files = sorted(folder.iterdir(), key=lambda file: file.name == last)
         if is_uri(path):
-            with _connected(path, uploads=True) as (filesystem, inner):
+            with _connected(path, uploads=True) as client:
                 for file in files:
-                    if file.is_dir():
-                        filesystem.put(str(file), f"{inner}/{file.name}", recursive=True)
-                    else:
-                        _store_clients.upload(filesystem, file, f"{inner}/{file.name}")
+                    client.upload(file, f"{client.path}/{file.name}")
             return
         umask = os.umask(0o022)  # it can only be read by setting it
         os.umask(umask)
@@ -168,8 +247,8 @@ def new_files(path: str, last: str | None = None) -> Iterator[Path]:
 
 def remove(path: str) -> None:
     """Delete a file or a folder, if it exists. What S3 denies to delete stays, with a warning."""
-    with _connected(path) as (filesystem, inner), suppress(FileNotFoundError):
-        _store_clients.delete(filesystem, [inner], recursive=True)
+    with _connected(path) as client:
+        client.delete([client.path], recursive=True)
 
 
 def check_writable(path: str) -> None:
@@ -197,17 +276,16 @@ def _temporary_folder(parent: Path) -> Iterator[Path]:
 
 
 @contextmanager
-def _connected(path: str, uploads: bool = False) -> Iterator[tuple[Any, str]]:
-    """Yield the fsspec file system of a path, and the path within it. What the block raises becomes a StoreError."""
+def _connected(path: str, uploads: bool = False) -> Iterator[Client]:
+    """Yield the client of a path. What the block raises becomes a `StoreError`."""
     if has_keys(path):
         raise StoreError(f"{shown(path)} was given with credentials or a query", "Leave them out of the address.")
-    attempts = _store_clients.UPLOAD_ATTEMPTS if uploads else 2
     try:
-        filesystem, inner = _store_clients.connect(path, attempts, resumes=not uploads)
+        client = connect(path, uploads, resumes=not uploads)
         try:
-            yield filesystem, inner
+            yield client
         except PermissionError:
-            filesystem.clear_instance_cache()  # the next client reads the credentials again: they may have expired
+            client.forget_credentials()
             raise
     except FileNotFoundError as error:
         raise StoreError(f"There is no file or folder {shown(path)}", "Check the path.") from error
@@ -215,32 +293,3 @@ def _connected(path: str, uploads: bool = False) -> Iterator[tuple[Any, str]]:
         why = str(error).rstrip(".") or type(error).__name__
         advice = STORE_ADVICE if is_uri(path) else "Check the path and its permissions."
         raise StoreError(f"{shown(path)} cannot be used: {why}", advice) from error
-
-
-def exists(path: str | Path) -> bool:
-    """Return whether there is a file or a folder, or files that a pattern such as `data/train-*` matches."""
-    return os.path.exists(path) or bool(glob(str(path)))
-
-
-# Local copies of code and other small inputs that are on an object store.
-
-
-@cache
-def local_copy(path: str) -> str:
-    """Return a local path as it is, and for a URI a copy of its file or folder, which a machine's processes share.
-
-    Raises:
-        StoreError: it cannot be downloaded.
-    """
-    if not stores.is_uri(path):
-        return path
-    path = path.rstrip("/")
-    files = stores.list_files(f"{path}/**") or stores.list_files(path)
-    copy = stores.cache_root() / "inputs" / hashlib.sha256(str(files).encode()).hexdigest()[:32]
-    parent, _, name = path.partition("://")[2].rpartition("/")
-    for file in files:
-        target = copy / file.path.partition("://")[2].removeprefix(parent).lstrip("/")
-        if ".." not in target.relative_to(copy).parts and not target.exists():
-            with stores.new_files(str(target.parent)) as staging:
-                stores.download([file], staging)
-    return str(copy / name)

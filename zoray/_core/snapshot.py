@@ -1,7 +1,8 @@
 """Snapshots: the trained weights and the optimizer's moments at a step. They only shorten a replay of the ledger.
 
 A snapshot is a folder `step-N`. Its file `snapshot.json` is written last: without that file it does not exist. It is
-used only if its weights have the digest that the replicas agreed on at its step.
+used only if its weights have the digest that the replicas agreed on at its step. `save` writes one and waits for it.
+`Uploads` writes it beside a replica's passes, so that a slow or frozen folder or bucket costs only snapshots.
 """
 
 from __future__ import annotations
@@ -9,12 +10,12 @@ from __future__ import annotations
 import errno
 import json
 import logging
-import shutil
 import struct
 import threading
+import time
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -37,27 +38,36 @@ _MANIFEST = "snapshot.json"
 _MOMENTS = "moments.safetensors"
 
 _SPARE_BYTES = 64 << 20
-"""Room that a snapshot leaves for commits."""
+"""Disk space that a snapshot leaves for commits."""
 
 _CHUNK_BYTES = 4 << 20
 
 _STALL_SECONDS = 20.0
 """Seconds without progress after which a folder counts as hanging, as a mount does whose server is gone."""
 
+_BETWEEN_SNAPSHOTS = 2.0
+"""Seconds from its start that an upload has before the next snapshot is left out for it."""
+
+_AT_END = 10.0
+"""Seconds from its start that an upload has when the run is complete."""
+
+_SLOWEST_RATE = 5e6
+"""Bytes a second of the slowest upload that the snapshot of the last step is given time for."""
+
 Agreed = Mapping[int, tuple[str, bytes]]
-"""Maps a step to the digest (hex) that replicas agreed on, and the hash of the last commit before it."""
+"""By step, the digest (hex) that replicas agreed on, and the hash of the last commit before it."""
 
 
 def save(folder: str, replica: Replica, keep: int | None = None) -> int:
     """Write the weights to folder/step-N and return their digest. Each process of the replica writes its own part.
 
     Args:
-        folder: is the path or URI of the run's snapshots.
-        replica: is at step N.
-        keep: deletes all but the newest so many snapshots. None keeps all.
+        folder: Path or URI of the run's snapshots.
+        replica: A replica at step N.
+        keep: Number of the newest snapshots to keep, or None to keep all.
 
     Raises:
-        OSError: the storage is full or gone.
+        OSError: The storage is full or gone.
     """
     memory = replica.memory
     digest = replica.digest()
@@ -142,10 +152,112 @@ def _remove_incomplete(folder: str, before: int) -> None:
 
 def _has_room(folder: str, size: int) -> bool:
     """Return whether the disk has room for a snapshot. A full one ends the run, whose commits go there too."""
-    if stores.is_uri(folder):
-        return True
-    existing = next(path for path in (Path(folder), *Path(folder).parents) if path.exists())
-    return shutil.disk_usage(existing).free >= size + _SPARE_BYTES
+    return stores.free_bytes(folder) >= size + _SPARE_BYTES
+
+
+class Uploads:
+    """Has at most one upload of a process under way. The arguments are those of `save`."""
+
+    def __init__(self, folder: str, replica: Replica, keep: int) -> None:
+        self._folder = folder
+        self._replica = replica
+        self._keep = keep
+        self._upload: _Upload | None = None
+
+    def save(self, is_last: bool) -> int:
+        """Write the weights to temporary files, begin to move or upload them, and return their digest.
+
+        Args:
+            is_last: Whether the run ends with this snapshot, and so waits a while for it.
+
+        Raises:
+            OSError: The temporary files cannot be written.
+        """
+        replica = self._replica
+        digest = replica.digest()
+        timeout = self._final_timeout() if is_last else _BETWEEN_SNAPSHOTS
+        if replica.memory.total(int(not self._ends_within(timeout))):
+            _log.warning("snapshots are left out while an earlier one is still on its way to %s", self._folder)
+            return digest
+        replica.memory.together(self._begin)
+        if is_last:
+            self.finish(timeout)
+        else:
+            self._ends_within(stores.timeouts_of(self._folder).flush)
+        return digest
+
+    def finish(self, timeout: float = _AT_END) -> None:
+        """Wait a while for an upload that the end of the run would cut off."""
+        if not self._ends_within(timeout):
+            _log.warning("the last snapshot has not reached %s, and is given up: the ledger is complete", self._folder)
+
+    def _begin(self) -> None:
+        self._upload = _Upload(self._folder, self._replica, self._keep)
+        self._upload.stage()
+
+    def _final_timeout(self) -> float:
+        tensors = [*(shard.values for shard in self._replica.memory.shards()), *self._replica.moments.values()]
+        return _AT_END + sum(tensor.nbytes for tensor in tensors) / _SLOWEST_RATE
+
+    def _ends_within(self, seconds: float) -> bool:
+        return self._upload is None or self._upload.ends_within(seconds)
+
+
+class _Upload:
+    """One part of a snapshot on its way. A thread makes all calls to the folder: nothing interrupts one that hangs."""
+
+    def __init__(self, folder: str, replica: Replica, keep: int) -> None:
+        self._folder = folder
+        self._step = replica.step
+        self._parts = replica.memory.size
+        self._keep = keep
+        self._staged: Future[None] = Future()
+        self._progressed = time.monotonic()
+        self._is_given_up = False
+        self._thread = threading.Thread(target=self._run, args=(_Part(replica),), daemon=True)
+
+    def stage(self) -> None:
+        """Begin, and return once the weights may change: they are written, or the snapshot is given up."""
+        self._progressed = time.monotonic()
+        self._thread.start()
+        while not self._staged.done():
+            now = time.monotonic()  # first, or progress that is made in between would count as a stall
+            left = self._progressed + _STALL_SECONDS - now
+            if left <= 0:
+                self._is_given_up = True
+                text = "the snapshot of step %d is left out: writing it for %s has hung for %g s"
+                _log.warning(text, self._step, self._folder, _STALL_SECONDS)
+                return
+            wait([self._staged], left)
+        self._staged.result()
+
+    def ends_within(self, seconds: float) -> bool:
+        """Wait for its end, until `seconds` after it was staged. Return whether it has ended."""
+        if not self._is_given_up:
+            self._thread.join(max(0.0, self._progressed + seconds - time.monotonic()))
+        return not self._thread.is_alive()
+
+    def _note_progress(self) -> None:
+        if self._is_given_up:
+            raise TimeoutError("the weights have changed meanwhile")
+        self._progressed = time.monotonic()
+
+    def _run(self, part: _Part) -> None:
+        """Store this process's part. Whichever shard then finds all parts completes the snapshot."""
+        try:
+            staged = part.stage(self._folder, self._note_progress)
+        except Exception as error:
+            self._staged.set_exception(error)
+            return
+        self._staged.set_result(None)
+        try:
+            staged.close()
+            names = stores.list_names(f"{self._folder}/step-{self._step}")
+            if all(_part_name(rank, self._parts) in names for rank in range(self._parts)):
+                _remove_incomplete(self._folder, self._step)
+                _finish(self._folder, self._step, self._parts, self._keep)
+        except OSError as error:
+            _log.warning("the snapshot of step %d is left out: %s", self._step, error)
 
 
 def load_newest(folder: str, replica: Replica, agreed: Agreed) -> bytes | None:
@@ -155,7 +267,7 @@ def load_newest(folder: str, replica: Replica, agreed: Agreed) -> bytes | None:
         The hash of the last commit in it. None if there is no such snapshot, and the replica is as it was.
 
     Raises:
-        ResourceError: a snapshot could not be read to its end; the replica cannot be used any more.
+        ResourceError: A snapshot could not be read to its end; the replica cannot be used any more.
     """
     memory = replica.memory
     while True:
@@ -184,14 +296,14 @@ def replay(
     """Bring a replica of the base model to a step of a run: from the newest usable snapshot, then commit by commit.
 
     Args:
-        replica: is at step 0.
-        snapshots: is the path or URI of the run's snapshots.
-        agreed: says which of them can be used; by default none.
-        step: is the step to reach, by default the last one.
+        replica: A replica at step 0.
+        snapshots: Path or URI of the run's snapshots.
+        agreed: Digests of the snapshots that can be used; by default there are none.
+        step: Step to reach, by default the last one.
 
     Raises:
-        LedgerError: the ledger belongs to another model.
-        RunError: the ledger does not have the step.
+        LedgerError: The ledger belongs to another model.
+        RunError: The ledger does not have the step.
     """
     check_base(ledger.header, replica, str(ledger.path))
     goal = ledger.next_step if step is None else step
@@ -263,14 +375,14 @@ def _newest(folder: str, steps: Iterable[int]) -> int:
         except Exception as error:
             newest.set_exception(error)
 
-    # Nothing interrupts a call to a mount that hangs. A store's requests have limits of their own.
-    threading.Thread(target=find, daemon=True).start()
+    threading.Thread(target=find, daemon=True).start()  # nothing interrupts a call to a mount that hangs
+    timeout = stores.timeouts_of(folder).listing
     try:
-        return newest.result(None if stores.is_uri(folder) else _STALL_SECONDS)
+        return newest.result(timeout)
     except stores.StoreError as error:
         _log.warning("no snapshot is used: %s", error)
     except TimeoutError:
-        _log.warning("no snapshot is used: %s has not replied for %g s", folder, _STALL_SECONDS)
+        _log.warning("no snapshot is used: %s has not replied for %g s", folder, timeout)
     return 0
 
 

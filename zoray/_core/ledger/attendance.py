@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 from zoray._core.ledger.commits import Commit, make_commit
 
 _BITS = 24
-"""A float32 holds so many bits as an integer."""
+"""Bits of an integer that a float32 holds exactly."""
 
 
 def with_attendance(commit: Commit, sites: Sequence[str], present: Collection[str]) -> Commit:

@@ -35,19 +35,19 @@ HASH_SIZE = 32
 HEADER_SIZE = 16
 
 COEFFICIENT_LIMIT = 127
-"""A coefficient is one byte. That learns as much as a float32 (loss within 0.0001); its sign alone learns less."""
+"""Largest coefficient. One byte learns as much as a float32 (loss within 0.0001); the sign alone learns less."""
 
 MAX_DIRECTIONS = (1 << 24) // COEFFICIENT_LIMIT - 1
-"""The update is exact for up to so many directions in a step: 127 * directions < 2^24."""
+"""Most directions in a step for which the update is exact: 127 * directions < 2^24."""
 
 MAX_SKETCH = 1 << 15
-"""A sketch has at most so many numbers. The update is exact, also with TF32, while 127 times that is < 2^22."""
+"""Most entries of a sketch. The update is exact, also with TF32, while 127 times that is < 2^22."""
 
 BYTES_PER_SKETCH = 8
-"""What a commit with sketches stores for a parameter besides its C: two ranks and an eta."""
+"""Bytes that a commit with sketches stores for a parameter besides its C: two ranks and an eta."""
 
 SLOPE_BLOCK = 128
-"""So many rounded slopes share a scale."""
+"""Number of rounded slopes that share a scale."""
 
 Ranks = tuple[int, int]
 """Rows and columns of a sketch; (0, 0) if the parameter has none, and follows the commit's directions."""
@@ -64,8 +64,8 @@ class SketchUpdate:
     """The part of a commit that comes from backward passes.
 
     Attributes:
-        ranks, etas: have an entry for each trained parameter, in the order of the layout. An eta is a float32 value.
-        coefficients: are the int8 entries of all C, one matrix after the other.
+        ranks, etas: One entry for each trained parameter, in the order of the layout. An eta is a float32 value.
+        coefficients: The int8 entries of all C, one matrix after the other.
     """
 
     ranks: tuple[Ranks, ...]
@@ -94,6 +94,10 @@ class SketchUpdate:
         stop = start + sum(left * right for left, right in ranks)
         return SketchUpdate(ranks, etas, data[start:stop]), data[stop:]
 
+    def columns(self) -> dict[str, object]:
+        """Return what `zoray log` shows besides the integers."""
+        return {"sketch_ranks": self.ranks, "sketch_etas": self.etas}
+
     def check(self, step: int) -> None:
         """Raise a `LedgerError` unless replicas can apply this exactly."""
         sizes = [left * right for left, right in self.ranks]
@@ -109,9 +113,9 @@ class RoundedSlopes:
     """A step's gradient, as slopes along seeded directions (see `zoray._core.optimizers.adamw`).
 
     Attributes:
-        bits: is the size of a slope.
-        scales: has a byte for each block.
-        packed: has the slopes of all blocks.
+        bits: Bits per slope.
+        scales: One byte for each block.
+        packed: The slopes of all blocks.
     """
 
     bits: int
@@ -129,6 +133,10 @@ class RoundedSlopes:
         blocks = (len(data) - 1) // (1 + SLOPE_BLOCK * bits // 8)
         return RoundedSlopes(bits, data[1 : 1 + blocks], data[1 + blocks :])
 
+    def columns(self) -> dict[str, object]:
+        """Return what `zoray log` shows besides the integers."""
+        return {"slope_scales": list(self.scales)}
+
     def check(self, step: int) -> None:
         """Raise a `LedgerError` unless these are whole blocks."""
         if self.bits not in (1, 2, 4, 8) or 8 * len(self.packed) != len(self.scales) * SLOPE_BLOCK * self.bits:
@@ -140,16 +148,16 @@ class Commit:
     """One step of a run. Make it with `make_commit` or `decode`, which compute the hash.
 
     Attributes:
-        step: is the number of the step, from 0.
-        eta: is the factor of the sum of directions, a float32 value.
-        decay: is the factor of the weights, a float32 value.
-        loss: is the mean loss of the step, a float32 value, or NaN if no loss was finite.
-        coefficients: has one int8 value per direction of the step.
-        previous: is the hash of the commit before, or of the ledger's header (32 bytes).
-        hash: is the sha256 over `previous` and the record (32 bytes).
-        method_state: holds the float32 values from which the method continues (see `zoray._core.methods`).
-        sketches: holds the update from backward passes; None with SPSA.
-        slopes: holds the gradient if the optimizer runs on the replicas, and is None otherwise.
+        step: Number of the step, from 0.
+        eta: Factor of the sum of directions, a float32 value.
+        decay: Factor of the weights, a float32 value.
+        loss: Mean loss of the step, a float32 value, or NaN if no loss was finite.
+        coefficients: One int8 value per direction of the step.
+        previous: Hash of the commit before, or of the ledger's header (32 bytes).
+        hash: SHA-256 of `previous` and the record (32 bytes).
+        method_state: The float32 values from which the method continues (see `zoray._core.methods`).
+        sketches: The update from backward passes; None with SPSA.
+        slopes: The gradient if the optimizer runs on the replicas, and None otherwise.
     """
 
     step: int
@@ -168,6 +176,11 @@ class Commit:
         """Return whether the commit changes weights. That of a step without a finite loss, a null commit, does not."""
         return self.eta != 0 or self.decay != 1 or not math.isnan(self.loss) or any(self.coefficients)
 
+    def columns(self) -> dict[str, object]:
+        """Return what `zoray log` shows of the sketches or slopes, if there are any."""
+        part = self.sketches or self.slopes
+        return part.columns() if part else {}
+
     def encode(self) -> bytes:
         """Return the commit as a record. `previous` is left out: the position in the ledger implies it."""
         part = self.sketches or self.slopes
@@ -178,7 +191,7 @@ class Commit:
         """Read one whole record that follows the commit with the hash `previous`.
 
         Raises:
-            LedgerError: the record is damaged or does not follow that commit.
+            LedgerError: The record is damaged or does not follow that commit.
         """
         digest = check_hash(data, previous)
         step = read_header(data)[1]
@@ -221,7 +234,7 @@ def make_commit(
     """Make the commit of `step` that follows the commit with the hash `previous`.
 
     Raises:
-        LedgerError: a value does not fit its field: `eta`, `decay`, `loss` and the method's state must be float32
+        LedgerError: A value does not fit its field: `eta`, `decay`, `loss` and the method's state must be float32
             values, `eta` and `decay` finite, and coefficients within -127..127.
     """
     values = tuple(map(int, coefficients))
@@ -274,7 +287,7 @@ def read_header(data: bytes) -> tuple[int, int]:
     The header has its own checksum, so a damaged length is not mistaken for a record that was cut short.
 
     Raises:
-        LedgerError: there are fewer than `HEADER_SIZE` bytes, or the header is damaged.
+        LedgerError: There are fewer than `HEADER_SIZE` bytes, or the header is damaged.
     """
     if len(data) < HEADER_SIZE:
         raise LedgerError(f"{len(data)} bytes are less than the header of a record")
@@ -291,7 +304,7 @@ def check_hash(data: bytes, previous: bytes) -> bytes:
     """Check one whole record that follows the hash `previous`, without decoding it. Return its hash.
 
     Raises:
-        LedgerError: the record is damaged, cut short, or follows another commit.
+        LedgerError: The record is damaged, cut short, or follows another commit.
     """
     if len(data) < _MIN_RECORD_SIZE or read_header(data)[0] != len(data):
         raise LedgerError(f"these {len(data)} bytes are not one whole record")

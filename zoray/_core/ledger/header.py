@@ -68,16 +68,16 @@ class Prepared(TypedDict, total=False):
 
 
 class Header(Prepared):
-    """Says which model, data and configuration a ledger belongs to. Its keys are stored, so they are never renamed.
+    """The model, data and configuration that a ledger belongs to. Its keys are stored, so they are never renamed.
 
     Attributes:
-        run_seed: seeds the directions.
-        identity: is compared with that of each replica that joins.
-        labels: lets the model be rebuilt without the training data.
-        mathematics: holds the keys of the configuration that decide what is computed (`zoray._core.schema.fixed_keys`).
-        prompting: lets a run on chats be served and exported without the training data.
-        scale: is the SHA-256 (hex) of the run's core.safetensors, if it has one.
-        sites: describes the data of each site. `identity.data` is then a digest of their digests.
+        run_seed: Seed of the directions.
+        identity: What each replica that joins must match.
+        labels: The classes, so that the model can be rebuilt without the training data.
+        mathematics: The keys of the configuration that decide what is computed (`zoray._core.schema.fixed_keys`).
+        prompting: What a run on chats needs to be served and exported without the training data.
+        scale: SHA-256 (hex) of the run's core.safetensors, if it has one.
+        sites: The data of each site. `identity.data` is then a digest of their digests.
         privacy: The noise of a private run. With sites, each of them has its own.
     """
 

@@ -30,6 +30,8 @@ from zoray._core.ledger.header import Header
 from zoray.errors import LedgerError
 
 MAGIC = b"ZORAYLG2"
+OLD_MAGIC = b"ZORAYLG1"
+"""Start of a ledger from before release 0.2.0."""
 
 _START = struct.Struct("<8sI")
 
@@ -64,11 +66,11 @@ class Ledger(AbstractContextManager["Ledger"]):
     All methods raise a `LedgerError` if they fail, with the byte offset if a record is damaged.
 
     Attributes:
-        path: is the file of commits.
-        header: is the JSON object that `create` was given.
-        genesis: is the hash of the header (32 bytes). It stands in for the commit before step 0.
-        head: is the hash of the last commit, or `genesis` (32 bytes).
-        warnings: has one sentence for each incomplete or damaged record that was left out.
+        path: File of commits.
+        header: JSON object that `create` was given.
+        genesis: Hash of the header (32 bytes). It stands in for the commit before step 0.
+        head: Hash of the last commit, or `genesis` (32 bytes).
+        warnings: One sentence for each incomplete or damaged record that was left out.
     """
 
     def __init__(self, folder: Path, writable: bool, repair: bool, files: Files, quick: bool = False) -> None:
@@ -118,9 +120,9 @@ class Ledger(AbstractContextManager["Ledger"]):
         A crash in the middle of an append leaves an incomplete last record. It is left out, with a warning.
 
         Args:
-            writable: says whether to open for appending, and remove an incomplete last record from the file.
-            repair: implies `writable`. It removes a damaged record and all after it, and keeps a copy of the old file.
-            quick: says whether to check the hashes of the last 64 MiB only, so that a ledger of gigabytes opens at
+            writable: Whether to open for appending, and remove an incomplete last record from the file.
+            repair: Whether to remove a damaged record and all after it, keeping a copy. It implies `writable`.
+            quick: Whether to check the hashes of the last 64 MiB only, so that a ledger of gigabytes opens at
                 once. An earlier record is checked when it is read.
         """
         return cls(Path(folder), writable or repair, repair, files, quick)
@@ -241,7 +243,7 @@ class Ledger(AbstractContextManager["Ledger"]):
     def _read_header(self) -> bytes:
         size = self._files.size(self._fd)
         magic, length = _START.unpack(self._read(0, min(_START.size, size)).ljust(_START.size))
-        if magic == b"ZORAYLG1":
+        if magic == OLD_MAGIC:
             what = "this ledger is of a version of Zoray before 0.2.0"
             raise LedgerError(what, where=str(self.path), advice="convert the run with `zoray migrate RUN`")
         return self._read(0, min(_START.size + length + HASH_SIZE, size))
@@ -295,6 +297,7 @@ class Ledger(AbstractContextManager["Ledger"]):
 
 
 def encode_header(header: Mapping[str, Any]) -> bytes:
+    """Return the bytes that a ledger begins with."""
     text = json.dumps(header, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
     data = _START.pack(MAGIC, len(text)) + text
     return data + hashlib.sha256(data).digest()

@@ -1,1 +1,13 @@
-"""Where a run is kept: in a folder or in a bucket, behind the interface of `base`."""
+"""Where a run is kept, with its lock: in a folder or in a bucket, behind the interfaces of `base` and `lock`."""
+
+from pathlib import Path
+
+from zoray._core.files import is_uri
+from zoray._core.store.base import RunStore
+from zoray._core.store.bucket import BucketStore
+from zoray._core.store.folder import FolderStore
+
+
+def open_store(address: Path | str) -> RunStore:
+    """Return the store at a path or URI, whether or not anything is there."""
+    return BucketStore(str(address)) if is_uri(str(address)) else FolderStore(Path(address))

@@ -2,37 +2,88 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
 import logging
+import re
 import secrets
-from collections.abc import Iterator, Mapping
-from dataclasses import replace
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, replace
+from pathlib import Path
 from typing import Any
 
-from zoray._core.ledger.log import encode_header
-from zoray._core.store.base import CONFIG, LOG, RunStore
+from zoray._core.files import cache_root
+from zoray._core.ledger.log import Ledger, encode_header
+from zoray._core.store.base import CONFIG, LOG, NoReply, R, Relay, Request, RunStore
+from zoray._core.store.bucket_lock import BucketLock, hold, living_owner
 from zoray._core.store.ledger import HEADER, BucketLedger
+from zoray._core.store.lock import Lock, Owner, Term
 from zoray._core.store.manifest import VERSIONS, Manifest, Manifests
 from zoray._core.store.objects import Objects
-from zoray.errors import LedgerError
+from zoray._core.store.texts import CHUNKS
+from zoray.errors import LedgerError, ZorayError
+
+_RELAY_INTERVAL = 0.25
+
+_threads = ThreadPoolExecutor(256, "store")
+"""Threads for `off_loop`. asyncio's own are few, and a commit must not queue behind the reads of joining replicas."""
 
 
 class BucketStore(RunStore):
-    """Keeps each file in an object, the texts and the state in the manifest, and the ledger in slots."""
+    """Keeps each file in an object, and the ledger in slots. All else is in the manifest, also users' requests."""
 
     is_remote = True
     ledger_file = HEADER
+    own_names = frozenset({VERSIONS, CHUNKS})
+    out_of_reach = "lacks the bucket's credentials"
 
     def __init__(self, address: str) -> None:
         self.objects = Objects(address)
         self.manifests = Manifests(self.objects)
         self.address = self.objects.address
+        self.log_place = f"`zoray logs {self.address}`"
         self._header: bytes | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         return BucketStore, (self.address,)
 
+    def exists(self) -> bool:
+        return bool(self.names())
+
+    def run_names(self) -> list[str]:
+        return [name for name in self.names() if re.fullmatch(r"\w[\w.-]*", name) and self.has(f"{name}/{CONFIG}")]
+
+    def check_access(self) -> None:
+        self.has_ledger()  # one read; the lock will test the writes
+
+    def check_conditions(self) -> None:
+        self.objects.check_conditions()
+
+    def make(self, config: bytes) -> bool:
+        # Not `names`: some stores go on listing a folder whose objects are deleted.
+        if self.has(CONFIG) or self.objects.all_names():
+            return False
+        self.check_conditions()
+        return self.create(CONFIG, config + f"# {secrets.token_hex(8)}\n".encode())
+
+    def make_secret(self) -> None:
+        self.check_conditions()
+
+    def delete(self, lock: Lock | None = None) -> None:
+        self.manifests.confirm()
+        self.manifests.let_go()
+        self.objects.remove(sorted(self.objects.all_names(), key=lambda name: name.startswith(VERSIONS)))  # lock last
+        self.manifests.refresh()
+        self._header = None
+
     def read(self, name: str) -> bytes | None:
         return self.objects.get(name)
+
+    def has(self, name: str) -> bool:
+        return self.read(name) is not None
 
     def write(self, name: str, content: bytes) -> None:
         self.manifests.confirm()
@@ -44,19 +95,26 @@ class BucketStore(RunStore):
     def names(self, folder: str = "") -> list[str]:
         return self.objects.names(folder)
 
-    def make(self, config: bytes) -> bool:
-        # Not `names`: some stores go on listing a folder whose objects are deleted.
-        if self.read(CONFIG) is not None or self.objects.all_names():
-            return False
-        self.objects.check_conditions()
-        return self.create(CONFIG, config + f"# {secrets.token_hex(8)}\n".encode())
+    def remove(self, name: str) -> None:
+        self.objects.remove([name])
 
-    def delete(self) -> None:
-        self.manifests.confirm()
-        self.manifests.let_go()
-        self.objects.remove(sorted(self.objects.all_names(), key=lambda name: name.startswith(VERSIONS)))  # lock last
-        self.manifests.refresh()
-        self._header = None
+    @contextmanager
+    def local_file(self, name: str) -> Iterator[Path]:
+        with tempfile.TemporaryDirectory() as local:
+            Path(local, name).write_bytes(self.read(name) or b"")
+            try:
+                yield Path(local, name)
+            except ZorayError as error:
+                error.what = error.what.replace(local, self.address)
+                error.where = error.where and error.where.replace(local, self.address)
+                raise
+
+    def local_folder(self) -> Path:
+        return cache_root() / "trackers" / f"{self.address.rpartition('/')[2]}-{secrets.token_hex(4)}"
+
+    def upload(self, folder: Path, pattern: str) -> None:
+        for file in folder.glob(pattern):
+            self.write(str(file.relative_to(folder)), file.read_bytes())
 
     def append(self, name: str, lines: str) -> None:
         valid = lines.encode(errors="backslashreplace").decode()
@@ -112,6 +170,91 @@ class BucketStore(RunStore):
         assert self._header is not None
         confirm = self.manifests.confirm
         return BucketLedger(self.objects, self._header, confirm, writable=writable, repair=repair, quick=quick)
+
+    def head_column(self, ledger: Ledger, step: int) -> dict[str, str]:
+        return {"head": ledger.hash_before(step).hex()}
+
+    def lock(self) -> Lock:
+        return BucketLock(self.objects, self.manifests)
+
+    def owner(self) -> Owner | None:
+        return living_owner(self.manifests.current())
+
+    def shows(self, term: Term) -> bool:
+        # A standby is asked often, and reads only once.
+        owner = self.manifests.stored.owner or self.manifests.current().owner or {}
+        return owner.get("job") == term.job
+
+    def begin_writing(self, term: Term) -> None:
+        self.objects.persists = True
+        self.manifests.refresh()
+        hold(self.manifests, term)
+
+    def end_writing(self, lock: Lock) -> None:
+        with suppress(LedgerError):  # the run has been taken over, or an outage has ended it
+            self.flush()
+        lock.release()
+        self.manifests.let_go()
+
+    async def off_loop(self, function: Callable[..., R], *arguments: Any) -> R:
+        return await asyncio.get_running_loop().run_in_executor(_threads, function, *arguments)
+
+    def trouble(self) -> str | None:
+        return self.objects.trouble and f"waiting for the bucket: {self.objects.trouble}"
+
+    def version(self) -> int:
+        return self.manifests.stored.version
+
+    def changes_since(self, version: int) -> Manifest | None:
+        manifest = self.manifests.stored
+        return manifest if manifest.version > version else None
+
+    def adopt(self, changes: object) -> None:
+        if isinstance(changes, Manifest):
+            self.manifests.adopt(changes)
+
+    def relay(self, status: Callable[[], Any], carry_out: Callable[[Request], None]) -> Relay:
+        return _ManifestRelay(self.manifests, status, carry_out)
+
+    def ask(self, request: Request, timeout: float) -> bytes:
+        status = self.manifests.current().status
+        if status is None or not self.in_progress():
+            raise NoReply("it is just starting", retry=True)
+        if request["path"] != "/status":
+            unique = {**request, "token": secrets.token_hex(4)}
+            self.manifests.update(lambda manifest: replace(manifest, requests=(*manifest.requests, unique)))
+        return status.encode()
+
+
+class _ManifestRelay(Relay):
+    """Puts the status into each manifest, and carries out the requests in them. It costs no request to the bucket."""
+
+    def __init__(self, manifests: Manifests, status: Callable[[], Any], carry_out: Callable[[Request], None]) -> None:
+        self._manifests = manifests
+        self._get_status = status
+        self.note_status()
+        manifests.before_write = lambda manifest: replace(manifest, status=json.dumps(asdict(self._status)))
+        self._task = asyncio.create_task(self._run(carry_out))
+
+    def note_status(self) -> None:
+        self._status = self._get_status()  # the thread that writes must not ask the coordinator
+
+    def close(self) -> None:
+        self._task.cancel()
+
+    async def _run(self, carry_out: Callable[[Request], None]) -> None:
+        while self._manifests.is_held:
+            for request in self._manifests.current().requests:
+                self._remove(request)
+                carry_out(request)
+            self.note_status()
+            await asyncio.sleep(_RELAY_INTERVAL)
+
+    def _remove(self, request: Request) -> None:
+        def without_it(manifest: Manifest) -> Manifest:
+            return replace(manifest, requests=tuple(other for other in manifest.requests if other != request))
+
+        self._manifests.change(without_it)
 
 
 class _LogHandler(logging.Handler):

@@ -8,32 +8,80 @@ import logging
 import os
 import secrets
 import shutil
+import socket
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlencode, urlsplit
 
-from zoray._core.files import new_files
-from zoray._core.ledger.log import Ledger
-from zoray._core.store.base import CONFIG, LOG, STATE, RunStore
+from zoray._core.files import nearest_existing, new_files
+from zoray._core.ledger.log import OLD_MAGIC, Ledger
+from zoray._core.store.base import CONFIG, LOG, STATE, TOKEN, NoReply, Request, RunStore, storage_error
+from zoray._core.store.folder_lock import FolderLock, held_by
+from zoray._core.store.lock import Lock, Owner, Term
+from zoray.errors import RunError
 
 _NO_LINKS = (errno.EPERM, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP)
 
 
 class FolderStore(RunStore):
-    """Keeps each file, each text, the state and the ledger in a file of its own."""
+    """Keeps each file, each text, the state and the ledger in a file of its own. Users ask over HTTP."""
 
     is_remote = False
     ledger_file = "ledger/commits.bin"
+    out_of_reach = "does not see the run's folder"
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.address = str(path)
+        self.log_place = self.locate(LOG)
+
+    def exists(self) -> bool:
+        return self.path.is_dir()
+
+    def run_names(self) -> list[str]:
+        return sorted(path.parent.name for path in self.path.glob(f"*/{CONFIG}"))
+
+    def check_access(self) -> None:
+        existing = nearest_existing(self.path)
+        if not os.access(existing, os.W_OK | os.X_OK, effective_ids=True):
+            number = errno.EROFS if os.statvfs(existing).f_flag & os.ST_RDONLY else errno.EACCES
+            raise storage_error(OSError(number, os.strerror(number)), self.path)
+
+    def make(self, config: bytes) -> bool:
+        try:
+            for name in ("", "metrics", "snapshots"):
+                (self.path / name).mkdir(parents=True)
+            self.write(CONFIG, config)
+        except FileExistsError:
+            return False
+        except OSError:
+            shutil.rmtree(self.path, ignore_errors=True)
+            raise
+        return True
+
+    def make_secret(self) -> None:
+        self.path.mkdir(parents=True, exist_ok=True)
+        self.path.chmod(0o700)
+
+    def set_aside(self) -> Path:
+        """Rename the folder before it is deleted: on NFS, a folder with an open file can only be renamed."""
+        return self.path.rename(self.path.with_name(f".{self.path.name}.{secrets.token_hex(4)}"))
+
+    def delete(self, lock: Lock | None = None) -> None:
+        aside = self.set_aside()
+        if lock is not None:
+            lock.release()  # NFS deletes the folder only once the lock's files are closed
+        shutil.rmtree(aside, ignore_errors=True)
 
     def read(self, name: str) -> bytes | None:
         with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
             return (self.path / name).read_bytes()
         return None
+
+    def has(self, name: str) -> bool:
+        return (self.path / name).is_file()
 
     def write(self, name: str, content: bytes) -> None:
         path = self.path / name
@@ -54,24 +102,15 @@ class FolderStore(RunStore):
             return sorted(name for name in os.listdir(self.path / folder) if not name.startswith(".new-"))
         return []
 
-    def make(self, config: bytes) -> bool:
-        try:
-            for name in ("", "metrics", "snapshots"):
-                (self.path / name).mkdir(parents=True)
-            self.write(CONFIG, config)
-        except FileExistsError:
-            return False
-        except OSError:
-            shutil.rmtree(self.path, ignore_errors=True)
-            raise
-        return True
+    def remove(self, name: str) -> None:
+        (self.path / name).unlink(missing_ok=True)
 
-    def set_aside(self) -> Path:
-        """Rename the folder before it is deleted: on NFS, a folder with an open file can only be renamed."""
-        return self.path.rename(self.path.with_name(f".{self.path.name}.{secrets.token_hex(4)}"))
+    @contextmanager
+    def local_file(self, name: str) -> Iterator[Path]:
+        yield self.path / name
 
-    def delete(self) -> None:
-        shutil.rmtree(self.set_aside(), ignore_errors=True)
+    def local_folder(self) -> Path:
+        return self.path
 
     def append(self, name: str, lines: str) -> None:
         with (self.path / name).open("ab") as file:
@@ -109,17 +148,55 @@ class FolderStore(RunStore):
     def write_state(self, state: Mapping[str, Any]) -> None:
         self.write(STATE, json.dumps(state, indent=2).encode() + b"\n")
 
-    def flush(self) -> None:
-        """Do nothing: a folder holds no change back."""
-
     def has_ledger(self) -> bool:
         return (self.path / self.ledger_file).exists()
+
+    def has_old_ledger(self) -> bool:
+        with suppress(OSError), (self.path / self.ledger_file).open("rb") as file:
+            return file.read(len(OLD_MAGIC)) == OLD_MAGIC
+        return False
 
     def create_ledger(self, header: Mapping[str, Any]) -> Ledger:
         return Ledger.create(self.path / "ledger", header)
 
     def open_ledger(self, *, writable: bool = False, repair: bool = False, quick: bool = False) -> Ledger:
         return Ledger.open(self.path / "ledger", writable=writable, repair=repair, quick=quick)
+
+    def lock(self) -> Lock:
+        return FolderLock(self.path)
+
+    def owner(self) -> Owner | None:
+        return held_by(self.path)
+
+    def shows(self, term: Term) -> bool:
+        return term.job.encode() in (self.read("lock") or b"")
+
+    def keep_token(self, token: str) -> None:
+        self.remove(TOKEN)
+        with open(os.open(self.path / TOKEN, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
+            file.write(token)
+
+    def ask(self, request: Request, timeout: float) -> bytes:
+        from http.client import HTTPException  # late: most commands ask nobody
+        from urllib.request import ProxyHandler, build_opener
+
+        state = self.read_state()
+        if "metrics_url" not in state:
+            raise NoReply("it is just starting")
+        query = urlencode({name: value for name, value in request.items() if name != "path"})
+        url = f"{state['metrics_url'].removesuffix('/metrics')}{request['path']}?{query}"
+        if urlsplit(url).hostname == "127.0.0.1" and state.get("host") != socket.gethostname():
+            raise NoReply(f"it listens only on its own machine, {state.get('host')}")
+        opener = build_opener(ProxyHandler({}))  # an HTTP proxy would not find the machines of a cluster
+        try:
+            if request["path"] != "/status":
+                opener.addheaders.append(("Authorization", f"Bearer {(self.path / TOKEN).read_text()}"))
+            with opener.open(url, timeout=timeout) as response:
+                return bytes(response.read())
+        except PermissionError as error:
+            raise RunError(f"Only the owner of {self.path.name} can change it.", where=self.locate(TOKEN)) from error
+        except (OSError, HTTPException) as error:
+            raise NoReply(str(getattr(error, "reason", error)), retry=True) from error
 
     def _sync_folders(self, name: str) -> None:
         for parent in Path(name).parents:

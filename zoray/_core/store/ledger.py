@@ -15,7 +15,8 @@ from typing import NamedTuple
 
 from zoray._core.ledger.commits import HASH_SIZE, Commit, check_hash
 from zoray._core.ledger.log import READ_CHUNK, Ledger, decode_header
-from zoray._core.store.base import StorageError, taken_over
+from zoray._core.store.base import StorageError
+from zoray._core.store.lock import taken_over
 from zoray._core.store.objects import Objects
 from zoray._core.store.slots import BLOCK, PACKED_SIZE, Slots
 from zoray.errors import LedgerError
@@ -23,7 +24,7 @@ from zoray.errors import LedgerError
 HEADER = "ledger/header"
 
 _PREFIX = struct.Struct("<QI")
-"""Begins a slot: the slot of the latest marker, which may be this one, and the length of the longest commit so far."""
+"""Start of a slot: the latest marker's slot, which may be this one, and the length of the longest commit so far."""
 
 _REPAIR = "restore the object from a copy, or keep the commits before with `zoray resume RUN --repair`"
 
@@ -39,8 +40,8 @@ class BucketLedger(Ledger):
     """A `Ledger` whose `path` is a URI. Opened quickly, it checks each record when that is read.
 
     Args:
-        header: is the content of the object `HEADER`.
-        confirm: raises unless this process has the run.
+        header: Content of the object `HEADER`.
+        confirm: Function that raises unless this process has the run.
     """
 
     def __init__(

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from zoray._core.store.base import taken_over
+from zoray._core.store.lock import Owner, taken_over
 from zoray._core.store.objects import Objects
 from zoray._core.store.texts import CHUNKS, Text
 from zoray.errors import LedgerError
@@ -37,10 +37,10 @@ WRITE_INTERVAL = 1.0
 
 KEPT_VERSIONS = 50
 KEPT_SECONDS = 60.0
-"""What is no longer needed is deleted after so many further versions and seconds."""
+"""Further versions, and seconds, after which an object that is no longer needed is deleted."""
 
 _GATHER_SECONDS = 0.05
-"""A change waits so long for the others of its step."""
+"""Seconds for which a change waits for the others of its step."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,19 +48,19 @@ class Manifest:
     """One version.
 
     Attributes:
-        token: makes the versions of two writers differ.
-        written: is a Unix time, by the writer's clock.
-        owner: is the claim of the lock, or None if the run is free.
-        state: is what a folder has in state.json.
-        status: is what the coordinator serves as `/status`.
-        requests: are those of `zoray scale` and `stop` that the coordinator has not seen to.
-        texts: holds the log and the tables, under their names in a folder.
+        token: Random text, so that the versions of two writers differ.
+        written: Unix time, by the writer's clock.
+        owner: Claim of the lock, or None if the run is free.
+        state: What a folder has in state.json.
+        status: What the coordinator serves as `/status`.
+        requests: Requests of `zoray scale` and `stop` that the coordinator has not carried out.
+        texts: The log and the tables, under their names in a folder.
     """
 
     version: int = 0
     token: str = ""
     written: float = 0.0
-    owner: dict[str, Any] | None = None
+    owner: Owner | None = None
     state: dict[str, Any] = field(default_factory=dict)
     status: str | None = None
     requests: tuple[dict[str, Any], ...] = ()
@@ -80,8 +80,8 @@ class Manifests:
     """Reads and writes the versions. From `hold` to `let_go` a thread writes, and `current` and `change` never wait.
 
     Attributes:
-        stored: is the newest version that this process has seen.
-        before_write: is applied to each version that it writes.
+        stored: Newest version that this process has seen.
+        before_write: Change that is applied to each version that this process writes.
     """
 
     def __init__(self, objects: Objects) -> None:
@@ -91,7 +91,7 @@ class Manifests:
         self._pending: list[Change] = []
         self._current = self.stored
         self._seen_at = -math.inf
-        self._claim: dict[str, Any] | None = None
+        self._claim: Owner | None = None
         self._on_loss: Callable[[], None] = lambda: None
         self._writer: threading.Thread | None = None
         self._changed = threading.Condition()  # guards the values above, and is never held during a request
@@ -142,7 +142,7 @@ class Manifests:
         """Write the pending changes and this one now. It may be called more than once, and may raise to refuse.
 
         Raises:
-            LedgerError: this process has held the run, and another has it now.
+            LedgerError: This process has held the run, and another has it now.
         """
         with self._writing:
             if time.monotonic() - self._seen_at > KEPT_SECONDS / 2:  # the next version may have come and gone
@@ -150,7 +150,7 @@ class Manifests:
             while not self._try(change):
                 self.refresh()
 
-    def hold(self, claim: dict[str, Any], heartbeat: float, on_loss: Callable[[], None]) -> None:
+    def hold(self, claim: Owner, heartbeat: float, on_loss: Callable[[], None]) -> None:
         """Write in the background from now on, at least every `heartbeat` seconds, while `claim` is the owner."""
         with self._changed:
             self._claim = claim

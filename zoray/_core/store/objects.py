@@ -1,4 +1,4 @@
-"""Requests to a bucket, through fsspec. They are repeated while the store fails."""
+"""The objects of a run in a bucket. Requests are retried while the store fails, and errors say what to do."""
 
 from __future__ import annotations
 
@@ -10,11 +10,10 @@ import secrets
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
-from zoray._core import file_clients as _store_clients
+from zoray._core.file_clients import Client, connect
 from zoray._core.files import STORE_ADVICE, bucket_fault, shown
 from zoray._core.store.base import StorageError
 from zoray.errors import reason
@@ -23,26 +22,26 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 COMMAND_TIMEOUT = 8.0
-"""Seconds for which a command repeats a request, from its first failure on."""
+"""Seconds for which a command retries a request, from its first failure on."""
 
 RUN_TIMEOUT = 300.0
-"""Seconds for which a run in progress does so."""
+"""Seconds for which a run in progress retries a request."""
 
 _PARALLEL = 16
 
 _RACES = 16
-"""They run side by side, with two writers each: SeaweedFS lets each loser wait for a second."""
+"""Races of two writers each. They run in parallel: SeaweedFS lets each loser wait for a second."""
 
 _RACED_BYTES = 64 << 10
-"""Writes of a few bytes would seldom overlap."""
+"""Bytes of a write in a race. Short writes would seldom overlap."""
 
 
 class Objects:
     """The objects below an address. Threads may share it. All methods raise a `StorageError` if they fail.
 
     Attributes:
-        persists: says whether to wait out a long outage, and denied access too: credentials may be renewed.
-        trouble: says why requests fail, until one succeeds.
+        persists: Whether to wait out a long outage, and denied access too: credentials may be renewed.
+        trouble: Why requests fail, until one succeeds.
     """
 
     def __init__(self, address: str) -> None:
@@ -54,30 +53,30 @@ class Objects:
         self._protocol, _, self._root = self.address.partition("://")
         self._failing_since = math.inf
         self._has_conditions = False
-        self._filesystem = self._connect()
+        self._client = self._connect()
 
     def get(self, name: str) -> bytes | None:
         """Return the content of an object, or None if there is none."""
-        return self._repeated(lambda: self._get(name))
+        return self._repeated(lambda: self._client.read(self._path(name)))
 
     def put(self, name: str, content: bytes) -> None:
         """Write an object, or replace it."""
-        self._repeated(lambda: self._filesystem.pipe_file(self._path(name), content))
+        self._repeated(lambda: self._client.write(self._path(name), content))
 
     def upload(self, name: str, file: Path) -> None:
         """Write a local file of any size as an object."""
-        filesystem = self._connect(_store_clients.UPLOAD_ATTEMPTS)
-        self._repeated(lambda: _store_clients.upload(filesystem, file, self._path(name)))
+        client = self._connect(uploads=True)
+        self._repeated(lambda: client.upload(file, self._path(name)))
 
     def create(self, name: str, content: bytes) -> bool:
         """Write an object unless it exists, and return whether it now has this content."""
 
         def attempt() -> bool:
             try:
-                self._filesystem.pipe_file(self._path(name), content, mode="create")
+                self._client.create(self._path(name), content)
             except Exception:
                 # No error tells who has won: a request whose reply was lost makes its own repetition fail.
-                stored = self._get(name)
+                stored = self._client.read(self._path(name))
                 if stored is None:
                     raise
                 return stored == content
@@ -87,14 +86,8 @@ class Objects:
 
     def names(self, folder: str = "") -> list[str]:
         """Return the sorted names of the objects and folders in a folder."""
-
-        def attempt() -> list[str]:
-            with suppress(FileNotFoundError):
-                paths = {path.rstrip("/") for path in self._filesystem.ls(self._path(folder), detail=False)}
-                return sorted(path.rpartition("/")[2] for path in paths - {self._path(folder)})
-            return []
-
-        return self._repeated(attempt)
+        paths = self._repeated(lambda: self._client.children(self._path(folder)))
+        return sorted(path.rpartition("/")[2] for path in paths - {self._path(folder)})
 
     def numbers(self, folder: str) -> list[int]:
         """Return the names in a folder that are numbers, in ascending order."""
@@ -102,23 +95,18 @@ class Objects:
 
     def all_names(self) -> list[str]:
         """Return the names of all objects, in all folders."""
-        paths = self._repeated(lambda: self._filesystem.find(self._root))
-        return [path.removeprefix(f"{self._root}/") for path in paths if path.rstrip("/") != self._root]
+        return list(self.sizes(""))
 
     def sizes(self, folder: str) -> dict[str, int]:
-        """Return the bytes of each object below a folder, by its name."""
-        entries = self._repeated(lambda: self._filesystem.find(self._path(folder), detail=True))
-        return {path.removeprefix(f"{self._root}/"): entry["size"] for path, entry in entries.items()}
+        """Return the size in bytes of each object below a folder, by its name."""
+        sizes = self._repeated(lambda: self._client.sizes(self._path(folder)))
+        below = (path for path in sizes if path.rstrip("/") != self._root)
+        return {path.removeprefix(f"{self._root}/"): sizes[path] for path in below}
 
     def remove(self, names: list[str]) -> None:
         """Delete those of some objects that exist. What S3 denies to delete stays, with a warning."""
-
-        def attempt() -> None:
-            with suppress(FileNotFoundError):
-                _store_clients.delete(self._filesystem, [self._path(name) for name in names])
-
         if names:
-            self._repeated(attempt)
+            self._repeated(lambda: self._client.delete([self._path(name) for name in names]))
 
     def check_conditions(self) -> None:
         """Refuse a store on which several writers can create one object. Some fail only if the writers race."""
@@ -135,14 +123,9 @@ class Objects:
     def _path(self, name: str) -> str:
         return f"{self._root}/{name}".rstrip("/")
 
-    def _get(self, name: str) -> bytes | None:
-        with suppress(FileNotFoundError):
-            return _store_clients.read(self._filesystem, self._path(name))
-        return None
-
-    def _connect(self, attempts: int = 1) -> Any:
+    def _connect(self, uploads: bool = False) -> Client:
         try:
-            return _store_clients.connect(self.address, attempts)[0]
+            return connect(self.address, uploads=uploads)
         except ImportError as error:
             advice = f"pip install 'zoray[{self._protocol}]'"
             raise StorageError(f"{reason(error)}.", where=self.address, advice=advice) from error
@@ -164,9 +147,9 @@ class Objects:
                     raise self._failure(error) from error
                 time.sleep(random.uniform(pause, 2 * pause))
                 pause = min(2 * pause, 2.5)
-                if _is_denied(error):  # a new client reads the credentials again
-                    self._filesystem.clear_instance_cache()
-                    self._filesystem = self._connect()
+                if _is_denied(error):
+                    self._client.forget_credentials()
+                    self._client = self._connect()
             else:
                 self._failing_since = math.inf
                 self.trouble = None

@@ -20,11 +20,11 @@ from zoray.errors import LedgerError
 BLOCK = 250
 
 PACKED_SIZE = 32 << 10
-"""Larger slots are read side by side instead. Packs would double their room, and save little time."""
+"""Bytes of the largest slot in a pack. For larger ones, packs would double the space and save little time."""
 
 _SLOTS = "ledger/slots"
 _FRAME = struct.Struct("<II")
-"""Comes before a slot's content: its length and its CRC-32."""
+"""Length and CRC-32 of a slot's content, which follows."""
 
 _CACHED_BYTES = 32 << 20
 _CACHED_SLOTS = 2000
@@ -34,7 +34,7 @@ class Slots:
     """Reads and writes the slots of a ledger, and remembers the latest ones. Threads may read while one writes.
 
     Attributes:
-        end: is the first slot that is not known to be filled.
+        end: First slot that is not known to be filled.
     """
 
     def __init__(self, objects: Objects) -> None:

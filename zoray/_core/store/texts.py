@@ -18,10 +18,10 @@ from zoray.errors import LedgerError
 CHUNKS = "chunks"
 
 TAIL_SIZE = 32 << 10
-"""A longer tail moves into a chunk."""
+"""Length at which a tail moves into a chunk."""
 
 CHUNK_SIZE = 4 << 20
-"""The last chunk is replaced by longer ones until it has so many bytes."""
+"""Bytes of a full chunk. Until it is full, the last chunk is replaced by longer ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,9 +29,9 @@ class Chunk:
     """An object with whole lines, which never changes.
 
     Attributes:
-        name: begins with the version of the manifest that it was made for.
-        size: counts the bytes before compression.
-        last_step: is the highest step of a table's rows, and -1 in the log.
+        name: Name of the object, which begins with the version of the manifest that it was made for.
+        size: Bytes before compression.
+        last_step: Highest step of a table's rows, or -1 in the log.
     """
 
     name: str

@@ -1,13 +1,11 @@
-"""The lock of a run: two coordinators never write one ledger.
+"""The lock of a run in a folder.
 
-`<run>/lock` says who has the run (JSON: host, pid, since, run, system, job, epoch), and a thread renews its mtime every
-5 seconds. `<run>/.flock` is locked with flock while the job lives. They are two files, because on SMB a flock keeps
-others from reading.
+`<run>/lock` holds the `Owner` as JSON, and a thread renews its mtime every 5 seconds. `<run>/.flock` is locked with
+flock while the job lives. They are two files, because on SMB a flock keeps others from reading.
 
-On the owner's machine the flock decides: the kernel releases it however the process ends. Elsewhere the mtime does,
-because some volumes do not tell other machines of a flock, and NFSv3 keeps that of a dead machine forever.
-
-Within a job, each coordinator has a `Term`, and reads `lock` before it writes anything. A higher epoch ends the term.
+On the owner's machine the flock decides: the kernel releases it however the process ends, and `break_lock` cannot take
+it. Elsewhere the mtime decides, because some volumes do not tell other machines of a flock, and NFSv3 keeps that of a
+dead machine forever.
 """
 
 from __future__ import annotations
@@ -23,15 +21,11 @@ import time
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Self
 
-from actors.storage._owner import is_local, this_process
-from zoray._core.runs import storage_error
-from zoray._core.store.base import taken_over
+from zoray._core.store.base import storage_error
+from zoray._core.store.lock import STALE_AFTER, JobNotes, Lock, Owner, Term, is_local, refusal, this_process
 from zoray.errors import RunError
-
-STALE_AFTER = 30.0
-"""Seconds without a renewal after which another machine may take a run."""
 
 _RENEW_SECONDS = 5.0
 _FLOCK = ".flock"
@@ -39,15 +33,8 @@ _UNSUPPORTED = (errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOLCK)
 
 
 @dataclass(frozen=True, slots=True)
-class Term:
-    """The right of one coordinator to write a run and to command its replicas, on any machine that sees the folder.
-
-    Attributes:
-        lock_path, claim: are the lock's file, and its content during the term.
-        job: is the same for all terms under one lock, and for no others.
-        epoch: is 1 in the first term of a job, and higher in each later one.
-        supervised: says whether another coordinator takes over if this one fails.
-    """
+class FolderTerm(Term):
+    """A term that lasts while the file `lock_path` holds its claim. Its notes are files beside that one."""
 
     lock_path: Path
     claim: bytes
@@ -55,13 +42,7 @@ class Term:
     epoch: int
     supervised: bool = False
 
-    @property
-    def is_takeover(self) -> bool:
-        """Return whether another coordinator of this job came before."""
-        return self.epoch > 1
-
     def holds(self) -> bool:
-        """Return whether the term lasts."""
         try:
             # By name, because a deleted file has none, and NFS shows changes when a file is opened.
             return self.lock_path.read_bytes() == self.claim
@@ -70,41 +51,37 @@ class Term:
         except OSError:
             return True  # the volume may come back; if it does not, the ledger cannot be written either
 
-    def check(self) -> None:
-        """Raise LedgerError if the term is over."""
-        if not self.holds():
-            raise taken_over()
+    def read_note(self, name: str) -> bytes | None:
+        with suppress(FileNotFoundError):
+            return self.lock_path.with_name(name).read_bytes()
+        return None
+
+    def write_note(self, name: str, note: bytes) -> None:
+        self.check()
+        new = self.lock_path.with_name(f"{name}.{self.epoch}.tmp")
+        new.write_bytes(note)
+        self.check()
+        new.replace(self.lock_path.with_name(name))
+
+    def remove_note(self, name: str) -> None:
+        for path in self.lock_path.parent.glob(f"{name}*"):  # also the drafts of coordinators that have died
+            path.unlink(missing_ok=True)
 
 
-class RunLock:
-    """The right to write one run. As a context manager it is acquired, unless it was, and released.
+class FolderLock(Lock):
+    """The lock of the run in a folder, on any machine that sees it."""
 
-    Attributes:
-        path: is the file, `<run>/lock`.
-        lost: says whether another machine has taken the run, or the file is gone: stop writing.
-        term: is the current one, once the lock is acquired.
-    """
+    term: FolderTerm
 
     def __init__(self, folder: Path) -> None:
         self.path = folder.absolute() / "lock"
-        self.lost = False
-        self.term = Term(self.path, b"", "", 0)
+        self.term = FolderTerm(self.path, b"", "", 0)
         self._fd = -1
         self._open_files = ExitStack()
         self._guard = threading.Lock()
         self._released = threading.Event()
 
-    def acquire(self, break_lock: bool = False) -> RunLock:
-        """Take the run, or refuse at once. Return this lock.
-
-        Args:
-            break_lock: says whether to take it from another machine even if that renewed its lock a moment ago. A
-                process of this machine that holds the flock is alive for certain, and keeps the run.
-
-        Raises:
-            RunError: another process has the run.
-            StorageError: the file cannot be written.
-        """
+    def acquire(self, break_lock: bool = False) -> Self:
         try:
             with ExitStack() as files:
                 fd = _open(self.path, files)
@@ -122,15 +99,15 @@ class RunLock:
         except OSError as error:
             raise storage_error(error, self.path.parent) from error
         self._fd = fd
+        self._is_acquired = True
         self.lost = False
         self._released = threading.Event()
         threading.Thread(target=self._keep_renewing, args=(self._released,), daemon=True, name="lock").start()
         return self
 
     def renew(self) -> bool:
-        """Show other machines that this process is alive. Return whether the run is still its own."""
         with self._guard:
-            if self._fd < 0:
+            if not self._is_acquired:
                 return False
             self.lost = self.lost or not self.term.holds()
             if not self.lost:
@@ -138,30 +115,25 @@ class RunLock:
                     os.utime(self._fd)  # only the file's owner may name a time
             return not self.lost
 
+    def supervise(self, notes: JobNotes) -> Term:
+        return replace(self.term, supervised=True)
+
     def next_term(self) -> Term:
-        """End the term of the coordinator, and begin that of its successor."""
         with self._guard:
             self.term = replace(self._write_claim(self._fd, self.term.job, self.term.epoch + 1), supervised=True)
             return self.term
 
     def release(self) -> None:
-        """Give the run back. Releasing twice does nothing."""
         with self._guard:
-            fd = self._fd
-            self._fd = -1
-            if fd < 0:
+            if not self._is_acquired:
                 return
+            self._is_acquired = False
             self._released.set()
             with suppress(OSError):
                 if self.path.read_bytes() == self.term.claim:
-                    os.ftruncate(fd, 0)
+                    os.ftruncate(self._fd, 0)
+            self._fd = -1
             self._open_files.close()
-
-    def __enter__(self) -> RunLock:
-        return self if self._fd >= 0 else self.acquire()
-
-    def __exit__(self, *raised: object) -> None:
-        self.release()
 
     def _keep_renewing(self, released: threading.Event) -> None:
         while not released.wait(_RENEW_SECONDS) and self.renew():
@@ -173,7 +145,7 @@ class RunLock:
         files.callback(_unlock, fd)  # a child process may have the file open too
         return _is_held(fd, fcntl.LOCK_EX)
 
-    def _require_free(self, fd: int, held: bool | None, owner: dict[str, Any] | None, break_lock: bool) -> None:
+    def _require_free(self, fd: int, held: bool | None, owner: Owner | None, break_lock: bool) -> None:
         if owner and is_local(owner) and _has_flock(fd, held, owner):
             raise self._refusal(owner, None)
         # A process that has just taken the flock has not written its claim yet.
@@ -181,33 +153,20 @@ class RunLock:
         if is_taken and not break_lock:
             raise self._refusal(owner or {}, _age(fd))
 
-    def _write_claim(self, fd: int, job: str, epoch: int) -> Term:
+    def _write_claim(self, fd: int, job: str, epoch: int) -> FolderTerm:
         claim = json.dumps({**this_process(self.path.parent.name), "job": job, "epoch": epoch}).encode()
         # In this order the file is never empty, which would mean that the run is free.
         os.pwrite(fd, claim, 0)
         os.ftruncate(fd, len(claim))
         os.fsync(fd)
-        return Term(self.path, claim, job, epoch)
+        return FolderTerm(self.path, claim, job, epoch)
 
-    def _refusal(self, owner: dict[str, Any], age: float | None) -> RunError:
-        return _refusal(self.path.parent.name, str(self.path), owner, age)
-
-
-def _refusal(run: str, where: str, owner: dict[str, Any], age: float | None) -> RunError:
-    """Return the error for a run whose owner was alive `age` seconds ago, or is so for certain."""
-    pid = owner.get("pid", "unknown")
-    host = owner.get("host", "unknown")
-    if age is None:
-        what = f"The run {run} is being written by process {pid} on {host}."
-        advice = f"stop it with `zoray stop {run}`; if that process hangs, end it: pid {pid} on host {host}"
-    else:
-        what = f"The run {run} may still be written by process {pid} on {host}, which was alive {age:.0f} s ago."
-        advice = f"try again in {STALE_AFTER:.0f} s; if that machine is gone, use `--break-lock`"
-    return RunError(what, where=where, advice=advice)
+    def _refusal(self, owner: Owner, age: float | None) -> RunError:
+        return refusal(self.path.parent.name, str(self.path), owner, age)
 
 
-def held_by(folder: Path) -> dict[str, Any] | None:
-    """Return who has the run of a folder (host, pid, since, run), or None if nobody, or if its lock cannot be read."""
+def held_by(folder: Path) -> Owner | None:
+    """Return who has the run in a folder, or None if nobody does or its lock cannot be read."""
     with suppress(OSError), ExitStack() as files:
         fd = _open(folder / "lock", files, os.O_RDONLY)
         owner = _read_owner(fd)
@@ -244,7 +203,7 @@ def _is_held(fd: int, kind: int) -> bool | None:
     return True
 
 
-def _seems_alive(fd: int, held: bool | None, owner: dict[str, Any]) -> bool:
+def _seems_alive(fd: int, held: bool | None, owner: Owner) -> bool:
     """Return whether the process that wrote the file still has the run."""
     has_flock = _has_flock(fd, held, owner) if owner.get("host") == socket.gethostname() else None
     if has_flock is False:
@@ -252,7 +211,7 @@ def _seems_alive(fd: int, held: bool | None, owner: dict[str, Any]) -> bool:
     return bool(has_flock and is_local(owner)) or _age(fd) < STALE_AFTER
 
 
-def _has_flock(fd: int, held: bool | None, owner: dict[str, Any]) -> bool | None:
+def _has_flock(fd: int, held: bool | None, owner: Owner) -> bool | None:
     """Return `held`, unless the owner is of an earlier release. These name no system, and flock `lock` itself."""
     if held or "system" in owner:
         return held
@@ -265,11 +224,8 @@ def _age(fd: int) -> float:
     return max(0.0, time.time() - os.fstat(fd).st_mtime)
 
 
-def _read_owner(fd: int) -> dict[str, Any] | None:
-    """Return the content of the file, or None if it is empty.
-
-    Content that cannot be read may be half written by another machine.
-    """
+def _read_owner(fd: int) -> Owner | None:
+    """Return the file's owner, or None if it is empty. Another machine may have written only half of it."""
     content = os.pread(fd, 1 << 16, 0)
     if not content:
         return None

@@ -11,54 +11,68 @@ import secrets
 import time
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Self
 
 import psutil
 
-from actors.storage._job_notes import read_note, write_note
-from actors.storage._owner import is_local, this_process
-from actors.storage.lock import STALE_AFTER, RunLock, Term, _refusal
+from zoray._core.store.lock import STALE_AFTER, JobNotes, Lock, Owner, Term, is_local, refusal, this_process
+from zoray._core.store.manifest import Manifest, Manifests
+from zoray._core.store.objects import Objects
 from zoray.errors import LedgerError
-
-if TYPE_CHECKING:
-    from zoray._core.store.bucket import BucketStore
-    from zoray._core.store.manifest import Manifest
 
 _HEARTBEAT = 10.0
 """Seconds after which a coordinator writes a manifest even if nothing has happened."""
 
 _SUPERVISOR_HEARTBEAT = 14.0
-"""The supervisor does so only if no coordinator has."""
+"""Seconds after which the holder of the lock does so, if no coordinator has."""
 
-_ended: set[bytes] = set()
-"""The claims whose end this process has seen."""
+_ended: set[bytes] = {b""}
+"""The claims whose end this process has seen, and the empty one of a lock that is not acquired."""
 
 
 @dataclass(frozen=True, slots=True)
 class BucketTerm(Term):
-    """A term that has no file, and is checked without a request to the bucket."""
+    """A term that is checked without a request to the bucket, which would be too slow. `notes` stand in for that."""
+
+    claim: bytes
+    job: str
+    epoch: int
+    supervised: bool
+    notes: JobNotes
 
     def holds(self) -> bool:
-        return self.claim not in _ended and read_note(self.job, f"ended/{self.epoch}") is None
+        return self.claim not in _ended and self.read_note(f"ended/{self.epoch}") is None
 
-    def write_to(self, store: BucketStore, heartbeat: float = _HEARTBEAT) -> None:
-        """Make this process's changes of the manifest depend on the term, and keep the lock fresh."""
-        store.manifests.hold(json.loads(self.claim), heartbeat, on_loss=lambda: _ended.add(self.claim))
+    def read_note(self, name: str) -> bytes | None:
+        return self.notes.get(f"{self.job}/{name}")
+
+    def write_note(self, name: str, note: bytes) -> None:
+        self.check()
+        self.notes.put(f"{self.job}/{name}", note)
+
+    def remove_note(self, name: str) -> None:
+        self.notes.delete(f"{self.job}/{name}")
 
 
-class BucketLock(RunLock):
-    """A `RunLock` of a bucket. Acquiring it also tests the store's conditional writes."""
+def hold(manifests: Manifests, term: Term, heartbeat: float = _HEARTBEAT) -> None:
+    """Make this process's changes of the manifest depend on a term, and keep the lock fresh."""
+    manifests.hold(json.loads(term.claim), heartbeat, on_loss=lambda: _ended.add(term.claim))
 
-    def __init__(self, store: BucketStore) -> None:
-        super().__init__(Path())
-        self._store = store
-        self._manifests = store.manifests
-        self._is_acquired = False
 
-    def acquire(self, break_lock: bool = False) -> RunLock:
+class BucketLock(Lock):
+    """The lock of the run in a bucket. Acquiring it also tests the store's conditional writes."""
+
+    term: BucketTerm
+
+    def __init__(self, objects: Objects, manifests: Manifests) -> None:
+        self.term = BucketTerm(b"", "", 0, False, JobNotes())
+        self._objects = objects
+        self._manifests = manifests
+
+    def acquire(self, break_lock: bool = False) -> Self:
+        address = self._objects.address
         claim = {
-            **this_process(self._store.address.rpartition("/")[2]),
+            **this_process(address.rpartition("/")[2]),
             "started": psutil.Process().create_time(),
             "kubernetes_job": os.environ.get("ZORAY_JOB_UID"),
             "job": secrets.token_hex(6),
@@ -69,10 +83,10 @@ class BucketLock(RunLock):
             owner = living_owner(manifest)
             if owner and not break_lock:
                 age = None if is_local(owner) else max(0.0, time.time() - manifest.written)
-                raise _refusal(self._store.address, self._store.address, owner, age)
+                raise refusal(address, address, owner, age)
             return replace(manifest, owner=claim, status=None, requests=())
 
-        self._store.objects.check_conditions()
+        self._objects.check_conditions()
         self._manifests.refresh()
         self._manifests.update(claimed)
         self._begin(claim, supervised=False)
@@ -87,9 +101,13 @@ class BucketLock(RunLock):
             self.lost = not self.term.holds()
         return self._is_acquired and not self.lost
 
+    def supervise(self, notes: JobNotes) -> Term:
+        self.term = replace(self.term, supervised=True, notes=notes)
+        return self.term
+
     def next_term(self) -> Term:
         claim = json.loads(self.term.claim) | {"epoch": self.term.epoch + 1}
-        write_note(self.term.job, f"ended/{self.term.epoch}", b"ended")
+        self.term.notes.put(f"{self.term.job}/ended/{self.term.epoch}", b"ended")
         self._manifests.update(lambda manifest: replace(manifest, owner=claim))
         _ended.add(self.term.claim)
         self._begin(claim, supervised=True)
@@ -105,16 +123,12 @@ class BucketLock(RunLock):
                 self._manifests.update(lambda manifest: replace(manifest, owner=None, status=None))
         self._manifests.let_go()
 
-    def __enter__(self) -> RunLock:
-        return self if self._is_acquired else self.acquire()
-
-    def _begin(self, claim: dict[str, Any], supervised: bool) -> None:
-        term = BucketTerm(Path(os.devnull), json.dumps(claim).encode(), claim["job"], claim["epoch"], supervised)
-        term.write_to(self._store, _SUPERVISOR_HEARTBEAT)
-        self.term = term
+    def _begin(self, claim: Owner, supervised: bool) -> None:
+        self.term = BucketTerm(json.dumps(claim).encode(), claim["job"], claim["epoch"], supervised, self.term.notes)
+        hold(self._manifests, self.term, _SUPERVISOR_HEARTBEAT)
 
 
-def living_owner(manifest: Manifest) -> dict[str, Any] | None:
+def living_owner(manifest: Manifest) -> Owner | None:
     """Return the claim of a manifest, unless its process has ended or is silent."""
     owner = manifest.owner
     if owner is None:
@@ -126,7 +140,7 @@ def living_owner(manifest: Manifest) -> dict[str, Any] | None:
     return None if is_predecessor or time.time() - manifest.written >= STALE_AFTER else owner
 
 
-def _is_running(owner: dict[str, Any]) -> bool:
+def _is_running(owner: Owner) -> bool:
     with suppress(psutil.NoSuchProcess):
         process = psutil.Process(owner["pid"])
         is_same = abs(process.create_time() - owner["started"]) < 2.0  # it moves when the clock is set
