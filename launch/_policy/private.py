@@ -18,7 +18,8 @@ from pydantic import ValidationError
 
 from launch._policy.base import DataPolicy
 from launch._policy.sites import SitePolicy, check_site_names
-from launch._policy.uploads import local_matches, local_paths
+from launch._policy.uploads import local_matches
+from zoray._core.files import local_paths
 from zoray._core.ledger.header import Header
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig

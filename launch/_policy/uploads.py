@@ -8,12 +8,7 @@ from collections.abc import Collection, Iterable, Iterator
 from glob import glob
 from pathlib import Path
 
-from zoray._core.files import is_uri
-
-
-def local_paths(paths: Iterable[str]) -> list[str]:
-    """Return those paths that are not addresses on an object store."""
-    return [path for path in paths if not is_uri(path)]
+from zoray._core.files import local_paths
 
 
 def local_matches(paths: Iterable[str], folder: Path) -> list[Path]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 from safetensors import SafetensorError
@@ -46,7 +45,7 @@ def export(run: str, to: str, step: int | None, adapter: bool, output_dir: str, 
     """
     # Transformers imports DeepSpeed if it is there, which otherwise warns of a machine without a GPU.
     os.environ.setdefault("DS_ACCELERATOR", "cpu")
-    to = to if stores.is_uri(to) else str(Path(to).expanduser())
+    to = stores.expanded(to)
     folder, config, ledger = open_run(run, output_dir, overrides=overrides)
     step = step_to_load(folder, config, ledger.next_step, step)
     require_step(ledger, step)

@@ -14,19 +14,11 @@ from launch._policy import policy_of
 from zoray._core import files as stores
 from zoray._core.functions import import_function
 from zoray._core.memory_plan import needs, stored_shapes
-from zoray._core.runs import RunFolder, require_writable
+from zoray._core.runs import RunFolder
 from zoray._core.schema import CausalLMTask, GenerationTask, LabelWordsTask, RunConfig
 from zoray._core.schema.prompt import columns
 from zoray._core.schema.tasks import PromptTask
 from zoray.errors import ConfigError, ResourceError, RunError
-
-
-def check_output(place: str) -> None:
-    """Refuse a folder that cannot be written, or a bucket that cannot be read. Its lock will test the writes."""
-    if stores.is_uri(place):
-        RunFolder(place).store.has_ledger()
-    else:
-        require_writable(Path(place).expanduser())
 
 
 def check_inputs(config: RunConfig) -> None:
@@ -123,7 +115,3 @@ def _check_memory(config: RunConfig) -> None:
         what = f"{config.replicas} replicas need {need / 2**30:.1f} GiB of memory, and {free / 2**30:.1f} GiB are free."
         fewer = f"use at most {free // per_replica}, or " if free >= per_replica else ""
         raise ResourceError(what, where="replicas", advice=f"{fewer}see `zoray plan`")
-
-
-_check_output = check_output
-_check_prompt = check_prompt

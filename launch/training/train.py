@@ -11,13 +11,11 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from actors.storage._access import lock_of
 from actors.storage._scaling import forget_replaced, scaled
-from actors.storage.lock import RunLock
 from launch._bucket_inputs import with_inputs_in_bucket
 from launch._policy import policy_of
 from launch.jobs._live_status import publishing
-from launch.runtime._preflight import check_inputs, check_machine, check_output, check_snapshots
+from launch.runtime._preflight import check_inputs, check_machine, check_snapshots
 from launch.runtime._scheduled import how_it_goes_on, job_of
 from launch.runtime.cluster import connect
 from launch.summary import summarize
@@ -28,10 +26,13 @@ from launch.training._resuming import check_length, check_upload, length_advice
 from launch.watching._start_error import remove_start_error
 from launch.watching.status import show_summary
 from zoray._core.config.load import RunFile
+from zoray._core.files import expanded
 from zoray._core.models.source import needs_download, pin_revision
 from zoray._core.recipe import make_recipe
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig, changed
+from zoray._core.store import open_store
+from zoray._core.store.lock import Lock
 from zoray.errors import LedgerError, NumericsError, ResourceError, RunError, StoppedAtStart, ZorayError
 
 if TYPE_CHECKING:
@@ -62,24 +63,23 @@ def train(config_path: str, overrides: list[str]) -> None:
     """
     config = RunFile(config_path, overrides).complete()
     # First, because the cache for models is often on the same volume.
-    check_output(config.output_dir)
+    open_store(expanded(config.output_dir)).check_access()
     check_machine(config)
     check_inputs(config)
     config = pin_revision(config)
     folder = RunFolder.create(config, Path(config_path).stem)
     try:
         # Without the lock, `zoray train --or-resume` in another process would take the new folder for an abandoned one.
-        with lock_of(folder) as lock:
+        with folder.store.lock() as lock:
             check_snapshots(folder, config)
-            if folder.store.is_remote:
-                config = with_inputs_in_bucket(config, folder.output_dir)
-                folder.write_config(config)
+            config = with_inputs_in_bucket(config, folder.output_dir)
+            folder.write_config(config)
             _run(folder, config, lock)
     except BaseException:
         # If another process has the lock, it now uses the folder.
         with suppress(RunError):
             if not folder.store.has_ledger():
-                with lock_of(folder):
+                with folder.store.lock():
                     _delete_unless_started(folder)
         raise
 
@@ -117,7 +117,7 @@ def continue_run(
 
     What `zoray scale` has set still holds, unless `config` changes that key, or it is among the keys `given`.
     """
-    with lock_of(folder).acquire(break_lock) as lock:
+    with folder.store.lock().acquire(break_lock) as lock:
         folder.require_ledger()
         with folder.store.open_ledger(repair=repair, quick=True) as ledger:
             for text in ledger.warnings:
@@ -135,7 +135,7 @@ def continue_run(
         _run(folder, with_inputs_in_bucket(config, folder.output_dir), lock, resume=True)
 
 
-def _run(folder: RunFolder, config: RunConfig, lock: RunLock, resume: bool = False) -> None:
+def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False) -> None:
     """Start or join Ray, keep a coordinator at work, and show the run until it ends."""
     import ray
 

@@ -18,7 +18,7 @@ from launch.training.halving import Result, Trial, compare, halve
 from launch.training.trials import Search
 from zoray._core.config.load import RunFile
 from zoray._core.config.yaml12 import read_document
-from zoray._core.files import is_uri
+from zoray._core.files import local_or
 from zoray._core.models.source import pin_revision
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, ZorayError
@@ -54,7 +54,7 @@ def tune(
     check_inputs(config)
     config = pin_revision(config)
     console = Console(highlight=False, soft_wrap=True, stderr=as_json)
-    output_dir = "runs" if is_uri(config.output_dir) else config.output_dir  # trials are short, and stay here
+    output_dir = local_or(config.output_dir, "runs")  # trials are short, and stay here
     folder = Path(output_dir).expanduser().absolute() / f"{config.run_name or Path(path).stem}-tune"
     with ReplicaPool(embedded=connect()) as pool:
         search = Search(config, folder, pool, console)

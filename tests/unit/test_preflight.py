@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from launch.runtime.preflight import check_inputs, check_machine
+from launch.runtime._preflight import check_inputs, check_machine
 from zoray._core.memory_plan import needs, shapes_of
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, DataError, ModelError, ResourceError
@@ -91,7 +91,7 @@ def test_a_taken_port_and_missing_libraries(here: None, monkeypatch: pytest.Monk
         with pytest.raises(ResourceError, match="already in use"):
             check_machine(busy)
         monkeypatch.setattr("actors.reporting.trackers.find_spec", lambda name: None)
-        monkeypatch.setattr("launch.runtime.preflight.find_spec", lambda name: None)
+        monkeypatch.setattr("launch.runtime._preflight.find_spec", lambda name: None)
         with pytest.raises(ConfigError, match="wandb"):
             check_machine(config(report_to="wandb"))
         with pytest.raises(ConfigError, match="deepspeed"):
@@ -106,7 +106,7 @@ def test_more_replicas_than_memory(
     run = config(tiny_model("llama", tmp_path), replicas=3)
     sizes = needs(run, shapes_of(run)).host
     three = 3 * (sum(sizes.values()) - sizes["activations"])
-    monkeypatch.setattr("launch.runtime.preflight.psutil.virtual_memory", lambda: SimpleNamespace(available=three))
+    monkeypatch.setattr("launch.runtime._preflight.psutil.virtual_memory", lambda: SimpleNamespace(available=three))
     check_machine(run)
     three -= 1
     with pytest.raises(ResourceError, match="3 replicas need") as caught:
