@@ -386,6 +386,4 @@ class Coordinator:
             if self.finish is not None and holds:
                 with suppress(OSError):
                     self.journal.finish(self.finish)
-                    self._frontend.write_state(
-                        self.term, self.finish.reason, step=self.finish.step, text=self.finish.text
-                    )
+                    self._frontend.write_state(self.finish.reason, step=self.finish.step, text=self.finish.text)

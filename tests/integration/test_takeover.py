@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 def supervised(config, show):
     folder = RunFolder.create(config, "test")
     with (
-        FolderLock(folder.path) as lock,
+        folder.store.lock() as lock,
         Supervisor(folder, config, lock, True, lambda s: show(folder, s)) as supervisor,
     ):
         supervisor.prepare()
