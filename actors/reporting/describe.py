@@ -8,10 +8,10 @@ from statistics import median_low
 
 from actors.replica import HandshakeReply
 from actors.reporting.status import Progress, ReplicaStatus, RunStatus
-from zoray._core.protocol.absence import awaited_sites
 from zoray._core.protocol.membership import Membership
 from zoray._core.protocol.messages import Finish, Kind
 from zoray._core.protocol.state import Phase, State
+from zoray._core.sites import awaited_sites
 from zoray.errors import shorten
 
 
@@ -43,7 +43,7 @@ def describe_progress(progress: Progress, members: Membership, state: State | No
     """Return the journal's progress, with what has happened since the last commit.
 
     Args:
-        joining: is what the replica that is nearest to joining does.
+        joining: Activity of the replica that is nearest to joining.
     """
     remaining = progress.remaining
     if remaining is None and state is not None and not progress.hides_times:
@@ -84,9 +84,7 @@ def _activity(state: State, progress: Progress) -> str:
         return f"waiting for site {shorten(awaited)}"
     done, total = state.progress_of(Kind.EVAL)
     if done < total:
-        return (
-            f"evaluating {done}/{total} {'sites' if state.settings.sites else 'batches'}" if total > 1 else "evaluating"
-        )
+        return f"evaluating {done}/{total} {state.settings.eval_unit}" if total > 1 else "evaluating"
     if state.settings.keeps_batches and progress.loss is None:
         return "reading the examples"
     if {member.kind for member in state.members.values()} - {None} == {Kind.SNAPSHOT}:

@@ -9,6 +9,7 @@ from types import SimpleNamespace, coroutine
 from typing import TYPE_CHECKING, Any
 
 from actors.coordinator import Coordinator
+from actors.reporting._frontend import Frontend
 from tests.simulation.disk import FOLDER
 from zoray._core.ledger.commits import Commit
 from zoray._core.protocol import messages as m
@@ -36,8 +37,8 @@ class SteppedCoordinator(Coordinator):
         self.ledger = CheckedLedger(process)
         self.journal = Journal(process)
         self.folder = RunFolder(FOLDER)
-        self._relay = None
-        self.request: m._Compute | None = None
+        self._frontend = Frontend(self)
+        self.request: m.Compute | None = None
         self.unreported: int | None = None
         self.exporter = SimpleNamespace(update=lambda members, state: None)
         self._coroutine = self._loop(lambda: process.world.now)
@@ -66,7 +67,7 @@ class SteppedCoordinator(Coordinator):
         elif isinstance(action, m.Report) and action.record.step == self.unreported:
             self.unreported = None
 
-    def _compute(self, request: m._Compute) -> None:
+    def _compute(self, request: m.Compute) -> None:
         """Deliver the outcome after a while, even if it is obsolete by then."""
 
         def finish() -> None:

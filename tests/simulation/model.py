@@ -1,4 +1,4 @@
-"""A model with one weight, and the run it gives if nothing goes wrong, computed without the kernel."""
+"""A model with one weight, and the run it gives if nothing goes wrong, computed without the state machine."""
 
 from __future__ import annotations
 
@@ -8,16 +8,31 @@ import struct
 from dataclasses import dataclass, field, replace
 
 from tests.simulation.disk import empty_ledger
+from zoray._core.codecs.scalars import ScalarCodec
 from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.commits import HASH_SIZE, Commit
+from zoray._core.methods import METHODS
+from zoray._core.methods.base import Method
 from zoray._core.methods.probes import MeanLoss, ProbeResult, decide_commit, one_sided_probe, two_sided_probe
+from zoray._core.optimizers.base import MethodOptimizer
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS
 from zoray._core.protocol.messages import DigestValue, Item, Kind, Payload
 from zoray._core.protocol.state import Settings
+from zoray._core.recipe import Recipe
 from zoray._core.records import PassResult
+from zoray._core.registry import ESTIMATOR_VARIANTS
+from zoray._core.rollouts.source import Examples
+from zoray._core.step import Committer
 
 START = 1.5
 """The base model."""
+
+
+def spsa(directions: int, directions_per_pass: int = 1, method: str = "mezo") -> Committer:
+    """Return the committer of an SPSA run."""
+    variant = ESTIMATOR_VARIANTS[METHODS[method].estimator]
+    plan = variant.plan_class(directions, directions_per_pass, curvature=variant.spsa.curvature)
+    return Committer(Recipe(plan, Examples(), variant.spsa, ScalarCodec(directions), MethodOptimizer(METHODS[method])))
 
 
 def apply(weight: float, commit: Commit) -> float:
@@ -45,6 +60,10 @@ class Problem:
     nan_every: int = 0
     nan_steps: range = range(0)
 
+    @property
+    def method(self) -> Method:
+        return self.settings.committer.recipe.optimizer.method
+
     def run(self, weight: float, item: Item) -> Payload:
         """The result of an item: a pure function of the weights and the item."""
         if item.kind in (Kind.SNAPSHOT, Kind.DIGEST):
@@ -56,7 +75,7 @@ class Problem:
 
     def directions(self, number: int) -> range:
         """The directions of a pass."""
-        return self.settings.estimator.passes[number]
+        return self.settings.committer.passes[number]
 
     def run_pass(self, weight: float, step: int, number: int) -> list[ProbeResult]:
         """The probes of a pass, as exactly as replicas send them."""
@@ -66,17 +85,16 @@ class Problem:
     def probe(self, weight: float, step: int, k: int) -> ProbeResult:
         data = _hash(step, k) % 256 / 256
         epsilon = 0.01
-        method = self.settings.estimator.method
         broken = step in self.nan_steps or (self.nan_every and _hash(step, k) % self.nan_every == 0)
 
         def loss(side: int) -> MeanLoss:
             moved = weight + side * epsilon * _sign(step, k)
             return MeanLoss(math.nan if broken else moved * moved + data * moved, data * moved)
 
-        if method.estimator == "one_sided":
+        if self.method.estimator == "one_sided":
             return one_sided_probe(step, k, loss(1), loss(0), epsilon)
         found = two_sided_probe(step, k, loss(1), loss(-1), epsilon)
-        curved = method.estimator == "two_sided_with_curvature" and k == 0
+        curved = self.method.estimator == "two_sided_with_curvature" and k == 0
         return replace(found, curvature=math.nan if broken else 2.0) if curved else found
 
 
@@ -99,7 +117,7 @@ def undisturbed(problem: Problem) -> Undisturbed:
     previous = run.ledger[-HASH_SIZE:]
     state = tuple[float, ...]()
     run.ends.append(len(run.ledger))
-    passes = len(settings.estimator.passes)
+    passes = len(settings.committer.passes)
     for step in range(settings.max_steps + 1):
         weight = run.weights[-1]
         if settings.evaluates(step):
@@ -110,11 +128,11 @@ def undisturbed(problem: Problem) -> Undisturbed:
         commit = decide_commit(
             step,
             [probe for number in range(passes) for probe in problem.run_pass(weight, step, number)],
-            directions=settings.estimator.directions,
+            directions=settings.committer.recipe.plan.directions,
             learning_rate=settings.learning_rate(step),
             previous=previous,
             weight_decay=settings.weight_decay,
-            method=settings.estimator.method,
+            method=problem.method,
             state=state,
         ).commit
         previous = commit.hash

@@ -15,11 +15,10 @@ from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, replace
 from types import SimpleNamespace
 
-from actors.storage.lock import Term
 from actors.storage.run_ledger import read_end
 from tests.simulation.disk import FOLDER, Disk, PowerCutError
 from tests.simulation.loop import InvariantError, SteppedCoordinator
-from tests.simulation.model import START, Problem, apply, digest, undisturbed
+from tests.simulation.model import START, Problem, apply, digest, spsa, undisturbed
 from zoray._core.ledger.commits import Commit
 from zoray._core.ledger.log import Ledger
 from zoray._core.methods import METHODS
@@ -28,7 +27,7 @@ from zoray._core.protocol import messages as m
 from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.state import Settings, State, initial_state
 from zoray._core.protocol.wire import decode_reply, decode_request, encode_reply, encode_request, missing_commits
-from zoray._core.registry import ESTIMATOR_VARIANTS
+from zoray._core.store.folder_lock import FolderTerm
 from zoray.errors import LedgerError
 
 CALM_AFTER = 600.0
@@ -69,11 +68,9 @@ def draw(rng: random.Random) -> tuple[Problem, Faults]:
     """A random run and random faults."""
     steps = rng.choice([0, 1, 4, 6, 8])
     pick = rng.choice
-    step = {"directions": pick([1, 2, 4, 7]), "directions_per_pass": pick([1, 1, 3])}
-    method = METHODS[pick(list(METHODS))]
     settings = Settings(
         max_steps=steps,
-        estimator=ESTIMATOR_VARIANTS[method.estimator](**step, method=method),
+        committer=spsa(pick([1, 2, 4, 7]), pick([1, 1, 3]), pick(list(METHODS))),
         learning_rate=lambda step: 0.1 / (1 + step),
         weight_decay=pick([0.0, 0.1]),
         eval_steps=pick([None, 2, 3]),
@@ -108,8 +105,7 @@ def draw(rng: random.Random) -> tuple[Problem, Faults]:
 def with_a_liar(seed: int) -> Simulation:
     """A schedule in which a replica, or all of a machine, negates its slopes from some step on."""
     rng = random.Random(seed)
-    estimator = ESTIMATOR_VARIANTS["two_sided"](directions=8, directions_per_pass=2)
-    settings = Settings(16, estimator, lambda step: 0.01, save_steps=rng.choice([None, 5]), check_share=0.25)
+    settings = Settings(16, spsa(8, 2), lambda step: 0.01, save_steps=rng.choice([None, 5]), check_share=0.25)
     faults = Faults(rng.choice([4, 6]), machines="abcd", takeover_every=rng.choice([NEVER, 80.0]))
     liars = {rng.choice(["r0", "r3", "a", "c"]): rng.randint(0, 12)}
     faults = replace(faults, computing=rng.choice([0.0, 10.0]))
@@ -322,7 +318,7 @@ class Process:
         )
         self.members = membership.Membership(world.faults.replicas, shards=world.faults.shards)
         self.replicas: dict[str, Replica] = {}
-        self.term = Term(world.lock, world.lock.read_bytes(), "job", world.epoch)
+        self.term = FolderTerm(world.lock, world.lock.read_bytes(), "job", world.epoch)
         self.frozen_until = 0.0
         self.handover = world.handover or Handover(world.faults.replicas)
         if world.handover is not None:
@@ -501,7 +497,7 @@ class Process:
         """Processes of one replica run in parallel only what takes the same number of forwards."""
         problem = self.world.problem
         first = m.Item(m.Kind.PASS, items[0].step)
-        alone = problem.settings.estimator.method.estimator == "two_sided_with_curvature" and first in items
+        alone = problem.method.estimator == "two_sided_with_curvature" and first in items
         together = {item.kind for item in items} in ({m.Kind.PASS}, {m.Kind.EVAL}) and not alone
         if items[0].kind is m.Kind.PASS:
             together &= len({len(problem.directions(item.part)) for item in items}) == 1

@@ -12,10 +12,10 @@ from tests.simulation.model import Problem
 from tests.simulation.simulator import NEVER, Faults, Simulation
 from tests.simulation.test_schedules import SIX_STEPS
 from tests.unit.test_protocol import Run, of
-from zoray._core.gradients.spsa import TwoSided
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.membership import ScaleRequested
 from zoray._core.protocol.tolerance import Tolerance
+from zoray._core.step import Committer
 from zoray.errors import NumericsError
 
 MAY_STOP = Faults(computing=20.0, delay=3.0, message_doubled=0.3, stop_every=NEVER / 2)
@@ -57,7 +57,7 @@ def disturbed(simulation, kind, number, fault):
 
 
 @pytest.mark.parametrize("fault", [stop, stop_twice, die, freeze, lose_all_replicas])
-@pytest.mark.parametrize("kind", [m._Compute, m.AppendCommit])
+@pytest.mark.parametrize("kind", [m.Compute, m.AppendCommit])
 def test_a_fault_during_a_sum_or_a_write_changes_no_commit_and_loses_no_record(kind, fault):
     for number in (0, 1, 4):
         problem = Problem(replace(SIX_STEPS, check_share=number // 4))
@@ -78,7 +78,7 @@ def test_a_rollback_during_a_sum_discards_it():
     for seed in range(6):
         faults = Faults(replicas=2, delay=30.0, computing=600.0)
         simulation = Simulation(seed, Problem(SIX_STEPS), faults, corrupt={"r0": 2})
-        happened += disturbed(simulation, m._Compute, 3, add_a_replica).happened
+        happened += disturbed(simulation, m.Compute, 3, add_a_replica).happened
     assert happened["Rewind while computing"]
 
 
@@ -96,20 +96,20 @@ def summing(**settings):
     """Return a run whose replicas a and b have replied in step 0, and its request for their sum."""
     run = Run(offloads=True, **settings)
     run.play(run.begin("a", "b"))
-    (request,) = of(m._Compute, run.log)
+    (request,) = of(m.Compute, run.log)
     return run, request
 
 
 def test_the_state_machine_neither_sums_nor_compares_slopes_itself(monkeypatch):
     calls = []
-    decide = TwoSided.decide
-    monkeypatch.setattr(TwoSided, "decide", lambda *args, **keys: calls.append("sum") or decide(*args, **keys))
+    decide = Committer.decide
+    monkeypatch.setattr(Committer, "decide", lambda *args, **keys: calls.append("sum") or decide(*args, **keys))
     monkeypatch.setattr(Tolerance, "agree", lambda *_: calls.append("compare") or True)
     run = Run(offloads=True, check_share=1.0)
     run.play(run.join("a", "b"))
     assert calls == []
-    (comparison,) = of(m._Compute, run.log)
-    (request,) = of(m._Compute, run.feed(comparison.run()))
+    (comparison,) = of(m.Compute, run.log)
+    (request,) = of(m.Compute, run.feed(comparison.run()))
     assert calls == ["compare"] and run.feed(m.Tick()) == ()
     assert of(m.AppendCommit, run.feed(request.run())) and calls == ["compare", "sum"]
 
@@ -129,11 +129,11 @@ def test_a_sum_is_dropped_if_one_of_its_results_turns_out_to_be_wrong():
     right, *others = run.begin("a", "b", "c")
     run.answer(right, slope=-50.0)
     run.play(others)
-    (spoiled,) = of(m._Compute, run.log)
+    (spoiled,) = of(m.Compute, run.log)
     digests = run.join("d")
     run.play(digests, {"a": 8})
     assert [release.replica for release in of(m.Release, run.log)] == ["a"]
-    _, request = of(m._Compute, run.log)
+    _, request = of(m.Compute, run.log)
     assert run.feed(spoiled.run()) == ()
     (append,) = run.feed(request.run())
     assert min(append.commit.coefficients) > 0
@@ -143,7 +143,7 @@ def test_an_error_of_the_sum_ends_the_run_with_its_advice(monkeypatch):
     def overflow(*_, **__):
         raise NumericsError("too large", advice="lower it")
 
-    monkeypatch.setattr(TwoSided, "decide", overflow)
+    monkeypatch.setattr(Committer, "decide", overflow)
     run, request = summing()
     run.feed(request.run())
     assert run.end == m.Finish("numerics", 0, "too large", "lower it")

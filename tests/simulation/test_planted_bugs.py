@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from actors.coordinator import Coordinator
-from actors.storage.lock import Term
 from actors.storage.run_ledger import read_end
 from tests.simulation import simulator
 from tests.simulation.simulator import InvariantError, Simulation, with_a_liar
@@ -18,6 +17,7 @@ from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.messages import AppendCommit, CommitDurable
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.records import PassResult
+from zoray._core.store.folder_lock import FolderTerm
 
 ENOUGH = 100
 accept = state_machine._accept
@@ -73,14 +73,14 @@ def blame_the_majority(state, item, wrong, right, actions):
     [
         (state_machine, "_accept", accept_results_of_other_steps),
         (state_machine, "_accept", let_results_depend_on_the_replica),
-        (state_machine, "defect_of", lambda state, reply: None),
+        (state_machine, "_defect", lambda state, reply: None),
         (state_machine, "_tick", lambda *_: None),
         (state_machine, "remove", lambda state, name: state.members.pop(name, None)),
         (simulator, "read_end", forget_the_method_on_resume),
         (Coordinator, "_carry_out", append_without_checking_the_term),
         (simulator.Replica, "_apply", apply_twice),
         (simulator.Simulation, "fsync_works", False),
-        (Term, "holds", lambda term: True),
+        (FolderTerm, "holds", lambda term: True),
         (Handover, "members", use_names_again),
         (Tolerance, "agree", lambda *_: False),
     ],

@@ -12,17 +12,15 @@ from dataclasses import replace
 
 import pytest
 
-from tests.simulation.model import Problem
+from tests.simulation.model import Problem, spsa
 from tests.simulation.simulator import NEVER, Faults, Simulation, with_a_liar
-from zoray._core.gradients.spsa import TwoSided
-from zoray._core.methods import METHODS
 from zoray._core.protocol.state import Settings
 
 SCHEDULES = int(os.environ.get("ZORAY_SCHEDULES", "100"))
 SEEDS = [int(os.environ["ZORAY_SEED"])] if "ZORAY_SEED" in os.environ else range(SCHEDULES)
 SIX_STEPS = Settings(
     max_steps=6,
-    estimator=TwoSided(7, method=METHODS["curvature"], curvature=True),
+    committer=spsa(7, method="curvature"),
     learning_rate=lambda step: 0.1,
     eval_batches=2,
 )
@@ -129,7 +127,7 @@ def test_run_whose_every_item_fails_ends_with_the_reason() -> None:
 
 def test_slow_machine_costs_no_more_than_its_share() -> None:
     """Sixteen passes for three replicas and one that is five times slower take as long as for 3.2 replicas."""
-    settings = replace(SIX_STEPS, estimator=replace(SIX_STEPS.estimator, directions=16), eval_batches=0, max_steps=20)
+    settings = replace(SIX_STEPS, committer=spsa(16, method="curvature"), eval_batches=0, max_steps=20)
     for seed in range(10):
         simulation = Simulation(seed, Problem(settings), Faults())
         simulation.speeds = {"r0": 5.0, "r1": 1.0, "r2": 1.0, "r3": 1.0}
@@ -138,7 +136,7 @@ def test_slow_machine_costs_no_more_than_its_share() -> None:
 
 def test_slow_replica_hardly_makes_steps_longer() -> None:
     """Four passes for three replicas, without and with a fourth that is five times slower."""
-    settings = replace(SIX_STEPS, estimator=TwoSided(4), eval_batches=0, max_steps=60)
+    settings = replace(SIX_STEPS, committer=spsa(4), eval_batches=0, max_steps=60)
     seconds = []
     for speeds in ([1.0, 1.0, 1.0], [1.0, 1.0, 1.0, 5.0]):
         simulation = Simulation(1, Problem(settings), Faults(replicas=len(speeds)))

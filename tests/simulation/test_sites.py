@@ -11,13 +11,11 @@ from zoray._core.coordination import protocol_settings
 from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.attendance import attendance
 from zoray._core.protocol import messages as m
-from zoray._core.protocol.absence import awaited_sites
-from zoray._core.protocol.replica_names import site_of
 from zoray._core.protocol.state import initial_state
 from zoray._core.protocol.state_machine import transition
 from zoray._core.records import PassResult
 from zoray._core.schema import RunConfig
-from zoray._core.sites import ABSENT
+from zoray._core.sites import awaited_sites
 
 SITES = ["a", "b", "c"]
 STEPS = 6
@@ -34,7 +32,7 @@ class World:
         sites = {site: {"train": "x", "eval": "y"} for site in SITES}
         keys |= {"model": "m", "task": {"kind": "causal_lm"}, "sites": sites, "max_steps": STEPS, "directions": 4}
         header = {"sites": {site: {"rows": rows} for rows, site in enumerate(SITES, start=1)}}
-        self.state = initial_state(settings(RunConfig.model_validate(keys), 0, header), 0, bytes(32))
+        self.state = initial_state(protocol_settings(RunConfig.model_validate(keys), 0, header), 0, bytes(32))
         self.rng = random.Random(seed)
         self.now = 0
         self.seconds = dict.fromkeys(SITES, 2)
@@ -58,15 +56,15 @@ class World:
                 self.pending.append((self.now, m.CommitDurable(action.commit.step)))
             elif isinstance(action, m.Assign) and action.replica not in self.hanging:
                 (item,) = action.items
-                due = self.now + self.rng.uniform(0.4, 1) * self.seconds[site_of(action.replica)]
+                due = self.now + self.rng.uniform(0.4, 1) * self.seconds[m.replica_owner(action.replica)]
                 self.pending.append((due, m.Reply(action.replica, item, self.payload(action.replica, item))))
 
     def payload(self, replica: str, item: m.Item) -> m.Payload:
         if item.kind is m.Kind.PASS:
-            assert site_of(replica) == SITES[item.part // 2]
+            assert m.replica_owner(replica) == SITES[item.part // 2]
             return result_of(item.step, item.part, -1 if replica in self.liars else 1)
         if item.kind is m.Kind.EVAL:
-            assert site_of(replica) == SITES[item.part]
+            assert m.replica_owner(replica) == SITES[item.part]
             return Evaluation(1.0, 1.0, 10**item.part, 0)
         return m.DigestValue(item.step)
 
@@ -89,9 +87,9 @@ class World:
         state = ()
         for step, commit in enumerate(commits):
             present = attendance(commit, SITES)
-            results = [result_of(step, part) if SITES[part // 2] in present else ABSENT for part in range(6)]
+            results = [result_of(step, part) if SITES[part // 2] in present else None for part in range(6)]
             rate = self.state.settings.learning_rate(step)
-            sites = self.state.settings.estimator
+            sites = self.state.settings.committer
             assert (
                 commit == sites.decide(step, results, learning_rate=rate, previous=commit.previous, state=state).commit
             )

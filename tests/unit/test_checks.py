@@ -6,12 +6,14 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from tests.simulation.model import spsa
 from zoray._core.codecs.sketches import add_sketches, aggregate
-from zoray._core.gradients.spsa import TwoSided
+from zoray._core.optimizers.muon import Muon
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.state import Settings, initial_state
 from zoray._core.protocol.state_machine import transition
 from zoray._core.protocol.tolerance import Tolerance
+from zoray._core.recipe import plain_recipe
 from zoray._core.records import NO_SLOPE, PassSketches
 
 HONEST = m.PassResult((100,), 0.1, 2.0)
@@ -19,7 +21,7 @@ HONEST = m.PassResult((100,), 0.1, 2.0)
 
 def play(machines, steps, share, liars=(), secret="secret"):
     """Replicas r0, r1, ... on these machines answer in turn, until the run ends or goes back. Returns all actions."""
-    settings = Settings(steps, TwoSided(len(machines)), lambda step: 0.01, check_share=share)
+    settings = Settings(steps, spsa(len(machines)), lambda step: 0.01, check_share=share)
     state, done = initial_state(settings, 0, bytes(32), secret=secret), []
     events = [m.ReplicaReady(f"r{number}", 0, nodes=(node,)) for number, node in enumerate(machines)]
     while events:
@@ -75,14 +77,15 @@ def sketches(values, targets=4):
 @pytest.mark.parametrize(("bits", "epsilon", "error"), [(32, 1e-3, 0.01), (16, 3e-3, 0.15)])
 def test_rounding_is_tolerated_and_wrong_results_are_not(bits, epsilon, error):
     values = np.random.default_rng(0).normal(size=(2, 64))
-    tolerance = Tolerance(bits, epsilon, (64,))
-    spsa, backward = m.PassResult((127, -50), 1.0, 2.0), m.PassResult((), 0.0, 2.0, sketches=sketches(values[0]))
-    assert tolerance.is_telling(spsa) and tolerance.is_telling(backward)
-    assert tolerance.agree(spsa, replace(spsa, scale=1 + error))
+    codec = plain_recipe(Muon(), 1, 64_000).for_ledger({"sketches": [[8, 8, 1.0]]}).codec
+    tolerance = Tolerance(bits, epsilon, codec.decoder)
+    scalar, backward = m.PassResult((127, -50), 1.0, 2.0), m.PassResult((), 0.0, 2.0, sketches=sketches(values[0]))
+    assert tolerance.is_telling(scalar) and tolerance.is_telling(backward)
+    assert tolerance.agree(scalar, replace(scalar, scale=1 + error))
     assert tolerance.agree(backward, replace(backward, sketches=sketches(values[0] + error * values[1])))
     wrong = [{"slopes": (-127, 50)}, {"slopes": (0, 0)}, {"scale": 3.0}, {"scale": math.inf}, {"loss": 3.0}]
     for change in [*wrong, {"slopes": (127, NO_SLOPE)}, {"curvature": 1.0}]:
-        assert not tolerance.agree(spsa, replace(spsa, **change)), change
+        assert not tolerance.agree(scalar, replace(scalar, **change)), change
     for other in (sketches(-values[0]), sketches(values[1]), sketches(values[0], 5), PassSketches(0, b"", b"")):
         assert not tolerance.agree(backward, replace(backward, sketches=other))
 

@@ -5,11 +5,11 @@ import threading
 import time
 
 from actors.coordinator import Coordinator
-from zoray._core.gradients.spsa import Spsa
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol import messages as m
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig
+from zoray._core.step import Committer
 from zoray.errors import ResourceError
 
 KEYS = {"model": "m", "task": {"kind": "causal_lm", "train": "t"}, "max_steps": 3, "directions": 1}
@@ -45,7 +45,7 @@ def train(tmp_path, disturb):
 
 
 def test_the_coordinator_replies_during_each_sum(tmp_path, monkeypatch):
-    decide = Spsa.decide
+    decide = Committer.decide
     replies = []
 
     def disturb(coordinator):
@@ -57,7 +57,7 @@ def test_the_coordinator_replies_during_each_sum(tmp_path, monkeypatch):
             assert replied.wait(30), "the event loop is blocked"
             return decide(*args, **keys)
 
-        monkeypatch.setattr(Spsa, "decide", sum_after_a_reply)
+        monkeypatch.setattr(Committer, "decide", sum_after_a_reply)
 
     finish, rows = train(tmp_path, disturb)
     assert finish.reason == "done" and replies == rows == [0, 1, 2]

@@ -16,54 +16,73 @@ from actors.cluster.fleet import Fleet
 from actors.reporting.exporter import Exporter
 from actors.reporting.journal import Journal
 from actors.reporting.trackers import Trackers
+from tests.simulation.model import spsa
 from tests.unit.test_journal import CONFIG, journal_of
 from tests.unit.test_protocol import of
+from zoray._core.codecs.scalars import ScalarCodec
 from zoray._core.evaluation import Evaluation
-from zoray._core.gradients.backprop import Backprop
-from zoray._core.gradients.hybrid import Hybrid
+from zoray._core.gradients.hybrid import HybridCodec, HybridOptimizer
+from zoray._core.gradients.losses import Likelihood
 from zoray._core.gradients.policy_gradient import PolicyGradient
-from zoray._core.gradients.spsa import TwoSided
+from zoray._core.gradients.private import PrivateCodec
 from zoray._core.methods import METHODS
 from zoray._core.optimizers.adamw import AdamW
+from zoray._core.optimizers.muon import Muon
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.state import Settings, initial_state
 from zoray._core.protocol.state_machine import transition
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.protocol.wire import decode_reply, encode_reply
+from zoray._core.recipe import plain_recipe
 from zoray._core.records import NOT_FINITE, PassResult, PassSketches
 from zoray._core.runs import RunFolder
 from zoray._core.sites import Sites
+from zoray._core.step import Committer
 from zoray.errors import RunError
 
-PLAN = {"ranks": ((2, 3), (20, 10)), "units": (1.0, 1.0)}
+
+def backprop(optimizer, aggregation="mean", loss=None):
+    """Return the committer of three backward passes, on two matrices."""
+    recipe = replace(
+        plain_recipe(optimizer, 3, 64_000), codec=optimizer.make_codec(64_000, aggregation, loss or Likelihood())
+    )
+    return Committer(recipe.for_ledger({"sketches": [[2, 3, 1.0], [20, 10, 1.0]]}))
+
+
+def with_stages(committer, **stages):
+    return Committer(replace(committer.recipe, **stages))
+
+
 SLOPES = PassResult((5, -7), 0.01, 2.0, 0.1, 3.0)
 SKETCHES = PassResult((), 0.0, 2.0, sketches=PassSketches(4, struct.pack("<2f", 0.1, 0.2), bytes(range(206))))
-BLOCKS = PassResult((), 0.5, 2.0, sketches=PassSketches(4, bytes([80] * 3), bytes(range(96))))
-ADAMW = Backprop(3, 1, 0, **PLAN, optimizer=AdamW())
+BLOCKS = PassResult((), 0.0, 2.0, sketches=PassSketches(4, bytes([80] * 3), bytes(range(96))), gradient_rms=0.5)
+ADAMW = backprop(AdamW())
+MUON = backprop(Muon())
+HYBRID = with_stages(MUON, codec=HybridCodec(MUON.recipe.codec), optimizer=HybridOptimizer(Muon(), 0.01))
 RUNS = {
-    **{name: (TwoSided(6, 2, METHODS[name]), SLOPES) for name in METHODS},
-    "muon": (Backprop(3, 1, 0, **PLAN), SKETCHES),
-    "muon median": (Backprop(3, 1, 0, **PLAN, aggregation="median"), SKETCHES),
-    "hybrid": (Hybrid(3, 1, 0, **PLAN), replace(SKETCHES, slopes=(5,), scale=0.01, curvature=3.0)),
+    **{name: (spsa(6, 2, name), SLOPES) for name in METHODS},
+    "muon": (MUON, SKETCHES),
+    "muon median": (backprop(Muon(), "median"), SKETCHES),
+    "hybrid": (HYBRID, replace(SKETCHES, slopes=(5,), scale=0.01, curvature=3.0)),
     "adamw": (ADAMW, BLOCKS),
-    "adamw trimmed": (replace(ADAMW, aggregation="trimmed_mean"), BLOCKS),
-    "private": (ADAMW, replace(BLOCKS, statistics=(1.5,))),
+    "adamw trimmed": (backprop(AdamW(), "trimmed_mean"), BLOCKS),
+    "private": (with_stages(ADAMW, codec=PrivateCodec(ADAMW.recipe.codec)), replace(BLOCKS, epsilon=1.5)),
     "rewards": (
-        replace(ADAMW, loss=PolicyGradient(scale_rewards="batch")),
-        replace(BLOCKS, noise=0.5, statistics=(8, 40, 1, 30, 1, 0, 99, 2, 4, 8)),
+        backprop(AdamW(), loss=PolicyGradient(scale_rewards="batch")),
+        replace(BLOCKS, spread=0.5, statistics=(8, 40, 1, 30, 1, 0, 99, 2, 4, 8)),
     ),
-    "sites of spsa": (Sites(TwoSided(6, 2), {"": 1.0}), SLOPES),
-    "sites of muon": (Sites(Backprop(3, 1, 0, **PLAN), {"": 1.0}), SKETCHES),
+    "sites of spsa": (Sites(spsa(6, 2), {"": 1.0}), SLOPES),
+    "sites of muon": (Sites(MUON, {"": 1.0}), SKETCHES),
 }
 ODD_NUMBERS = (math.nan, math.inf, -math.inf, 0.0, -1.0, 3e38, -3e38, 1e-45)
 
 
 def play(name, send, journal=None):
     """Play three steps in which `send` gives the bytes of r0's replies. Return the actions."""
-    estimator, result = RUNS[name]
-    tolerance = Tolerance(sketch_sizes=(6, 200), slope_bits=getattr(estimator, "slope_bits", None))
-    settings = Settings(3, estimator, lambda step: 0.01, eval_steps=1, eval_batches=3, tolerance=tolerance)
-    state = initial_state(replace(settings, check_share=1.0, private=name == "private"), 0, bytes(32))
+    committer, result = RUNS[name]
+    recipe = (committer.committer if isinstance(committer, Sites) else committer).recipe
+    settings = Settings(3, committer, lambda step: 0.01, eval_steps=1, eval_batches=3, check_share=1.0)
+    state = initial_state(replace(settings, tolerance=Tolerance(decoder=recipe.codec.decoder)), 0, bytes(32))
     payloads = {m.Kind.PASS: result, m.Kind.EVAL: Evaluation(4.0, 9.0, 2, 1)}
     events = [m.ReplicaReady(f"r{number}", 0, nodes=(str(number),)) for number in range(4)]
     done = []
@@ -102,7 +121,10 @@ def with_other_fields(rng, reply):
     elif isinstance(payload, PassResult):
         sketches = payload.sketches or SKETCHES.sketches
         changes = [
-            *({field: number} for field in ("scale", "loss", "noise", "curvature")),
+            *(
+                {field: number}
+                for field in ("scale", "loss", "noise", "curvature", "gradient_rms", "spread", "epsilon")
+            ),
             *({field: rng.choice(ODD_NUMBERS[:5])} for field in ("apply_seconds", "probe_seconds")),
             {"slopes": (rng.choice([-128, 127]),) * rng.randrange(4)},
             {"statistics": (number,) * rng.randrange(12)},
@@ -181,12 +203,15 @@ def test_a_pass_without_a_gradient_is_well_formed(result, monkeypatch):
     assert len(of(m.AppendCommit, actions)) == 3 and not of(m.Release, actions)
 
 
-def test_an_estimator_with_its_own_decide_may_send_what_it_likes(monkeypatch):
-    class Doubled(TwoSided):
-        def decide(self, step, results, **keys):
-            return super().decide(step, [replace(result, slopes=result.slopes[::2]) for result in results], **keys)
+def test_a_codec_of_ones_own_may_send_what_it_likes(monkeypatch):
+    class Doubled(ScalarCodec):
+        def defect(self, result, members):
+            return None
 
-    monkeypatch.setitem(RUNS, "own", (Doubled(3), SLOPES))
+        def combine(self, step, results, shares=()):
+            return super().combine(step, [replace(result, slopes=result.slopes[::2]) for result in results])
+
+    monkeypatch.setitem(RUNS, "own", (with_stages(spsa(3), codec=Doubled(3)), SLOPES))
     assert [end.reason for end in of(m.Finish, play("own", encode_reply))] == ["done"]
 
 

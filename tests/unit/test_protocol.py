@@ -10,9 +10,8 @@ from typing import Any, TypeVar
 
 import pytest
 
+from tests.simulation.model import spsa
 from zoray._core.evaluation import Evaluation
-from zoray._core.methods import METHODS
-from zoray._core.methods.descent import Mezo
 from zoray._core.methods.probes import ProbeResult
 from zoray._core.protocol.assign import deadline
 from zoray._core.protocol.messages import (
@@ -40,7 +39,6 @@ from zoray._core.protocol.messages import (
 from zoray._core.protocol.state import Member, Settings, State, initial_state
 from zoray._core.protocol.state_machine import transition
 from zoray._core.records import NO_SLOPE, PassResult
-from zoray._core.registry import ESTIMATOR_VARIANTS
 
 T = TypeVar("T", bound=Action)
 
@@ -54,9 +52,8 @@ class Run:
 
     def __init__(self, **settings: Any) -> None:
         step = {key: settings.pop(key) for key in ("directions", "directions_per_pass", "method") if key in settings}
-        step = {"directions": 2, "method": Mezo(), **step}
-        estimator = ESTIMATOR_VARIANTS[step["method"].estimator](**step)
-        given = {"max_steps": 3, "estimator": estimator, "learning_rate": lambda step: 0.1, **settings}
+        committer = spsa(**{"directions": 2, **step})
+        given = {"max_steps": 3, "committer": committer, "learning_rate": lambda step: 0.1, **settings}
         self.state: State = initial_state(Settings(**given), 0, bytes(32))
         self.now, self.log = 0.0, list[Action]()
 
@@ -84,7 +81,7 @@ class Run:
         for item in assign.items:
             payload: Payload = DigestValue(digest)
             if item.kind is Kind.PASS:
-                size = len(self.state.settings.estimator.passes[item.part])
+                size = len(self.state.settings.committer.passes[item.part])
                 payload = PassResult.of([ProbeResult(0, 0, slope, slope, 0.25, 0.5)] * size, applying)
             elif item.kind is Kind.EVAL:
                 payload = Evaluation(4.0, 9.0, 2, 1)
@@ -325,7 +322,7 @@ def test_losses_that_are_not_finite_end_the_run_with_advice(good: int, text: str
 
 
 def test_processes_of_a_replica_get_as_many_items_and_the_curvature_is_measured_alone() -> None:
-    run = Run(directions=6, eval_batches=3, method=METHODS["curvature"])
+    run = Run(directions=6, eval_batches=3, method="curvature")
     todo, given = run.join("a", width=4), list[list[int]]()
     while run.state.step == 0:
         given.append([item.part for item in todo[0].items])
@@ -352,7 +349,7 @@ def test_each_slope_belongs_to_its_direction() -> None:
 
 
 def test_a_first_direction_without_a_finite_loss_does_not_end_the_run() -> None:
-    run = Run(method=METHODS["curvature"])
+    run = Run(method="curvature")
     run.join("a")
     run.feed(Reply("a", Item(Kind.PASS, 0, 0), PassResult((NO_SLOPE,), 0.0, math.nan)))
     run.feed(Reply("a", Item(Kind.PASS, 0, 1), ONE))

@@ -3,6 +3,9 @@
 `state_machine.transition` decides what is computed, and by which replica. `membership.rebalance` decides how many
 replicas there are, and on which machines. The coordinator (`actors.coordinator`) carries out the actions of both.
 
+Every item and every replica has an owner, the holder of a data set. A replica runs its owner's items, and those of the
+unnamed owner "", which need no data of a particular one. A run with one data set has only that owner.
+
 Read `messages` and `state` first, then `state_machine`. It leaves to `assign` who runs what, to `digests` and `checks`
 whether a replica is wrong, and to `decide` the commit.
 """

@@ -5,17 +5,17 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 from dataclasses import replace
-from itertools import takewhile
+from itertools import islice, takewhile
 from statistics import median_low
 
-from zoray._core.protocol.messages import Action, Assign, Item, Kind, Release, Warn
-from zoray._core.protocol.state import Member, State
+from zoray._core.protocol.messages import Action, Assign, Item, Kind, Release, Rewind, Warn
+from zoray._core.protocol.state import Member, Phase, State
 
 _RECENT = 31
-"""Times of a kind of item over which the median is taken."""
+"""Number of recent durations over which the median is taken, for each kind of item."""
 
 _LATE_FACTOR = 3.0
-"""An item is late, and its replica a straggler, after so many times the median time of its kind."""
+"""Multiple of the median time of its kind after which an item is late, and its replica a straggler."""
 
 _EARLIEST_DEADLINE = 1.0
 """Seconds before which no item is late."""
@@ -24,10 +24,10 @@ _FIRST_DEADLINE = 60.0
 """Seconds after which an item is late while the time of its kind is not known."""
 
 _WORTH_REPEATING = 1.5
-"""An idle replica runs a pass too if the one that has it will need this many median times more."""
+"""Remaining time of a pass, as a multiple of the median, above which an idle replica runs it too."""
 
 _WITNESSES = 2
-"""Proven replicas whose digests a newcomer's is compared with."""
+"""Number of proven replicas whose digests a newcomer's is compared with."""
 
 
 def assign_work(state: State, now: float, actions: list[Action]) -> None:
@@ -37,7 +37,7 @@ def assign_work(state: State, now: float, actions: list[Action]) -> None:
             if _must_give_digest(state, name):
                 give(state, name, (Item(Kind.DIGEST, state.step),), now, actions)
     for name in tuple(state.idle):
-        if items := _next_items(state, name, now):
+        if state.queue and (items := _next_items(state, name, now)):
             state.queue = _without(state.queue, items)
             give(state, name, items, now, actions)
 
@@ -55,11 +55,11 @@ def assign_late_items(state: State, now: float, actions: list[Action]) -> None:
         for item in member.items:
             if is_open(state, item) and item.kind is not Kind.SNAPSHOT:
                 ends[item] = min(_expected_end(state, member, now), ends.get(item, math.inf))
-    owner = state.settings.owner
-    late = [item for item in ends if ends[item] > now + _WORTH_REPEATING * _median_time(state, item.kind, owner(item))]
-    late.sort(key=ends.__getitem__, reverse=True)
-    for item in late:
-        if name := next((name for name in state.idle if state.members[name].site == owner(item)), None):
+    settings = state.settings
+    for item in sorted(ends, key=ends.__getitem__, reverse=True):
+        is_late_enough = ends[item] > now + _WORTH_REPEATING * _median_time(state, item.kind, settings.owner(item))
+        helpers = (name for name in state.idle if settings.may_run(state.members[name], item))
+        if is_late_enough and (name := next(helpers, None)):
             state.count("late")
             give(state, name, (item,), now, actions)
 
@@ -116,22 +116,38 @@ def release(state: State, name: str, reason: str, actions: list[Action], *, faul
         actions.append(Warn(f"replica {name} is released: {reason}"))
 
 
+def request_rewind(state: State, first: int, fault: str, actions: list[Action]) -> None:
+    """Ask to cut away the commits from step `first` on, if any. Call it before all else: a crash must not lose it."""
+    if first < state.step:
+        state.count("rewinds")
+        text = f"steps {first} to {state.step - 1} are computed again: a replica with {fault} took part in them"
+        actions += [Warn(text), Rewind(first)]
+
+
+def await_rewind(state: State, first: int, actions: list[Action]) -> None:
+    """Release all replicas if `request_rewind` has cut commits away, unless the run has ended since."""
+    if first < state.step and state.phase is not Phase.FINISHED:
+        state.phase = Phase.REWINDING
+        for name in tuple(state.members):
+            release(state, name, f"the run goes back to step {first}", actions)
+
+
 def is_open(state: State, item: Item) -> bool:
     """Return whether the step has this item and no result of it."""
     return item in state.work and item not in state.results
 
 
-def deadline(state: State, kind: Kind, site: str = "") -> float:
+def deadline(state: State, kind: Kind, owner: str = "") -> float:
     """Return the seconds after which an item of this kind is late."""
-    known = kind in state.durations_at(site)
-    usual = max(_LATE_FACTOR * _median_time(state, kind, site), _EARLIEST_DEADLINE) if known else _FIRST_DEADLINE
+    known = kind in state.durations_of(owner)
+    usual = max(_LATE_FACTOR * _median_time(state, kind, owner), _EARLIEST_DEADLINE) if known else _FIRST_DEADLINE
     return max(usual, state.settings.snapshot_timeout) if kind is Kind.SNAPSHOT else usual
 
 
 def timeout(state: State, member: Member) -> float:
     """Return the seconds after which the items of a busy replica are late."""
     assert member.kind is not None
-    return max(deadline(state, member.kind, member.site), member.timeout)
+    return max(deadline(state, member.kind, member.owner), member.timeout)
 
 
 def is_late(state: State, member: Member, now: float) -> bool:
@@ -148,16 +164,15 @@ def _expected_end(state: State, member: Member, now: float) -> float:
     return member.since + member.pass_seconds if known else 0.0
 
 
-def _median_time(state: State, kind: Kind, site: str) -> float:
-    return median_low(state.durations_at(site).get(kind, (0.0,)))
+def _median_time(state: State, kind: Kind, owner: str) -> float:
+    return median_low(state.durations_of(owner).get(kind, (0.0,)))
 
 
-def note_duration(state: State, kind: Kind, seconds: float, site: str = "") -> None:
+def note_duration(state: State, kind: Kind, seconds: float, owner: str = "") -> None:
     """Remember how long an item of this kind took, with the commits applied before it."""
     state.durations[kind] = (*state.durations.get(kind, ()), seconds)[-_RECENT:]
-    if site:
-        known = state.durations_at(site)
-        state.site_durations[site] = {**known, kind: (*known.get(kind, ()), seconds)[-_RECENT:]}
+    own = state.durations_of(owner)
+    state.owner_durations[owner] = {**own, kind: (*own.get(kind, ()), seconds)[-_RECENT:]}
 
 
 def note_reader(state: State, name: str, item: Item) -> None:
@@ -173,42 +188,35 @@ def _keeps_batch(state: State, item: Item) -> bool:
 
 def _next_items(state: State, name: str, now: float) -> tuple[Item, ...]:
     """Return what an idle replica runs next: first what it has read, then what nobody has, or whose reader is late."""
-    queue = state.queue
-    if site := state.members[name].site:
-        queue = tuple(item for item in queue if state.settings.owner(item) in ("", site))
-    if not queue:
-        return ()
+    member = state.members[name]
+    queue = (item for item in state.queue if state.settings.may_run(member, item))
     if not state.settings.keeps_batches:
-        return _front_items(state, queue, state.members[name].width)
+        return _front_items(state, tuple(islice(queue, member.width)))
     readers = {item: state.members.get(state.readers.get((item.kind, item.part), "")) for item in queue}
     # A snapshot comes first: no step waits for it, so it would be left out if all replicas had passes to run.
-    own = (item for item, reader in readers.items() if reader is state.members[name] or item.kind is Kind.SNAPSHOT)
+    own = (item for item, reader in readers.items() if reader is member or item.kind is Kind.SNAPSHOT)
     free = (item for item, reader in readers.items() if reader is None or is_late(state, reader, now))
     item = next(own, None) or next(free, None)
     return () if item is None else (item,)
 
 
-def _front_items(state: State, queue: tuple[Item, ...], width: int) -> tuple[Item, ...]:
-    """Return the next items that the processes of a replica can run at the same time, one in each of them.
+def _front_items(state: State, front: tuple[Item, ...]) -> tuple[Item, ...]:
+    """Return the first of some items that the processes of a replica can run at the same time, one in each of them.
 
     The processes gather weights from each other, so they must take the same number of forwards: passes with passes,
-    and evaluations with evaluations. The estimator knows which passes differ from the others.
+    and evaluations with evaluations. The committer knows which passes differ from the others.
     """
 
     def runs_alone(item: Item) -> bool:
         return item.kind is Kind.SNAPSHOT or (item.kind is Kind.PASS and state.settings.committer.runs_alone(item.part))
 
-    first = queue[0]
-    if runs_alone(first):
-        return (first,)
-    return tuple(takewhile(lambda item: item.kind is first.kind and not runs_alone(item), queue[:width]))
+    if len(front) < 2 or runs_alone(front[0]):
+        return front[:1]
+    return tuple(takewhile(lambda item: item.kind is front[0].kind and not runs_alone(item), front))
 
 
 def _must_give_digest(state: State, name: str) -> bool:
-    """Return whether an idle replica has to give its digest now.
-
-    To prove a newcomer, two proven replicas are enough.
-    """
+    """Return whether an idle replica has to give its digest now. Two proven replicas suffice to prove a newcomer."""
     if name in state.digests:
         return False
     if state.comparing_all or not state.members[name].proven:

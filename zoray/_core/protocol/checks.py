@@ -17,19 +17,17 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain, combinations
 
-from zoray._core.protocol.assign import discard_results, give, release
-from zoray._core.protocol.messages import Action, Avoid, Finish, Item, Kind, Reply, Rewind, Warn
-from zoray._core.protocol.offload import computed
-from zoray._core.protocol.replica_names import site_of
+from zoray._core.protocol.assign import await_rewind, discard_results, give, release, request_rewind
+from zoray._core.protocol.messages import Action, Avoid, Finish, Item, Kind, Reply, Warn, replica_owner
 from zoray._core.protocol.state import Phase, Result, State, Unchecked
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.records import PassResult
 
 _MAX_CONVICTIONS = 3
-"""Wrong slopes in a row that do not end the run, if there is no other machine to go to."""
+"""Findings of wrong slopes in a row that do not end the run, if there is no other machine to go to."""
 
 _SLOWDOWN = 2.0
-"""A repeated pass is late after so many times as long as the replica's last pass took."""
+"""Multiple of a replica's last pass time after which a pass that it repeats is late."""
 
 _MAX_ASKED = 5
 """Replicas that run one pass before its check is given up."""
@@ -46,8 +44,7 @@ def check_passes(state: State, now: float, actions: list[Action]) -> bool:
     if not state.checked:
         state.checked = True
         if _is_due(state):
-            authors = {result.replica for item, result in state.results.items() if item.kind is Kind.PASS}
-            state.due = frozenset(authors | state.unchecked.keys())
+            state.due = frozenset(_authors(state) | state.unchecked.keys())
             state.rounds_unchecked = 0
     if state.due:
         _pair_up(state, now, actions)
@@ -56,7 +53,7 @@ def check_passes(state: State, now: float, actions: list[Action]) -> bool:
     state.repeating = {}
     if state.votes:
         compare = partial(_agreements, state.settings.tolerance, dict(state.votes))
-        by_item = computed(state, chain(*state.votes.values()), compare, now, actions) or {}
+        by_item = state.compute(chain(*state.votes.values()), compare, now, actions) or {}
         for item, agreements in by_item.items():
             if state.phase is Phase.PROBING and item in state.votes:
                 _settle(state, item, agreements, now, actions)
@@ -75,7 +72,7 @@ def take_vote(state: State, event: Reply) -> bool:
 def note_unchecked(state: State) -> None:
     """Remember who took part in a committed step, and come nearer to the next check."""
     if state.settings.check_share:
-        for name in {result.replica for item, result in state.results.items() if item.kind is Kind.PASS}:
+        for name in _authors(state):
             state.unchecked.setdefault(name, Unchecked(state.step, state.machines.get(name, ())))
     departed = [name for name in state.unchecked if name not in state.members]
     for name in departed[:-_KEPT_DEPARTED]:
@@ -85,10 +82,15 @@ def note_unchecked(state: State) -> None:
     state.rounds_unchecked += math.ceil(len(state.settings.committer.passes) / max(1, processes))
 
 
+def _authors(state: State) -> set[str]:
+    """Return the replicas whose passes count in this step."""
+    return {result.replica for item, result in state.results.items() if item.kind is Kind.PASS}
+
+
 def _is_due(state: State) -> bool:
     """Return whether it is time for a check.
 
-    Checks are 1 / share rounds of passes apart on average, and half as many again at most. The last step has one.
+    Checks are 1 / share rounds of passes apart on average, and 1.5 / share at most. The last step has one.
     """
     share = state.settings.check_share
     if not share or len(state.members) < 2:
@@ -212,19 +214,19 @@ def _agree(tolerance: Tolerance, one: Result, other: Result) -> bool:
 
 
 def _independence(state: State) -> Callable[[str, str], bool]:
-    """Return a test of whether two replicas have the same site and share no machine.
+    """Return a test of whether two replicas have the same owner and share no machine.
 
-    If one machine has all replicas of their site, any two pass it.
+    If one machine has all replicas of their owner, any two pass it.
     """
     shared: dict[str, set[str]] = {}
     for name, member in state.members.items():
-        shared.setdefault(member.site, set(state.machines[name])).intersection_update(state.machines[name])
+        shared.setdefault(member.owner, set(state.machines[name])).intersection_update(state.machines[name])
 
     def independent(one: str, other: str) -> bool:
-        if one == other or site_of(one) != site_of(other):
+        if one == other or replica_owner(one) != replica_owner(other):
             return False
-        on_one = bool(shared.get(site_of(one)))
-        return on_one or set(state.machines.get(one, ())).isdisjoint(state.machines.get(other, ()))
+        has_one_machine = bool(shared.get(replica_owner(one)))
+        return has_one_machine or set(state.machines.get(one, ())).isdisjoint(state.machines.get(other, ()))
 
     return independent
 
@@ -248,10 +250,7 @@ def _convict(state: State, item: Item, wrong: list[str], right: tuple[Result, ..
     suspects = {*wrong, *(name for name, own in state.machines.items() if avoided.intersection(own))}
     suspects |= {name for name, entry in state.unchecked.items() if avoided.intersection(entry.nodes)}
     first = min((state.unchecked.pop(name).since for name in suspects & state.unchecked.keys()), default=state.step)
-    if first < state.step:  # this comes first: it must not be lost in a crash
-        state.count("rewinds")
-        text = f"steps {first} to {state.step - 1} are computed again: a replica with wrong slopes took part in them"
-        actions += [Warn(text), Rewind(first)]
+    request_rewind(state, first, "wrong slopes", actions)
     if avoided:
         actions.append(Avoid(tuple(sorted(avoided))))
     witnesses = " and ".join(_voters(right))
@@ -264,10 +263,6 @@ def _convict(state: State, item: Item, wrong: list[str], right: tuple[Result, ..
     state.votes = {other: votes for other, votes in state.votes.items() if suspects.isdisjoint(_voters(votes))}
     state.convictions = 0 if avoided else state.convictions + 1
     if state.convictions > _MAX_CONVICTIONS:
-        state.phase = Phase.FINISHED
         text = f"replicas sent wrong slopes {state.convictions} times in a row, last at step {state.step}"
-        actions.append(Finish("numerics", first, text, "this machine computes wrongly: resume on another"))
-    elif first < state.step:
-        state.phase = Phase.REWINDING
-        for name in tuple(state.members):
-            release(state, name, f"the run goes back to step {first}", actions)
+        state.end(Finish("numerics", first, text, "this machine computes wrongly: resume on another"), actions)
+    await_rewind(state, first, actions)

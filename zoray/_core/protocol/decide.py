@@ -9,7 +9,6 @@ from zoray._core.evaluation import LOSS, Evaluation
 from zoray._core.protocol.checks import check_passes, note_unchecked
 from zoray._core.protocol.digests import awaits_digest, compare_digests, keep_digests
 from zoray._core.protocol.messages import Action, AppendCommit, Finish, Kind, Report, StepRecord, Warn
-from zoray._core.protocol.offload import computed
 from zoray._core.protocol.state import Phase, State, open_step
 from zoray._core.records import PassResult
 from zoray.errors import NumericsError
@@ -39,10 +38,9 @@ def decide(state: State, now: float, actions: list[Action]) -> None:
         state=state.method_state,
     )
     try:
-        state.update = computed(state, results, make_commit, now, actions)
+        state.update = state.compute(results, make_commit, now, actions)
     except NumericsError as error:
-        state.phase = Phase.FINISHED
-        actions.append(Finish("numerics", step, error.what, error.advice))
+        state.end(Finish("numerics", step, error.what, error.advice), actions)
         return
     if state.update is None:
         return
@@ -80,8 +78,8 @@ def committed(state: State, step: int, now: float, actions: list[Action]) -> Non
 def close(state: State, now: float, actions: list[Action]) -> None:
     """End the run once the last results and the digest of every replica are in."""
     if state.stopping and not state.members:
-        state.phase = Phase.FINISHED
-        actions.append(Finish("stopped", state.step, f"stopped at step {state.step}: no replica is left to compare"))
+        text = f"stopped at step {state.step}: no replica is left to compare"
+        state.end(Finish("stopped", state.step, text), actions)
         return
     awaited = (
         state.missing
@@ -92,19 +90,17 @@ def close(state: State, now: float, actions: list[Action]) -> None:
         return
     state.decided = now
     record = _record(state, now)
-    state.phase = Phase.FINISHED
     if state.stopping:
-        actions.append(Finish("stopped", state.step, f"stopped at step {state.step}", digest=record.digest))
+        state.end(Finish("stopped", state.step, f"stopped at step {state.step}", digest=record.digest), actions)
     else:
-        text = f"all {state.step} steps are committed"
-        actions += [Report(record), Finish("done", state.step, text, digest=record.digest)]
+        actions.append(Report(record))
+        state.end(Finish("done", state.step, f"all {state.step} steps are committed", digest=record.digest), actions)
 
 
 def give_up(state: State, actions: list[Action]) -> None:
     """End a run whose losses are not finite any more, or never were."""
     step = state.step
     skipped = state.skipped
-    state.phase = Phase.FINISHED
     metric = state.settings.metric
     if metric != LOSS:
         text = f"no completion had a {metric.name} in the last {skipped} steps"
@@ -118,19 +114,20 @@ def give_up(state: State, actions: list[Action]) -> None:
             "the run has diverged: lower learning_rate in a new run, and replace dtype float16, which overflows; "
             f"`zoray export --step {step - skipped - 1}` gives the last weights that had a finite loss"
         )
-    actions.append(Finish("numerics", step, text, advice))
+    state.end(Finish("numerics", step, text, advice), actions)
 
 
 def _record(state: State, now: float) -> StepRecord:
     """Return what happened in the step."""
-    payloads = [result.payload for _, result in sorted(state.results.items())]
-    passes = [payload for payload in payloads if isinstance(payload, PassResult)]
-    evaluations = [payload for payload in payloads if isinstance(payload, Evaluation)]
+    payloads = {item: result.payload for item, result in sorted(state.results.items())}
+    passes = [payload for payload in payloads.values() if isinstance(payload, PassResult)]
+    evaluations = {item.part: payload for item, payload in payloads.items() if isinstance(payload, Evaluation)}
+    owners = state.settings.owners.get(Kind.EVAL, ())
     return StepRecord(
         step=state.step,
         update=state.update,
         learning_rate=state.settings.learning_rate(state.step) if state.update else 0.0,
-        evaluation=Evaluation.total(evaluations) if evaluations else None,
+        evaluation=Evaluation.total(evaluations.values()) if evaluations else None,
         digest=state.agreed,
         replicas=len(state.members),
         processes=sum(member.width for member in state.members.values()),
@@ -142,9 +139,5 @@ def _record(state: State, now: float) -> StepRecord:
         counters=state.counters,
         statistics=tuple(result.statistics for result in passes if result.statistics),
         epsilons=tuple(result.epsilon for result in passes if result.epsilon is not None),
-        site_evaluations={
-            state.settings.owner(item): result.payload
-            for item, result in sorted(state.results.items() if state.settings.sites else ())
-            if isinstance(result.payload, Evaluation)
-        },
+        site_evaluations={owner: evaluations[part] for part, owner in enumerate(owners) if part in evaluations},
     )

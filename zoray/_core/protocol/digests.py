@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
-from zoray._core.protocol.assign import discard_results, is_late, release
-from zoray._core.protocol.messages import Action, Finish, Kind, Rewind, Warn
+from zoray._core.protocol.assign import await_rewind, discard_results, is_late, release, request_rewind
+from zoray._core.protocol.messages import Action, Finish, Kind, Warn
 from zoray._core.protocol.state import Phase, State
 
 _KEPT_STEPS = 64
@@ -41,7 +41,7 @@ def compare_digests(state: State, now: float, actions: list[Action]) -> bool:
         state.agreed = state.digests[right[0]]
     if wrong := [name for name in state.digests if name not in right]:
         _undo(state, state.step, wrong, len(right), actions)
-    return state.phase in (Phase.PROBING, Phase.CLOSING) and state.missing == 0
+    return state.takes_results and state.missing == 0
 
 
 def compare_late_digests(state: State, step: int, actions: list[Action]) -> None:
@@ -67,10 +67,7 @@ def keep_digests(state: State) -> None:
 
 
 def _snapshot_needs_digests(state: State, now: float) -> bool:
-    """Return whether a snapshot still needs digests.
-
-    New replicas start from it only if two replicas agree on its digest. Nobody waits for a late one.
-    """
+    """Return whether a snapshot lacks the two digests that let new replicas start from it. Late ones do not count."""
     saving = state.phase is Phase.PROBING and any(item.kind is Kind.SNAPSHOT for item in state.work)
     expected = sum(not (member.draining or is_late(state, member, now)) for member in state.members.values())
     return saving and len(state.digests) < min(2, expected)
@@ -95,11 +92,7 @@ def _majority(state: State, step: int, digests: dict[str, int]) -> list[str]:
 def _undo(state: State, step: int, wrong: list[str], right: int, actions: list[Action]) -> None:
     """Release replicas with wrong weights, and go back to the first step that they may have spoiled."""
     first = min((state.unproven[name] for name in wrong if name in state.unproven), default=state.step)
-    if first < state.step:
-        # This comes first: it must not be lost in a crash.
-        text = f"steps {first} to {state.step - 1} are computed again: a replica with wrong weights took part in them"
-        state.count("rewinds")
-        actions += [Warn(text), Rewind(first)]
+    request_rewind(state, first, "wrong weights", actions)
     _release_wrong(state, step, wrong, f"that of {right} others", first, actions)
     for name in wrong:
         state.digests.pop(name, None)
@@ -107,10 +100,7 @@ def _undo(state: State, step: int, wrong: list[str], right: int, actions: list[A
             at: {other: digest for other, digest in digests.items() if other != name}
             for at, digests in state.late_digests.items()
         }
-    if first < state.step and state.phase is not Phase.FINISHED:
-        state.phase = Phase.REWINDING
-        for name in tuple(state.members):
-            release(state, name, f"the run goes back to step {first}", actions)
+    await_rewind(state, first, actions)
 
 
 def _release_wrong(
@@ -124,7 +114,6 @@ def _release_wrong(
     discard_results(state, names)
     state.disagreements += 1
     if state.disagreements > _MAX_DISAGREEMENTS:
-        state.phase = Phase.FINISHED
         text = f"replicas disagreed on the weights {state.disagreements} times in a row, last at step {step}"
         advice = "a machine computes wrongly: find out which by `zoray verify` on each, then resume without it"
-        actions.append(Finish("numerics", last_good, text, advice))
+        state.end(Finish("numerics", last_good, text, advice), actions)

@@ -14,13 +14,12 @@ class Handover:
     """The replicas, and what is known of them. It may be one commit behind the ledger.
 
     Attributes:
-        target, launched, avoided: are copied from `Membership`.
-        replicas: holds the machine of each process, by replica.
-        joining, leaving: are the replicas that have not worked yet, and those that were asked to end or replaced.
-        proven: holds the replicas whose digest has agreed with another's.
-        unproven, unchecked, rounds_unchecked, counters: are copied from `State`.
-        step, disputed: are the step in progress, and its digests if they differ.
-        stopping: says whether the user has asked to stop.
+        target, launched, avoided: Copies from `Membership`.
+        replicas: Machine of each process, by replica.
+        joining, leaving: Replicas that have not worked yet, and those that were asked to end or were replaced.
+        proven: Replicas whose digest has agreed with another's.
+        unproven, unchecked, rounds_unchecked, counters, step, stopping: Copies from `State`.
+        disputed: Digests at `step`, if they differ.
     """
 
     target: int
@@ -39,10 +38,7 @@ class Handover:
     stopping: bool = False
 
     def with_members(self, members: Membership) -> Handover:
-        """Return a copy with the replicas as they are now.
-
-        One that is being adopted counts as starting, and is not joining.
-        """
+        """Return a copy with the current replicas. One that is being adopted is starting, but not joining."""
         starting = [name for name, place in members.replicas.items() if place.phase is ReplicaPhase.STARTING]
         leaving = [name for name, place in members.replicas.items() if place.phase is ReplicaPhase.LEAVING]
         return replace(

@@ -1,12 +1,11 @@
-"""Which replicas there are, and on which machines: (state, event, now) -> (state, actions), pure.
+"""Which replicas there are, and on which machines: (state, event, now) -> (state, actions), a pure function.
 
-A replica that fails is replaced at once. If the next one on that machine fails too, the machine
-gets another one after a delay that doubles each time, and one at a time until one has worked for a
-while. The run ends if its replicas die faster than they can work: its oldest replica has failed
-again and again for three minutes, without a step in between.
+A replica that fails is replaced at once. If the next one on that machine fails too, the machine gets one at a time,
+after a delay that doubles, until one has worked for a while. The run ends if its replicas die faster than they can
+work: its oldest replica has failed again and again for three minutes, without a step in between.
 
-Ray takes up to half a minute to report a dead machine. So the successor of a replica that cannot be
-reached is started before that, if another machine has room. It ends again if the replica replies.
+Ray takes up to half a minute to report a dead machine. So the successor of a replica that cannot be reached is started
+before that, if another machine has room. It ends again if the replica replies.
 """
 
 from __future__ import annotations
@@ -15,8 +14,7 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
-from zoray._core.protocol.messages import Avoid
-from zoray._core.protocol.replica_names import replica_name, site_of
+from zoray._core.protocol.messages import Avoid, replica_name, replica_owner
 from zoray.errors import ConfigError
 
 _FIRST_DELAY = 1.0
@@ -48,9 +46,9 @@ class Placement:
     """Where a replica is, and in which phase.
 
     Attributes:
-        node, others: are the machine of its first process, and those of its other processes.
-        started, since: say when its processes were started, and when its phase began.
-        is_reachable: is false from a call that did not get through until the next reply.
+        node, others: Machine of its first process, and those of its other processes.
+        started, since: Time when its processes were started, and time when its phase began.
+        is_reachable: False from a call that did not get through until the next reply.
     """
 
     node: str
@@ -79,11 +77,11 @@ class NodeView:
     """A live machine.
 
     Attributes:
-        node: is Ray's id of the machine.
-        room: says how many more processes of replicas fit on it.
-        draining: says whether it is about to be taken away.
-        host: is its host name, which on Kubernetes is the name of its pod.
-        sites: are those whose replicas may run on it.
+        node: Ray's id of the machine.
+        room: Number of further replica processes that fit on it.
+        draining: Whether it is about to be taken away.
+        host: Host name, which on Kubernetes is the name of its pod.
+        sites: Named owners whose data it has.
     """
 
     node: str
@@ -92,8 +90,9 @@ class NodeView:
     host: str = ""
     sites: tuple[str, ...] = ()
 
-    def serves(self, site: str) -> bool:
-        return not site or site in self.sites
+    def serves(self, owner: str) -> bool:
+        """Return whether an owner's replicas may run on this machine."""
+        return owner in ("", *self.sites)
 
 
 # Events
@@ -133,7 +132,7 @@ class StepCommitted:
 
 @dataclass(frozen=True, slots=True)
 class ScaleRequested:
-    """The user wants this number of replicas, which `check_target` accepts; new ones with `shards` processes."""
+    """The user wants `target` replicas, which `check_target` accepts. New ones get `shards` processes."""
 
     target: int
     shards: int | None = None
@@ -198,17 +197,17 @@ class Membership:
     """What is known of the replicas and their machines. `rebalance` never changes the one it is given.
 
     Attributes:
-        target: says how many replicas the run should have, or each of its sites.
-        replicas: holds the replicas by name, in the order in which they were started.
-        nodes, seen: are the live machines, and when they were seen.
-        failing: holds the machines on which the last replica failed.
-        launched: counts the replicas started so far. They are named r0, r1, ...; no name is used twice.
-        failures, trying_since: say how often the oldest replica has failed since the last step, and when it first did.
-        over: says whether the run was given up.
-        shards: counts the processes of a new replica.
-        avoided: holds the machines that have sent wrong slopes.
-        hosts: are the names of the live machines, and of dead ones that still have a replica.
-        sites: names the run's sites, if it has any.
+        target: Number of replicas that each owner should have.
+        replicas: Replicas by name, in the order in which they were started.
+        nodes, seen: Live machines, and the time when they were seen.
+        failing: Machines on which the last replica failed.
+        launched: Number of replicas started so far. They are named r0, r1, ..., and no name is used twice.
+        failures, trying_since: Number of failures of the oldest replica since the last step, and the time of the first.
+        over: Whether the run was given up.
+        shards: Number of processes of a new replica.
+        avoided: Machines that have sent wrong slopes.
+        hosts: Names of the live machines, and of dead ones that still have a replica.
+        sites: The run's named owners.
     """
 
     target: int
@@ -226,14 +225,19 @@ class Membership:
     sites: tuple[str, ...] = ()
 
     @property
+    def owners(self) -> tuple[str, ...]:
+        """Return the owners that need replicas."""
+        return self.sites or ("",)
+
+    @property
     def wanted(self) -> int:
-        """Return how many replicas all sites together should have."""
-        return self.target * max(1, len(self.sites))
+        """Return the number of replicas that all owners together should have."""
+        return self.target * len(self.owners)
 
     def unfilled(self) -> dict[str, int]:
-        """Count the replicas without a machine, for each site that has any. Without sites, the key is empty."""
-        staying = Counter(map(site_of, self.staying()))
-        return {site: self.target - staying[site] for site in self.sites or ("",) if staying[site] < self.target}
+        """Return the number of replicas without a machine, for each owner that has any."""
+        staying = Counter(map(replica_owner, self.staying()))
+        return {owner: self.target - staying[owner] for owner in self.owners if staying[owner] < self.target}
 
     def replaced(self) -> list[str]:
         """Return the replicas that cannot be reached, as far as they have successors."""
@@ -254,31 +258,27 @@ class Membership:
         return {name: place for name, place in self.replicas.items() if place.phase is not ReplicaPhase.LEAVING}
 
     def may_work_elsewhere(self, name: str) -> bool:
-        """Return whether a failed replica's machine may be the cause.
-
-        It may if replicas failed on no other, and there is another.
-        """
+        """Return whether a failed replica's machine may be the cause: there is another, and no other is failing."""
         here = set(self.replicas[name].nodes)
-        site = site_of(name)
-        used = {node for other, place in self.replicas.items() if site_of(other) == site for node in place.nodes}
-        usable = used | {view.node for view in self.nodes if view.room > 0 and view.serves(site)}
+        owner = replica_owner(name)
+        used = {node for other, place in self.replicas.items() if replica_owner(other) == owner for node in place.nodes}
+        usable = used | {view.node for view in self.nodes if view.room > 0 and view.serves(owner)}
         return bool(usable - here) and not self.failing.keys() - here
 
 
 def check_target(target: int) -> None:
-    """Raise ConfigError unless a run can have this number of replicas."""
+    """Raise a `ConfigError` unless a run can have this number of replicas."""
     if target < 1:
         what = f"A run cannot have {target} replicas."
         raise ConfigError(what, where="replicas", advice="Ask for 1 or more, or stop the run.")
 
 
 def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Membership, tuple[MembershipAction, ...]]:
-    """Decide which replicas to start and to end after an event.
+    """Decide which replicas to start and to end after an event. Names of unknown replicas are ignored.
 
     Args:
-        state: is the state before; it is not changed.
-        event: says what has happened. Names that are not known, or not any more, are ignored.
-        now: is the coordinator's clock in seconds; it must not go backwards.
+        state: State before the event. It is not changed.
+        now: The coordinator's clock in seconds. It must not go backwards.
     """
     if state.over:
         return state, ()
@@ -324,8 +324,8 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
                 if state.avoided.intersection(place.nodes):
                     _end(state, name, now, actions)
     if not state.over:
-        for site in state.sites or ("",):
-            _approach_target(state, site, now, actions)
+        for owner in state.owners:
+            _approach_target(state, owner, now, actions)
     return state, tuple(actions)
 
 
@@ -372,31 +372,32 @@ def _record_failure(
 
 
 def _backoff(failures: int) -> float:
-    """Return the seconds before the next replica starts on a machine on which so many have failed in a row."""
+    """Return the seconds before the next replica starts on a machine, after a number of failures in a row there."""
     if failures == 1:
         return 0.0
     doublings = min(failures - 2, 30)  # no overflow
     return min(_FIRST_DELAY * 2.0**doublings, _LONGEST_DELAY)
 
 
-def _approach_target(state: Membership, site: str, now: float, actions: list[MembershipAction]) -> None:
+def _approach_target(state: Membership, owner: str, now: float, actions: list[MembershipAction]) -> None:
     """End replicas beyond the target, and start missing ones as far as machines have room."""
-    staying = {name: place for name, place in state.staying().items() if site_of(name) == site and place.is_reachable}
+    own = {name: place for name, place in state.staying().items() if replica_owner(name) == owner}
+    staying = {name: place for name, place in own.items() if place.is_reachable}
     # Active replicas stay rather than starting ones, and old ones rather than new ones.
     order = sorted(staying, key=lambda name: (staying[name].phase is ReplicaPhase.STARTING, staying[name].since))
     for name in reversed(order[state.target :]):
         _end(state, name, now, actions)
     for _ in range(state.target - len(staying)):
-        nodes = _choose_machines(state, site, now)
+        nodes = _choose_machines(state, owner, now)
         if not nodes:
             return
-        name = replica_name(state.launched, site)
+        name = replica_name(state.launched, owner)
         state.launched += 1
         state.replicas[name] = Placement(nodes[0], ReplicaPhase.STARTING, now, now, nodes[1:])
         actions.append(Launch(name, nodes[0], nodes[1:]))
 
 
-def _choose_machines(state: Membership, site: str, now: float) -> tuple[str, ...]:
+def _choose_machines(state: Membership, owner: str, now: float) -> tuple[str, ...]:
     """Return a machine for each process of a new replica, as few as possible, or none if there is no room for all.
 
     The best machine has the fewest failures, the most room and the fewest replicas of this run.
@@ -408,7 +409,7 @@ def _choose_machines(state: Membership, site: str, now: float) -> tuple[str, ...
     unusable = state.avoided | {place.node for place in places if not place.is_reachable}
     ranks: dict[str, tuple[int, int, int, str]] = {}
     rooms: dict[str, int] = {}
-    for view in (view for view in state.nodes if view.serves(site)):
+    for view in (view for view in state.nodes if view.serves(owner)):
         machine = state.failing.get(view.node, FailingMachine(0, now))
         must_wait = machine.failures > 1 and (now < machine.retry_at or view.node in starting)
         room = view.room - unseen[view.node]

@@ -51,7 +51,7 @@ Payload = PassResult | Evaluation | DigestValue
 
 def replica_name(number: int, owner: str) -> str:
     """Return a name that tells the replica's owner, as in `r3@north`. So every message and handover tells it too."""
-    return f"r{number}@{owner}".removesuffix("@")
+    return f"r{number}@{owner}" if owner else f"r{number}"
 
 
 def replica_owner(replica: str) -> str:
@@ -64,13 +64,12 @@ def replica_owner(replica: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaReady:
-    """A replica passed the handshake, holds the weights at `step` and is idle.
+    """A replica passed the handshake, holds the weights at `step` and is idle. No name is used twice.
 
     Attributes:
-        replica: names the replica. No name is used twice.
-        width: is the number of items it runs at the same time, one in each of its processes.
-        nodes: are its machines.
-        proven: says whether its digest has agreed with another's, under an earlier coordinator.
+        width: Number of items that it runs at the same time, one in each of its processes.
+        nodes: Its machines.
+        proven: Whether its digest has agreed with another's, under an earlier coordinator.
     """
 
     replica: str
@@ -99,13 +98,12 @@ class Reply:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """Running `item` raised an error; the replica itself is fine.
+    """Running `item` raised an error. The replica itself is fine.
 
     Attributes:
-        reason: is what went wrong, for the user.
-        advice: is what to do about it, if that is known.
-        fatal: says whether the configuration is at fault, so every replica would fail alike.
-        lacks_resources: says whether its machine is at fault, as with too little memory.
+        reason, advice: What went wrong, for the user, and what to do about it if that is known.
+        fatal: Whether the configuration is at fault, so that every replica would fail alike.
+        lacks_resources: Whether its machine is at fault, as with too little memory.
     """
 
     replica: str
@@ -135,13 +133,7 @@ class CommitDurable:
 
 @dataclass(frozen=True, slots=True)
 class Rewound:
-    """The ledger was cut and now ends before `step`.
-
-    Attributes:
-        previous: is the hash of its last commit.
-        skipped: counts the null commits in a row at its end.
-        method_state: is the method's state in its last commit.
-    """
+    """The ledger was cut and now ends before `step`. The fields are the new values of those in `State`."""
 
     step: int
     previous: bytes
@@ -238,21 +230,21 @@ class Rewind:
 
 @dataclass(frozen=True, slots=True)
 class Counters:
-    """Faults since the run was started or resumed.
+    """Numbers of faults since the run was started or resumed.
 
     Attributes:
-        lost: counts the replicas that died.
-        late: counts the items given to a second replica because the first took too long.
-        overdue: counts the assignments without any reply.
-        duplicates: counts the second replies to one item.
-        stale: counts the replies that came after their step, or from a replica that had been released.
-        failed: counts the items that raised an error.
-        diverged: counts the replicas released because their weights were wrong.
-        rewinds: counts the times that steps were computed again because of that, or because of wrong slopes.
-        takeovers: counts the times that another coordinator took over.
-        checks: counts the passes that were repeated to check them. These are no faults.
-        wrong_slopes: counts the replicas released because their result differed from that of two others.
-        undecided: counts the checks in which no two results agreed.
+        lost: Replicas that died.
+        late: Items given to a second replica because the first took too long.
+        overdue: Assignments without any reply.
+        duplicates: Second replies to one item.
+        stale: Replies that came after their step, or from a replica that had been released.
+        failed: Items that raised an error.
+        diverged: Replicas released because their weights were wrong.
+        rewinds: Rollbacks because of wrong weights or wrong slopes.
+        takeovers: Times that another coordinator took over.
+        checks: Passes that were repeated to check them. These are no faults.
+        wrong_slopes: Replicas released because their result differed from that of two others.
+        undecided: Checks in which no two results agreed.
     """
 
     lost: int = 0
@@ -271,19 +263,17 @@ class Counters:
 
 @dataclass(frozen=True, slots=True)
 class StepRecord:
-    """What happened in one step, in seconds of the coordinator's clock.
+    """What happened in one step. Times are seconds of the coordinator's clock.
 
     Attributes:
-        update: is the commit and how it came about, or None for the step after the last commit.
-        evaluation: scores the weights at the step, if they were evaluated.
-        digest: is the digest on which replicas agreed, if they were compared.
-        replicas, processes: count those that are alive at the end of the step.
-        opened: says when the step began; if there was an evaluation, when that was done.
-        decided, durable: say when all results were in, and when the commit was on disk.
-        probe_seconds, apply_seconds: are the sums over all passes.
-        statistics: are those of each pass that has any.
-        site_evaluations: has the part of `evaluation` of each site that took part in it.
-        epsilons: The privacy budget that each pass reports as spent.
+        update: The commit and its figures, or None for the step after the last commit.
+        evaluation, site_evaluations: Evaluation of the weights at the step, if any, and each named owner's part of it.
+        digest: Digest on which the replicas agreed, if they were compared.
+        replicas, processes: Numbers of those that are alive at the end of the step.
+        opened: Time when the step began, or when its evaluation was done.
+        decided, durable: Time when all results were in, and time when the commit was on disk.
+        probe_seconds, apply_seconds: Sums over all passes.
+        statistics, epsilons: `PassResult.statistics` and `PassResult.epsilon` of each pass that has them.
     """
 
     step: int

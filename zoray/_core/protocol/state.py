@@ -2,24 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, fields, replace
 from enum import Enum
 from operator import attrgetter
 from statistics import median
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from zoray._core.evaluation import LOSS, Metric
 from zoray._core.methods.probes import StepUpdate
-from zoray._core.protocol.messages import Compute, Computed, Counters, Failed, Item, Kind, Payload, StopRequested
+from zoray._core.protocol.messages import (
+    Action,
+    Compute,
+    Computed,
+    Counters,
+    Failed,
+    Finish,
+    Item,
+    Kind,
+    Payload,
+    StopRequested,
+)
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.records import PassResult
+
+_T = TypeVar("_T")
 
 _DIGEST_SHARE = 0.01
 """Share of the time that may go into comparing the weights of all replicas."""
 
 _LEAST_REPLAY = 5.0
-"""Without `save_steps`, a snapshot is due when it saves so many seconds of replay, and twice the time of saving it."""
+"""Seconds of replay that a snapshot must save without `save_steps`. It must also save twice its own time."""
 
 
 class Commits(Protocol):
@@ -53,18 +66,17 @@ class Settings:
     """What the state machine needs of the configuration. Times are in seconds.
 
     Attributes:
-        committer: divides a step into passes, and makes its commit.
-        learning_rate: returns the learning rate of a step.
-        eval_batches: counts the pieces of one evaluation; 0: there is no evaluation.
-        snapshot_timeout: is the time before which no snapshot is late. Object stores can be slow.
-        keeps_batches: says whether every step has the same batches, and a replica that has read one runs it again in no
-            time.
-        metric: is what the loss stands for, in messages.
-        compiles: says whether replicas compile passes, once for each shape. That takes minutes.
-        check_share, tolerance: set the share of time for repeating passes, and how far their results may differ.
-        sites, site_timeout: name the sites, and limit the time for which steps wait for one.
-        owners: has the site of each pass, and of each piece of an evaluation.
+        learning_rate: Function from a step to its learning rate.
+        eval_batches, eval_unit: Number of items in an evaluation, 0 without one, and their name for the user.
+        snapshot_timeout: Time before which no snapshot is late. Object stores can be slow.
+        keeps_batches: Whether all steps have the same batches, so that a replica which has read one reruns it at once.
+        metric: What the loss stands for, in messages.
+        compiles: Whether replicas compile a pass once for each shape, which takes minutes.
+        check_share: Share of the time for repeating passes.
+        sites, site_timeout: Owners that may be away, and the longest wait for one. Both are for `attend`.
+        owners: Owner of each pass, and of each item of an evaluation. All other items have the unnamed owner.
         offloads: Whether results are summed and compared by `Compute` actions, and not within `transition`.
+        attend: Function that fits an open step's work to the owners that are present. Default: all work stays.
     """
 
     max_steps: int
@@ -84,10 +96,16 @@ class Settings:
     site_timeout: float | None = None
     owners: dict[Kind, tuple[str, ...]] = field(default_factory=dict)
     offloads: bool = False
+    attend: Callable[[State, float, list[Action]], None] = lambda state, now, actions: None
+    eval_unit: str = "batches"
 
     def owner(self, item: Item) -> str:
-        """Return the site whose data an item needs, which is empty if any replica can run it."""
+        """Return the owner whose data an item needs."""
         return self.owners[item.kind][item.part] if item.kind in self.owners else ""
+
+    def may_run(self, member: Member, item: Item) -> bool:
+        """Return whether a replica has the data that an item needs."""
+        return self.owner(item) in ("", member.owner)
 
     def evaluates(self, step: int) -> bool:
         """Return whether the weights at `step` are evaluated: at the start, at the end, and every `eval_steps`."""
@@ -111,15 +129,14 @@ class Member:
     """A live replica.
 
     Attributes:
-        held: is the step that its weights are at, as far as is known.
-        items, since: say what it runs, and since when. All items are of one step and one kind.
-        misses: counts the assignments in a row without a result.
-        draining: says whether it was asked to leave.
-        proven: says whether its digest has agreed with another replica's since it joined.
-        width: says how many items it can run at the same time.
-        timeout: is the time before which its items are not late.
-        pass_seconds: says how long its last pass took, or 0 before the first.
-        site: is empty in a run without sites.
+        held: Last known step of its weights.
+        items, since: What it runs, and since when. All items are of one step and one kind.
+        misses: Number of assignments in a row without a result.
+        draining: Whether it was asked to leave.
+        proven: Whether its digest has agreed with another replica's since it joined.
+        width: Number of items that it can run at the same time.
+        timeout: Seconds before which its items are not late.
+        pass_seconds: Duration of its last pass, or 0 before the first.
     """
 
     held: int
@@ -131,7 +148,7 @@ class Member:
     width: int = 1
     timeout: float = 0.0
     pass_seconds: float = 0.0
-    site: str = ""
+    owner: str = ""
 
     @property
     def kind(self) -> Kind | None:
@@ -159,44 +176,36 @@ class State:
     """Everything the coordinator knows. `transition` never changes the state it is given.
 
     Attributes:
-        step: is the step in progress.
-        started: is the first step of this coordinator.
-        previous, method_state: are the hash and method's state of the last commit.
-        skipped: counts the null commits in a row.
-        stopping: says whether the user asked to stop.
-        opened, decided: say when the step began, or its evaluation was done, and when all results were in.
-        update: is the commit that is being written.
-        work: holds all items of the step.
-        queue: holds those that wait to be assigned.
-        results: are those that are done.
-        failures: are the replicas on which an item raised an error.
-        members: are the live replicas.
-        readers: says which replica keeps the batch of an item, by the item's kind and part.
-        idle: holds those without an item (an ordered set).
-        durations: has the recent times of each kind of item.
-        comparing: says whether digests are compared in this step, of all replicas if `comparing_all`, else of
-            newcomers.
-        digests: holds the digests at this step, by replica.
-        agreed: is the digest that at least two replicas have, or the only one.
-        late_digests: are the digests of recent steps, for replicas that are still computing theirs.
-        unproven: is the first step each replica took part in since its digest last agreed with another's.
-        compared: says when all digests were last compared.
-        replay_seconds: is the time to apply the commits since the last snapshot.
-        disagreements: counts the disputes about the weights since replicas last agreed.
-        expected: holds the replicas of an earlier coordinator that have not been adopted yet.
-        secret: decides which passes are checked. No replica knows it.
-        machines: has the machines of the live replicas, and of those that were lost in this step.
-        unchecked: tracks unchecked work by replica, also for some that have ended.
-        rounds_unchecked: counts the passes that a process has run, one after the other, since the last check.
-        checked: is set once it is decided whether to check this step.
-        due: holds the replicas that are to be checked in this step, and are in no pair yet.
-        votes, asked: are the results of the passes that are being checked, and the replicas that were to repeat them.
-        repeating: is the pass that a replica repeats.
-        convictions: counts the times in a row that wrong slopes were found, and their machine could not be avoided.
-        site_durations: has `durations` for each site, whose machines and data may be slower than the others'.
-        away, said: hold since when each site is away, and the last warning of that.
-        left_out: holds the items that the step does without, because their sites are away.
-        passes: The estimator's passes, which it would list anew for every reply.
+        step, started: Step in progress, and this coordinator's first step.
+        previous, method_state: Hash and `method_state` of the last commit.
+        skipped: Number of null commits in a row.
+        stopping: Whether the user has asked to stop.
+        opened, decided: Time when the step began or its evaluation was done, and time when all results were in.
+        update: Commit that is being written.
+        work, queue, results: All items of the step, those that wait to be assigned, and those that are done.
+        failures: Replicas on which each item has raised an error.
+        members, idle: Live replicas, and an ordered set of those without an item.
+        readers: Replica that keeps the batch of an item, by the item's kind and part.
+        durations, owner_durations: Recent times of each kind of item, in all and by owner. One may be much slower.
+        comparing, comparing_all: Whether this step compares the digests of newcomers, and those of all replicas.
+        digests, late_digests: Digests by replica at this step, and at recent steps for replicas that reply late.
+        agreed: Digest that at least two replicas have, or the only one.
+        unproven: First step that each replica took part in since its digest last agreed with another's.
+        compared: Time when all digests were last compared.
+        replay_seconds: Time to apply the commits since the last snapshot.
+        disagreements: Number of disputes about the weights since replicas last agreed.
+        expected: Replicas of an earlier coordinator that have not been adopted yet.
+        secret: Seed that decides which passes are checked. No replica knows it.
+        machines: Machines of the live replicas, and of those that were lost in this step.
+        unchecked: Unchecked work by replica, also of some that have ended.
+        rounds_unchecked: Number of passes that a process has run, one after the other, since the last check.
+        checked: Whether the decision to check this step or not has been made.
+        due: Replicas that are to be checked in this step, and are in no pair yet.
+        votes, asked: Results of each pass that is being checked, and the replicas that were asked to repeat it.
+        repeating: Pass that each replica repeats.
+        convictions: Number of times in a row that wrong slopes were found on a machine that could not be avoided.
+        away, said: Time since which each absent owner is away, and the last warning about it.
+        left_out: Items that the step does without, because their owners are away.
         computing, computed: The step's latest computation, and its outcome once that is known.
         postponed: Events that could end the run, and wait until the ledger is written.
     """
@@ -241,11 +250,10 @@ class State:
     asked: dict[Item, tuple[str, ...]] = field(default_factory=dict)
     repeating: dict[str, Item] = field(default_factory=dict)
     convictions: int = 0
-    site_durations: dict[str, dict[Kind, tuple[float, ...]]] = field(default_factory=dict)
+    owner_durations: dict[str, dict[Kind, tuple[float, ...]]] = field(default_factory=dict)
     away: dict[str, float] = field(default_factory=dict)
     said: dict[str, str] = field(default_factory=dict)
     left_out: frozenset[Item] = frozenset()
-    passes: tuple[range, ...] = ()
     computing: Compute | None = None
     computed: Computed | None = None
     postponed: tuple[StopRequested | Failed, ...] = ()
@@ -255,13 +263,44 @@ class State:
         """Return whether the ledger is being changed, so that `step` may not be where it ends."""
         return self.phase in (Phase.COMMITTING, Phase.REWINDING)
 
-    def durations_at(self, site: str) -> dict[Kind, tuple[float, ...]]:
-        return self.site_durations.get(site, {}) if site else self.durations
+    @property
+    def takes_results(self) -> bool:
+        """Return whether items of the step are assigned, and their results count."""
+        return self.phase in (Phase.PROBING, Phase.CLOSING)
 
-    def able(self, item: Item) -> list[str]:
-        """Return the live replicas that can run an item."""
-        owner = self.settings.owner(item)
-        return [name for name, member in self.members.items() if owner in ("", member.site)]
+    def durations_of(self, owner: str) -> dict[Kind, tuple[float, ...]]:
+        """Return the recent times of each kind of item on an owner's replicas."""
+        return self.owner_durations.get(owner, {})
+
+    def end(self, finish: Finish, actions: list[Action]) -> None:
+        """End the run."""
+        self.phase = Phase.FINISHED
+        actions.append(finish)
+
+    def compute(
+        self, inputs: Iterable[object], function: Callable[[], _T], now: float, actions: list[Action]
+    ) -> _T | None:
+        """Return a function's value or raise its error. Return None while it runs beside the coordinator's loop.
+
+        Arithmetic on a step's results takes seconds with a large adapter. The step stays open meanwhile: a stop, a
+        rollback or a discarded result only makes the computation obsolete.
+
+        Args:
+            inputs: Objects that can change the value within a step. With other ones, it is computed again.
+            function: Pure function that does not read the state, because it may run in another thread.
+        """
+        if not self.settings.offloads:
+            return function()
+        inputs = tuple(inputs)
+        if self.computing is None or [*map(id, self.computing.inputs)] != [*map(id, inputs)]:
+            self.computing = Compute(function, inputs, now)
+            self.computed = None
+            actions.append(self.computing)
+        if self.computed is None:
+            return None
+        if self.computed.error is not None:
+            raise self.computed.error
+        return cast(_T, self.computed.value)
 
     def copy(self) -> State:
         """Return a state that can be changed without changing this one."""
@@ -298,14 +337,11 @@ def initial_state(
     now: float = 0.0,
     secret: str = "",
 ) -> State:
-    """Return the state of a coordinator that starts or resumes.
+    """Return the state of a coordinator that starts or resumes. `State` describes the keywords.
 
     Args:
-        next_step: is the first step that is not in the ledger.
-        previous: is the hash of the last commit, or of the ledger's header.
-        skipped: counts the null commits in a row at the end of the ledger.
-        method_state: is the method's state in the last commit.
-        secret: decides which passes are checked.
+        next_step: First step that is not in the ledger.
+        previous: Hash of the last commit, or of the ledger's header.
     """
     state = State(settings, next_step, previous, skipped, method_state, started=next_step, secret=secret)
     open_step(state, now)
@@ -320,7 +356,6 @@ def open_step(state: State, now: float) -> None:
     settings = state.settings
     step = state.step
     closing = state.stopping or step >= settings.max_steps
-    state.passes = tuple(settings.committer.passes)
     items: list[Item] = []
     if not state.stopping and settings.evaluates(step):
         items += [Item(Kind.EVAL, step, batch) for batch in range(settings.eval_batches)]
@@ -329,7 +364,7 @@ def open_step(state: State, now: float) -> None:
         state.replay_seconds = 0.0
         items.append(Item(Kind.SNAPSHOT, step))
     if not closing:
-        items += [Item(Kind.PASS, step, number) for number in range(len(state.passes))]
+        items += [Item(Kind.PASS, step, number) for number in range(len(settings.committer.passes))]
     state.phase = Phase.CLOSING if closing else Phase.PROBING
     # New replicas will start from a snapshot, so it must not be that of one replica that is wrong.
     state.comparing_all = closing or saving or _comparison_is_due(state, now)

@@ -2,14 +2,15 @@
 
 Time decides only who runs what, never which numbers make a commit. So every schedule of crashes, delays and losses ends
 in the same ledger. `tests/simulation` checks that over thousands of schedules.
-The one exception is `site_timeout`: see `_absence`.
+The one exception is an owner that stays away for too long: see `Settings.attend`.
 """
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
-from zoray._core.protocol.absence import follow_sites
+from zoray._core.evaluation import Evaluation
 from zoray._core.protocol.assign import (
     assign_late_items,
     assign_work,
@@ -42,14 +43,13 @@ from zoray._core.protocol.messages import (
     StopRequested,
     Tick,
     Warn,
+    replica_owner,
 )
-from zoray._core.protocol.offload import note_computed
-from zoray._core.protocol.replica_names import site_of
-from zoray._core.protocol.replies import defect_of
 from zoray._core.protocol.state import Member, Phase, Result, State, has_newcomers, open_step
+from zoray._core.records import PassResult
 
 _OVERDUE_FACTOR = 2.0
-"""A replica gets new work after so many deadlines without a reply; each time in a row, after twice as many."""
+"""Deadlines without a reply after which a replica gets new work. The number doubles with each miss in a row."""
 
 _FIRST_TIMEOUT = 1800.0
 """Seconds that the first item of a kind may take: a large model, or a slow reward."""
@@ -64,22 +64,21 @@ _FINAL_MISSES = 2
 """The same at the end of a run, when only digests are missing."""
 
 _FINAL_TIMEOUT = 30.0
-"""The least seconds for each of those assignments. A straggler's digest may be the one that shows wrong weights."""
+"""Minimum seconds for each of those assignments. A straggler's digest may be the one that shows wrong weights."""
 
 _STOP_TIMEOUT = 10.0
 """Seconds that a run which is stopped waits for a snapshot. Its storage may hang."""
 
 _MAX_FAILURES = 3
-"""Errors of one item that end the run, if they are from as many replicas, or from all there are."""
+"""Errors of one item that end the run, if each is from another replica, or all replicas have had one."""
 
 
 def transition(state: State, event: Event, now: float) -> tuple[State, tuple[Action, ...]]:
-    """Decide what the coordinator does about one event.
+    """Decide what the coordinator does about one event. After `Finish`, events have no effect.
 
     Args:
-        state: is the state before; it is not changed.
-        event: says what has happened. After `Finish`, events have no effect.
-        now: is the coordinator's clock in seconds; it must not go backwards.
+        state: State before the event. It is not changed.
+        now: The coordinator's clock in seconds. It must not go backwards.
     """
     if state.phase is Phase.FINISHED:
         return state, ()
@@ -116,28 +115,27 @@ def _handle(state: State, event: Event, now: float, actions: list[Action]) -> No
             _failed(state, event, actions)
         case StopRequested():
             _stop(state, now, actions)
-        case RemoveReplica():
-            member = state.members.get(event.replica)
-            if member is not None:
-                state.members[event.replica] = replace(member, draining=True)
-                end_items(state, event.replica, (), actions)
+        case RemoveReplica(name) if name in state.members:
+            state.members[name] = replace(state.members[name], draining=True)
+            end_items(state, name, (), actions)
         case Rewound():
             _rewound(state, event, now)
-        case Computed():
-            note_computed(state, event)
+        case Computed() if event.request is state.computing:  # any other is obsolete
+            state.computed = event
 
 
 def _proceed(state: State, now: float, actions: list[Action]) -> None:
     """Decide the step if its results are in, then give idle replicas work."""
-    if state.settings.sites and state.phase in (Phase.PROBING, Phase.CLOSING):
-        follow_sites(state, now, actions)
-    if state.skipped >= MAX_SKIPPED_STEPS and state.phase in (Phase.PROBING, Phase.CLOSING):
+    if not state.takes_results:
+        return
+    state.settings.attend(state, now, actions)
+    if state.skipped >= MAX_SKIPPED_STEPS:
         give_up(state, actions)
-    elif state.phase is Phase.PROBING and state.missing == 0:
-        decide(state, now, actions)
     elif state.phase is Phase.CLOSING:
         close(state, now, actions)
-    if state.phase in (Phase.PROBING, Phase.CLOSING):
+    elif state.missing == 0:
+        decide(state, now, actions)
+    if state.takes_results:
         assign_work(state, now, actions)
 
 
@@ -149,13 +147,13 @@ def _reply(state: State, event: Reply, now: float, actions: list[Action]) -> Non
         # It was released, perhaps because its weights are wrong. Others have its items.
         state.count("stale")
         return
-    if defect := defect_of(state, event):
+    if defect := _defect(state, event):
         state.count("failed")
         release(state, name, f"its reply to the {item} is malformed, with {defect}", actions, fault=True)
         return
     _accept(state, event, now)
     note_reader(state, name, item)
-    if item.kind is Kind.DIGEST and item.step in state.late_digests and state.phase in (Phase.PROBING, Phase.CLOSING):
+    if item.kind is Kind.DIGEST and item.step in state.late_digests and state.takes_results:
         compare_late_digests(state, item.step, actions)
         if name not in state.members:
             return
@@ -165,9 +163,29 @@ def _reply(state: State, event: Reply, now: float, actions: list[Action]) -> Non
     pass_seconds = seconds if last and item.kind is Kind.PASS else member.pass_seconds
     state.members[name] = replace(member, held=max(member.held, item.step), misses=0, pass_seconds=pass_seconds)
     if last:
-        note_duration(state, item.kind, seconds, member.site)
+        note_duration(state, item.kind, seconds, member.owner)
     if item in member.items:
         end_items(state, name, (item,), actions)
+
+
+def _defect(state: State, reply: Reply) -> str | None:
+    """Describe what is malformed in a reply, or return None. All that reads results later relies on this check.
+
+    A plausible result with wrong numbers is a matter for `checks` and `digests`.
+    """
+    committer = state.settings.committer
+    match reply.item.kind, reply.payload:
+        case Kind.PASS, PassResult() as result:
+            if reply.item.part not in range(len(committer.passes)):
+                return "a pass that no step has"
+            if not (0 <= result.apply_seconds < math.inf and 0 <= result.probe_seconds < math.inf):
+                return "a time that is negative or not finite"
+            return committer.defect(reply.item.part, result)
+        case Kind.EVAL, Evaluation(square_sum=squares):
+            return "a negative sum of squares" if squares < 0 else None
+        case Kind.DIGEST | Kind.SNAPSHOT, DigestValue():
+            return None
+    return "the result of another kind of item"
 
 
 def _accept(state: State, event: Reply, now: float) -> None:
@@ -177,7 +195,7 @@ def _accept(state: State, event: Reply, now: float) -> None:
     payload = event.payload
     if item.step in state.late_digests and isinstance(payload, DigestValue) and item.kind is Kind.DIGEST:
         state.late_digests[item.step] = {**state.late_digests[item.step], name: payload.digest}
-    elif item.step != state.step or state.phase not in (Phase.PROBING, Phase.CLOSING):
+    elif item.step != state.step or not state.takes_results:
         if item.kind is not Kind.SNAPSHOT:  # no step waits for it
             state.count("stale")
     elif item.kind is Kind.DIGEST and isinstance(payload, DigestValue):
@@ -194,15 +212,14 @@ def _accept(state: State, event: Reply, now: float) -> None:
 
 
 def _ready(state: State, event: ReplicaReady, actions: list[Action]) -> None:
-    state.expected -= {event.replica}
+    name = event.replica
+    state.expected -= {name}
     if state.phase is Phase.REWINDING:
-        actions.append(Release(event.replica, "it joined with commits that are being cut away"))
+        actions.append(Release(name, "it joined with commits that are being cut away"))
         return
-    state.members[event.replica] = Member(
-        held=event.step, width=event.width, proven=event.proven, site=site_of(event.replica)
-    )
-    state.machines[event.replica] = event.nodes
-    state.idle[event.replica] = None
+    state.members[name] = Member(held=event.step, width=event.width, proven=event.proven, owner=replica_owner(name))
+    state.machines[name] = event.nodes
+    state.idle[name] = None
     state.comparing = state.comparing or (state.phase is Phase.PROBING and has_newcomers(state))
 
 
@@ -216,8 +233,7 @@ def _failed(state: State, event: Failed, actions: list[Action]) -> None:
     why = event.reason.partition("\n")[0]
     advice = f"{event.advice or 'remove the cause'}; then resume: nothing is lost"
     if event.fatal:
-        state.phase = Phase.FINISHED
-        actions.append(Finish("failed", state.step, why, advice))
+        state.end(Finish("failed", state.step, why, advice), actions)
         return
     remedy = f" ({event.advice})" if event.advice else ""
     actions.append(Warn(f"replica {name} failed in the {item}: {event.reason}{remedy}"))
@@ -228,11 +244,11 @@ def _failed(state: State, event: Failed, actions: list[Action]) -> None:
         failed = (*state.failures.get(item, ()), name)
         state.failures[item] = failed
         # One bad machine must not end the run.
-        everywhere = len(set(failed)) >= _MAX_FAILURES or set(state.able(item)) <= set(failed)
+        able = {other for other, candidate in state.members.items() if state.settings.may_run(candidate, item)}
+        everywhere = len(set(failed)) >= _MAX_FAILURES or able <= set(failed)
         if len(failed) >= _MAX_FAILURES and everywhere:
-            state.phase = Phase.FINISHED
             text = f"the {item} failed {len(failed)} times, on every replica that had it: {why}"
-            actions.append(Finish("failed", state.step, text, advice, lacks_resources=event.lacks_resources))
+            state.end(Finish("failed", state.step, text, advice, lacks_resources=event.lacks_resources), actions)
             return
     state.members[name] = replace(member, misses=member.misses + 1)
     if member.misses + 1 >= _MAX_MISSES:
@@ -259,7 +275,7 @@ def _tick(state: State, now: float, actions: list[Action]) -> None:
             release(state, name, what, actions, fault=True)
         else:
             end_items(state, name, member.items, actions)
-    if state.phase in (Phase.PROBING, Phase.CLOSING):
+    if state.takes_results:
         assign_work(state, now, actions)
         assign_late_items(state, now, actions)
 
@@ -267,7 +283,7 @@ def _tick(state: State, now: float, actions: list[Action]) -> None:
 def _overdue_after(state: State, member: Member, ending: bool) -> float:
     """Return the seconds after which a busy replica's request or reply counts as lost."""
     seconds = _OVERDUE_FACTOR * timeout(state, member)
-    is_known = member.kind in state.durations_at(member.site)
+    is_known = member.kind in state.durations_of(member.owner)
     if ending and is_known and member.kind is not Kind.SNAPSHOT:
         return max(seconds, _FINAL_TIMEOUT)
     seconds *= 2.0**member.misses
@@ -281,9 +297,8 @@ def _overdue_after(state: State, member: Member, ending: bool) -> float:
 def _stop(state: State, now: float, actions: list[Action]) -> None:
     new = state.step - state.started
     if state.stopping or not new:  # without a new step there are no new weights to compare
-        state.phase = Phase.FINISHED
         text = f"stopped at step {state.step}" + (", without comparing digests" if new else "")
-        actions.append(Finish("stopped", state.step, text))
+        state.end(Finish("stopped", state.step, text), actions)
         return
     state.stopping = True
     open_step(state, now)

@@ -11,10 +11,10 @@ import numpy.typing as npt
 from zoray._core.records import NO_SLOPE, Decoder, PassResult
 
 _LOSS_ERROR = {32: 1e-5, 16: 1e-2}
-"""Rounding error of a loss, as a share of the loss or of 1, by the bits that the model computes with."""
+"""Rounding error of a loss, as a share of the loss or of 1, by the bits of the dtype."""
 
 _SLOPE_ERROR = {32: 0.05, 16: 0.3}
-"""The same of a pass's slopes, as a share of their norm."""
+"""Rounding error of a pass's slopes, as a share of their norm, by the bits of the dtype."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +24,7 @@ class Tolerance:
     Attributes:
         bits: Width of the numbers that the model computes with: 32, or 16 for all that have fewer.
         epsilon: SPSA's epsilon, by which differences of losses are divided.
-        decoder: Reads the gradients of backward passes. Without one, only their losses and sizes are compared.
+        decoder: Reader of the gradients of backward passes. Without one, only their losses and sizes are compared.
     """
 
     bits: int = 32
@@ -51,10 +51,7 @@ class Tolerance:
         return _close(self.decoder.decoded(one.sketches), self.decoder.decoded(other.sketches), share, 0.0)
 
     def is_telling(self, result: PassResult) -> bool:
-        """Return whether slopes that are negated or zero would not agree with this result.
-
-        They would with tiny ones.
-        """
+        """Return whether the slopes are large enough that negated or zero ones would not agree with them."""
         if result.sketches is not None:
             return bool(result.sketches.slopes) and self._share(result) < 0.5
         rounding = self._slope_rounding(result, self._rounding(result))
@@ -68,10 +65,7 @@ class Tolerance:
         return math.sqrt(len(result.slopes)) * rounding / self.epsilon
 
     def _share(self, result: PassResult) -> float:
-        """Return the allowed relative error.
-
-        Near a loss of 0, a gradient is proportional to the loss, and has its relative error.
-        """
+        """Return the allowed relative error. Near a loss of 0, a gradient has the relative error of the loss."""
         if not result.loss:
             return 2.0
         return _SLOPE_ERROR[self.bits] + min(2.0, _LOSS_ERROR[self.bits] / abs(result.loss))
