@@ -7,13 +7,10 @@ from typing import Any
 
 import pydantic_core
 
-from actors.storage._access import owner_of
 from zoray._core.evaluation import LOSS, Metric
 from zoray._core.runs import RunFolder, StorageError
 from zoray.compat.aliases import with_old_keys
 from zoray.errors import ZorayError
-
-_IN_PROGRESS = ("starting", "running")
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,18 +18,16 @@ class Summary:
     """A run on disk.
 
     Attributes:
-        name, path: are those of its folder.
-        reference: is what to call it by in a command.
-        state: is "starting" or "running", or its end: "done", "stopped", "failed", "numerics", "storage"; "lost" if
-            its job was killed; "damaged" if its folder cannot be used as it is.
-        step, max_steps: count the committed steps, and the steps of the whole run, or None if unknown.
-        loss: is the loss of the last step.
-        held_out_loss, held_out_accuracy, held_out_step: come from the last evaluation.
-        text: says how it ended, or what is damaged.
-        metric: is what the loss stands for.
-        adapter_only: says whether only an adapter can be exported, because an external engine has the base model.
-        goodput: is the share of the replicas' time that went into committed passes, if the run has recorded it.
-        epsilon: is the privacy budget that a private run has spent.
+        name, path, reference: Name and path of its folder, and what to call it in a command.
+        state: "starting", "running", or its end: "done", "stopped", "failed", "numerics", "storage". It is "lost" if
+            its job was killed, and "damaged" if its folder cannot be used as it is.
+        step, max_steps: Numbers of the committed steps and of the steps of the whole run, or None if unknown.
+        loss, metric: Loss of the last step, and what it stands for.
+        held_out_loss, held_out_accuracy, held_out_step: Figures of the last evaluation.
+        text: How it ended, or what is damaged.
+        adapter_only: Whether only an adapter can be exported, because an external engine has the base model.
+        goodput: Share of the replicas' time that went into committed passes, if the run has recorded it.
+        epsilon: Privacy budget that a private run has spent.
     """
 
     name: str
@@ -54,7 +49,7 @@ class Summary:
 
 def in_progress(folder: RunFolder) -> bool:
     """Return whether a coordinator works on the run, or one is about to."""
-    return folder.read_state().get("state") in (*_IN_PROGRESS, None) and owner_of(folder) is not None
+    return folder.store.in_progress()
 
 
 def summarize(folder: RunFolder) -> Summary:
@@ -66,15 +61,14 @@ def summarize(folder: RunFolder) -> Summary:
     max_steps = None
     metric = LOSS
     adapter_only = False
-    if state in _IN_PROGRESS and not alive:
+    if state in ("starting", "running") and not alive:
         state = "lost"
         text = "its job was killed"
         if not folder.store.has_ledger():
             state = "damaged"
             text = "it ended before its first step; remove its folder, and start it anew"
-    last = folder.last("steps")
-    step = last["step"] + 1 if last else 0
-    loss = last["loss"] if last else None
+    last = folder.last("steps") or {}
+    step = last.get("step", -1) + 1
     try:
         config = folder.config()
         max_steps = config.max_steps
@@ -87,7 +81,7 @@ def summarize(folder: RunFolder) -> Summary:
         raise  # an outage says nothing about the run
     except ZorayError as error:
         state = "damaged"
-        text = f"{error.what.rstrip('.')}" + (f" ({error.where})" if error.where else "")
+        text = error.what.rstrip(".") + (f" ({error.where})" if error.where else "")
     evaluation = folder.last("evaluations") or {}
     return Summary(
         name=folder.name,
@@ -96,15 +90,15 @@ def summarize(folder: RunFolder) -> Summary:
         state=state,
         step=step,
         max_steps=max_steps,
-        loss=loss,
+        loss=last.get("loss"),
         text=text,
         metric=metric,
         held_out_loss=evaluation.get("loss"),
         held_out_accuracy=evaluation.get("accuracy"),
         held_out_step=evaluation.get("step"),
         adapter_only=adapter_only,
-        goodput=last.get("goodput") if last else None,
-        epsilon=last.get("epsilon") if last else None,
+        goodput=last.get("goodput"),
+        epsilon=last.get("epsilon"),
     )
 
 

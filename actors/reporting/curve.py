@@ -25,7 +25,7 @@ class Curve:
     """Means of a noisy quantity over groups of `width` steps; the width doubles when there are too many groups.
 
     Args:
-        limit: caps the points of the curve, and must be even.
+        limit: Largest number of points, which must be even.
     """
 
     def __init__(self, limit: int = 128) -> None:

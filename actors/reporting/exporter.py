@@ -34,13 +34,19 @@ _SAMPLE_LENGTH = 200
 _PRIVATE_RESOLUTION = 600
 """Seconds to which a private run rounds down the time of its last commit. The alert on stalls needs no more."""
 
-_OF_COMPLETIONS = {
+_OF_COLUMNS = {
+    "learning_rate": "learning_rate",
+    "gradient_rms": "projected_gradient_rms",
+    "gradient_noise": "gradient_noise_ratio",
+    "step_factor": "step_factor",
+    "goodput": "goodput_ratio",
+    "epsilon": "privacy_epsilon",
     "completion_length": "completion_tokens",
     "cut_share": "cut_completions_ratio",
     "no_signal_share": "groups_without_signal_ratio",
     "entropy": "entropy",
 }
-"""These columns of a step's row have these gauges."""
+"""The gauge of each column that a step's row may have."""
 
 _GAUGES = {
     "loss": "Mean loss of the last step's finite probes; none with rewards.",
@@ -82,7 +88,7 @@ _TOTALS = {
 
 
 class Exporter:
-    """Metrics of one run; all have the label `run`."""
+    """Metrics of one run. All have the label `run`."""
 
     def __init__(self, run: str, model: str, max_steps: int, estimator: str = "spsa") -> None:
         self.registry = CollectorRegistry()
@@ -91,7 +97,12 @@ class Exporter:
         self._faults = Counters()
         self._memory_sizes: dict[str, Mapping[str, int]] = {}
         make = self._make
-        self._sites = _SiteMetrics(run, make)
+        self._site_replicas = make(Gauge, "site_replicas", "Replicas of a site that reply; 0 while it is away.", "site")
+        self._site_loss = make(
+            Gauge, "site_eval_loss", "Latest held-out loss of a site, or its negative reward.", "site"
+        )
+        self._site_accuracy = make(Gauge, "site_eval_accuracy_ratio", "Latest held-out accuracy of a site.", "site")
+        self._has_accuracy = False
         info = make(Gauge, "run_info", "Always 1; says what runs.", "version", "model", "estimator")
         info.labels(run, __version__, model, estimator).set(1)
         self._failure = make(Gauge, "failure_timestamp_seconds", "When the run failed, if it has.", "reason")
@@ -130,7 +141,9 @@ class Exporter:
             return
         self._replicas_updated = now
         self._set(target_replicas=members.wanted)
-        self._sites.update(state)
+        replying = [member.owner for member in state.members.values() if not member.misses]
+        for site in state.settings.sites:
+            self._site_replicas.labels(self._run, site).set(replying.count(site))
         phases = [replica.phase for replica in members.replicas.values()]
         for phase in ReplicaPhase:
             self._replicas.labels(self._run, phase.value).set(phases.count(phase))
@@ -183,6 +196,14 @@ class Exporter:
                 self._set(**{name: value})
         self._set_metric("eval_", metric, evaluation.loss)
 
+    def sites_evaluated(self, evaluations: Mapping[str, Evaluation]) -> None:
+        """Record each site's part of an evaluation."""
+        self._has_accuracy |= any(evaluation.correct for evaluation in evaluations.values())
+        for site, evaluation in evaluations.items():
+            self._site_loss.labels(self._run, site).set(evaluation.loss)
+            if self._has_accuracy:
+                self._site_accuracy.labels(self._run, site).set(evaluation.accuracy)
+
     def _set_metric(self, prefix: str, metric: Metric, loss: float) -> None:
         """Set a metric's gauge. One without a gauge of its own is exported as the loss that it stands for."""
         exported = metric if metric.name in self._gauges else LOSS
@@ -200,35 +221,23 @@ class Exporter:
             for rank, (reward, text) in (("best", report.best), ("worst", report.worst)):
                 self._samples.labels(self._run, rank, text[:_SAMPLE_LENGTH]).set(reward)
 
-    def _describe_completions(self, columns: Mapping[str, float]) -> None:
-        self._set(**{gauge: columns[column] for column, gauge in _OF_COMPLETIONS.items() if column in columns})
-        for function, mean in by_function(columns).items():
-            self._functions.labels(self._run, function).set(mean)
-
     def committed(
         self, record: StepRecord, split: Split, row: Mapping[str, float], trainable: int = 0, metric: Metric = LOSS
     ) -> None:
         """Record a committed step. `row` is its row of `metrics/steps.jsonl`."""
         assert record.update is not None
-        is_private = "epsilon" in row
+        self._set(**{gauge: row[column] for column, gauge in _OF_COLUMNS.items() if column in row})
+        for function, mean in by_function(row).items():
+            self._functions.labels(self._run, function).set(mean)
         now = time.time()
-        self._set(
-            committed_steps=record.step + 1,
-            last_commit_timestamp_seconds=now - now % _PRIVATE_RESOLUTION if is_private else now,
-            learning_rate=row["learning_rate"],
-            projected_gradient_rms=row["gradient_rms"],
-            gradient_noise_ratio=row["gradient_noise"],
-            step_factor=row["step_factor"],
-        )
-        if is_private:
-            self._set(privacy_epsilon=row["epsilon"])
+        if "epsilon" in row:  # a private run tells neither its loss nor its times
+            now -= now % _PRIVATE_RESOLUTION
         else:
             self._set_metric("", metric, row["loss"])
             self._step_seconds.observe(split.total)
             for phase in ("probe", "commit", "wait"):
                 self._phase_seconds.labels(self._run, phase).inc(getattr(split, phase))
-        if "goodput" in row:
-            self._set(goodput_ratio=row["goodput"])
+        self._set(committed_steps=record.step + 1, last_commit_timestamp_seconds=now)
         self._append_seconds.observe(split.commit)
         self._totals["tokens_total"].inc(row["tokens"])
         self._totals["directions_total"].inc(row["directions"])
@@ -246,31 +255,3 @@ class Exporter:
     def _set(self, **values: float) -> None:
         for name, value in values.items():
             self._gauges[name].labels(self._run).set(value)
-
-
-# The metrics that have the label `site`. A run without sites has no series of them.
-
-
-class _SiteMetrics:
-    """Gauges of one run. `make` registers a metric, from its class, name, description and labels."""
-
-    def __init__(self, run: str, make: Callable[..., Any]) -> None:
-        self._run = run
-        self._replicas = make(Gauge, "site_replicas", "Replicas of a site that reply; 0 while it is away.", "site")
-        self._loss = make(Gauge, "site_eval_loss", "Latest held-out loss of a site, or its negative reward.", "site")
-        self._accuracy = make(Gauge, "site_eval_accuracy_ratio", "Latest held-out accuracy of a site.", "site")
-        self._has_accuracy = False
-
-    def update(self, state: State) -> None:
-        """Count each site's replicas."""
-        replying = [member.site for member in state.members.values() if not member.misses]
-        for site in state.settings.sites:
-            self._replicas.labels(self._run, site).set(replying.count(site))
-
-    def evaluated(self, evaluations: Mapping[str, Evaluation]) -> None:
-        """Record the evaluations of the sites that took part in one."""
-        self._has_accuracy |= any(evaluation.correct for evaluation in evaluations.values())
-        for site, evaluation in evaluations.items():
-            self._loss.labels(self._run, site).set(evaluation.loss)
-            if self._has_accuracy:
-                self._accuracy.labels(self._run, site).set(evaluation.accuracy)

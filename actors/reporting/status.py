@@ -14,28 +14,24 @@ class Progress:
     """Where a run is.
 
     Attributes:
-        step, max_steps: count the committed steps, and the steps of the whole run.
-        activity: is what the run is doing, in words: "loading the model", "evaluating 5/13 batches", "training", ...
-        loss: is the loss of the last step, or None before the first.
-        metric: is what the loss stands for.
-        answers: are the latest completions of the best and the worst direction, with their mean rewards.
-        first, last: are the first and the latest evaluation.
-        tokens_per_second: is the rate of training tokens in recent steps.
-        split: says where recent steps' time went.
-        replicas: says how many are starting or active.
-        sent, received: count the bytes between the coordinator and all replicas since it started.
-        remaining: holds the seconds that the remaining steps will take, without evaluations, or None before the first
-            step.
-        replica_steps: counts the steps since it started, each counted once for every replica there was.
-        weights, trainable: count the model's weights, and those that are trained. Both are 0 before it is loaded.
-        curve: traces the training loss from the first step on, as (step, mean loss around it).
-        warnings: holds the latest warnings.
-        metrics_url: says where Prometheus finds the run.
-        goodput: is the share of the replicas' time that went into committed passes, or None before a step.
-        refusal: says why the latest replica could not join, or is empty if it could.
-        epsilon: is the privacy budget that is spent, or None without privacy or before a step.
-        completions: holds the last step's statistics of completions, by their columns in the table of steps.
-        sites_away, site_evaluations: name the sites without a replica that replies, and divide `last` by site.
+        step, max_steps: Numbers of the committed steps, and of the steps of the whole run.
+        activity: What the run is doing, in words: "loading the model", "evaluating 5/13 batches", "training", ...
+        loss, metric: Loss of the last step, or None before the first, and what it stands for.
+        answers: Mean reward and latest completion of the best and of the worst direction.
+        first, last, site_evaluations: First and latest evaluation, and each site's part of the latest.
+        tokens_per_second, split: Training speed and times of recent steps.
+        replicas: Number of replicas that are starting or active.
+        sent, received: Bytes between the coordinator and all replicas since it started.
+        remaining: Seconds that the remaining steps will take, without evaluations, or None before the first step.
+        replica_steps: Sum of the numbers of replicas over the steps since it started.
+        weights, trainable: Numbers of the model's weights, and of those that are trained. Both are 0 before it loads.
+        curve: Training loss from the first step on, as (step, mean loss around it).
+        metrics_url: Address at which Prometheus finds the run.
+        goodput: Share of the replicas' time that went into committed passes, or None before a step.
+        refusal: Reason why the latest replica could not join, or empty if it could.
+        epsilon: Privacy budget that is spent, or None without privacy or before a step.
+        completions: Statistics of the last step's completions, by their columns in the table of steps.
+        sites_away: Sites without a replica that replies.
         hides_times: Whether the run is private, so that `split`, `remaining`, `goodput` and the speed stay unset.
     """
 
@@ -73,16 +69,12 @@ class ReplicaStatus:
     """One replica.
 
     Attributes:
-        name: is r0, r1, ..., or r0@SITE; never used twice in a run.
-        state: is "starting" (loads the model, replays), "active" or "leaving".
-        node: is the id of its machine, hexadecimal.
-        host: is the name of its machine; on Kubernetes, of its pod.
-        pids: are the ids of all its processes.
-        step: is the step its weights are known to be at, or None while it starts.
-        lag: counts the committed steps it has not been seen to hold.
-        item: is what it runs, in words.
-        seconds: says how long it has been in this state.
-        nodes: has the id of the machine of each process.
+        name: r0, r1, ..., or r0@SITE. No name is used twice in a run.
+        state, seconds: "starting" (loads the model, replays), "active" or "leaving", and the time in that state.
+        node, nodes: Hexadecimal id of its machine, and that of each process's machine.
+        host: Name of its machine, or on Kubernetes of its pod.
+        step, lag: Last known step of its weights, and the number of commits since. Both are None while it starts.
+        item: What it runs, in words.
     """
 
     name: str
@@ -102,14 +94,12 @@ class RunStatus:
     """A run in progress.
 
     Attributes:
-        run: is its name.
-        state: is "starting", "running", "stopping" or how it ended.
-        target: says how many replicas it should have.
-        replicas: are those that are starting, active or leaving.
-        progress: has the step, the losses, the speed, the bytes and the time left.
-        faults: has counters by kind.
-        text: says how it ended, or None while it goes on.
-        checks: counts the passes that were repeated to check their slopes.
+        run: Name of the run.
+        state: "starting", "running", "stopping", or the reason of its end.
+        target, replicas: Number of replicas that it should have, and those that are starting, active or leaving.
+        faults: Counters by kind.
+        text: How it ended, or None while it goes on.
+        checks: Number of passes that were repeated to check their slopes.
     """
 
     run: str
@@ -122,7 +112,7 @@ class RunStatus:
     checks: int = 0
 
     def count(self, state: str) -> int:
-        """Return how many replicas are in this state: "starting", "active" or "leaving"."""
+        """Return the number of replicas in a state: "starting", "active" or "leaving"."""
         return sum(replica.state == state for replica in self.replicas)
 
 

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from statistics import fmean, median_low
 
 RECENT = 50
-"""Steps over which times are averaged."""
+"""Number of steps over which times are averaged."""
 
 _STALL_FACTOR = 5.0
-"""A step that takes so many times as long as the median step has waited for something, such as a new replica."""
+"""Multiple of the median time above which a step has waited for something, such as a new replica."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,10 +32,10 @@ class StepTimes:
         self._outdated = False
 
     def add(self, split: Split, processes: int) -> None:
-        """Note a step, and how many processes the replicas had at its end.
+        """Note a step, and the number of replica processes at its end.
 
         When that number changes, the times so far are dropped, but only after a whole step with the new number. So is
-        that of the first step, which warms the replicas up.
+        the time of the first step, which warms the replicas up.
         """
         changed = processes != self._processes
         if self._outdated and not changed:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 import os
 import re
-import secrets
 import time
 from collections.abc import Mapping
 from dataclasses import asdict
@@ -17,9 +16,9 @@ from queue import SimpleQueue
 from threading import Lock, Thread
 from typing import Any, get_args
 
+from actors.reporting._privacy import log_options, tracker_warnings
 from zoray._core.config.load import dump
 from zoray._core.evaluation import Evaluation
-from zoray._core.files import cache_root
 from zoray._core.protocol.messages import Counters
 from zoray._core.rollouts.statistics import is_of_completions
 from zoray._core.runs import RunFolder
@@ -27,10 +26,13 @@ from zoray._core.schema import RunConfig, TrackerName
 from zoray.errors import ConfigError, reason
 
 _EVERY = 10
-"""Steps over which values are averaged before they are logged."""
+"""Number of steps over which values are averaged before they are logged."""
 
 _TIMEOUT = 30.0
 """Seconds that a finished run waits for its trackers."""
+
+_UPLOAD_INTERVAL = 120.0
+"""Seconds between two uploads of TensorBoard's events, if they are not written to the run's own folder."""
 
 _MEANS = {
     "train/loss": "loss",
@@ -51,12 +53,18 @@ _opening = Lock()
 
 
 class Trackers:
-    """Logs a run to the trackers that `report_to` names."""
+    """Logs a run to the trackers that `report_to` names.
+
+    Attributes:
+        warnings: What the user should know of these trackers before the first step.
+    """
 
     def __init__(self, config: RunConfig, folder: RunFolder) -> None:
+        self.warnings = tracker_warnings(config, chosen(config))
         self._config = config
         self._folder = folder
-        self._files = _TrackerFiles(folder)
+        self._path = folder.store.local_folder()
+        self._uploaded_at = time.monotonic()
         self._rows: list[Mapping[str, float]] = []
         self._counters = Counters()
         self._faults: dict[str, str] = {}
@@ -105,15 +113,6 @@ class Trackers:
         self._faults = {}
         return [f"{name} gets no more values of this run: {fault}" for name, fault in faults.items()]
 
-    def privacy_warnings(self) -> list[str]:
-        """Return a warning for each tracker that would learn more of a private run than the values that it gets."""
-        return [
-            f"{name} records when each value arrives, and perhaps its machine's load and memory. These depend on the "
-            "private rows, and epsilon does not cover them: keep its records private, or use report_to: tensorboard"
-            for name in chosen(self._config)
-            if name != "tensorboard"
-        ]
-
     def _log_rows(self) -> None:
         """Log the means of the steps since the last time."""
         if self._rows:
@@ -141,26 +140,29 @@ class Trackers:
     def _run(self, name: TrackerName, queue: SimpleQueue[Any]) -> None:
         """Pass the messages on to one tracker. Runs in its thread."""
         tracker: Any = None
-        # The times of events would give those of a private run's steps.
-        options = {"walltime": 0.0} if name == "tensorboard" and self._config.privacy else {}
+        options = log_options(self._config, name)
         try:
             while message := queue.get():
                 step, values = message
                 if values is not None:
                     tracker.log(values, step=step, **options)
-                    if name == "tensorboard":
-                        self._files.upload_events(at_once=False)
+                    self._upload_events(name, _UPLOAD_INTERVAL)
                     continue
                 if tracker is not None:
                     tracker.finish()
                 tracker = self._start(name, step)
             if tracker is not None:
                 tracker.finish()
-            if name == "tensorboard":
-                self._files.upload_events(at_once=True)
+            self._upload_events(name, 0.0)
         except BaseException as error:  # some libraries raise SystemExit
             without_password = re.sub(r"://[^/\s@]+@", "://", reason(error))
             self._faults[name] = f"{type(error).__name__}: {without_password}"
+
+    def _upload_events(self, name: TrackerName, interval: float) -> None:
+        """Copy TensorBoard's events to the run's store, unless that was done less than `interval` seconds ago."""
+        if name == "tensorboard" and time.monotonic() - self._uploaded_at >= interval:
+            self._uploaded_at = time.monotonic()
+            self._folder.store.upload(self._path, "tensorboard/events.*")
 
     def _start(self, name: TrackerName, step: int) -> Any:
         from accelerate import PartialState
@@ -169,7 +171,7 @@ class Trackers:
         with _opening:
             PartialState(cpu=True)  # the trackers ask it whether this is the main process
         run = self._folder.name
-        path = self._files.path
+        path = self._path
         path.mkdir(parents=True, exist_ok=True)
         id_file = f"trackers/{name}"  # by which W&B and MLflow continue a resumed run
         run_id = (self._folder.store.read(id_file) or b"").decode() or None
@@ -214,26 +216,3 @@ def require(config: RunConfig, machine: str = "this machine") -> None:
     if missing := [name for name in chosen(config) if not installed(name)]:
         what = f"{' and '.join(missing)} cannot be imported on {machine}, where the coordinator runs."
         raise ConfigError(what, where="report_to", advice=f"pip install {' '.join(missing).replace('_', '-')}")
-
-
-# The folder in which experiment trackers write their files.
-
-
-_UPLOAD_INTERVAL = 120.0
-
-
-class _TrackerFiles:
-    """Is the run's folder, or for a bucket one in the cache, from which TensorBoard's events are uploaded."""
-
-    def __init__(self, folder: RunFolder) -> None:
-        self._store = folder.store
-        name = f"{folder.name}-{secrets.token_hex(4)}"
-        self.path = cache_root() / "trackers" / name if folder.store.is_remote else folder.path
-        self._uploaded_at = time.monotonic()
-
-    def upload_events(self, at_once: bool) -> None:
-        """Upload the event files, if that is due."""
-        if self._store.is_remote and (at_once or time.monotonic() - self._uploaded_at > _UPLOAD_INTERVAL):
-            self._uploaded_at = time.monotonic()
-            for file in self.path.glob("tensorboard/events.*"):
-                self._store.write(f"tensorboard/{file.name}", file.read_bytes())

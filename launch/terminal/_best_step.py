@@ -28,7 +28,7 @@ def step_to_load(folder: RunFolder, config: RunConfig, end: int, asked: int | No
 
 
 def _losses(folder: RunFolder, end: int) -> dict[int, float]:
-    """Return the losses of the evaluations on the same data as the last. As in TRL, the base model is left out."""
+    """Return the losses of the evaluations on the same data as the last. As in TRL, the base model's is left out."""
     rows = [row for row in comparable_rows(folder.rows("evaluations")) if 0 < row["step"] <= end]
     comparable = [row for row in rows if len(row["part_losses"]) == len(rows[-1]["part_losses"])]
     return {int(row["step"]): row["loss_sum"] / row["count"] if row["count"] else math.nan for row in comparable}

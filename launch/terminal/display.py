@@ -17,10 +17,10 @@ from launch.terminal.view import line, view
 from zoray._core.runs import RunFolder
 
 _LINE_INTERVAL = 10.0
-"""Seconds between two lines of progress, if the output is no terminal."""
+"""Seconds between two lines of progress, if the output is not a terminal."""
 
 _LOG_LINES = 4
-"""The latest lines of the log, which stand under the live view."""
+"""Number of recent log lines under the live view."""
 
 
 class Display:

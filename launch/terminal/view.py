@@ -14,7 +14,7 @@ from launch.terminal.console import clock, size
 from zoray._core.rollouts.statistics import by_function
 
 _MAX_REPLICAS = 12
-"""The table of replicas has at most so many rows."""
+"""Largest number of rows in the table of replicas."""
 
 _OF_COMPLETIONS = {
     "completion_length": "{:.1f} tokens",
@@ -43,7 +43,7 @@ def line(progress: Progress) -> str:
 
 
 def view(status: RunStatus, width: int) -> RenderableType:
-    """Render everything about a run in progress, for a terminal of so many columns."""
+    """Render everything about a run in progress, for a terminal of `width` columns."""
     progress = status.progress
     doing = status.state if status.state == "stopping" else progress.activity
     grid = Table.grid(padding=(0, 2))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 
-from actors.storage._access import owner_of
 from zoray._core.runs import RunFolder
 from zoray._core.store.base import LOG
 
@@ -14,7 +13,7 @@ def print_log(run: str, follow: bool) -> None:
     folder = RunFolder.find(run)
     position = 0
     while True:
-        goes_on = follow and owner_of(folder) is not None  # asked first, so that the last lines are not missed
+        goes_on = follow and folder.store.owner() is not None  # asked first, so that the last lines are not missed
         for line in folder.store.lines(LOG, position):
             print(line.decode(), end="", flush=True)
             position += len(line)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -33,25 +34,25 @@ def log(run: str, as_json: bool, parquet: Path | None, last: int | None, output_
     Neither the model nor the data nor config.yaml are needed.
 
     Raises:
-        RunError: there is no such run, or the Parquet file cannot be written.
-        LedgerError: its ledger is damaged.
+        RunError: There is no such run, or the Parquet file cannot be written.
+        LedgerError: Its ledger is damaged.
     """
     folder = RunFolder.find(run, output_dir)
     console = plain_console()
     ledger = open_ledger(folder)
-    rows = _rows(ledger, max(0, ledger.next_step - last) if last else 0, folder)
+    sites = sorted(ledger.header.get("sites", ()))
+    lists = {"sites": partial(attendance, sites=sites)} if sites else {}
+    rows = _rows(ledger, max(0, ledger.next_step - last) if last else 0, folder, lists)
     if parquet is not None:
         console.print(f"{_write_parquet(rows, parquet)} commits: {parquet}")
     elif as_json:
         for row in rows:
             print(to_json({**row, "coefficients": row["coefficients"].tolist()}))
     else:
-        lists = ["sites"] if "sites" in ledger.header else []
         table = Table(*_SHOWN, "hash", *lists, box=None, pad_edge=False)
         for row in rows:
-            table.add_row(
-                *(_cell(row[name]) for name in _SHOWN), row["hash"][:12], *(" ".join(row[name]) for name in lists)
-            )
+            numbers = (_cell(row[name]) for name in _SHOWN)
+            table.add_row(*numbers, row["hash"][:12], *(" ".join(row[name]) for name in lists))
         console.print(table)
 
 
@@ -59,8 +60,8 @@ def open_ledger(folder: RunFolder, quick: bool = True) -> Ledger:
     """Open the ledger of a run for reading, and print its warnings on standard error. See `Ledger.open` for `quick`.
 
     Raises:
-        RunError: the run has none.
-        LedgerError: it is damaged.
+        RunError: The run has none.
+        LedgerError: It is damaged.
     """
     if in_progress(folder) and not folder.store.has_ledger():
         raise RunError(f"The run {folder.name} is still starting.", where=folder.address, advice="try again soon")
@@ -71,9 +72,11 @@ def open_ledger(folder: RunFolder, quick: bool = True) -> Ledger:
     return ledger
 
 
-def _rows(ledger: Ledger, start: int, folder: RunFolder) -> Iterator[dict[str, Any]]:
+def _rows(
+    ledger: Ledger, start: int, folder: RunFolder, lists: Mapping[str, Callable[[Commit], list[str]]]
+) -> Iterator[dict[str, Any]]:
+    """Yield the row of each commit from `start` on. `lists` makes further columns, each a list of names."""
     metrics = {int(row["step"]): row for row in folder.rows("steps")}
-    sites = sorted(ledger.header.get("sites", ()))
     is_private = "privacy.epsilon" in ledger.header.get("mathematics", {})
     for commit in ledger.commits(start):
         coefficients = _coefficients(commit)
@@ -81,13 +84,12 @@ def _rows(ledger: Ledger, start: int, folder: RunFolder) -> Iterator[dict[str, A
             "step": commit.step,
             "loss": math.nan if is_private else commit.loss,
             "eta": commit.eta,
-            **({"sketch_ranks": commit.sketches.ranks, "sketch_etas": commit.sketches.etas} if commit.sketches else {}),
-            **({"slope_scales": list(commit.slopes.scales)} if commit.slopes else {}),
+            **commit.columns(),
             "decay": commit.decay,
             "terms": len(coefficients),
             "norm": math.sqrt(np.square(coefficients, dtype=np.int64).sum()),
             "applied": commit.applied,
-            **({"sites": attendance(commit, sites)} if sites else {}),
+            **{name: read(commit) for name, read in lists.items()},
             **{name: metrics.get(commit.step, {}).get(name, math.nan) for name in _METRICS},
             "coefficients": coefficients,
             "hash": commit.hash.hex(),

@@ -8,6 +8,7 @@ from typing import Any
 
 from launch.terminal.console import plain_console
 from zoray._core.evaluation import comparable_rows
+from zoray._core.files import local_or
 from zoray._core.rollouts.statistics import OF_FUNCTION, by_function
 from zoray._core.runs import RunFolder
 from zoray.errors import ConfigError, RunError
@@ -23,8 +24,8 @@ def plot(run: str, to: Path | None, output_dir: str) -> None:
     """Draw a run's metrics.
 
     Raises:
-        RunError: the run is unknown, has no step yet, or the picture cannot be written.
-        ConfigError: matplotlib is not installed.
+        RunError: The run is unknown, has no step yet, or the picture cannot be written.
+        ConfigError: Matplotlib is not installed.
     """
     folder = RunFolder.find(run, output_dir)
     steps = list(folder.rows("steps"))
@@ -51,7 +52,7 @@ def plot(run: str, to: Path | None, output_dir: str) -> None:
     else:
         _draw_time(axes[1, 1], steps)
     figure.suptitle(f"{folder.name}: {steps[-1]['step'] + 1} steps", fontweight="bold")
-    path = to or (Path(f"{folder.name}.png") if folder.store.is_remote else folder.path / "plot.png")
+    path = to or Path(local_or(folder.store.locate("plot.png"), f"{folder.name}.png"))
     try:
         figure.savefig(path, dpi=120, format="png")
     except OSError as error:
@@ -62,7 +63,7 @@ def plot(run: str, to: Path | None, output_dir: str) -> None:
 
 
 def smooth(values: list[float], share: float = 0.02) -> list[float]:
-    """Return the exponential moving average over about `share` of the values; NaNs are passed over."""
+    """Return the exponential moving average over about `share` of the values; NaNs are skipped."""
     rate = 1 / max(1.0, share * len(values))
     average = math.nan
     averages = []

@@ -50,8 +50,8 @@ def show(run: str, as_json: bool, output_dir: str) -> None:
     """Show where a run is and what its replicas do, or what came of it.
 
     Raises:
-        RunError: there is no such run, or it has failed to start.
-        ResourceError: its coordinator does not reply.
+        RunError: There is no such run, or it has failed to start.
+        ResourceError: Its coordinator does not reply.
     """
     with explaining_absence(run, output_dir):
         control = Run(run, output_dir)
@@ -72,7 +72,9 @@ def show(run: str, as_json: bool, output_dir: str) -> None:
 def show_summary(summary: Summary, end: str | None = None, folder: RunFolder | None = None) -> None:
     """Say what came of a run that is not in progress, and how it can go on.
 
-    `end` says how it ended, if more is known than what the run's folder tells. `folder` saves opening that again.
+    Args:
+        end: How it ended, if more is known than what the run's folder tells.
+        folder: The run's folder, if it is open already.
     """
     folder = folder or RunFolder(summary.path)
     console = plain_console()
@@ -112,7 +114,7 @@ def watch(run: str, output_dir: str) -> None:
     """Show a run until it ends.
 
     Raises:
-        RunError: there is no such run, or its job was killed.
+        RunError: There is no such run, or its job was killed.
     """
     control = Run(run, output_dir)
     try:
@@ -145,7 +147,7 @@ def scale(run: str, replicas: int, output_dir: str, memory: str | None = None) -
     """Change how many replicas a run should have, and the memory of those that are started from now on.
 
     Raises:
-        RunError, ResourceError, ConfigError: as `launch.control.Run.scale`.
+        RunError, ResourceError, ConfigError: As in `launch.control.Run.scale`.
     """
     control = Run(run, output_dir)
     before = control.scale(replicas, memory)
@@ -169,7 +171,7 @@ def stop(run: str, output_dir: str) -> None:
     """End a run at its next step boundary.
 
     Raises:
-        RunError, ResourceError: as `launch.control.Run.stop`.
+        RunError, ResourceError: As in `launch.control.Run.stop`.
     """
     control = Run(run, output_dir)
     control.stop()

@@ -11,15 +11,15 @@ import pytest
 
 from actors.reporting.exporter import Exporter
 from actors.reporting.step_times import Split
+from tests.simulation.model import spsa
 from tests.unit.test_journal import record
 from zoray._core.evaluation import REWARD, Evaluation
-from zoray._core.gradients.spsa import TwoSided
 from zoray._core.protocol.membership import Membership, Placement, ReplicaPhase
 from zoray._core.protocol.messages import Counters
 from zoray._core.protocol.state import Member, Settings, initial_state
 
 MEMBERS = Membership(2)
-STATE = initial_state(Settings(max_steps=7, estimator=TwoSided(2), learning_rate=lambda step: 0.5), 0, bytes(32))
+STATE = initial_state(Settings(max_steps=7, committer=spsa(2), learning_rate=lambda step: 0.5), 0, bytes(32))
 PAGE = Path(__file__).parents[2] / "docs" / "monitoring.md"
 
 

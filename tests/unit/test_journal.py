@@ -10,17 +10,17 @@ from typing import Any
 
 import pytest
 
-from actors.reporting import journal as _goodput
 from actors.reporting.describe import first_estimate
 from actors.reporting.exporter import Exporter
 from actors.reporting.journal import Journal
 from actors.reporting.status import Progress
 from actors.reporting.trackers import Trackers
+from tests.simulation.model import spsa
 from zoray._core.evaluation import Evaluation
-from zoray._core.gradients.spsa import TwoSided
 from zoray._core.methods.probes import ProbeResult, decide_commit
 from zoray._core.protocol.messages import Counters, Finish, Kind, StepRecord
 from zoray._core.protocol.state import Member, Settings, initial_state
+from zoray._core.rollouts.statistics import CompletionSums
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig
 
@@ -164,9 +164,9 @@ def test_the_time_left_follows_the_number_of_replicas(journal: Journal) -> None:
 
 
 def test_the_first_estimate_leaves_out_the_pass_that_warms_a_replica_up() -> None:
-    settings = Settings(max_steps=100, estimator=TwoSided(2), learning_rate=lambda step: 0.5)
+    settings = Settings(max_steps=100, committer=spsa(2), learning_rate=lambda step: 0.5)
     state = replace(initial_state(settings, 0, bytes(32)), members={"r0": Member(held=0)})
-    passes = 100 * len(settings.estimator.passes)
+    passes = 100 * len(settings.committer.passes)
     estimates = [
         first_estimate(replace(state, durations={Kind.PASS: seconds}), Progress(0, 100))
         for seconds in ((9.0,), (9.0, 0.5))
@@ -177,7 +177,7 @@ def test_the_first_estimate_leaves_out_the_pass_that_warms_a_replica_up() -> Non
 def test_goodput_loses_starts_rollbacks_and_takeovers_but_not_a_pause(tmp_path, monkeypatch):
     now = 0.0
     clock = SimpleNamespace(time=lambda: now, monotonic=lambda: now)
-    monkeypatch.setattr(_goodput, "time", clock)
+    monkeypatch.setattr("actors.reporting._figures.time", clock)
     monkeypatch.setattr("actors.reporting.journal.time", clock)
 
     def coordinator(step, after, takeover=False):
@@ -205,3 +205,15 @@ def test_goodput_loses_starts_rollbacks_and_takeovers_but_not_a_pause(tmp_path, 
     commit(first, 1, 6 / 16)
     commit(coordinator(2, after=5.0, takeover=True), 2, 9 / 30)
     commit(coordinator(3, after=1000.0), 3, 12 / 34)
+
+
+@pytest.mark.parametrize(("answers", "has_collapsed"), [(["yes", "yes"], True), (["yes", "no"], False)])
+def test_one_answer_for_all_prompts_is_a_collapse(answers, has_collapsed, journal):
+    for step in range(20, 30):
+        sums = CompletionSums(groups=1, silent_groups=1)
+        sums.count_texts([answers[step % 2]] * 8)
+        assert not journal.progress.warnings
+        journal.report(record(step, statistics=(sums.numbers(),)))
+    (warning,) = journal.progress.warnings
+    assert ("collapse" in warning) == has_collapsed
+    assert journal.exporter.registry.get_sample_value("zoray_groups_without_signal_ratio", {"run": "r"}) == 1

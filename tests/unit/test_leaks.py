@@ -33,10 +33,10 @@ from launch.summary import summarize
 from launch.terminal.view import facts, line
 from launch.watching.plot import plot
 from tests.conftest import SENTENCES
+from tests.simulation.model import spsa
 from tests.unit.test_journal import record
 from zoray._core.config.load import load
 from zoray._core.data.load import load_task
-from zoray._core.gradients.spsa import TwoSided
 from zoray._core.models.source import load_tokenizer
 from zoray._core.privacy.budget import make_key
 from zoray._core.protocol.messages import Item, Kind
@@ -87,7 +87,7 @@ def reported(config, slow_step, steps=20):
     for step in range(steps):
         seconds = 7.0 if step == slow_step else 2.0
         times = {"decided": 10 + seconds, "durable": 10.5 + seconds, "probe_seconds": seconds}
-        journal.report(record(step, statistics=((0.1 * step,),), **times))
+        journal.report(record(step, epsilons=(0.1 * step,), **times))
     journal.say("the last line")
     journal.close()
     return journal
@@ -109,11 +109,11 @@ def test_nothing_that_is_reported_depends_on_the_time_of_a_pass(project, tmp_pat
 
 
 def test_the_first_passes_give_no_estimate_of_the_time_left():
-    settings = Settings(max_steps=100, estimator=TwoSided(2), learning_rate=lambda step: 0.5)
+    settings = Settings(max_steps=100, committer=spsa(2), learning_rate=lambda step: 0.5)
     state = replace(
         initial_state(settings, 0, bytes(32)), members={"r0": Member(held=0)}, durations={Kind.PASS: (9, 1)}
     )
-    members = SimpleNamespace(staying=list, _replaced=list)
+    members = SimpleNamespace(staying=list, replaced=list)
     public, private = (describe_progress(Progress(0, 100, hides_times=on), members, state, "") for on in (False, True))
     assert public.remaining > 0 and private.remaining is None
 
