@@ -87,11 +87,19 @@ class _MovedModule(Loader):
         sys.modules[module.__name__] = import_module(_moved()[module.__name__])
 
 
+def _star(module: ModuleType) -> list[str]:
+    """Return what `from module import *` takes."""
+    return list(vars(module).get("__all__") or (name for name in vars(module) if not name.startswith("_")))
+
+
 class _Package(ModuleType):
     """Stands for a package that has moved. It is an object of its own, because its modules may now be anywhere."""
 
     def __getattr__(self, name: str) -> Any:
-        value = getattr(import_module(_moved()[self.__name__]), name, self)
+        home = import_module(_moved()[self.__name__])
+        if name == "__all__":
+            return [name for name in _star(home) if not isinstance(getattr(home, name), ModuleType)]
+        value = getattr(home, name, self)
         return former_submodule(self.__name__, name) if isinstance(value, ModuleType) else value
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -122,6 +130,9 @@ def _add_aliases(module: ModuleType) -> None:
     entry = TABLE[module.__name__]
 
     def old_name(name: str) -> Any:
+        if name == "__all__":
+            others = _star(import_module(entry["module"])) if "module" in entry else []
+            return [*_star(module), *others, *entry.get("names", {})]
         if name in entry.get("names", {}):
             return resolve_name(entry["names"][name])
         if "module" in entry and not name.startswith("__"):
