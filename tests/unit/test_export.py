@@ -155,7 +155,7 @@ def test_an_adapter_of_a_tied_head_leaves_the_embeddings(tied: BuiltRun, tmp_pat
 
 
 def test_a_wrong_merge_leaves_no_export(tied: BuiltRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zoray._core.models.merge._untie_if_adapted", lambda model: None)
+    monkeypatch.setattr("zoray._core.models.peft._untie_if_adapted", lambda model: None)
     with pytest.raises(NumericsError, match="logits"):
         exported(tied, tmp_path / "out")
     assert list((tmp_path / "out").iterdir()) == []

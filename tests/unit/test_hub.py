@@ -17,8 +17,7 @@ from tests.unit.run_builder import build_run
 from tests.unit.test_models import config
 from zoray._core.engines.vllm_server import VllmServer
 from zoray._core.loading import load_model
-from zoray._core.models.hub import Snapshot, find_snapshot
-from zoray._core.models.source import pin_revision
+from zoray._core.models.source import Snapshot, find_snapshot, pin_revision
 from zoray._core.replica import base_digest
 from zoray.errors import LedgerError, ModelError
 
@@ -50,7 +49,7 @@ def replies(monkeypatch: pytest.MonkeyPatch, *statuses: int) -> None:
         raise error
 
     monkeypatch.setattr("huggingface_hub.HfApi.model_info", model_info)
-    monkeypatch.setattr("zoray._core.models.hub._RETRY_DELAYS", (0, 0))
+    monkeypatch.setattr("zoray._core.models.source._RETRY_DELAYS", (0, 0))
 
 
 def test_a_run_keeps_its_commit(repository: Path, tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ from zoray._core.ledger.log import Ledger
 from zoray._core.loading import load_model, make_batches
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
-from zoray._core.trainables.linear_probe_scale import measure_scale
+from zoray._core.trainables.linear_probe import measure_scale
 from zoray.errors import ConfigError, DataError, ModelError, RunError
 
 WORDS = {"kind": "classification", "prompt": "{text}", "label_words": {"bad": "bad", "good": "good", "dull": "the"}}

@@ -16,9 +16,8 @@ from tests.unit.run_builder import BuiltRun, build_run, write_config
 from zoray._core.config.load import load
 from zoray._core.loading import load_model
 from zoray._core.memory.streamed import Streamed
-from zoray._core.models.token_layers import add_token_rows
 from zoray._core.replica import Replica
-from zoray._core.trainables.new_tokens import untrained_rows
+from zoray._core.trainables.new_tokens import add_token_rows, untrained_rows
 from zoray.errors import ConfigError
 
 TRAINED_MODEL = Path(__file__).parents[1] / "model"

@@ -20,8 +20,8 @@ from tests.conftest import make_model
 from tests.unit.run_builder import build_run
 from tests.unit.test_models import config
 from zoray._core.loading import load_model
-from zoray._core.models.initial import UniformKernel
 from zoray._core.replica import base_digest
+from zoray.compat.rules_1._adapters import UniformKernel
 from zoray.errors import DataError, LedgerError, ModelError, RunError
 
 LORA = {"lora": {"r": 2}}

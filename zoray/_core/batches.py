@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import cast
 
 import numpy as np
 import numpy.typing as npt
@@ -12,18 +13,18 @@ from zoray._core.data.base import Task
 from zoray._core.data.examples import sample_ids
 from zoray._core.forward.batch import Batch, Divisible, in_parts, join_batches
 from zoray._core.models.outputs import moved
-from zoray._core.plan import make_plan
-from zoray._core.schema import RunConfig
+from zoray._core.plan import Plan
+from zoray._core.schema.replica_keys import BatchKeys
 
 
 class Batches:
     """The batches that the run's plan asks for."""
 
-    def __init__(self, config: RunConfig, task: Task, device: str = "cpu") -> None:
+    def __init__(self, config: BatchKeys, task: Task, device: str = "cpu") -> None:
         self._config = config
         self.task = task
         self.device = device
-        self._plan = make_plan(config)
+        self._plan = cast(Plan, config.plan)
 
     def first(self) -> Batch:
         """Return the batch of a replica's self-check."""
@@ -32,8 +33,8 @@ class Batches:
     def of_pass(self, step: int, number: int) -> list[Batch]:
         """Return the batches of a pass. If directions share one, it is the same object."""
         batches = self._plan.batches(self.task, step, number)
-        moved = {id(batch): self._on_device(batch) for batch in batches}
-        return [moved[id(batch)] for batch in batches]
+        placed = {id(batch): self._on_device(batch) for batch in batches}
+        return [placed[id(batch)] for batch in batches]
 
     def of_evaluation(self, number: int) -> Batch:
         """Return batch number `number` of an evaluation."""
@@ -41,7 +42,7 @@ class Batches:
 
     def example(self, index: int) -> Batch:
         """Return one training example, for an estimator that samples by itself."""
-        return {name: tensor.to(self.device) for name, tensor in self.task.batch([index]).items()}
+        return moved(self.task.batch([index]), self.device)
 
     def _on_device(self, batch: Batch) -> Batch:
         memory = self._config.memory
@@ -51,31 +52,18 @@ class Batches:
         return {name: tensor.to(self.device) for name, tensor in batch.items()}
 
 
-class CachedFeatures(Batches):
-    """The same examples in every step. A frozen model turns each into features once.
+class _Features(Batches):
+    """Batches of features, which a frozen model computes once for each example.
 
     Args:
-        read: runs the frozen model on a batch, and returns the batch of its features.
+        read: A function that runs the frozen model on a batch, and returns the batch of its features.
     """
 
-    def __init__(self, config: RunConfig, task: Task, device: str, read: Callable[[Batch], Batch]) -> None:
+    def __init__(self, config: BatchKeys, task: Task, device: str, read: Callable[[Batch], Batch]) -> None:
         super().__init__(config, task, device)
         self._read = read
-        self._passes: dict[int, Batch] = {}
+        self._training: dict[int, Batch] = {}
         self._evaluations: dict[int, Batch] = {}
-
-    def first(self) -> Batch:
-        """Return a few examples of the first pass."""
-        return self._features(self._examples(0)[: self._config.rows_read])
-
-    def of_pass(self, step: int, number: int) -> list[Batch]:
-        """Return one batch, for all directions of the pass."""
-        if number not in self._passes:
-            ids = self.task.longest_first(self._examples(number))
-            rows = self._config.rows_read
-            parts = [self._features(ids[first : first + rows]) for first in range(0, len(ids), rows)]
-            self._passes[number] = join_batches(parts)
-        return [self._passes[number]] * len(self._plan.passes[number])
 
     def of_evaluation(self, number: int) -> Batch:
         """Return the features of evaluation batch `number`."""
@@ -83,33 +71,40 @@ class CachedFeatures(Batches):
             self._evaluations[number] = self._read_in_parts(super().of_evaluation(number))
         return self._evaluations[number]
 
-    def _features(self, ids: npt.NDArray[np.int64]) -> Batch:
-        return self._read_in_parts(self._on_device(self.task.divisible_batch(ids)))
-
     def _read_in_parts(self, batch: Batch) -> Batch:
         return join_batches(list(in_parts(batch, self._read)))
 
+
+class CachedFeatures(_Features):
+    """The same examples in every step, cached by pass."""
+
+    def first(self) -> Batch:
+        """Return a few examples of the first pass."""
+        return self._features(self._examples(0)[: self._config.rows_read])
+
+    def of_pass(self, step: int, number: int) -> list[Batch]:
+        """Return one batch, for all directions of the pass."""
+        if number not in self._training:
+            ids = self.task.longest_first(self._examples(number))
+            rows = self._config.rows_read
+            parts = [self._features(ids[first : first + rows]) for first in range(0, len(ids), rows)]
+            self._training[number] = join_batches(parts)
+        return [self._training[number]] * len(self._plan.passes[number])
+
+    def _features(self, ids: npt.NDArray[np.int64]) -> Batch:
+        return self._read_in_parts(self._on_device(self.task.divisible_batch(ids)))
+
     def _examples(self, number: int) -> npt.NDArray[np.int64]:
         """Return the examples of a pass. If they do not divide evenly, the last pass wraps around to the first ones."""
-        passes = len(self._config.passes)
+        passes = len(self._plan.passes)
         count = min(self.task.train_size, passes * self._config.per_direction_batch_size)
         size = math.ceil(count / passes)
         ids = sample_ids(self._config.seed, self.task.train_size, 0, count)
         return ids[np.arange(number * size, (number + 1) * size) % count]
 
 
-class PrivateFeatures(Batches):
-    """The examples of a private run, as features. They stay in this process.
-
-    Args:
-        read: The function that runs the frozen model on a batch, and returns the batch of its features.
-    """
-
-    def __init__(self, config: RunConfig, task: Task, device: str, read: Callable[[Batch], Batch]) -> None:
-        super().__init__(config, task, device)
-        self._features: dict[int, Batch] = {}
-        self._read = read
-        self._evaluations: dict[int, Batch] = {}
+class PrivateFeatures(_Features):
+    """The examples of a private run, cached one by one. They stay in this process."""
 
     def first(self) -> Batch:
         """Return the features of one example."""
@@ -117,18 +112,6 @@ class PrivateFeatures(Batches):
 
     def example(self, index: int) -> Batch:
         """Return an example's features. Each is read alone, so that no row can change another's."""
-        if index not in self._features:
-            self._features[index] = moved(self._read(super().example(index)), "cpu")
-        return moved(self._features[index], self.device)
-
-    def of_evaluation(self, number: int) -> Batch:
-        """Return the features of evaluation batch `number`."""
-        if number not in self._evaluations:
-            self._evaluations[number] = join_batches(list(in_parts(super().of_evaluation(number), self._read)))
-        return self._evaluations[number]
-
-
-def batch_for(task: Task, config: RunConfig, step: int, direction: int) -> Batch:
-    """Return the batch of one direction of an SPSA run."""
-    pass_number, index = divmod(direction, config.directions_per_pass)
-    return make_plan(config).batches(task, step, pass_number)[index]
+        if index not in self._training:
+            self._training[index] = moved(self._read(super().example(index)), "cpu")
+        return moved(self._training[index], self.device)

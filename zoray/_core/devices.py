@@ -28,7 +28,7 @@ _OLDER_TORCH = (
 )
 
 _OUT_OF_MEMORY = re.compile(r"can't allocate memory|out of memory|_ALLOC_FAILED|std::bad_alloc")
-"""How torch's CPU allocator, C++, CUDA, Triton, NCCL, cuBLAS and cuDNN say it. Its GPU allocator has a class."""
+"""Messages of torch's CPU allocator, C++, CUDA, Triton, NCCL, cuBLAS and cuDNN. The GPU allocator has a class."""
 
 _GPU_FAULT = re.compile(r"(CUDA|HIP) (driver )?error|CUBLAS_STATUS_|CUDNN_STATUS_")
 
@@ -46,12 +46,9 @@ def driver_cuda_version() -> tuple[int, int] | None:
 
 
 def require_driver() -> None:
-    """Check that torch is built for GPUs, and that the machine's driver is new enough for it.
+    """Raise ResourceError if torch is not built for GPUs, or if the machine's driver is too old for it.
 
     Ray counts a GPU whatever its driver is, so a replica can be placed on one that torch cannot use.
-
-    Raises:
-        ResourceError: one of them does not fit.
     """
     import torch
 
@@ -77,11 +74,7 @@ def require_driver() -> None:
 
 
 def require_gpu() -> None:
-    """Check that torch can compute on this process's GPU.
-
-    Raises:
-        ResourceError: it cannot.
-    """
+    """Raise ResourceError if torch cannot compute on this process's GPU."""
     import torch
 
     require_driver()
@@ -107,12 +100,10 @@ def has_bfloat16() -> bool:
 
 
 def best_dtype(needs_16_bits: bool = False) -> Dtype:
-    """Return bfloat16 if this process's GPU has it.
-
-    Otherwise prefer float32 if that will do: many models overflow in float16.
+    """Return bfloat16 if this process's GPU has it, or else float32 if that will do: many models overflow in float16.
 
     Raises:
-        ResourceError: see `require_gpu`.
+        ResourceError: See `require_gpu`.
     """
     require_gpu()
     if has_bfloat16():
@@ -124,7 +115,7 @@ def prepare_gpu(dtype: str) -> None:
     """Check and set up this process's GPU before a model is loaded, and warn if it is slow in the run's dtype.
 
     Raises:
-        ResourceError: see `require_gpu`.
+        ResourceError: See `require_gpu`.
     """
     import torch
 

@@ -44,14 +44,14 @@ class Identity:
     """What decides the numbers a replica computes.
 
     Attributes:
-        version: is the version of Zoray.
-        code: is the digest (hex) of the sources of `zoray`.
-        config: is the digest (hex) of the keys of the configuration that change the numbers.
-        base: is the digest (hex) of the base model with new heads and adapters.
-        layout: is the digest (hex) of the trainable parameters' names, shapes and dtypes.
-        data: is the digest (hex) of the tokenized training data.
-        proof: says how the model is run, as the JSON of a `zoray._core.forward.self_check.SelfCheck`.
-        objective: is what the probes minimize; of a user's function, with a digest of its source.
+        version: Version of Zoray.
+        code: Digest (hex) of Zoray's sources.
+        config: Digest (hex) of the keys of the configuration that change the numbers.
+        base: Digest (hex) of the base model with new heads and adapters.
+        layout: Digest (hex) of the trainable parameters' names, shapes and dtypes.
+        data: Digest (hex) of the tokenized training data.
+        proof: How the model is run, as the JSON of a `SelfCheck`.
+        objective: What the run minimizes; of a user's function, with a digest of its source.
     """
 
     version: str
@@ -77,10 +77,7 @@ class Identity:
 
 
 def identify(replica: Replica, data: str, config: RunConfig) -> Identity:
-    """Return the identity of a replica at step 0, after `Estimator.prepare`.
-
-    `data` is the digest of the training data.
-    """
+    """Return the identity of a replica at step 0, after `Worker.prepare`. `data` is the training data's digest."""
     own_classes = source_digests({"loss": config.loss, "optimizer": config.optimizer}, config.task.functions_dir)
     return Identity(
         version=__version__,
@@ -116,10 +113,7 @@ def _config_digest(config: RunConfig) -> str:
 def ledger_header(
     config: RunConfig, identity: Identity, task: Task, core: bytes = b"", prepared: Mapping[str, Any] | None = None
 ) -> Header:
-    """Return the header of a new ledger.
-
-    `core` is the run's core.safetensors, `prepared` is from `Estimator.prepare`.
-    """
+    """Return a new ledger's header. `core` is the run's core.safetensors, `prepared` is from `Worker.prepare`."""
     header: Header = {
         "run_seed": config.seed,
         "identity": _recorded(identity),
@@ -158,11 +152,6 @@ def _recorded(identity: Identity) -> RecordedIdentity:
         proof=dict(identity.proof),
         objective=identity.objective.partition(SOURCE)[0],
     )
-
-
-def has_base(header: Header, replica: Replica) -> bool:
-    """Return whether a replica at step 0 has the weights that a ledger began with."""
-    return bool(header["identity"]["base"] == f"{replica.base_digest():016x}")
 
 
 def check_base(header: Header, replica: Replica, where: str) -> None:

@@ -11,7 +11,7 @@ from zoray._core.forward.self_check.trials import first_forward
 from zoray._core.memory.base import is_partitioned, own_part
 from zoray._core.models.bnb import unrounded_activations
 from zoray._core.models.outputs import difference, logits_of, moved, sample_batch, tolerance
-from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import LoadCheckKeys
 from zoray._core.trainables import make_trainable
 from zoray._core.update.digest import tensor_digest
 from zoray.errors import ModelError, shorten
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from zoray._core.replica import Replica
 
 _SAMPLED_WEIGHTS = 1 << 14
-"""Weights of each parameter that are compared bit for bit. In 16 bits, rounding hides small damage in the loss."""
+"""Weights per parameter that are compared bit for bit. In 16 bits, rounding hides small damage in the loss."""
 
 
 class _RecordedWeight(NamedTuple):
@@ -37,13 +37,9 @@ class _RecordedWeight(NamedTuple):
 
 
 class Reference:
-    """A model's weights and logits right after `from_pretrained`, to compare the finished replica with.
+    """A model's weights and logits right after `from_pretrained`, to compare the finished replica with."""
 
-    Args:
-        device: says where the replica computes.
-    """
-
-    def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase, device: str) -> None:
+    def __init__(self, config: LoadCheckKeys, tokenizer: PreTrainedTokenizerBase, device: str) -> None:
         self._config = config
         self._tokenizer = tokenizer
         self._device = device
@@ -73,7 +69,7 @@ class Reference:
         """Compare a replica at step 0 with the record, after its self-check and its digests.
 
         Raises:
-            ModelError: its loss, its logits or its weights differ.
+            ModelError: Its loss, its logits or its weights differ.
         """
         faults = [] if self._logits is None else self._compare_outputs(replica, self._logits)
         replica.memory.free_copies()

@@ -1,6 +1,7 @@
 """Puts the parts of a run together: from its configuration to a replica. Every process gets the same bits.
 
 The steps are `load_model` or `load_placed`; `make_trainable_file`, once in a run; `make_replica`; and `make_batches`.
+They take the whole configuration, and each part gets the record of its own keys (`zoray._core.schema.replica_keys`).
 """
 
 from __future__ import annotations
@@ -24,11 +25,12 @@ from zoray._core.load_check import Reference
 from zoray._core.memory.base import Resident, WeightStore
 from zoray._core.memory.disk import loading_to_disk
 from zoray._core.memory.streamed import Streamed
-from zoray._core.models.checkpoint import Checkpoint, align, device_of
+from zoray._core.models.checkpoint import Checkpoint, align
 from zoray._core.models.quiet import quiet
 from zoray._core.recipe import make_recipe
 from zoray._core.replica import Replica
 from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import PlacementKeys
 from zoray._core.trainables import make_trainable
 
 MakeMemory = Callable[[nn.Module, Directions], WeightStore]
@@ -40,7 +42,7 @@ def choose_dtype(config: RunConfig) -> Dtype:
     """Return what `dtype: auto` means in this process. In a run the first replica chooses, for all others too.
 
     Raises:
-        ResourceError: the run has GPUs, and this process cannot use one.
+        ResourceError: The run has GPUs, and this process cannot use one.
     """
     # vLLM has no adapters in float32.
     return best_dtype(needs_16_bits=config.engine_rule.has_server) if config.gpus_per_replica else "float32"
@@ -54,12 +56,12 @@ def load_model(
     New weights (a classification head, adapters) depend on `seed` alone.
 
     Args:
-        config: decides the model by its keys `model`, `dtype`, `task`, `trainable` and `seed`.
-        num_labels: is the number of classes, for a classification.
-        id2label: holds the names of the classes, if they have any.
+        config: The run's configuration. Its keys `model`, `dtype`, `task`, `trainable` and `seed` decide the model.
+        num_labels: Number of classes, for a classification.
+        id2label: Names of the classes, if they have any.
 
     Raises:
-        ModelError: the model is missing, damaged, or not of the kind the task needs.
+        ModelError: The model is missing, damaged, or not of the kind the task needs.
         ConfigError: `trainable` matches nothing.
     """
     return _load(_with_own_dtype(config), {"num_labels": num_labels, "id2label": id2label}, lambda _: None)
@@ -74,20 +76,19 @@ def load_placed(
 ) -> tuple[nn.Module, MakeMemory]:
     """Load a model to the place that `memory` names: a device, a disk, or several processes.
 
-    With `memory.kind: zero3`, all processes of the replica must call this, after `zoray._core.memory.process_group` has
-    connected them. Weights that are left out or newly made are named in warnings.
+    With `memory.kind: zero3`, all processes of the replica must call this, after `join_process_group`. Weights that
+    are left out or newly made are named in warnings.
 
     Args:
-        config: is the run's configuration.
-        num_labels, id2label: describe the classes, as for `load_model`.
-        reference: records the plain model.
+        num_labels, id2label: The classes, as for `load_model`.
+        reference: The load check, which records the plain model.
 
     Returns:
         The model, and the function that makes the `memory` of its `Replica`.
 
     Raises:
         ConfigError: DeepSpeed or the folder `memory.nvme_path` is missing.
-        ModelError: see `load_model`.
+        ModelError: See `load_model`.
         ResourceError: torch cannot use the GPU.
     """
 
@@ -99,32 +100,35 @@ def load_placed(
 
     config = _with_own_dtype(config)
     labels = {"num_labels": num_labels, "id2label": id2label}
-    memory = config.memory
-    device = device_of(config)
-    if device == "cuda":
-        prepare_gpu(config.dtype)
-    if config.gpus_per_replica > 1 and device == "cuda":
+    return _place(config.placement_keys, lambda: _load(config, labels, on_loaded))
+
+
+def _place(keys: PlacementKeys, load: Callable[[], nn.Module]) -> tuple[nn.Module, MakeMemory]:
+    """Call `load` so that the weights end up in their place. Return what `load_placed` does."""
+    memory = keys.memory
+    if keys.device == "cuda":
+        prepare_gpu(keys.dtype)
+    if keys.device == "cuda" and keys.gpus_per_replica > 1:
         text = "gpus_per_replica is %g, but a replica computes on one GPU; memory.kind zero3 splits it over several"
-        _log.warning(text, config.gpus_per_replica)
+        _log.warning(text, keys.gpus_per_replica)
     if memory.kind == "zero3":
         from zoray._core.memory.zero3 import Zero3, partitioned_loading
 
         offload = memory.offload == "cpu"
-        with partitioned_loading(getattr(torch, config.dtype), offload):
-            model = _load(config, labels, on_loaded)
-        return model, lambda model, directions: Zero3(model, directions, offload)
+        with partitioned_loading(getattr(torch, keys.dtype), offload):
+            return load(), lambda model, directions: Zero3(model, directions, offload)
     with loading_to_disk(memory.nvme_path) if memory.nvme_path else nullcontext():
-        model = _load(config, labels, on_loaded)
+        model = load()
     if memory.kind == "streamed":
-        return model, lambda model, directions: Streamed(model, directions, device)
-    return model if device == "cpu" else model.to(device), Resident
+        return model, lambda model, directions: Streamed(model, directions, keys.device)
+    return model if keys.device == "cpu" else model.to(keys.device), Resident
 
 
 def make_trainable_file(config: RunConfig, model: nn.Module, task: Task) -> bytes:
     """Return the run's core.safetensors, or empty if its trainable has none.
 
     Raises:
-        ZorayError: the model or the data do not suit the trainable.
+        ZorayError: The model or the data do not suit the trainable.
     """
     engine = make_engine(config)
     file = make_trainable(config).make_file(lambda: engine.runnable_model(model), task)

@@ -14,11 +14,12 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from math import ceil, prod
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from zoray._core.engines.vllm_command import gpu_share_of, server_options
 from zoray._core.recipe import make_recipe
 from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import EngineKeys, ModelKeys
 from zoray._core.schema.trainables import BIAS_AND_NORM, TrainableLora
 from zoray.errors import ResourceError
 
@@ -32,31 +33,31 @@ PROCESS = 380 * _MIB
 """Interpreter, libraries and tokenizer of a replica's process: 372 MiB in a Ray actor with SmolLM2's tokenizer."""
 
 CUDA = 512 * _MIB
-"""The CUDA context and the libraries' kernels take so many bytes on the GPU."""
+"""Bytes of the CUDA context and the libraries' kernels on the GPU."""
 
 _CUDA_ON_HOST = 3 * _GIB
-"""The driver, cuBLAS, NCCL and Triton take so many bytes on the host, in each process that uses a GPU."""
+"""Bytes of the driver, cuBLAS, NCCL and Triton on the host, in each process that uses a GPU."""
 
 _COMPILER = 2 * _GIB
-"""torch.compile takes so many bytes in the replica's process."""
+"""Bytes of torch.compile in the replica's process."""
 
 _COMPILER_WORKER = 512 * _MIB
-"""Each of its workers takes so many. There is one for each of the replica's threads (`zoray._core.forward.compiled`)."""
+"""Bytes of each of its workers. There is one for each of the replica's threads."""
 
 _VLLM_SERVER = 2 * _GIB
-"""vLLM's API server takes so many bytes."""
+"""Bytes of vLLM's API server."""
 
 _VLLM_WORKER = 5 * _GIB
-"""vLLM computes in one process for each GPU, which takes so many bytes. Its users report up to 4.6 GiB."""
+"""Bytes of the process in which vLLM computes for one GPU. Its users report up to 4.6 GiB."""
 
 _VLLM_CPU_CACHE = 2 * _GIB
 """The KV cache that `zoray._core.engines.vllm_server` gives a server without GPUs."""
 
 _VLLM_ON_GPU = 2 * _GIB
-"""vLLM's CUDA context, its activations and a small KV cache take so many bytes on each GPU."""
+"""Bytes of vLLM's CUDA context, its activations and a small KV cache, on each GPU."""
 
 _VLLM_SAVINGS = ("--quantization", "-q", "--cpu-offload-gb")
-"""With these options of vLLM, its weights take less of the GPU than their shapes say."""
+"""Options of vLLM with which its weights take less of the GPU than their shapes say."""
 
 _GPU_WITHOUT_BFLOAT16 = 16 * _GIB
 """The memory of a T4."""
@@ -69,9 +70,9 @@ class Needs:
     """Peak bytes of one process of a replica, by what they are for.
 
     Attributes:
-        host: is what it needs of the machine's memory.
-        device: is what it needs on its GPU, and is empty without one.
-        disk: is what it needs under `memory.nvme_path`.
+        host: Bytes of the machine's memory.
+        device: Bytes on its GPU; empty without one.
+        disk: Bytes under `memory.nvme_path`.
     """
 
     host: dict[str, int] = field(default_factory=dict)
@@ -80,12 +81,8 @@ class Needs:
 
 
 def host_bytes(config: RunConfig) -> int:
-    """Return the bytes that one replica, with all its processes, needs of its machine's memory.
-
-    Raises:
-        ModelError: see `shapes_of`.
-    """
-    return config.memory.shards * sum(needs(config, shapes_of(config)).host.values())
+    """Return the bytes of host memory for all processes of one replica. It raises what `shapes_of` does."""
+    return config.memory.shards * sum(needs(config, shapes_of(config.model_keys)).host.values())
 
 
 def needs(config: RunConfig, shapes: Shapes) -> Needs:
@@ -96,12 +93,13 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
     if on_gpu:
         need.device["CUDA context"] = CUDA
 
+    keys = config.engine_keys
     memory = config.memory
     width = _BYTES_PER_NUMBER[config.dtype]
-    weights = _weight_bytes(config, shapes, width)
+    weights = _weight_bytes(keys, shapes, width, memory.shards)
     offloaded = memory.kind == "streamed" or memory.offload == "cpu"
     if config.engine_rule.is_external:
-        computing["weights, in vLLM's server"] = weights // _vllm_workers(config)
+        computing["weights, in vLLM's server"] = weights // _vllm_workers(keys)
     elif memory.nvme_path:
         need.disk["weights"] = weights
     elif offloaded:
@@ -112,7 +110,7 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         need.host["weights while loading or saving"] = weights
     if config.dtype == "auto" and not config.engine_rule.has_server and not memory.nvme_path:
         # A GPU without bfloat16 takes float32, for a model that fits on it or is offloaded.
-        in_float32 = _weight_bytes(config, shapes, 4)
+        in_float32 = _weight_bytes(keys, shapes, 4, memory.shards)
         if offloaded or in_float32 < _GPU_WITHOUT_BFLOAT16:
             need.host["room for float32, if a GPU has no bfloat16"] = in_float32 - weights
 
@@ -131,25 +129,22 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
     computing["activations"] = max(activations, logits)
     if optimizer := make_recipe(config).optimizer.memory_bytes(_trained_weights(config, shapes)):
         computing["optimizer"] = optimizer
-    if _has_vllm_beside_torch(config):
-        in_server = _vllm_weight_bytes(config, shapes)
+    if _has_vllm_beside_torch(keys):
+        in_server = _vllm_weight_bytes(keys, shapes)
         if on_gpu:
-            need.device.update(_vllm_on_gpu(config, in_server, sum(need.device.values())))
+            need.device.update(_vllm_on_gpu(keys, in_server, sum(need.device.values())))
         else:
             need.host["weights, in vLLM's server"] = in_server
     return need
 
 
-def check_vllm_share(config: RunConfig) -> None:
-    """Refuse this process's GPU if vLLM cannot start on it beside torch. Only weights count: the rest is estimated.
-
-    Raises:
-        ResourceError: The weights do not fit into vLLM's share of the GPU, or into what it leaves.
-    """
+def check_vllm_share(config: EngineKeys) -> None:
+    """Raise ResourceError if the weights do not fit into vLLM's share of this GPU, or torch's into the rest."""
     if not _has_vllm_beside_torch(config):
         return
     import torch
 
+    # Only weights count: all other sizes are estimates.
     gpu_bytes = torch.cuda.mem_get_info()[1]
     shapes = shapes_of(config)
     in_torch = _weight_bytes(config, shapes, _BYTES_PER_NUMBER[config.dtype])
@@ -166,23 +161,23 @@ def check_vllm_share(config: RunConfig) -> None:
     raise ResourceError(what, where="task.engine", advice=advice)
 
 
-def _has_vllm_beside_torch(config: RunConfig) -> bool:
+def _has_vllm_beside_torch(config: EngineKeys) -> bool:
     return config.engine_rule.has_server and not config.engine_rule.is_external
 
 
-def _vllm_share(config: RunConfig) -> float:
+def _vllm_share(config: EngineKeys) -> float:
     task: Any = config.task
     return gpu_share_of(config.gpus_per_replica, task.engine_args, is_alone=False)
 
 
-def _vllm_weight_bytes(config: RunConfig, shapes: Shapes) -> int:
+def _vllm_weight_bytes(config: EngineKeys, shapes: Shapes) -> int:
     """Return the bytes of the weights in each of vLLM's workers. If it shrinks them, they count as 4 bits each."""
     task: Any = config.task
     weights = _weight_bytes(config, shapes, _BYTES_PER_NUMBER[config.dtype]) // _vllm_workers(config)
     return weights if server_options(task.engine_args).keys().isdisjoint(_VLLM_SAVINGS) else weights // 4
 
 
-def _vllm_on_gpu(config: RunConfig, weights: int, in_torch: int) -> dict[str, int]:
+def _vllm_on_gpu(config: EngineKeys, weights: int, in_torch: int) -> dict[str, int]:
     """Return what vLLM adds to the bytes of torch, so that the sum is the least memory that holds both.
 
     vLLM takes a fixed share, whatever it needs. So it must fit into that share, and torch into the rest.
@@ -200,7 +195,8 @@ def _vllm_on_gpu(config: RunConfig, weights: int, in_torch: int) -> dict[str, in
 def ledger_bytes(config: RunConfig, shapes: Shapes | None = None) -> int:
     """Return about how large the run's ledger will be. The model's shapes are read if they matter and are not given."""
     codec = make_recipe(config).codec
-    commit = codec.commit_bytes(0) or codec.commit_bytes(_trained_weights(config, shapes or shapes_of(config)))
+    commit = codec.commit_bytes(0)
+    commit = commit or codec.commit_bytes(_trained_weights(config, shapes or shapes_of(config.model_keys)))
     return config.max_steps * commit
 
 
@@ -228,11 +224,11 @@ def _matches(pattern: str, name: str) -> bool:
         return False
 
 
-def shapes_of(config: RunConfig) -> Shapes:
+def shapes_of(config: ModelKeys) -> Shapes:
     """Read the parameters' shapes from the safetensors files, or else from config.json, which takes seconds.
 
     Raises:
-        ModelError: see `zoray._core.models.checkpoint.meta_model`.
+        ModelError: See `zoray._core.models.checkpoint.meta_model`.
     """
     shapes = stored_shapes(Path(config.model)) if config.layers is None else {}
     if shapes:
@@ -263,39 +259,38 @@ def _libraries(config: RunConfig) -> dict[str, int]:
     if config.compiled and config.memory.kind == "resident":
         sizes["torch.compile"] = _COMPILER + config.threads_per_replica * _COMPILER_WORKER
     if config.engine_rule.has_server:
-        sizes["vLLM's processes"] = _VLLM_SERVER + _vllm_workers(config) * _VLLM_WORKER
+        sizes["vLLM's processes"] = _VLLM_SERVER + _vllm_workers(config.engine_keys) * _VLLM_WORKER
         if not config.gpus_per_replica:
             sizes["vLLM's KV cache"] = _VLLM_CPU_CACHE
     return sizes
 
 
-def _vllm_workers(config: RunConfig) -> int:
+def _vllm_workers(config: EngineKeys) -> int:
     return max(1, ceil(config.gpus_per_replica))
 
 
-def _weight_bytes(config: RunConfig, shapes: Shapes, width: int) -> int:
+def _weight_bytes(config: ModelKeys, shapes: Shapes, width: int, shards: int = 1) -> int:
     """Return the bytes of one shard of the weights, with `width` bytes for each that is not quantized."""
     total = 0.0
     for name, shape in shapes.items():
         is_linear = len(shape) == 2 and not re.search("embed|head|wte|wpe", name)
         total += prod(shape) * (config.quantization.bits / 8 if config.quantization and is_linear else width)
-    return ceil(total / config.memory.shards)
+    return ceil(total / shards)
 
 
-@dataclass(frozen=True, slots=True)
-class _Widths:
+class _Widths(NamedTuple):
     """The sizes of a transformer's vocabulary, of its widest layer, and of its hidden states."""
 
     vocabulary: int
     widest: int
     hidden: int
 
-    @staticmethod
-    def of(shapes: Shapes) -> _Widths:
-        matrices = [shape for shape in shapes.values() if len(shape) > 1]
-        *others, vocabulary = sorted({max(shape) for shape in matrices})
-        embedding = next(shape for shape in matrices if max(shape) == vocabulary)
-        return _Widths(vocabulary, widest=max(others, default=vocabulary), hidden=min(embedding))
+
+def _widths(shapes: Shapes) -> _Widths:
+    matrices = [shape for shape in shapes.values() if len(shape) > 1]
+    *others, vocabulary = sorted({max(shape) for shape in matrices})
+    embedding = next(shape for shape in matrices if max(shape) == vocabulary)
+    return _Widths(vocabulary, widest=max(others, default=vocabulary), hidden=min(embedding))
 
 
 def _tokens_of_batch(config: RunConfig) -> int:
@@ -304,11 +299,11 @@ def _tokens_of_batch(config: RunConfig) -> int:
 
 def _pass_bytes(config: RunConfig, shapes: Shapes) -> int:
     """Return the bytes of the activations of a pass with all its rows."""
-    widths = _Widths.of(shapes)
+    widths = _widths(shapes)
     number_bytes = _BYTES_PER_NUMBER[config.dtype]
-    if config.estimator == "backprop":
+    points = config.plan.perturbed_forwards
+    if not points:
         return _tokens_of_batch(config) * _kept_for_backward(config, shapes, widths) * number_bytes
-    points = 2 * len(config.passes[0]) + (config.method_rule.estimator == "two_sided_with_curvature")
     token_bytes = 6 * widths.widest * number_bytes
     if config.trainable_rule.is_linear_probe:
         # The frozen model reads a few examples at a time. A pass has one vector of each, at every point.
@@ -321,10 +316,8 @@ def _first_logits_bytes(config: RunConfig, shapes: Shapes) -> int:
     """Return the bytes of the self-check's three float32 copies of the first batch's logits."""
     if config.task.architecture == "classifier" or config.trainable_rule.is_linear_probe:
         return 0
-    tokens = _tokens_of_batch(config)
-    if config.estimator == "backprop" and config.lower_blocks != "spsa":
-        tokens //= config.plan.rows  # its first batch is one example
-    return 3 * tokens * _Widths.of(shapes).vocabulary * 4
+    tokens = config.plan.first_rows * config.task.rows_per_example * config.task.max_length
+    return 3 * tokens * _widths(shapes).vocabulary * 4
 
 
 def _kept_for_backward(config: RunConfig, shapes: Shapes, widths: _Widths) -> int:

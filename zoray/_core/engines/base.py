@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import EngineKeys
 from zoray._core.schema.rules import EngineRules
 
 if TYPE_CHECKING:
@@ -18,13 +20,20 @@ if TYPE_CHECKING:
 
 
 class Engine(EngineRules[RunConfig]):
-    """Runs the model with `transformers`, in the replica's own process."""
+    """Runs the model with `transformers`, in the replica's own process.
+
+    `config` has all keys, for `check`. What an engine loads or starts gets only `_keys`.
+    """
+
+    @cached_property
+    def _keys(self) -> EngineKeys:
+        return self.config.engine_keys
 
     def load_base(self, labels: Mapping[str, Any]) -> Checkpoint:
         """Load the base model, as far as a replica has it. `labels` are the arguments of `load_checkpoint`."""
         from zoray._core.models.checkpoint import load_checkpoint
 
-        return load_checkpoint(self.config, **labels)
+        return load_checkpoint(self._keys, **labels)
 
     def release_base(self, model: nn.Module) -> None:
         """Drop what a replica does not need of the base model, once the trained parameters are chosen."""

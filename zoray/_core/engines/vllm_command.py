@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from zoray._core.models.source import find
-from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import EngineKeys
 from zoray.errors import ModelError
 
 PYTHON = "ZORAY_VLLM_PYTHON"
@@ -22,10 +22,10 @@ _VERSION = "0.32"
 """The release of vLLM that the tests run with."""
 
 _GPU_SHARE = 0.9
-"""vLLM takes this share of the replica's GPU memory."""
+"""vLLM's share of the replica's GPU memory."""
 
 _GPU_SHARE_BESIDE_TORCH = 0.45
-"""It takes this share if the replica has the weights too, for its backward passes."""
+"""Its share if the replica has the weights too, for its backward passes."""
 
 _LORA_RANKS = (1, 8, 16, 32, 64, 128, 256, 320, 512)
 """The values of --max-lora-rank that vLLM accepts."""
@@ -52,7 +52,7 @@ def server_program() -> list[str]:
     return [python, "-m", "vllm.entrypoints.cli.main", "serve"]  # `vllm serve`, whose script may be on no PATH
 
 
-def server_arguments(config: RunConfig, adapters: int, length: int | str, layers: Iterable[str]) -> list[str]:
+def server_arguments(config: EngineKeys, adapters: int, length: int | str, layers: Iterable[str]) -> list[str]:
     """Return the model, and the server's options for its adapters and GPUs. `VllmServer` describes the parameters."""
     task: Any = config.task
     is_alone = config.engine_rule.is_external
@@ -75,7 +75,7 @@ def server_arguments(config: RunConfig, adapters: int, length: int | str, layers
     return arguments
 
 
-def _model_arguments(config: RunConfig) -> list[str]:
+def _model_arguments(config: EngineKeys) -> list[str]:
     source = find(config)
     arguments = [str(source["pretrained_model_name_or_path"]), f"--dtype={config.dtype}"]
     if "revision" in source:
@@ -85,11 +85,8 @@ def _model_arguments(config: RunConfig) -> list[str]:
     return arguments
 
 
-def _gpu_arguments(gpus: float, engine_args: Sequence[str], is_alone: bool = True) -> list[str]:
-    """Return what makes vLLM use the replica's GPUs: all of several, or its share of one.
-
-    `engine_args` take precedence.
-    """
+def _gpu_arguments(gpus: float, engine_args: Sequence[str], is_alone: bool) -> list[str]:
+    """Return the options that give vLLM all of several GPUs, or its share of one, unless `engine_args` do."""
     given = server_options(engine_args).keys()
     arguments = []
     if gpus > 1 and given.isdisjoint(_PARALLELISM):

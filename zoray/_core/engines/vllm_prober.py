@@ -1,10 +1,15 @@
-"""The passes and evaluations of a replica whose model runs in vLLM."""
+"""A replica whose model runs in vLLM: its passes and evaluations, and the placeholders that it has for the weights.
+
+Only to find the bases of subspace adapters does it load the weights itself, before vLLM starts.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -14,18 +19,24 @@ from zoray._core.engines.vllm_server import VllmServer
 from zoray._core.forward.batch import Batch, count_rows, join_batches, split_batch
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.slots import Point, Slots
+from zoray._core.memory.blocks import transformer_blocks
 from zoray._core.methods.probes import MeanLoss
+from zoray._core.models.checkpoint import align, load_checkpoint, meta_model
+from zoray._core.models.linear import linear_shape
+from zoray._core.models.quantized import can_dequantize, load_quantized
+from zoray._core.models.quiet import quiet
+from zoray._core.models.source import digest_of_weights
+from zoray._core.schema.replica_keys import EngineKeys
 from zoray._core.trainables.adapter_files import save_adapter
+from zoray.errors import ModelError, reason
 
 
 class VllmProber:
-    """Does the same as `zoray._core.forward.prober.Prober`, with completions from vLLM.
+    """Measures rewards at perturbed weights, as a `Prober` does losses, with completions from vLLM.
 
     Args:
-        model: has LoRA or subspace adapters as its only trained parameters.
-        directions: generates the run's directions.
-        objective: computes the rewards of the completions.
-        server: serves the base model.
+        model: A model whose only trained parameters are LoRA or subspace adapters.
+        objective: The scorer of the completions.
     """
 
     def __init__(self, model: nn.Module, directions: Directions, objective: Any, server: VllmServer) -> None:
@@ -70,3 +81,84 @@ class VllmProber:
         self._slots.write([point], epsilon, 1, torch.device("cpu"))
         with self._slots.applied(self._specs):
             return save_adapter(self._model, self._server.folder / str(number))
+
+
+# The base model in this process
+
+
+def placeholder_model(config: EngineKeys) -> nn.Module:
+    """Return the frozen model, with zeros that take no memory in place of its weights.
+
+    It has a digest of its files as a buffer. That makes them a part of the run's identity, as weights otherwise are.
+    """
+    model = meta_model(config).requires_grad_(False)
+    zero = torch.zeros((), dtype=getattr(torch, config.dtype))
+    replace_frozen(model, lambda parameter: zero.expand(parameter.shape))
+    model.register_buffer("files", torch.tensor(digest_of_weights(config)))
+    return model
+
+
+def replace_frozen(model: nn.Module, change: Callable[[nn.Parameter], torch.Tensor]) -> None:
+    """Replace each frozen parameter by `change(parameter)`. Tied parameters stay tied."""
+    frozen = [parameter for parameter in model.parameters() if not parameter.requires_grad]
+    replacements = {parameter: nn.Parameter(change(parameter), requires_grad=False) for parameter in frozen}
+    for module in model.modules():
+        for name, parameter in list(module.named_parameters(recurse=False)):
+            if parameter in replacements:
+                module.register_parameter(name, replacements[parameter])
+
+
+def load_runnable(config: EngineKeys, scheme: Mapping[str, Any]) -> nn.Module:
+    """Load the frozen model to the devices that vLLM will use later. `scheme` is its `quantization_config`.
+
+    Raises:
+        ModelError: `transformers` cannot run the model.
+    """
+    gpus = [f"cuda:{index}" for index in range(math.ceil(config.gpus_per_replica))]
+    try:
+        model: Any = load_quantized(config) if can_dequantize(scheme) else _load_frozen(config)
+        if hasattr(model, "set_experts_implementation"):
+            model.set_experts_implementation("eager")  # or `generate` copies an expert's weights for each token
+        split_across_devices(model, gpus or ["cpu"])
+        if model(torch.zeros(1, 1, dtype=torch.long, device=model.device)).logits.isnan().any():
+            raise ModelError("Its output is NaN.")
+    except Exception as error:
+        what = f"To find the bases, Zoray must run the model once without vLLM: {reason(error)}."
+        advice = "Give trainable.subspace.file from a run on the unquantized model, or use trainable: lora."
+        raise ModelError(what, where="trainable", advice=advice) from error
+    return cast(nn.Module, model)
+
+
+def _load_frozen(config: EngineKeys) -> nn.Module:
+    with quiet():
+        model: nn.Module = load_checkpoint(config).model
+    align(model.requires_grad_(False))
+    return model.eval()
+
+
+def split_across_devices(model: nn.Module, devices: Sequence[str]) -> None:
+    """Divide the blocks' linear layers and experts among devices, and move all else to the first device.
+
+    A layer returns its output to the first device, so other code sees a model on one device.
+    """
+    from accelerate.hooks import AlignDevicesHook, add_hook_to_module
+
+    @cache  # tied weights stay tied
+    def moved(tensor: torch.Tensor, device: str) -> torch.Tensor:
+        if type(tensor) is nn.Parameter:
+            return nn.Parameter(tensor.to(device), requires_grad=False)
+        return tensor.to(device)
+
+    blocks = transformer_blocks(model)
+    device_map: dict[nn.Module, str] = {}
+    for number, block in enumerate(blocks):
+        block_device = devices[number * len(devices) // len(blocks)]
+        for module in block.modules():
+            if linear_shape(module) or type(module).__name__.endswith("Experts"):
+                device_map |= dict.fromkeys(module.modules(), block_device)
+    for module in model.modules():
+        device = device_map.get(module, devices[0])
+        for name, tensor in [*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)]:
+            setattr(module, name, moved(tensor, device))
+        if device != devices[0]:
+            add_hook_to_module(module, AlignDevicesHook(torch.device(device), io_same_device=True))

@@ -26,8 +26,8 @@ from urllib.request import ProxyHandler, Request, build_opener
 import psutil
 
 from zoray._core.engines.vllm_command import server_arguments, server_program
-from zoray._core.models.weight_files import weight_files
-from zoray._core.schema import RunConfig
+from zoray._core.models.source import weight_files
+from zoray._core.schema.replica_keys import EngineKeys
 from zoray.errors import EngineEnded, ModelError
 
 if TYPE_CHECKING:
@@ -61,21 +61,20 @@ class VllmServer:
     """A vLLM server for one model, on this machine.
 
     Args:
-        config: is the run's configuration.
-        adapters: says how many run at a time.
-        length: is the longest prompt with its completion, in tokens; "auto": what the model and the memory allow.
-        layers: are the names of the layers that have adapters, so that vLLM skips other kinds. Default: all.
+        adapters: Number of adapters that run at a time.
+        length: Most tokens of a prompt with its completion, or "auto" for what the model and the memory allow.
+        layers: Names of the layers that have adapters, so that vLLM skips other kinds. Default: all.
 
     Attributes:
-        address: locates its OpenAI-compatible API.
-        folder: receives the adapters.
-        sampling: holds the sampling parameters of every request.
+        address: URL of its OpenAI-compatible API.
+        folder: Folder into which adapters are written.
+        sampling: Sampling parameters of every request.
 
     Raises:
         ModelError: vLLM is missing, or does not start.
     """
 
-    def __init__(self, config: RunConfig, adapters: int, length: int | str, layers: Iterable[str] = ()) -> None:
+    def __init__(self, config: EngineKeys, adapters: int, length: int | str, layers: Iterable[str] = ()) -> None:
         task: Any = config.task
         port = _free_port()
         self.address = f"http://127.0.0.1:{port}"
@@ -110,11 +109,7 @@ class VllmServer:
             self._wait_until_ready()
 
     def generate(self, adapters: Sequence[Path], rows: Sequence[Row]) -> tuple[list[str], int]:
-        """Generate a completion for each row. Returns their texts, and the number of generated tokens.
-
-        Args:
-            adapters: are the folders of the adapters that the rows refer to.
-        """
+        """Return the text of a completion for each row, and the number of generated tokens."""
         replies = self.complete(adapters, rows, {})
         texts = [reply["choices"][0]["text"].strip() for reply in replies]
         return texts, sum(reply["usage"]["completion_tokens"] for reply in replies)
@@ -132,7 +127,7 @@ class VllmServer:
         ]
 
     def complete(self, adapters: Sequence[Path], rows: Sequence[Row], options: Mapping[str, Any]) -> list[Any]:
-        """Return vLLM's reply for each row. The options win over `sampling`."""
+        """Return vLLM's reply for each row. `adapters` are folders, and the options win over `sampling`."""
         # vLLM's prefix cache is keyed by the adapter's name, so a reused name would get stale keys and values.
         names = [f"adapter-{next(self._names)}" for _ in adapters]
 
@@ -157,11 +152,11 @@ class VllmServer:
         self._call("/v1/unload_lora_adapter", {"lora_name": name})
 
     def send(self, path: str, body: Mapping[str, Any]) -> HTTPResponse:
-        """Send a request. Return the open response.
+        """Send a request, and return the open response.
 
         Raises:
             ModelError: vLLM refuses it.
-            ResourceError: vLLM has ended.
+            EngineEnded: vLLM has ended.
         """
         request = Request(self.address + path, json.dumps(body).encode(), {"Content-Type": "application/json"})
         try:
@@ -211,10 +206,7 @@ class VllmServer:
 
 
 def engine_processes() -> list[psutil.Process]:
-    """Return the processes that compute for this process's vLLM server.
-
-    vLLM names them `VLLM::EngineCore` and the like.
-    """
+    """Return the processes that compute for this process's vLLM server, such as `VLLM::EngineCore`."""
     engines = []
     for process in psutil.Process().children(recursive=True):
         with suppress(psutil.NoSuchProcess):
@@ -223,7 +215,7 @@ def engine_processes() -> list[psutil.Process]:
     return engines
 
 
-def _environment(config: RunConfig, python: str) -> dict[str, str]:
+def _environment(config: EngineKeys, python: str) -> dict[str, str]:
     # On CPUs vLLM would take all cores and half of the memory, and several servers may share a machine.
     defaults = {"VLLM_CPU_OMP_THREADS_BIND": "nobind", "VLLM_CPU_KVCACHE_SPACE": "2"}
     defaults["VLLM_HOST_IP"] = "127.0.0.1"  # all its processes are on this machine
@@ -252,12 +244,12 @@ def _shared_memory_folder() -> str | None:
     return "/dev/shm" if has_room else None
 
 
-# Lets the vLLM servers of one GPU start in turn: each counts what others allocate during its start as its own.
-
-
 @contextmanager
 def starting_alone(gpus: float) -> Iterator[None]:
-    """Keep others with a share of this process's GPU out of the block. A process that is killed frees the lock."""
+    """Let the vLLM servers of one GPU start in turn: each counts what others allocate during its start as its own.
+
+    A process that is killed frees the lock.
+    """
     if not 0 < gpus < 1:
         yield
         return

@@ -1,4 +1,9 @@
-"""The interface of a weight store, and the default one, which has all weights on the device."""
+"""The interface of a weight store, the default store, and access to parameters that are sharded.
+
+ZeRO-3 gives each of R processes the elements [rank P, (rank + 1) P) of every parameter, P = ceil(numel / R)
+(Rajbhandari et al. 2020). The parameter itself is an empty tensor, except during its module's call. DeepSpeed adds
+attributes such as `ds_shape` to it, so this module need not import DeepSpeed.
+"""
 
 from __future__ import annotations
 
@@ -22,19 +27,22 @@ ELSEWHERE = "another of the replica's processes failed at it"
 """The error of a process that had none of its own."""
 
 ALIGNMENT = 64
-"""torch's own allocations begin at a multiple of so many bytes."""
+"""Alignment of torch's own allocations, in bytes."""
 
 _T = TypeVar("_T")
+
+_USER = "zoray"
+"""An entry among the modules that use a parameter. While there is one, DeepSpeed does not partition it."""
 
 
 class WeightStore:
     """The trained weights of one replica, as far as this process holds them.
 
     Args:
-        model: has the weights. The parameters that require a gradient are trained.
+        model: A model whose parameters require a gradient if they are trained.
 
     Attributes:
-        rank, size: are the number of this process in the replica, and how many processes the replica has.
+        rank, size: Number of this process in the replica, and number of the replica's processes.
     """
 
     rank = 0
@@ -60,8 +68,7 @@ class WeightStore:
         """Return the context in which forwards of the model must run.
 
         Args:
-            first: says whether these are the model's first forwards. A store may learn from them which parameters
-                modules use.
+            first: Whether these are the model's first forwards, from which a store may learn what modules use.
         """
         return nullcontext()
 
@@ -78,10 +85,7 @@ class WeightStore:
         apply_commits(self.directions, list(self.shards()), commits)
 
     def take_deferred_seconds(self) -> float:
-        """Return the time that updates have taken outside of `apply` since the last call.
-
-        It tells when a snapshot pays.
-        """
+        """Return the time of updates outside of `apply` since the last call. It tells when a snapshot pays."""
         return 0.0
 
     def digest(self) -> int:
@@ -115,9 +119,8 @@ class WeightStore:
 class Resident(WeightStore):
     """All weights in one process, on whatever device the model is on.
 
-    Args:
-        model: its parameters and buffers are moved to aligned, contiguous memory. The rounding of a matrix product can
-            depend on the alignment of its operands, so it must not depend on how a file was read.
+    The model's parameters and buffers are moved to aligned, contiguous memory. The rounding of a matrix product can
+    depend on the alignment of its operands, so it must not depend on how a file was read.
     """
 
     def __init__(self, model: nn.Module, directions: Directions) -> None:
@@ -131,17 +134,6 @@ def _aligned(tensor: torch.Tensor) -> torch.Tensor:
     if tensor.device.type == "cpu" and (tensor.data_ptr() % ALIGNMENT or not tensor.is_contiguous()):
         return tensor.clone(memory_format=torch.contiguous_format)
     return tensor.contiguous()
-
-
-# The parts of parameters that one process of a sharded replica holds.
-#
-# ZeRO-3 gives each of R processes the elements [rank P, (rank + 1) P) of every parameter, P = ceil(numel / R)
-# (Rajbhandari et al. 2020). The parameter itself is an empty tensor, except during its module's call. DeepSpeed adds
-# attributes such as `ds_shape` to it, so this module need not import DeepSpeed.
-
-
-_USER = "zoray"
-"""An entry among the modules that use a parameter. While there is one, DeepSpeed does not partition it."""
 
 
 class Part(NamedTuple):

@@ -1,4 +1,8 @@
-"""The blocks of a model: the units in which weights are streamed and activations are checkpointed."""
+"""The parts of a model: its blocks, the language model inside a multimodal one, and the routers of experts.
+
+Blocks are the units in which weights are streamed and activations are checkpointed. Nothing here runs the model or
+reads a weight, so it also works for sharded weights and on the meta device.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +11,9 @@ from collections.abc import Iterator
 from typing import Any
 
 from torch import nn
+
+_OTHER_MODALITY = re.compile("vision|visual|image|audio|multi_modal")
+"""Names of the towers that sit inside a language model or an encoder, as in Phi-4-multimodal and T5Gemma 2."""
 
 
 def listed_modules(module: nn.Module) -> Iterator[nn.Module]:
@@ -23,15 +30,6 @@ def transformer_blocks(model: nn.Module) -> list[nn.Module]:
     from transformers.modeling_layers import GradientCheckpointingLayer
 
     return [module for module in model.modules() if isinstance(module, GradientCheckpointingLayer)]
-
-
-# The parts of a model that text runs through: its language model, the blocks of that, and their routers.
-#
-# Nothing here runs the model or reads a weight, so it also works for sharded weights and on the meta device.
-
-
-_OTHER_MODALITY = re.compile("vision|visual|image|audio|multi_modal")
-"""Names the towers that sit inside a language model or an encoder, as in Phi-4-multimodal and T5Gemma 2."""
 
 
 def text_modules(model: Any) -> dict[str, nn.Module]:

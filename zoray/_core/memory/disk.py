@@ -28,14 +28,11 @@ def is_on_disk(parameter: torch.Tensor) -> bool:
 def loading_to_disk(folder: str) -> Iterator[None]:
     """Put the parameters of models that are loaded in this block into a file, each as soon as a module has it.
 
-    The file has no name, and is gone with the process, however it ends.
-
-    Args:
-        folder: is on a fast disk; it is made if it does not exist.
+    The folder is made if need be. The file has no name, and is gone with the process, however it ends.
 
     Raises:
-        ConfigError: there can be no file.
-        ResourceError: the disk is full.
+        ConfigError: There can be no file.
+        ResourceError: The disk is full.
     """
     path = Path(folder).expanduser()
     try:
@@ -61,7 +58,7 @@ def loading_to_disk(folder: str) -> Iterator[None]:
 
 
 class _ToDisk:
-    """Called when a module is given a parameter."""
+    """A hook that moves each parameter into the file when a module registers it."""
 
     def __init__(self, file: int) -> None:
         self._file = file
@@ -78,7 +75,7 @@ class _ToDisk:
         parameter.data = on_disk
 
     def _map(self, size: int) -> mmap.mmap:
-        """Map that many bytes at the end of the file. The mapping keeps the file when it is closed."""
+        """Map `size` new bytes at the end of the file. The mapping outlives the closing of the file."""
         try:
             os.posix_fallocate(self._file, self._end, size)
         except OSError as error:

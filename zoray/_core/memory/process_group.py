@@ -10,22 +10,19 @@ import torch
 from torch import distributed
 
 _CONNECT_TIMEOUT = timedelta(minutes=10)
-"""Other processes may still be importing their libraries."""
+"""Wait for the other processes, which may still be importing their libraries."""
 
 _COLLECTIVE_TIMEOUT = timedelta(minutes=30)
-"""Another process may be uploading its part of a snapshot."""
+"""Wait in a collective, while another process may be uploading its part of a snapshot."""
 
 _TCPStore: Any = distributed.TCPStore  # type: ignore[attr-defined]  # missing in torch's stubs
 
 
 class Rendezvous:
-    """The TCP store through which processes find each other. Rank 0 keeps it open.
-
-    Args:
-        host: is the name or address of this machine.
+    """The TCP store through which processes find each other. Rank 0 keeps it open, on its own `host`.
 
     Attributes:
-        address: locates the store, for `join_process_group`.
+        address: Host and port of the store, for `join_process_group`.
     """
 
     def __init__(self, host: str) -> None:
@@ -39,14 +36,14 @@ def join_process_group(address: str, rank: int, size: int, accelerator: bool) ->
     """Initialize torch.distributed as process `rank` of `size`. Return once all processes are connected.
 
     If a process dies, gloo raises an error in the others at once. With NCCL the others hang until the timeout, unless
-    they are killed (`actors.cluster.fleet` does this).
+    they are killed, as the coordinator does.
 
     Args:
-        address: locates rank 0's `Rendezvous`.
-        accelerator: says whether each process computes on a GPU, its current one.
+        address: Address of rank 0's `Rendezvous`.
+        accelerator: Whether each process computes on a GPU, its current one.
 
     Raises:
-        RuntimeError: a process is missing.
+        RuntimeError: A process is missing.
     """
     host, _, port = address.rpartition(":")
     distributed.init_process_group(

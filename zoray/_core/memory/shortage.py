@@ -8,18 +8,18 @@ from contextlib import suppress
 import psutil
 import torch
 
-from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import PlacementKeys
 from zoray.errors import ResourceError, reason
 
 _GIB = 2**30
 
 
-def shortage_error(error: BaseException, config: RunConfig, who: str, loading: bool = False) -> ResourceError:
+def shortage_error(error: BaseException, config: PlacementKeys, who: str, loading: bool = False) -> ResourceError:
     """Return an error with the sizes and with advice, for one that `zoray._core.devices.out_of_memory` has recognized.
 
     Args:
-        who: says which process of which replica, doing what.
-        loading: says whether the model was being loaded, so activations are not the cause.
+        who: The process, its replica, and what it was doing.
+        loading: Whether the model was being loaded, so that activations are not the cause.
     """
     notes = getattr(error, "__notes__", ())  # of an example that does not fit alone
     advice = "use a larger machine, fewer replicas on each, or another `memory` (`zoray plan` names changes that fit)"
@@ -36,7 +36,7 @@ def _request(error: BaseException) -> str:
     return f"{int(size[1]) / _GIB:.2f} GiB more were asked for" if size else reason(error)
 
 
-def _usage(config: RunConfig) -> str:
+def _usage(config: PlacementKeys) -> str:
     resident = psutil.Process().memory_info().rss
     host = psutil.virtual_memory()
     text = f"it takes {resident / _GIB:.2f} GiB of the machine's {_capacity(host.total, host.available)}"

@@ -35,8 +35,7 @@ class Streamed(Resident):
     Outside of its call, a layer's parameters are NaN.
 
     Args:
-        model: is on the CPU. Its layers are the members of its ModuleLists; they get permanent hooks.
-        device: says where the model computes.
+        model: A model on the CPU. Its layers, the members of its ModuleLists, get permanent hooks.
     """
 
     def __init__(self, model: nn.Module, directions: Directions, device: str | torch.device = "cpu") -> None:
@@ -98,10 +97,7 @@ class Streamed(Resident):
 
     @contextmanager
     def held(self, parameters: Sequence[nn.Parameter]) -> Iterator[None]:
-        """Hold weights on the device during the block.
-
-        A backward pass calls the layers in reverse, so the one before is prefetched.
-        """
+        """Hold weights on the device during the block, and prefetch the layer before them for a backward pass."""
         layers = dict.fromkeys(self._layer_of[parameter] for parameter in parameters if parameter in self._layer_of)
         hidden = [layer for layer in layers if layer.values is None]
         try:
@@ -190,10 +186,10 @@ class _Layer:
     """A module whose parameters are in the host's memory.
 
     Attributes:
-        host: holds the parameters' values in the host's memory.
-        specs: has one for each parameter, or None if it is not trained.
-        pending: holds the commits that are not applied yet.
-        values: are the parameters' values on the device, during the module's call.
+        host: Values of the parameters in the host's memory.
+        specs: Spec of each parameter, or None if it is not trained.
+        pending: Commits that are not applied yet.
+        values: Values of the parameters on the device, during the module's call.
     """
 
     def __init__(

@@ -44,11 +44,8 @@ def partitioned_loading(dtype: torch.dtype, offload: bool = False) -> Iterator[N
 
     A process never holds more than its parts and one module. All processes must load the same model.
 
-    Args:
-        offload: keeps the parts in the host's memory, not on the device.
-
     Raises:
-        ResourceError, ConfigError: see `Zero3`.
+        ResourceError, ConfigError: See `Zero3`, which also describes `offload`.
     """
     _import_deepspeed()
     from transformers.integrations import deepspeed
@@ -76,13 +73,13 @@ class Zero3(WeightStore):
     yet (adapters, or a model that was not loaded under `partitioned_loading`) get the values of process 0.
 
     Args:
-        model: gets permanent hooks.
-        offload: says whether to keep the parts in the host's memory, not on the device.
+        model: The model, which gets permanent hooks.
+        offload: Whether to keep the parts in the host's memory, not on the device.
 
     Raises:
         ResourceError: torch.distributed is not initialized.
         ConfigError: DeepSpeed is not installed.
-        ModelError: a parameter has no dimension.
+        ModelError: A parameter has no dimension.
     """
 
     def __init__(self, model: nn.Module, directions: Directions, offload: bool = False) -> None:
@@ -141,10 +138,7 @@ class Zero3(WeightStore):
 
     @contextmanager
     def forwards(self, first: bool = False) -> Iterator[None]:
-        """Let forwards run during the block.
-
-        In the first ones, DeepSpeed records which modules use parameters of other modules.
-        """
+        """Let forwards run. In the first ones, DeepSpeed records which modules use parameters of others."""
         self._recording = first
         for module in self._model.modules() if first else ():
             module._parameters._in_forward = True  # type: ignore[attr-defined]
@@ -162,10 +156,7 @@ class Zero3(WeightStore):
 
     @contextmanager
     def held(self, parameters: Sequence[nn.Parameter]) -> Iterator[None]:
-        """Gather weights for the block.
-
-        DeepSpeed's hooks are off meanwhile, so processes need not call the same modules.
-        """
+        """Gather weights for the block. DeepSpeed's hooks are off, so processes may call different modules."""
         depth = len(self._running)
         self._holding += 1
         try:
@@ -176,7 +167,7 @@ class Zero3(WeightStore):
             del self._running[depth:]  # a checkpoint leaves a block by an exception, once it has what it needs
 
     def _wrap_hooks(self) -> None:
-        """Check the order of modules before DeepSpeed gathers, and hide its work from `zoray._core.forward.self_check`."""
+        """Check the order of modules before DeepSpeed gathers, and hide its work from the self-check."""
         hooks = self._deepspeed
         gather = hooks.pre_sub_module_forward_function
         partition = hooks.post_sub_module_forward_function

@@ -1,22 +1,26 @@
-"""Gives an export the base model's own JSON files, changed only where the run has changed something.
+"""Gives an export the base model's own files, changed only where the run has changed something.
 
 transformers saves settings in the spelling of its own version. Other readers of the base model, such as transformers 4,
-would silently use defaults for `rope_parameters`, and do not know the class `TokenizersBackend`.
+would silently use defaults for `rope_parameters`, and do not know the class `TokenizersBackend`. It also saves no
+processor, and none of the tensors that it has not loaded.
 """
 
 from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
-from zoray._core.models.base_files import base_files
+import torch
+from safetensors import safe_open
+from safetensors.torch import load_file, save_file
+
 from zoray._core.models.quiet import quiet
-from zoray._core.models.source import find, model_file, read_config
-from zoray._core.schema import RunConfig
+from zoray._core.models.source import find, model_file, read_config, weight_files
+from zoray._core.schema.replica_keys import ModelKeys
 from zoray.errors import shorten
 
 if TYPE_CHECKING:
@@ -35,12 +39,23 @@ _TOKENIZER_FILES = (
 )
 
 _ORIGIN_KEYS = ("transformers_version", "_name_or_path")
-"""They tell how the base model's file was made. Readers choose workarounds by the version."""
+"""Keys that tell how the base model's file was made. Readers choose workarounds by the version."""
 
 _SAMPLE = " Hello,  wörld!\n\n1234 it's 世界"
 
+_PROCESSOR_FILES = [
+    "*processor_config.json",
+    "audio_tokenizer_config.json",
+    "chat_template.json",
+    "tekken.json",
+    "tokenizer.model.*",
+    "*.model",
+    "*.tiktoken",
+    "*processing_*.py",
+]
 
-def save_model(config: RunConfig, model: PreTrainedModel, folder: Path, shard_size: str) -> list[str]:
+
+def save_model(config: ModelKeys, model: PreTrainedModel, folder: Path, shard_size: str) -> list[str]:
     """Save a model with its base model's config.json and generation_config.json. Return notes for the user."""
     from transformers import GenerationConfig
 
@@ -54,7 +69,7 @@ def save_model(config: RunConfig, model: PreTrainedModel, folder: Path, shard_si
     return _respell_config(config, folder)
 
 
-def _respell_config(config: RunConfig, folder: Path) -> list[str]:
+def _respell_config(config: ModelKeys, folder: Path) -> list[str]:
     """Replace the saved config.json by the base model's with the run's changes, as far as that means the same."""
     from transformers import AutoConfig
 
@@ -120,16 +135,16 @@ def _differences(first: Mapping[str, Any], second: Mapping[str, Any]) -> list[st
     return keys
 
 
-def save_tokenizer(config: RunConfig, tokenizer: PreTrainedTokenizerBase, folder: Path) -> list[str]:
+def save_tokenizer(config: ModelKeys, tokenizer: PreTrainedTokenizerBase, folder: Path) -> list[str]:
     """Save the base model's tokenizer files, with the tokenizer's present chat template. Return notes for the user."""
     tokenizer("")  # Removes the truncation and padding of earlier calls from the tokenizer's state.
     tokenizer.save_pretrained(folder)
     saved = json.loads((folder / _TOKENIZER_CONFIG).read_bytes())
-    files = base_files(config, [*_TOKENIZER_FILES, *tokenizer.vocab_files_names.values()])
+    files = _base_files(config, [*_TOKENIZER_FILES, *tokenizer.vocab_files_names.values()])
     settings_file = next((file for file in files if file.name == _TOKENIZER_CONFIG), None)
     stored: dict[str, Any] = {} if settings_file is None else json.loads(settings_file.read_bytes())
     template: Any = tokenizer.chat_template
-    if template and ("chat_template" in stored or not base_files(config, ["chat_template.jinja"])):
+    if template and ("chat_template" in stored or not _base_files(config, ["chat_template.jinja"])):
         is_named = isinstance(template, dict)
         named = [{"name": name, "template": text} for name, text in template.items()] if is_named else None
         stored["chat_template"] = named or template
@@ -155,7 +170,7 @@ def _put_tokenizer(files: list[Path], settings: Mapping[str, Any], folder: Path)
     _write_json(folder / _TOKENIZER_CONFIG, settings)
 
 
-def _is_same_tokenizer(config: RunConfig, tokenizer: PreTrainedTokenizerBase, folder: Path) -> bool:
+def _is_same_tokenizer(config: ModelKeys, tokenizer: PreTrainedTokenizerBase, folder: Path) -> bool:
     """Return whether a folder gives a tokenizer with the same tokens and the same chat template."""
     from transformers import AutoTokenizer
 
@@ -172,3 +187,72 @@ def _is_same_tokenizer(config: RunConfig, tokenizer: PreTrainedTokenizerBase, fo
 
 def _write_json(path: Path, settings: Mapping[str, Any]) -> None:
     path.write_text(json.dumps(settings, indent=2) + "\n")
+
+
+def _base_files(config: ModelKeys, patterns: Collection[str]) -> list[Path]:
+    """Return the base model's files whose names match a pattern. Those on the hub are downloaded first."""
+    from huggingface_hub import snapshot_download
+
+    source = find(config, weights=False)
+    if "revision" in source and not source["local_files_only"]:
+        snapshot_download(config.model, revision=source["revision"], allow_patterns=["config.json", *patterns])
+    settings = model_file(source, "config.json")
+    assert settings is not None
+    return sorted({file for pattern in patterns for file in settings.parent.glob(pattern) if file.is_file()})
+
+
+def copy_processor(config: ModelKeys, folder: Path) -> None:
+    """Copy the processor's files, and the vocabularies that converters read. Files that are there already stay."""
+    # A processor would prefer this file to the template that the run has named.
+    outdated = {"chat_template.json"} if getattr(config.task, "chat_template", None) else set()
+    for file in _base_files(config, _PROCESSOR_FILES):
+        if file.name not in outdated and not (folder / file.name).exists():
+            shutil.copyfile(file, folder / file.name)
+
+
+def unloaded_names(config: ModelKeys, model: Any) -> list[str]:
+    """Return the checkpoint's tensors for which a plain model has no place, such as those for speculative decoding.
+
+    The report of `from_pretrained` would not do: it has other names, and lacks those that the class expects to skip.
+    """
+    from transformers.conversion_mapping import get_model_conversion_mapping
+    from transformers.core_model_loading import WeightConverter, WeightRenaming, rename_source_key
+    from transformers.modeling_utils import load_state_dict
+
+    conversions = getattr(model, "_weight_conversions", None) or get_model_conversion_mapping(model)
+    renamings = [entry for entry in conversions if isinstance(entry, WeightRenaming)]
+    converters = [entry for entry in conversions if isinstance(entry, WeightConverter)]
+    places = model.state_dict() | dict(model.named_buffers())
+
+    def is_loaded(name: str) -> bool:
+        renamed, _ = rename_source_key(name, renamings, converters, model.base_model_prefix, places)
+        return name in places or renamed in places
+
+    stored = (name for file in weight_files(config) for name in load_state_dict(str(file), map_location="meta"))
+    return [name for name in stored if not is_loaded(name)]
+
+
+def copy_tensors(config: ModelKeys, names: Collection[str], folder: Path) -> None:
+    """Add tensors of the checkpoint, as they are stored, to the last weight file of a saved model."""
+    from transformers.modeling_utils import load_state_dict
+
+    files = sorted(folder.glob("*.safetensors"))
+    missing = set(names)
+    for file in files:
+        with safe_open(file, "pt") as saved:
+            missing -= set(saved.keys())
+    if not missing:
+        return
+    tensors: dict[str, torch.Tensor] = {}
+    for file in weight_files(config):
+        stored = load_state_dict(str(file))
+        tensors |= {name: stored[name].clone(memory_format=torch.contiguous_format) for name in missing & stored.keys()}
+    extended = files[-1].with_suffix(".new")
+    save_file(load_file(files[-1]) | tensors, extended, {"format": "pt"})
+    extended.replace(files[-1])
+    index_file = folder / "model.safetensors.index.json"
+    if index_file.exists():
+        index = json.loads(index_file.read_bytes())
+        index["weight_map"] |= dict.fromkeys(tensors, files[-1].name)
+        index["metadata"]["total_size"] += sum(tensor.nbytes for tensor in tensors.values())
+        index_file.write_text(json.dumps(index, indent=2, sort_keys=True) + "\n")

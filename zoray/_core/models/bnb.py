@@ -12,8 +12,8 @@ from torch import nn
 from torch.nn import functional
 
 from zoray._core.forward.modules import replaced_forwards
-from zoray._core.models.weight_files import digest_of, weight_files
-from zoray._core.schema import RunConfig
+from zoray._core.models.source import digest_of, weight_files
+from zoray._core.schema.replica_keys import ModelKeys
 from zoray._core.versions import versioned
 
 PLAIN_HEADS = ["classifier", "pre_classifier", "score"]
@@ -27,7 +27,7 @@ _CHECKPOINT_DIGEST = "zoray_checkpoint_digest"
 logging.getLogger("bitsandbytes.backends.cpu.ops").addFilter(lambda record: "gemm_4bit" not in record.getMessage())
 
 
-def quantization_arguments(config: RunConfig, device: str) -> dict[str, Any]:
+def quantization_arguments(config: ModelKeys, device: str) -> dict[str, Any]:
     """Return the arguments with which `from_pretrained` quantizes a model as the run asks."""
     from transformers import BitsAndBytesConfig
 
@@ -46,21 +46,18 @@ def quantization_arguments(config: RunConfig, device: str) -> dict[str, Any]:
 
 
 @versioned("config.model_rules", rules_1="_models:unquantized_modules")
-def _unquantized_modules(config: RunConfig) -> list[str] | None:
+def _unquantized_modules(config: ModelKeys) -> list[str] | None:
     """Return the modules to keep unquantized. None leaves the choice to transformers, which skips the output layer."""
     return _HEADS if config.task.architecture == "classifier" else None
 
 
-def identify_by_checkpoint(model: nn.Module, config: RunConfig) -> None:
+def identify_by_checkpoint(model: nn.Module, config: ModelKeys) -> None:
     """Let the checkpoint stand for the quantized weights in `portable_state`: GPUs and CPUs round them differently."""
     setattr(model, _CHECKPOINT_DIGEST, digest_of(weight_files(config)))
 
 
 def portable_state(model: nn.Module) -> dict[str, torch.Tensor]:
-    """Return the model's `state_dict`.
-
-    After `identify_by_checkpoint`, it has that digest in place of the quantized weights.
-    """
+    """Return the model's `state_dict`. The digest of `identify_by_checkpoint` replaces quantized weights."""
     state: dict[str, torch.Tensor] = model.state_dict(keep_vars=True)
     # The model that has the digest may be wrapped, for example by peft.
     digests = [vars(module)[_CHECKPOINT_DIGEST] for module in model.modules() if _CHECKPOINT_DIGEST in vars(module)]

@@ -14,16 +14,16 @@ from torch import nn
 
 from zoray._core.devices import out_of_memory
 from zoray._core.files import is_uri, shown
+from zoray._core.memory.base import ALIGNMENT
 from zoray._core.memory.disk import is_on_disk
 from zoray._core.models.bnb import identify_by_checkpoint, quantization_arguments
-from zoray._core.models.checks import require_kind, require_weights
+from zoray._core.models.checks import describe_loading, loading_error, require_kind, require_weights
 from zoray._core.models.heads import HeadChoice, choose_head, default_names, output_layer
 from zoray._core.models.initial import initialize_head
-from zoray._core.models.load_messages import describe_loading, loading_error
 from zoray._core.models.quiet import quiet
 from zoray._core.models.seq2seq import is_seq2seq
 from zoray._core.models.source import find, load_tokenizer, padding_id
-from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import ModelKeys
 from zoray._core.versions import versioned
 from zoray.errors import ConfigError, ZorayError
 
@@ -42,8 +42,8 @@ class Checkpoint(NamedTuple):
     """A model as `transformers` has loaded it.
 
     Attributes:
-        new: holds the names of the parameters that do not come from its files.
-        notes: tell the user what was left out or newly made.
+        new: Names of the parameters that do not come from its files.
+        notes: Sentences for the user on what was left out or newly made.
     """
 
     model: Any
@@ -51,13 +51,8 @@ class Checkpoint(NamedTuple):
     notes: list[str]
 
 
-def device_of(config: RunConfig) -> str:
-    """Return where a replica's weights are."""
-    return "cuda" if config.gpus_per_replica > 0 and not config.engine_rule.is_external else "cpu"
-
-
 def load_checkpoint(
-    config: RunConfig, *, num_labels: int | None = None, id2label: Mapping[int, str] | None = None
+    config: ModelKeys, *, num_labels: int | None = None, id2label: Mapping[int, str] | None = None
 ) -> Checkpoint:
     """Load the plain model, with a head for the task. See `zoray._core.loading.load_model`."""
     source = find(config)
@@ -74,7 +69,7 @@ def load_checkpoint(
         require_kind(config, settings, auto)
         model, report = auto.from_pretrained(
             **source,
-            **quantization_arguments(config, device_of(config)),
+            **quantization_arguments(config, config.device),
             config=settings,
             dtype=getattr(torch, config.dtype),
             ignore_mismatched_sizes=replaces_head,
@@ -93,20 +88,20 @@ def load_checkpoint(
 
 
 @versioned("config.model_rules", rules_1="_models:leave_to_library")
-def _head(config: RunConfig, num_labels: int | None, id2label: Mapping[int, str] | None) -> HeadChoice | None:
+def _head(config: ModelKeys, num_labels: int | None, id2label: Mapping[int, str] | None) -> HeadChoice | None:
     """Decide whether a classifier keeps the checkpoint's head. Return None for other models."""
     return choose_head(config, num_labels, id2label) if model_kind(config) == "classifier" else None
 
 
 @versioned("config.model_rules", rules_1="_models:leave_to_library")
-def _make_portable(model: nn.Module, new: set[str], config: RunConfig) -> None:
+def _make_portable(model: nn.Module, new: set[str], config: ModelKeys) -> None:
     """Give the model the same digest on every machine, although it has new or quantized weights."""
     initialize_head(model, new, config.seed)
     if config.quantization:
         identify_by_checkpoint(model, config)
 
 
-def load_export(config: RunConfig, folder: Path) -> nn.Module:
+def load_export(config: ModelKeys, folder: Path) -> nn.Module:
     """Load a run's exported model, from its files alone."""
     from transformers import AutoConfig
 
@@ -119,12 +114,12 @@ def load_export(config: RunConfig, folder: Path) -> nn.Module:
     return model
 
 
-def model_kind(config: RunConfig) -> str:
+def model_kind(config: ModelKeys) -> str:
     """Return `causal`, `seq2seq` or `classifier`: a key of `AUTO`."""
     return "seq2seq" if is_seq2seq(config) else config.task.architecture
 
 
-def _auto_class(config: RunConfig, settings: PreTrainedConfig) -> Any:
+def _auto_class(config: ModelKeys, settings: PreTrainedConfig) -> Any:
     import transformers
 
     kind = model_kind(config)
@@ -133,7 +128,7 @@ def _auto_class(config: RunConfig, settings: PreTrainedConfig) -> Any:
 
 
 @versioned("config.model_rules", rules_2="_models:no_multimodal_class")
-def _multimodal_class(config: RunConfig, settings: PreTrainedConfig) -> Any:
+def _multimodal_class(config: ModelKeys, settings: PreTrainedConfig) -> Any:
     """Return what loads all of a multimodal checkpoint. `AutoModelForCausalLM` may refuse it, or drop its towers."""
     import transformers
 
@@ -151,7 +146,7 @@ def _multimodal_class(config: RunConfig, settings: PreTrainedConfig) -> Any:
 
 
 @contextmanager
-def _explained(config: RunConfig) -> Iterator[None]:
+def _explained(config: ModelKeys) -> Iterator[None]:
     """Turn what `transformers` raises into a ModelError."""
     try:
         yield
@@ -161,7 +156,7 @@ def _explained(config: RunConfig) -> Iterator[None]:
         raise loading_error(config, error) from error
 
 
-def _configure(model: Any, config: RunConfig) -> None:
+def _configure(model: Any, config: ModelKeys) -> None:
     """Set what training needs in the model's own configuration."""
     if is_uri(config.model):
         # A saved model must not name a folder of this machine's cache.
@@ -171,7 +166,7 @@ def _configure(model: Any, config: RunConfig) -> None:
         if getattr(settings, "output_router_logits", False):
             settings.output_router_logits = False  # the loss that balances experts belongs to no row of a batch
         if config.task.architecture == "classifier":
-            # A classifier over a decoder reads the last token that is not padding, whatever its files call so.
+            # A classifier over a decoder reads the last token that is not padding. Its files may name another one.
             settings.pad_token_id = padding_id(load_tokenizer(config))
 
 
@@ -210,14 +205,16 @@ def _is_like_a_copy(tensor: torch.Tensor) -> bool:
     storage = tensor.untyped_storage()
     is_mapped = not storage.resizable()
     has_plain_strides = tensor.stride() == torch.empty(tensor.shape, device="meta").stride()
-    return not is_mapped and has_plain_strides and storage.nbytes() == tensor.nbytes and tensor.data_ptr() % 64 == 0
+    return (
+        not is_mapped and has_plain_strides and storage.nbytes() == tensor.nbytes and tensor.data_ptr() % ALIGNMENT == 0
+    )
 
 
-def meta_model(config: RunConfig) -> nn.Module:
+def meta_model(config: ModelKeys) -> nn.Module:
     """Return the model on the device "meta", made from its config.json alone: it has shapes, but no weights.
 
     Raises:
-        ModelError: there is no config.json, or it is of an unknown architecture or not of the kind the task needs.
+        ModelError: There is no config.json, or it is of an unknown architecture or not of the kind the task needs.
     """
     source = find(config, weights=False)
     with _explained(config), quiet(), torch.device("meta"):
@@ -237,7 +234,7 @@ def read_checkpoint(folder: Path) -> dict[str, torch.Tensor]:
     return {key: tensor for file in sorted(files) for key, tensor in load_file(file).items()}
 
 
-def _settings(config: RunConfig, source: Mapping[str, Any], labels: Mapping[str, Any]) -> PreTrainedConfig:
+def _settings(config: ModelKeys, source: Mapping[str, Any], labels: Mapping[str, Any]) -> PreTrainedConfig:
     """Return the model's own configuration, with no more layers than the run uses."""
     from transformers import AutoConfig
 

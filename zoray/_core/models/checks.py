@@ -1,25 +1,27 @@
-"""Checks that a model fits the run's task: its architecture, its weights and its context length."""
+"""Checks that a model fits the run's task, and tells the user what loading it has left out, or why it failed."""
 
 from __future__ import annotations
 
+import re
+from collections import defaultdict
+from collections.abc import Collection
 from typing import Any
 
 from torch import nn
 
 from zoray._core.models.seq2seq import check_seq2seq, is_seq2seq
-from zoray._core.schema import RunConfig
-from zoray.errors import ConfigError, ModelError, shorten
+from zoray._core.schema.replica_keys import ModelKeys
+from zoray.errors import ConfigError, ModelError, reason, shorten
+
+_MAX_LISTED_MODULES = 12
 
 
-def require_kind(config: RunConfig, settings: Any, auto: Any) -> None:
-    """Refuse a model whose architecture cannot do the task, before its weights are read.
+def require_kind(config: ModelKeys, settings: Any, auto: Any) -> None:
+    """Raise ModelError if a model has no class for the task, or sees the tokens that it is to predict.
 
     Args:
-        settings: is the model's `PreTrainedConfig`.
-        auto: is the `AutoModelFor...` class that would load it.
-
-    Raises:
-        ModelError: it has no class for the task, or sees the tokens that it is to predict.
+        settings: The model's `PreTrainedConfig`, which is known before any weights are read.
+        auto: The `AutoModelFor...` class that would load it.
     """
     from transformers import AutoModelForMaskedLM
 
@@ -45,7 +47,7 @@ def require_kind(config: RunConfig, settings: Any, auto: Any) -> None:
         )
 
 
-def require_weights(config: RunConfig, model: Any, missing: list[str]) -> None:
+def require_weights(config: ModelKeys, model: Any, missing: list[str]) -> None:
     """Refuse a checkpoint with missing weights. A classifier may lack its head and its pooler."""
     if config.task.architecture == "classifier":
         backbone = f"{model.base_model_prefix}."
@@ -58,7 +60,7 @@ def require_weights(config: RunConfig, model: Any, missing: list[str]) -> None:
         )
 
 
-def check_lengths(config: RunConfig, model: nn.Module) -> None:
+def check_lengths(config: ModelKeys, model: nn.Module) -> None:
     """Raise ConfigError if `task.max_length` is more than the model has positions for."""
     limit = max_positions(model)
     if limit is not None and config.task.max_length > limit:
@@ -81,3 +83,46 @@ def max_positions(model: nn.Module) -> int | None:
         if name.endswith("position_embeddings") and isinstance(module, nn.Embedding) and module.padding_idx is not None:
             declared = min(declared, module.num_embeddings - module.padding_idx - 1)
     return declared
+
+
+def describe_loading(new: Collection[str], left_out: Collection[str]) -> list[str]:
+    """Return notes on newly initialized parameters, and on those of the checkpoint that the model lacks."""
+    notes = []
+    if new:
+        notes.append(f"weights newly initialized from the seed: {_list_modules(new)}")
+    if left_out:
+        notes.append(f"weights of the checkpoint that are left out: {_list_modules(left_out)}")
+    return notes
+
+
+def _list_modules(parameter_names: Collection[str]) -> str:
+    """Return the modules that own the parameters. More than two of a numbered block are shown as `layer.3.*`."""
+    modules_by_block: dict[str, set[str]] = defaultdict(set)
+    for name in parameter_names:
+        module = re.sub(r"\.(weight|bias)$", "", name)
+        block = re.match(r".*?\.\d+(?=\.)", module)
+        modules_by_block[block[0] if block else module].add(module)
+    listed: list[str] = []
+    for block_name, modules in modules_by_block.items():
+        listed += [f"{block_name}.*"] if len(modules) > 2 else modules
+    listed.sort()
+    if len(listed) > _MAX_LISTED_MODULES:
+        return f"{shorten(listed)} ({len(parameter_names)} tensors)"
+    return ", ".join(listed)
+
+
+def loading_error(config: ModelKeys, error: Exception) -> ModelError:
+    """Return the error for the user when `transformers` cannot load a model."""
+    if "SafetensorError" in type(error).__name__:
+        what = f"A weight file is damaged: {reason(error)}"
+        advice = "Copy or download the model again."
+    elif "trust_remote_code" in str(error):
+        what = "The model comes with its own Python code"
+        advice = "Read that code, and set trust_remote_code: true if you trust it."
+    elif "ignore_mismatched_sizes" in str(error):
+        what = "The checkpoint's weights have other shapes than the task needs"
+        advice = "Use a checkpoint without a head, or one for as many classes as the data have."
+    else:
+        what = reason(error)
+        advice = "Check that `transformers` can load this model."
+    return ModelError(f"The model {config.model} cannot be loaded. {what}.", where="model", advice=advice)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 from zoray._core.models.source import read_config
-from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import SourceKeys
 from zoray.errors import shorten
 
 if TYPE_CHECKING:
@@ -21,11 +21,11 @@ class HeadChoice(NamedTuple):
     note: str | None = None
 
 
-def checkpoint_classes(config: RunConfig) -> list[str] | None:
+def checkpoint_classes(config: SourceKeys) -> list[str] | None:
     """Return the classes of the checkpoint's classification head in its order, or None if it has no such head.
 
     Raises:
-        ModelError: there is no such model.
+        ModelError: There is no such model.
     """
     settings = read_config(config)
     id2label = settings.get("id2label")
@@ -41,12 +41,8 @@ def checkpoint_classes(config: RunConfig) -> list[str] | None:
     return [str(id2label[number]) for number in sorted(id2label, key=int)]
 
 
-def choose_head(config: RunConfig, num_labels: int | None, id2label: Mapping[int, str] | None) -> HeadChoice:
-    """Keep a trained head only for the same classes in the same order. If either side has no names, the count decides.
-
-    Args:
-        num_labels, id2label: are the classes of the run's data.
-    """
+def choose_head(config: SourceKeys, num_labels: int | None, id2label: Mapping[int, str] | None) -> HeadChoice:
+    """Keep a trained head only if the data have its classes, in its order. Without names, the count decides."""
     trained = checkpoint_classes(config)
     if trained is None or num_labels is None:
         return HeadChoice(keep=trained is not None)

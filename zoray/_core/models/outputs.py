@@ -13,7 +13,7 @@ from zoray._core.forward.batch import IGNORED, Batch
 from zoray._core.forward.model_loss import ModelLoss
 from zoray._core.models.checks import max_positions
 from zoray._core.models.source import padding_id
-from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import ModelKeys
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -27,7 +27,7 @@ _ROUNDING = {"float32": 2e-4, "float16": 0.03, "bfloat16": 0.15}
 """By dtype: the mean difference of logits that rounding may explain, relative to their spread."""
 
 
-def sample_batch(config: RunConfig, tokenizer: PreTrainedTokenizerBase, model: Any) -> Batch:
+def sample_batch(config: ModelKeys, tokenizer: PreTrainedTokenizerBase, model: Any) -> Batch:
     """Return two short texts of unequal length. All tokens are labels; for a classifier, class 0 is."""
     length = min(config.task.max_length, max_positions(model) or config.task.max_length)
     rows = [torch.tensor(ids) for ids in tokenizer(_TEXTS, truncation=True, max_length=length)["input_ids"]]
@@ -60,10 +60,7 @@ def logits_of(model: nn.Module, batch: Batch) -> torch.Tensor:
 
 
 def difference(logits: torch.Tensor, expected: torch.Tensor) -> float:
-    """Return the mean absolute difference, or infinite if the shapes differ.
-
-    A shift of all logits of a token does not count.
-    """
+    """Return the mean absolute difference, ignoring a shift of all logits of a token; inf if the shapes differ."""
     if logits.shape != expected.shape:
         return float("inf")
     errors = logits - expected

@@ -18,7 +18,7 @@ from zoray._core.models.checkpoint import meta_model, read_checkpoint
 from zoray._core.models.checks import require_weights
 from zoray._core.models.quiet import quiet
 from zoray._core.models.source import local_folder
-from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import ModelKeys
 
 _PARTS = (
     "qweight",
@@ -35,7 +35,7 @@ _PARTS = (
 """The tensors that a quantized layer can have in a checkpoint."""
 
 _AWQ_ORDER = [0, 4, 1, 5, 2, 6, 3, 7]
-"""AWQ puts value i into nibble `_AWQ_ORDER[i]` of an int32."""
+"""The nibble of an int32 into which AWQ puts each of eight values."""
 
 
 class QuantizedLinear(nn.Module):
@@ -71,11 +71,11 @@ def can_dequantize(scheme: Mapping[str, Any]) -> bool:
     return method == "fp8"
 
 
-def load_quantized(config: RunConfig) -> nn.Module:
+def load_quantized(config: ModelKeys) -> nn.Module:
     """Load the frozen model, on the CPU. Experts are dequantized on loading, because transformers fuses them.
 
     Raises:
-        ModelError: the checkpoint lacks weights.
+        ModelError: The checkpoint lacks weights.
     """
     skeleton: Any = meta_model(config)
     scheme = skeleton.config.quantization_config
@@ -150,10 +150,7 @@ def dequantize(parts: Mapping[str, torch.Tensor], scheme: Mapping[str, Any]) -> 
 
 
 def _dequantize_fp8(parts: Mapping[str, torch.Tensor], scheme: Mapping[str, Any]) -> torch.Tensor:
-    """Dequantize FP8, which has a scale for the whole matrix, each row, or each block.
-
-    The last blocks may be smaller.
-    """
+    """Dequantize FP8, which has a scale for the matrix, each row, or each block. Last blocks may be smaller."""
     rows, columns = parts["weight"].shape
     scale = parts.get("weight_scale_inv", parts.get("weight_scale"))
     assert scale is not None

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from zoray._core.models.quiet import quiet
 from zoray._core.models.source import find, read_config
-from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import ModelKeys
 from zoray._core.versions import versioned
 from zoray.errors import ConfigError, ModelError
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 @versioned("config.model_rules", rules_1="_models:is_seq2seq")
-def is_seq2seq(config: RunConfig) -> bool:
+def is_seq2seq(config: ModelKeys) -> bool:
     """Return whether the run trains an encoder and a decoder on pairs of texts.
 
     False if the model cannot be read: loading it says why.
@@ -41,7 +41,7 @@ def is_seq2seq(config: RunConfig) -> bool:
         return False
 
 
-def check_seq2seq(config: RunConfig) -> None:
+def check_seq2seq(config: ModelKeys) -> None:
     """Raise ConfigError for what only works with a decoder-only model."""
 
     def refuse(key: str, feature: str, advice: str) -> ConfigError:
@@ -60,7 +60,7 @@ def generate(model: Any, ids: torch.Tensor, mask: torch.Tensor, **settings: Any)
     """Return the completions of left-padded prompts as token ids, from a decoder-only or an encoder-decoder model.
 
     Args:
-        settings: are the keyword arguments of `model.generate`.
+        settings: Keyword arguments of `model.generate`.
     """
     from zoray._core.memory.base import is_partitioned  # `zoray preview` imports this module without torch
 

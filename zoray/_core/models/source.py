@@ -1,37 +1,53 @@
-"""Finds a run's model in a folder, on an object store or on the Hugging Face hub, and opens its files.
+"""Finds a run's model in a folder, on an object store or on the Hugging Face hub, and opens or hashes its files.
 
 Importing this module needs neither torch nor transformers.
 """
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
-from collections.abc import Mapping
+import time
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from filelock import FileLock
 
 from zoray._core import files as stores
-from zoray._core.models.folders import check_folder, download_folder
-from zoray._core.models.hub import cached_commit, find_snapshot
 from zoray._core.models.quiet import quiet
 from zoray._core.schema import RunConfig
-from zoray.errors import ModelError, reason
+from zoray._core.schema.replica_keys import SourceKeys
+from zoray.errors import ModelError, reason, shorten
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
+_OTHER_FORMATS = (".bin", ".pt", ".pth", ".h5", ".msgpack", ".ckpt", ".onnx", ".gguf")
 
-def find(config: RunConfig, *, weights: bool = True) -> dict[str, Any]:
+WEIGHT_SUFFIXES = (".safetensors", *_OTHER_FORMATS)
+
+WEIGHTS = ("model.safetensors", "model.safetensors.index.json", "pytorch_model.bin", "pytorch_model.bin.index.json")
+"""The files that have a checkpoint's weights or list them, in the order in which transformers looks for them."""
+
+_TIMEOUT_SECONDS = 10.0
+
+_RETRY_DELAYS = (2.0, 8.0)
+"""Seconds before each retry when the hub is busy. All replicas of a run ask at the same time."""
+
+
+def find(config: SourceKeys, *, weights: bool = True) -> dict[str, Any]:
     """Return the model's source: the arguments of `from_pretrained` that say where it is.
 
     Only a model on the hub has a `revision`. A model on an object store is downloaded first.
 
     Args:
-        weights: says whether the weights are needed too, and not only the config and the tokenizer.
+        weights: Whether the weights are needed too, and not only the config and the tokenizer.
 
     Raises:
-        ModelError: there is no such model.
+        ModelError: There is no such model.
     """
     name = str(download_folder(config.model, weights)) if stores.is_uri(config.model) else config.model
     folder = Path(name).expanduser()
@@ -50,9 +66,9 @@ def pin_revision(config: RunConfig) -> RunConfig:
     """Return the configuration of a new run. If its model is on the hub, `revision` becomes the hub's current commit.
 
     Raises:
-        ModelError: there is no such model, or no such revision.
+        ModelError: There is no such model, or no such revision.
     """
-    source = find(config, weights=False)
+    source = find(config.model_keys, weights=False)
     if "revision" not in source:
         return config
     # The cache records a branch's commit only when a file is downloaded by the branch's name. Offline runs need it.
@@ -60,11 +76,11 @@ def pin_revision(config: RunConfig) -> RunConfig:
     return config.model_copy(update={"revision": source["revision"]})
 
 
-def read_config(config: RunConfig) -> dict[str, Any]:
+def read_config(config: SourceKeys) -> dict[str, Any]:
     """Return the model's config.json, read without transformers and torch.
 
     Raises:
-        ModelError: there is no such model, or the file is damaged.
+        ModelError: There is no such model, or the file is damaged.
     """
     path = model_file(find(config, weights=False), "config.json")
     if path is None:
@@ -77,11 +93,11 @@ def read_config(config: RunConfig) -> dict[str, Any]:
         raise ModelError(what, where="model", advice="Copy or download the model again.") from error
 
 
-def load_tokenizer(config: RunConfig) -> PreTrainedTokenizerBase:
+def load_tokenizer(config: SourceKeys) -> PreTrainedTokenizerBase:
     """Load the tokenizer that comes with the model.
 
     Raises:
-        ModelError: the model cannot be found, or has no tokenizer.
+        ModelError: The model cannot be found, or has no tokenizer.
     """
     source = find(config, weights=False)
     from transformers import AutoTokenizer
@@ -106,11 +122,8 @@ def padding_id(tokenizer: PreTrainedTokenizerBase) -> int:
     return 0
 
 
-def local_folder(config: RunConfig) -> Path:
-    """Return the folder with the model's safetensors files.
-
-    A model of the hub is downloaded into the hub's cache first.
-    """
+def local_folder(config: SourceKeys) -> Path:
+    """Return the folder with the model's safetensors files. A model of the hub is downloaded first."""
     from huggingface_hub import snapshot_download
 
     source = find(config)
@@ -120,21 +133,19 @@ def local_folder(config: RunConfig) -> Path:
     return Path(snapshot_download(name, allow_patterns=["*.safetensors", "*.json"], **_hub_arguments(source)))
 
 
-def needs_download(config: RunConfig) -> bool:
+def needs_download(config: SourceKeys) -> bool:
     """Return whether the weights are on the Hugging Face hub, and not yet on this machine."""
     name = config.model
-    if stores.is_uri(name) or os.path.isdir(Path(name).expanduser()) or _is_path(name):
+    if os.path.isdir(Path(name).expanduser()) or _is_path(name):
         return False
     return cached_commit(name, config.revision) is None
 
 
 def model_file(source: Mapping[str, Any], name: str) -> Path | None:
-    """Return the local path of a model's file, downloaded if need be, or None if there is none.
-
-    `source` comes from `find`.
+    """Return the local path of a file of the source from `find`, downloaded if need be, or None if there is none.
 
     Raises:
-        ModelError: the download fails.
+        ModelError: The download fails.
     """
     model = source["pretrained_model_name_or_path"]
     if "revision" not in source:
@@ -152,9 +163,199 @@ def model_file(source: Mapping[str, Any], name: str) -> Path | None:
 
 
 def _is_path(name: str) -> bool:
-    """Return whether the name can only be a path, and not that of a model on the hub."""
+    """Return whether the name can only be a path or a URI, and not that of a model on the hub."""
     return name.startswith(("/", ".", "~")) or name.count("/") > 1
 
 
 def _hub_arguments(source: Mapping[str, Any]) -> dict[str, Any]:
     return {key: source[key] for key in ("revision", "local_files_only")}
+
+
+# Weight files
+
+
+def weight_files(config: SourceKeys) -> list[Path]:
+    """Return the files from which transformers reads the weights. Those of a model on the hub are downloaded first.
+
+    Raises:
+        ModelError: There are none, or one is missing.
+    """
+    source = find(config)
+    for name in WEIGHTS:
+        path = model_file(source, name)
+        if path is None:
+            continue
+        if path.suffix != ".json":
+            return [path]
+        shard_names = sorted(set(json.loads(path.read_bytes())["weight_map"].values()))
+        shards = [model_file(source, shard_name) for shard_name in shard_names]
+        if None in shards:
+            break
+        return [shard for shard in shards if shard is not None]
+    advice = "Copy or download the model again."
+    raise ModelError(f"The model {config.model} lacks a weight file.", where="model", advice=advice)
+
+
+def digest_of_weights(config: SourceKeys) -> int:
+    """Return a 63-bit digest of the model's weight files. For a model on the hub it is that of the commit."""
+    source = find(config)
+    if "revision" in source:
+        return _to_63_bits(hashlib.sha256(source["revision"].encode()).digest())
+    files = Path(source["pretrained_model_name_or_path"]).iterdir()
+    return digest_of(sorted(file for file in files if file.suffix in WEIGHT_SUFFIXES))
+
+
+def digest_of(files: Iterable[Path]) -> int:
+    """Return a 63-bit digest of the contents of files."""
+    digest = hashlib.sha256()
+    for path in files:
+        with path.open("rb") as file:
+            digest.update(hashlib.file_digest(file, "sha256").digest())
+    return _to_63_bits(digest.digest())
+
+
+def _to_63_bits(digest: bytes) -> int:
+    """Return a number that fits an int64 tensor."""
+    return int.from_bytes(digest[:8], "little") >> 1
+
+
+# Folders, local or on an object store
+
+
+def check_folder(folder: Path) -> None:
+    """Raise ModelError if a local folder has no config.json, or has files that this user cannot read."""
+    files = sorted(folder.iterdir())
+    _require_config([file.name for file in files], str(folder))
+    unreadable = [file.name for file in files if not os.access(file, os.R_OK)]
+    if unreadable:
+        raise ModelError(
+            f"The folder {folder} has unreadable files: {shorten(unreadable)}.",
+            where="model",
+            advice=f"Let everyone read them: `chmod -R a+rX {folder}`.",
+        )
+
+
+def download_folder(uri: str, weights: bool) -> Path:
+    """Return a local copy of a model on an object store. All processes of a machine share it.
+
+    Args:
+        weights: Whether to download the weights too, and not only the config and the tokenizer.
+
+    Raises:
+        ModelError: There is no model at `uri`, or the download fails.
+    """
+    files = [file for file in list_files(uri) if weights or not file.name.endswith(WEIGHT_SUFFIXES)]
+    folder = stores.cache_root() / "models" / hashlib.sha256(str(files).encode()).hexdigest()[:32]
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        with FileLock(f"{folder}.lock"):
+            if not (folder / "config.json").exists():
+                with stores.new_files(str(folder), last="config.json") as staging:
+                    stores.download(files, staging)
+    except OSError as error:
+        advice = "Check the network, and set ZORAY_CACHE to a folder with room."
+        raise ModelError(f"The model cannot be downloaded: {error}.", where="model", advice=advice) from error
+    return folder
+
+
+def list_files(uri: str) -> list[stores.File]:
+    """Return the files of a model on an object store. If it has safetensors, other weight formats are left out."""
+    try:
+        files = stores.list_files(uri)
+    except stores.StoreError as error:
+        raise ModelError(f"{error.what}.", where="model", advice=error.advice) from error
+    _require_config([file.name for file in files], stores.shown(uri))
+    if any(file.name.endswith(".safetensors") for file in files):
+        return [file for file in files if not file.name.endswith(_OTHER_FORMATS)]
+    return files
+
+
+def _require_config(names: list[str], folder: str) -> None:
+    if "config.json" in names:
+        return
+    if "adapter_config.json" in names:
+        advice = "It is a peft adapter: merge it into its base model (merge_and_unload) and save that."
+    else:
+        advice = "Name a folder made by save_pretrained."
+    what = f"The folder {folder} has no config.json; it has {shorten(names) if names else 'nothing'}."
+    raise ModelError(what, where="model", advice=advice)
+
+
+# The hub, and this machine's cache of it
+
+
+class Snapshot(NamedTuple):
+    """A commit of a model, and whether only the cache has it, because the hub does not answer."""
+
+    commit: str
+    only_in_cache: bool
+
+
+def find_snapshot(name: str, revision: str | None, *, weights: bool = True) -> Snapshot:
+    """Ask the hub for a model; if that fails, use the cache. `from_pretrained` would retry for every file.
+
+    Args:
+        revision: A branch, a tag or a commit. None means `main`.
+        weights: Whether the cache counts only if it has the weights too.
+
+    Raises:
+        ModelError: Neither has the model.
+    """
+    cached = cached_commit(name, revision, weights=weights)
+    delays = list(_RETRY_DELAYS)
+    while True:
+        try:
+            return Snapshot(_ask_hub(name, revision), only_in_cache=False)
+        except Exception as error:
+            if cached:
+                return Snapshot(cached, only_in_cache=True)
+            if not delays or not _is_busy(error):
+                raise _hub_error(name, revision, error) from error
+            time.sleep(delays.pop(0))
+
+
+def cached_commit(name: str, revision: str | None, *, weights: bool = True) -> str | None:
+    """Return the commit of which this machine has config.json and, if `weights` is set, the weights."""
+    from huggingface_hub import try_to_load_from_cache
+
+    with suppress(ValueError):  # no model can have this name
+        path = try_to_load_from_cache(name, "config.json", revision=revision)
+        if isinstance(path, str):
+            folder = Path(path).parent
+            if not weights or any((folder / file).exists() for file in WEIGHTS):
+                return folder.name
+    return None
+
+
+def _ask_hub(name: str, revision: str | None) -> str:
+    from huggingface_hub import HfApi
+
+    info = HfApi().model_info(name, revision=revision, timeout=_TIMEOUT_SECONDS)
+    if info.gated:
+        HfApi().auth_check(name)
+    return str(info.sha)
+
+
+def _status(error: Exception) -> int:
+    """Return the HTTP status of a reply, or 0 if there was none."""
+    return int(getattr(getattr(error, "response", None), "status_code", 0))
+
+
+def _is_busy(error: Exception) -> bool:
+    return _status(error) == 429 or _status(error) >= 500 or "Timeout" in type(error).__name__
+
+
+def _hub_error(name: str, revision: str | None, error: Exception) -> ModelError:
+    if _is_busy(error):
+        what = f"The Hugging Face hub does not answer, and this machine does not have {name}: {reason(error)}."
+        return ModelError(what, where="model", advice="Try again later, set HF_TOKEN, or name a local folder.")
+    if revision is not None and _status(error) == 404:
+        what = f"The Hugging Face hub has no revision {revision} of {name}."
+        return ModelError(what, where="model and revision", advice="Name a branch, a tag or a commit of that model.")
+    model = name if revision is None else f"{name} (revision {revision})"
+    return ModelError(
+        f"{model} is neither a folder nor a model on the Hugging Face hub: {reason(error)}.",
+        where="model",
+        advice="Check the name, the network and (for a gated model) HF_TOKEN; or name a local folder. Relative "
+        "paths begin beside the run file, or where the command runs.",
+    )

@@ -13,9 +13,10 @@ from __future__ import annotations
 from typing import cast
 
 from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import ModelKeys
 from zoray._core.trainables.base import Trainable
 
 
-def make_trainable(config: RunConfig) -> Trainable:
+def make_trainable(config: RunConfig | ModelKeys) -> Trainable:
     """Return the trainable of a run."""
     return cast(Trainable, config.trainable_rule)

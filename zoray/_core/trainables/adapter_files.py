@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import save_file
 
 from zoray._core.models.peft import loadable_settings
-from zoray._core.models.token_layers import export_token_rows
+from zoray._core.trainables.new_tokens import export_token_rows
 from zoray._core.trainables.subspace_layers import as_lora
 
 
@@ -30,13 +30,14 @@ def save_adapter(model: Any, folder: Path, revision: str | None = None) -> Path:
 
 
 def write_adapter(settings: Any, weights: Mapping[str, torch.Tensor], folder: Path) -> None:
+    """Write a `peft.LoraConfig` and an adapter's state dict into a folder."""
     folder.mkdir(exist_ok=True)
     save_file({name: tensor.contiguous() for name, tensor in weights.items()}, folder / "adapter_model.safetensors")
     settings.save_pretrained(folder)
 
 
 def save_peft_model(model: Any, folder: Path, revision: str | None, is_classifier: bool) -> Mapping[str, torch.Tensor]:
-    """Let a `PeftModel` write its adapter, with a model card; returns the adapter's weights."""
+    """Let a `PeftModel` write its adapter, with a model card. Return the adapter's weights."""
     import peft
 
     settings = loadable_settings(model, model.peft_config["default"])

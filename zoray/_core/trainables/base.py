@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import TrainableKeys
 from zoray._core.schema.rules import TrainableRules
 from zoray._core.schema.section import invalid
 from zoray.errors import RunError
@@ -20,14 +22,19 @@ if TYPE_CHECKING:
     from zoray._core.forward.batch import Batch
 
 Logits = Callable[["nn.Module", "Batch"], "torch.Tensor"]
-"""Runs a model on a batch."""
+"""A function that runs a model on a batch."""
 
 
 class Trainable(TrainableRules[RunConfig]):
     """What a replica and `zoray export` do with the trained parameters. Only `select` must be written.
 
     A replica calls `select`, `make_file` (the run's first replica alone), `attach` and `batches`, in this order.
+    `config` has all keys, for `check` and for a user's subclass. Zoray's own kinds read only `_keys` on a replica.
     """
+
+    @cached_property
+    def _keys(self) -> TrainableKeys:
+        return self.config.trainable_keys
 
     # Training
 
@@ -35,7 +42,7 @@ class Trainable(TrainableRules[RunConfig]):
         """Return the loaded model, in which exactly the trained parameters require a gradient. It may add some.
 
         Args:
-            new: holds the names of the parameters that the checkpoint did not have, such as a classification head's.
+            new: Names of the parameters that the checkpoint did not have, such as a classification head's.
         """
         raise NotImplementedError
 
@@ -43,7 +50,7 @@ class Trainable(TrainableRules[RunConfig]):
         """Return the run's core.safetensors, if `has_file`.
 
         Args:
-            runnable_model: returns the base model with its weights. With an external engine it must load them first.
+            runnable_model: A function that returns the base model. With an external engine it loads the weights.
         """
         return b""
 
@@ -55,7 +62,7 @@ class Trainable(TrainableRules[RunConfig]):
         """Return the batches of the run, for the model that `attach` has returned."""
         from zoray._core.batches import Batches
 
-        return Batches(self.config, task, device)
+        return Batches(self.config.batch_keys, task, device)
 
     def inner_model(self, model: nn.Module) -> nn.Module:
         """Return the model that reads tokens, if `attach` has wrapped it in one that does not."""
@@ -64,10 +71,7 @@ class Trainable(TrainableRules[RunConfig]):
     # Export
 
     def merged(self, model: Any) -> Any:
-        """Return a plain Hugging Face model on the CPU that computes what the trained one does.
-
-        That one may be changed.
-        """
+        """Return the trained model as a plain Hugging Face model on the CPU. The argument may be changed."""
         return model.cpu()
 
     def check_adapter_export(self, run: str) -> None:
@@ -76,10 +80,7 @@ class Trainable(TrainableRules[RunConfig]):
             raise RunError(f"{run} has no adapter.", where="--adapter", advice="leave --adapter out")
 
     def save_adapter(self, model: Any, folder: Path, revision: str | None) -> Mapping[str, torch.Tensor]:
-        """Write the adapter as `peft` does, and return its weights.
-
-        It needs `is_adapter`. `revision` is the base model's.
-        """
+        """Write the adapter as `peft` does, if `is_adapter`, and return its weights. `revision` is the base's."""
         raise NotImplementedError
 
     def compared_logits(self, model: nn.Module) -> Logits:
@@ -93,7 +94,7 @@ class Trainable(TrainableRules[RunConfig]):
     def _require_spsa_and_resident_weights(self) -> None:
         name = self.config.trainable_name
         memory = self.config.memory.kind
-        if self.config.estimator == "backprop":
+        if self.config.recipe_rules.backpropagates:
             what = f"`trainable: {name}` is for spsa, which needs few trained parameters."
             raise invalid("trainable", what, "Leave trainable out, or set it to {lora: {r: 8}}.")
         if memory != "resident":
@@ -110,7 +111,7 @@ class WithTokenRows(Trainable):
         """Return the tokens whose rows are trained too."""
         from zoray._core.trainables.new_tokens import make_token_file
 
-        return make_token_file(self.config, runnable_model, task)
+        return make_token_file(self._keys, runnable_model, task)
 
     def attach(self, model: nn.Module, file: bytes) -> nn.Module:
         """Return the model, with trained rows for those tokens."""
@@ -120,7 +121,7 @@ class WithTokenRows(Trainable):
 
     def merged(self, model: Any) -> Any:
         """Return the model, with those rows added to its embeddings and its head."""
-        from zoray._core.models.token_layers import merge_token_rows
+        from zoray._core.trainables.new_tokens import merge_token_rows
 
         merge_token_rows(model)
         return self._merged_layers(model)

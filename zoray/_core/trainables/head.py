@@ -27,7 +27,7 @@ _DEFAULTS = {
     "epsilon": 1e-2,
     "max_steps": 100,
 }
-"""A step has the same 2,048 examples each time. Their features are cached, so it takes milliseconds.
+"""Steps of the same 2,048 examples each time. Their features are cached, so a step takes milliseconds.
 
 On TREC, passes of 256 examples learn more than passes of 64. Weight decay helps only with about 100 examples.
 """
@@ -46,6 +46,7 @@ class Head(Trainable):
 
     @classmethod
     def for_run(cls, config: RunConfig) -> Head:
+        """Return the probe, or its private form."""
         return _PrivateHead(config) if config.privacy else cls(config)
 
     @classmethod
@@ -66,7 +67,7 @@ class Head(Trainable):
 
     def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
         """Return the scale of the features."""
-        from zoray._core.trainables.linear_probe_scale import measure_scale
+        from zoray._core.trainables.linear_probe import measure_scale
 
         return measure_scale(runnable_model(), task)
 
@@ -80,7 +81,7 @@ class Head(Trainable):
         """Return the same examples in every step, as features."""
         from zoray._core.batches import CachedFeatures
 
-        return CachedFeatures(self.config, task, device, model.read)
+        return CachedFeatures(self.config.batch_keys, task, device, model.read)
 
     def inner_model(self, model: Any) -> nn.Module:
         """Return the frozen model."""
@@ -95,7 +96,7 @@ class Head(Trainable):
 
     def check_adapter_export(self, run: str) -> None:
         """Refuse a classification head: only with label words is the probe an adapter."""
-        if self.config.task.architecture == "classifier":
+        if self._keys.task.architecture == "classifier":
             what = f"{run} trained a classification head, which cannot be exported as an adapter."
             raise RunError(what, where="--adapter", advice="leave --adapter out")
 
@@ -124,7 +125,7 @@ class _PrivateHead(Head):
         if config.task.architecture != "classifier":
             what = "With privacy, a linear probe needs a classification head, and this task has label words."
             raise invalid("trainable", what, "Set trainable to lora.")
-        if config.estimator != "backprop":
+        if not config.recipe_rules.backpropagates:
             what = "With privacy, a linear probe learns from gradients, and not by spsa."
             raise invalid("trainable", what, "Set optimizer to adamw, and leave estimator and the keys of spsa out.")
         if config.loss != "likelihood":
@@ -142,8 +143,8 @@ class _PrivateHead(Head):
         from zoray._core.models.heads import choose_head
         from zoray._core.trainables.private_probe import public_scale
 
-        is_new = not choose_head(self.config, task.num_labels, task.id2label).keep
-        return public_scale(runnable_model(), task.tokenizer, self.config.task, is_new)
+        is_new = not choose_head(self._keys, task.num_labels, task.id2label).keep
+        return public_scale(runnable_model(), task.tokenizer, self._keys.task, is_new)
 
     def attach(self, model: nn.Module, file: bytes) -> nn.Module:
         """Return the probe, with the model inside."""
@@ -159,4 +160,4 @@ class _PrivateHead(Head):
         """Return secret samples, as features."""
         from zoray._core.batches import PrivateFeatures
 
-        return PrivateFeatures(self.config, task, device, model.read)
+        return PrivateFeatures(self.config.batch_keys, task, device, model.read)

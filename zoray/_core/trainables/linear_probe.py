@@ -1,49 +1,64 @@
 """A linear probe for classification: a small trained matrix R beside the head of a frozen model.
 
 The logits of the label words become W h + B R V h. W is the head, and h is the hidden state that predicts the label.
-V scales h (`zoray._core.trainables.linear_probe_scale`), and B holds contrasts between the words. Only R is trained: 576
-parameters for SmolLM2-135M and two words.
+V scales h, and B holds contrasts between the words. Only R is trained: 576 parameters for SmolLM2-135M and two words.
 
-The frozen model runs once for each example (`zoray._core.trainables.linear_probe_features`). Its features are cached, so
-later steps compute only the formula above. The result is a LoRA adapter of the head, of rank words - 1.
+One replica measures V before the first step. The frozen model then runs once for each example. Its features are
+cached, so later steps compute only the formula above. The result is a LoRA adapter of the head, of rank words - 1.
 
 With a classification head, classes replace label words, and h is the pooled state. Export merges R into the head.
 """
 
 from __future__ import annotations
 
+import copy
+from collections.abc import Sequence
 from typing import Any
 
+import numpy as np
 import torch
-from safetensors.torch import load
+from safetensors.torch import load, save
 from torch import nn
 from torch.nn import functional
 
+from zoray._core.data.base import Task
+from zoray._core.data.tasks.choices import alike
 from zoray._core.forward.batch import IGNORED, Batch
 from zoray._core.forward.model_loss import ModelLoss, has_multiple_labels
+from zoray._core.forward.modules import replaced_forwards
+from zoray._core.models.heads import output_layer
 from zoray._core.models.linear import ordered_product
-from zoray._core.models.outputs import logits_of
+from zoray._core.models.outputs import logits_of, moved
 from zoray._core.models.quiet import quiet
-from zoray._core.trainables.linear_probe_features import PrefixCache, head_inputs, head_of, is_classifier
+from zoray.errors import ConfigError, DataError, ModelError
+
+_EXAMPLES = 32
+_BATCHES = 4
+
+_VARIANCE_FLOOR = 0.1
+"""Share of the mean variance that is added to each feature's: 32 examples cannot tell which ones hardly vary."""
+
+_MIN_PREFIX_TOKENS = 8
+"""Length of the shortest shared prefix that is worth a cache."""
 
 
 class LinearProbe(nn.Module):
     """A model that chooses between label words or classes, with R as its only trained parameter.
 
     Args:
-        model: is a language model or a classifier; it is frozen.
-        scale: is the file from `measure_scale`.
+        model: A language model or a classifier. It is frozen.
+        scale: The file from `measure_scale`.
 
     Attributes:
-        core: is R. The name is part of the parameter's name, and so of the run's identity.
-        words: holds the head's row for each label word or class, int64 (words,).
-        mean: is the unit vector in the direction of the mean of h, (width,).
-        along: is the typical length of h along `mean`, a scalar.
-        across: is the typical size of each element of the rest of h, (width,).
-        contrasts: is B, (words, words - 1). In a multi-label task, where classes do not compete, the identity.
+        core: R. The name is part of the parameter's name, and so of the run's identity.
+        words: The head's row for each label word or class, int64 (words,).
+        mean: Unit vector in the direction of the mean of h, (width,).
+        along: Typical length of h along `mean`, a scalar.
+        across: Typical size of each element of the rest of h, (width,).
+        contrasts: B, (words, words - 1). In a multi-label task, where classes do not compete, the identity.
 
     Raises:
-        ModelError: the model has no linear head.
+        ModelError: The model has no linear head.
     """
 
     words: torch.Tensor
@@ -175,3 +190,170 @@ def _helmert_contrasts(count: int) -> torch.Tensor:
     earlier_words = torch.tril(torch.ones(count, count))[:-1]
     next_word = torch.diag(torch.arange(1.0, count), 1)[:-1]
     return functional.normalize(earlier_words - next_word).t().contiguous()
+
+
+# The scale of the features
+
+
+def measure_scale(model: nn.Module, task: Task) -> bytes:
+    """Return the safetensors file from which every replica makes the same `LinearProbe`.
+
+    It has the buffers `words`, `mean`, `along` and `across`, and under `beginning` the tokens of a `PrefixCache`.
+
+    Raises:
+        ModelError: The model cannot have a linear probe.
+        ConfigError: Label words cannot be told apart by their first tokens.
+        DataError: The examples are all the same.
+    """
+    ids = task.longest_first(task.first(0, _EXAMPLES))
+    head = head_of(model)
+    batches = [moved(task.batch(part), head.weight.device) for part in np.array_split(ids, min(_BATCHES, len(ids)))]
+    if is_classifier(model):
+        words = torch.arange(head.out_features)
+        prefix = None
+    elif "words" in batches[0]:
+        _require_plain_logits(model, batches[-1])
+        words = batches[0]["words"][0]
+        prefix = common_prefix(model, batches)
+    else:
+        what = f"The label words {' and '.join(map(repr, alike(task)))} begin with the same token."
+        advice = "Choose words that the tokenizer splits differently; in most models, English ones."
+        raise ConfigError(what, where="task.label_words", advice=advice)
+    cache = None if prefix is None else PrefixCache(model, prefix)
+    hidden = torch.cat([head_inputs(model, batch, cache) for batch in batches]).float()
+    tensors = {"words": words, **feature_statistics(hidden)}
+    if prefix is not None:
+        tensors["beginning"] = prefix
+    return save({name: tensor.cpu().contiguous() for name, tensor in tensors.items()})
+
+
+def feature_statistics(hidden: torch.Tensor) -> dict[str, torch.Tensor]:
+    """Return `mean`, `along` and `across` of hidden states (examples, width). See `LinearProbe`."""
+    mean = functional.normalize(hidden.mean(0), dim=0)
+    along = hidden @ mean
+    residuals = hidden - along[:, None] * mean
+    residuals -= residuals.mean(0)
+    variances = residuals.square().mean(0)
+    if not variances.sum().sqrt() > 1e-5 * along.abs().mean():  # also if one of them is NaN
+        what = "A linear probe needs examples that differ."
+        raise DataError(what, where="task.train", advice="Add rows, or check the prompt.")
+    across = (variances + _VARIANCE_FLOOR * variances.mean()).sqrt()
+    # The first principal component of the scaled features gets a standard deviation of 1.
+    across *= torch.linalg.matrix_norm(residuals / across, 2) / len(residuals) ** 0.5
+    return {"mean": mean, "along": along.abs().mean(), "across": across}
+
+
+def _require_plain_logits(model: nn.Module, batch: Batch) -> None:
+    """Refuse a model that scales or caps the output of its head: the probe would compute other logits."""
+    head_outputs: list[torch.Tensor] = []
+    with torch.no_grad(), head_of(model).register_forward_hook(lambda _, inputs, output: head_outputs.append(output)):
+        logits = model(input_ids=batch["input_ids"][:1], attention_mask=batch["attention_mask"][:1]).logits
+    if head_outputs[0].shape != logits.shape or not torch.equal(head_outputs[0].to(logits), logits):
+        what = f"{type(model).__name__} changes the logits of its head, which a linear probe does not support."
+        raise ModelError(what, where="trainable", advice="Use trainable: full or lora.")
+
+
+# The features: the hidden state that the frozen model passes to its head
+
+
+class PrefixCache:
+    """The prefix KV cache: the keys and values of the tokens that all prompts start with, computed once."""
+
+    def __init__(self, model: nn.Module, tokens: torch.Tensor) -> None:
+        self.tokens = tokens
+        with torch.no_grad():
+            self._cache = model(input_ids=tokens[None], use_cache=True).past_key_values
+
+    def model_inputs(self, input_ids: torch.Tensor) -> dict[str, Any]:
+        """Return arguments with which the model runs only the tokens after the prefix, or all if a row lacks it."""
+        length = len(self.tokens)
+        if input_ids.shape[1] <= length or not (input_ids[:, :length] == self.tokens).all():
+            return {"input_ids": input_ids, "use_cache": False}
+        cache = copy.deepcopy(self._cache)
+        cache.update = self._prepend
+        return {"input_ids": input_ids[:, length:], "past_key_values": cache}
+
+    def _prepend(self, keys: torch.Tensor, values: torch.Tensor, layer_idx: int, *rest: Any) -> Any:
+        """Return the prefix's keys and values followed by the new ones. Unlike `Cache.update`, store none.
+
+        With long prompts, the keys and values of all layers could take as much memory as the weights.
+        """
+        layer = copy.copy(self._cache.layers[layer_idx])
+        layer.batch_repeat_interleave(len(keys))
+        return layer.update(keys, values, *rest)
+
+
+def common_prefix(model: nn.Module, batches: Sequence[Batch]) -> torch.Tensor | None:
+    """Return the tokens that all prompts start with, or None if they are too few or a `PrefixCache` fails."""
+    shortest_prompt = min(int(_first_label_positions(batch).min()) for batch in batches)
+    candidate = batches[0]["input_ids"][0, : shortest_prompt - 1]
+    matches = [(batch["input_ids"][:, : len(candidate)] == candidate).all(0) for batch in batches]
+    is_shared = torch.stack(matches).all(0)
+    prefix = candidate[: int(is_shared.cumprod(0).sum())]
+    if len(prefix) < _MIN_PREFIX_TOKENS:
+        return None
+    return prefix if _cache_works(model, prefix, batches[-1]) else None
+
+
+def _cache_works(model: nn.Module, prefix: torch.Tensor, batch: Batch) -> bool:
+    """Return whether the model computes the same features with the prefix cached as without."""
+    two_rows = {name: tensor[[0, -1]] for name, tensor in batch.items()}  # also from a batch of one
+    expected = head_inputs(model, two_rows, None)
+    try:
+        cached = head_inputs(model, two_rows, PrefixCache(model, prefix))
+    except (AttributeError, TypeError, ValueError, RuntimeError):  # no cache, or one that cannot be repeated
+        return False
+    tolerance = 0.01 if expected.element_size() == 4 else 0.05
+    return bool((cached - expected).norm() < tolerance * expected.norm())
+
+
+def head_inputs(model: nn.Module, batch: Batch, prefix: PrefixCache | None) -> torch.Tensor:
+    """Return the hidden state that predicts each row's first label, or a classifier's pooled state; (rows, width)."""
+    if is_classifier(model):
+        return _pooled_state(model, batch)
+    captured: list[torch.Tensor] = []
+
+    def capture(hidden: torch.Tensor) -> torch.Tensor:
+        captured.append(hidden)
+        return hidden
+
+    input_ids = batch["input_ids"]
+    inputs: dict[str, Any] = prefix.model_inputs(input_ids) if prefix else {"input_ids": input_ids, "use_cache": False}
+    with torch.no_grad(), replaced_forwards({head_of(model): capture}):
+        model(attention_mask=batch["attention_mask"], **inputs)
+    cached_tokens = input_ids.shape[1] - inputs["input_ids"].shape[1]
+    positions = _first_label_positions(batch) - cached_tokens - 1
+    return captured[0][torch.arange(len(positions), device=positions.device), positions]
+
+
+def _pooled_state(model: nn.Module, batch: Batch) -> torch.Tensor:
+    inputs = {name: tensor for name, tensor in batch.items() if name != "labels"}
+    # With the identity as head, `.logits` is the pooled state. A hook would miss that decoders pool after the head.
+    with torch.no_grad(), replaced_forwards({head_of(model): nn.Identity()}):
+        pooled: torch.Tensor = model(**inputs).logits
+    return pooled
+
+
+def _first_label_positions(batch: Batch) -> torch.Tensor:
+    return (batch["labels"] != IGNORED).int().argmax(1)
+
+
+def is_classifier(model: nn.Module) -> bool:
+    """Return whether the model has a classification head, and not a language model's."""
+    return type(model).__name__.endswith("ForSequenceClassification")
+
+
+def head_of(model: Any) -> nn.Linear:
+    """Return the layer that computes the logits; in a classifier, the last one with an output per class.
+
+    Raises:
+        ModelError: It is not an unquantized `nn.Linear`.
+    """
+    if is_classifier(model):
+        head = output_layer(model, model.config.num_labels)
+    else:
+        head = model.get_output_embeddings() if hasattr(model, "get_output_embeddings") else None
+    if not isinstance(head, nn.Linear) or not head.weight.is_floating_point():
+        what = "A linear probe needs a model with a plain linear head."
+        raise ModelError(what, where="trainable", advice="Use trainable: full or lora.")
+    return head

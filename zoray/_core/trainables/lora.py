@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import TrainableKeys
 from zoray._core.schema.section import invalid
 from zoray._core.schema.trainables import LoraConfig, TrainableLora
 from zoray._core.trainables.base import WithTokenRows
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from torch import nn
 
 _HEAD_COPY = ".modules_to_save.default"
-"""`peft` trains a copy of a head, and puts this into the names of its parameters."""
+"""The part of a parameter's name that marks the copy of a head, which `peft` trains."""
 
 
 class Lora(WithTokenRows):
@@ -49,19 +49,20 @@ class Lora(WithTokenRows):
         """Return the model wrapped by `peft`."""
         from zoray._core.models.checkpoint import model_kind
 
-        kind = model_kind(self.config)
-        output = _output_parameters(model) if kind == "classifier" and self.config.privacy else ()
-        model = add_adapters(model, self.settings, kind, new, self.config.model_rules)
-        _initialize(model, self.config)
+        keys = self._keys
+        kind = model_kind(keys)
+        output = _output_parameters(model) if kind == "classifier" and keys.privacy else ()
+        model = add_adapters(model, self.settings, kind, new, keys.model_rules)
+        _initialize(model, keys)
         if output:
-            _freeze_hidden_head(model, output, self.config)
+            _freeze_hidden_head(model, output, keys)
         if self.settings.freeze_a:
             _freeze_random_factors(model)
         return model
 
     def _merged_layers(self, model: Any) -> Any:
         """Return the base model, with the adapters added to its weights."""
-        from zoray._core.models.merge import merge_lora
+        from zoray._core.models.peft import merge_lora
 
         return merge_lora(model)
 
@@ -69,11 +70,11 @@ class Lora(WithTokenRows):
         """Let `peft` write the adapter."""
         from zoray._core.trainables.adapter_files import save_peft_model
 
-        return save_peft_model(model, folder, revision, self.config.task.architecture == "classifier")
+        return save_peft_model(model, folder, revision, self._keys.task.architecture == "classifier")
 
 
 @versioned("config.model_rules", rules_1="_models:leave_to_library")
-def _initialize(model: nn.Module, config: RunConfig) -> None:
+def _initialize(model: nn.Module, config: TrainableKeys) -> None:
     from zoray._core.models.initial import initialize_adapters
 
     initialize_adapters(model, config.seed)
@@ -89,7 +90,7 @@ def _output_parameters(model: Any) -> tuple[str, ...]:
 
 
 @versioned("config.data_rules", rules_3="_private_training:train_whole_head")
-def _freeze_hidden_head(model: nn.Module, output: tuple[str, ...], config: RunConfig) -> None:
+def _freeze_hidden_head(model: nn.Module, output: tuple[str, ...], config: TrainableKeys) -> None:
     """Freeze a head but for its `output` parameters. Each weight gets noise, and a hidden layer has more than LoRA."""
     for name, parameter in model.named_parameters():
         if _HEAD_COPY in name and not name.replace(_HEAD_COPY, "").endswith(output):
@@ -107,8 +108,8 @@ def add_adapters(model: Any, lora: LoraConfig, architecture: str, new: Sequence[
     """Return the model with LoRA adapters in its own dtype. The modules of `new` parameters are trained with them.
 
     Args:
-        architecture: is `causal`, `seq2seq` or `classifier`.
-        rules: is the run's `model_rules`.
+        architecture: `causal`, `seq2seq` or `classifier`.
+        rules: The run's `model_rules`.
 
     Raises:
         ConfigError: `target_modules` matches nothing.

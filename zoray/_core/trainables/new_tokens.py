@@ -1,6 +1,7 @@
-"""Chooses the tokens whose rows are trained, although the embeddings and the head are frozen.
+"""Trains the rows of some tokens, although the embeddings and the head are frozen.
 
-The choice depends on the data. So the first replica makes it, and the run keeps it as its core.safetensors.
+Which tokens depends on the data. So the first replica chooses them, and the run keeps them as its core.safetensors.
+An export adds the rows to the weights, or puts them into the adapter.
 """
 
 from __future__ import annotations
@@ -16,16 +17,30 @@ from torch import nn
 
 from zoray._core.data.base import Task
 from zoray._core.directions import shape_of
+from zoray._core.forward.token_rows import TokenRows
 from zoray._core.memory.base import gathered
-from zoray._core.models.token_layers import add_token_rows, frozen_token_layers
-from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import TrainableKeys
 from zoray._core.versions import versioned
 from zoray.errors import ConfigError, shorten
 
 _log = logging.getLogger(__name__)
 
+_SAMPLE = 2048
+"""Number of ordinary tokens that show what a trained row looks like."""
 
-def make_token_file(config: RunConfig, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
+_NEAR = 0.07
+"""Largest distance of two rows that count as the same, relative to a usual row's distance from the mean.
+
+The chat tokens of SmolLM2-135M lie within 0.03 of another row in the base model, and beyond 0.17 in the instruct model.
+"""
+
+_STANDARD_ERRORS = 4.0
+
+_RARE = 0.25
+"""Largest share of the ordinary rows that may look random, for that look to tell anything."""
+
+
+def make_token_file(config: TrainableKeys, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
     """Return the file that lists the tokens to train, or empty if there are none.
 
     Raises:
@@ -55,16 +70,15 @@ def attach_tokens(model: nn.Module, file: bytes) -> nn.Module:
     return model
 
 
-def warn_of_untrained(config: RunConfig, model: nn.Module, task: Task, advice: str) -> None:
+def warn_of_untrained(config: TrainableKeys, model: nn.Module, task: Task, advice: str) -> None:
     """Name the data's untrained tokens in a run that does not train them."""
     if tokens := _untrained_tokens(config, model, task):
-        _log.warning(
-            "the model has not learned the tokens %s, and their rows are frozen. %s", _shown(tokens, task), advice
-        )
+        text = "the model has not learned the tokens %s, and their rows are frozen. %s"
+        _log.warning(text, _shown(tokens, task), advice)
 
 
 @versioned("config.model_rules", rules_2="_models:no_untrained_tokens")
-def _untrained_tokens(config: RunConfig, model: Any, task: Task) -> list[int]:
+def _untrained_tokens(config: TrainableKeys, model: Any, task: Task) -> list[int]:
     """Return the added tokens of the training data that have an untrained row in a frozen matrix."""
     weights = list(dict.fromkeys(layer.weight for layer in frozen_token_layers(model)))
     rows = min((shape_of(weight)[0] for weight in weights), default=0)
@@ -77,10 +91,9 @@ def _untrained_tokens(config: RunConfig, model: Any, task: Task) -> list[int]:
     untrained: set[int] = set()
     for weight in weights:
         with gathered([weight]):
-            zero_by_design = (
-                {padding} if padding is not None and padding in used and not weight[padding].any() else set()
-            )
-            untrained |= untrained_rows(weight.detach(), used, added, std) - zero_by_design
+            suspects = untrained_rows(weight.detach(), used, added, std)
+            # The padding token's row is zero by design.
+            untrained |= {token for token in suspects if token != padding or weight[token].any()}
     return sorted(untrained)
 
 
@@ -98,22 +111,7 @@ def _shown(tokens: list[int], task: Task) -> str:
     return shorten([repr(name) for name in task.tokenizer.convert_ids_to_tokens(tokens)])
 
 
-# Tells the rows of embeddings and heads that no training has told apart from those that it has.
-
-
-_SAMPLE = 2048
-"""So many ordinary tokens show what a trained row looks like."""
-
-_NEAR = 0.07
-"""Two rows are the same if their distance is at most this share of a usual row's distance from the mean.
-
-The chat tokens of SmolLM2-135M lie within 0.03 of another row in the base model, and beyond 0.17 in the instruct model.
-"""
-
-_STANDARD_ERRORS = 4.0
-
-_RARE = 0.25
-"""Looking random tells something only if at most this share of the ordinary rows do."""
+# Telling untrained rows from trained ones
 
 
 def untrained_rows(weight: torch.Tensor, tokens: Sequence[int], added: Sequence[int], initial_std: float) -> set[int]:
@@ -122,9 +120,9 @@ def untrained_rows(weight: torch.Tensor, tokens: Sequence[int], added: Sequence[
     These are what resizing leaves, and what pretraining leaves of reserved tokens.
 
     Args:
-        weight: has a row for each token.
-        added: are all added tokens. The others are taken as trained.
-        initial_std: is the standard deviation with which transformers initializes the model.
+        weight: A matrix with a row for each token.
+        added: All added tokens. The others are taken as trained.
+        initial_std: Standard deviation with which transformers initializes the model.
     """
     ordinary = sorted(set(range(len(weight))) - set(added))
     if not ordinary:
@@ -146,3 +144,62 @@ def _looks_random(rows: torch.Tensor, trained: torch.Tensor, std: float) -> torc
     size_error = (rows.square().mean(1).sqrt() / std - 1) * math.sqrt(2 * rows.shape[1])
     along_mean = rows @ torch.nn.functional.normalize(trained.mean(0), dim=0) / std
     return (size_error.abs() <= _STANDARD_ERRORS) & (along_mean.abs() <= _STANDARD_ERRORS)
+
+
+# The trained rows in the model, and in its export
+
+
+def frozen_token_layers(model: Any) -> list[Any]:
+    """Return the embeddings, the head and the layers tied to them, unless their matrix is trained or has an adapter."""
+    ends = [
+        layer for layer in (model.get_input_embeddings(), model.get_output_embeddings()) if hasattr(layer, "weight")
+    ]
+    frozen = {layer.weight for layer in ends if layer.weight.is_floating_point() and not layer.weight.requires_grad}
+    frozen -= {layer.weight for layer in ends if hasattr(layer, "base_layer")}
+    layers = (module for module in model.modules() if isinstance(module, nn.Embedding | nn.Linear))
+    return [layer for layer in layers if layer._parameters.get("weight") in frozen]
+
+
+def add_token_rows(model: nn.Module, tokens: Sequence[int]) -> None:
+    """Let the rows of these tokens be trained. Their changes start at 0."""
+    adapter = next((module for module in model.modules() if hasattr(module, "lora_A")), None)
+    changes: dict[nn.Parameter, nn.Parameter] = {}
+    for layer in frozen_token_layers(model):
+        rows, features = shape_of(layer.weight)
+        own = [token for token in tokens if token < rows]  # a head may have fewer tokens than the embeddings
+        if own:
+            change = changes.setdefault(layer.weight, nn.Parameter(layer.weight.new_zeros(len(own), features)))
+            layer.token_rows = TokenRows(layer, own, change, adapter)
+
+
+def merge_token_rows(model: nn.Module) -> dict[nn.Module, list[int]]:
+    """Add the trained rows to their matrices. Return the tokens of each layer that had any."""
+    layers: list[Any] = [layer for layer in model.modules() if "token_rows" in layer._modules]
+    for weight, rows in {layer.weight: layer.token_rows for layer in layers}.items():
+        weight.data[rows.ids] += rows.change.weight.detach()
+    tokens = {layer: layer.token_rows.tokens for layer in layers}
+    for layer in layers:
+        layer.token_rows.hook.remove()
+        del layer.token_rows
+    return tokens
+
+
+def export_token_rows(model: Any, settings: Any) -> dict[str, torch.Tensor]:
+    """Merge the trained rows of a `PeftModel`, name them in a `peft.LoraConfig`, and return the adapter's tensors."""
+    base = model.get_base_model()
+    tokens = merge_token_rows(base)
+    embeddings = base.get_input_embeddings()
+    # The trainable tokens of `peft` drop a head's bias, so an adapter must hold such a model's matrices whole.
+    has_bias = any(getattr(layer, "bias", None) is not None for layer in tokens)
+    tensors: dict[str, torch.Tensor] = {}
+    for name, layer in base.named_modules():
+        if layer not in tokens:
+            continue
+        prefix = f"base_model.model.{name}."
+        if has_bias:
+            settings.modules_to_save = [*(settings.modules_to_save or ()), name]
+            tensors |= {key: tensor.clone() for key, tensor in layer.state_dict(prefix=prefix).items()}
+        elif layer is embeddings or layer.weight is not embeddings.weight:  # `peft` ties the others itself
+            settings.trainable_token_indices = {**(settings.trainable_token_indices or {}), name: tokens[layer]}
+            tensors[f"{prefix}token_adapter.trainable_tokens_delta"] = layer.weight.detach()[tokens[layer]]
+    return tensors

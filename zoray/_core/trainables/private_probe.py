@@ -24,9 +24,7 @@ from zoray._core.backward.taps import is_linear
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.modules import replaced_forwards
 from zoray._core.schema.tasks import TaskSection
-from zoray._core.trainables.linear_probe import LinearProbe, unwrap_probe
-from zoray._core.trainables.linear_probe_features import head_inputs, head_of
-from zoray._core.trainables.linear_probe_scale import feature_statistics
+from zoray._core.trainables.linear_probe import LinearProbe, feature_statistics, head_inputs, head_of, unwrap_probe
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -34,14 +32,14 @@ if TYPE_CHECKING:
 _HIDDEN_LAYER = re.compile(r"(^|\.)(pooler|pooler\.dense|pre_classifier|(classifier|classification_head)\.dense)$")
 
 _WHITENING_FLOOR = 0.02
-"""A direction with much less than this share of the variance keeps its size: few texts tell only of large ones."""
+"""Share of the variance far below which a direction keeps its size: few texts tell only of large ones."""
 
 _OFFSET = 0.5
 _DEVIATION = 0.1
-"""The hidden layer's outputs have this mean and this deviation. There ReLU, GELU and tanh are all nearly linear."""
+"""Mean and standard deviation of the hidden layer's outputs. There ReLU, GELU and tanh are all nearly linear."""
 
 _SHARED_SIZE = 0.25
-"""What all texts share gets this norm, and the rest of a feature 1. It serves as a bias."""
+"""Norm of what all texts share, which serves as a bias. The rest of a feature has norm 1."""
 
 _TEXTS = (
     "The train to the coast leaves at nine.",
@@ -91,14 +89,10 @@ class PrivateLinearProbe(LinearProbe):
     whitening: torch.Tensor
     whitening_bias: torch.Tensor
 
-    @property
-    def _is_whitened(self) -> bool:
-        return "whitening" in self._buffers
-
     def read(self, batch: Batch) -> dict[str, torch.Tensor]:
         """Run the frozen model, with the whitening in its head."""
         forwards = _onednn_forwards(self.model)
-        if self._is_whitened:
+        if hasattr(self, "whitening"):
             forwards |= _whitened(self.model, self.whitening, self.whitening_bias)
         with replaced_forwards(forwards):
             features = super().read(batch)
@@ -108,7 +102,7 @@ class PrivateLinearProbe(LinearProbe):
 
     def merged(self) -> nn.Module:
         """Return the plain model, with the probe in its head."""
-        if self._is_whitened:
+        if hasattr(self, "whitening"):
             layer: Any = _hidden_layer(self.model)
             layer.weight.data = self.whitening
             layer.bias.data = self.whitening_bias

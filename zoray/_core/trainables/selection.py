@@ -19,19 +19,18 @@ def select(model: nn.Module, trainable: str, new: Sequence[str] = (), rules: int
     """Apply `full`, `bias_and_norm` or a regular expression; a tied parameter is found under each of its names.
 
     Args:
-        new: holds the names of parameters that the checkpoint did not have.
-        rules: is the run's `model_rules`.
+        new: Names of the parameters that the checkpoint did not have.
+        rules: The run's `model_rules`.
 
     Raises:
-        ConfigError: nothing matches.
+        ConfigError: Nothing matches.
     """
     unused = _not_for_text(model, trainable, rules)
     for parameter in unused:
         parameter.requires_grad_(False)
     named = [entry for entry in model.named_parameters(remove_duplicate=False) if entry[1] not in unused]
     if trainable == "full":
-        # What the model itself froze (fixed position tables, quantized weights) stays frozen.
-        return
+        return  # what the model itself froze (fixed position tables, quantized weights) stays frozen
     if trainable == BIAS_AND_NORM:
         chosen = {id(parameter) for parameter in _biases_and_norms(model) if parameter.requires_grad}
         what = "This model has neither biases nor norms"

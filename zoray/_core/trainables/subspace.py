@@ -1,4 +1,4 @@
-"""`trainable: subspace`: small matrices between fixed bases in the layers (`zoray._core.trainables.subspace_layers`)."""
+"""`trainable: subspace`: small matrices between fixed bases in the layers. `subspace_layers` has the formula."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ if TYPE_CHECKING:
 
 
 _RATE = 1e-2
-"""The bases are scaled so that an epsilon of 0.001 changes a token's loss by about 0.1. So one rate suits any model."""
+"""The rate for any model: the bases are scaled so that an epsilon of 0.001 changes a token's loss by about 0.1."""
 
 _STEPS = 100
 
 _STEPS_AT_FULL_RATE = 20
-"""Longer runs get a lower rate, because the noise of their steps adds up.
+"""Most steps of a run with `_RATE`. Longer runs get a lower rate, because the noise of their steps adds up.
 
 The best rates in a simulation: 0.01 for 20 steps, 0.004 for 100, 0.0025 for 400.
 """
@@ -79,7 +79,7 @@ class Subspace(Trainable):
         """Return the bases U and V.
 
         Raises:
-            ZorayError: the model or the data give none, or `trainable.subspace.file` cannot be read.
+            ZorayError: The model or the data give none, or `trainable.subspace.file` cannot be read.
         """
         from safetensors import SafetensorError
         from safetensors.torch import load_file, save
@@ -89,8 +89,8 @@ class Subspace(Trainable):
 
         if self.settings.file is None:
             model = runnable_model()
-            warn_of_untrained(self.config, model, task, "Use trainable: lora")
-            return save(dict(find_bases(model, task, self.settings, self.config.seed)))
+            warn_of_untrained(self._keys, model, task, "Use trainable: lora")
+            return save(dict(find_bases(model, task, self.settings, self._keys.seed)))
         try:
             return save(load_file(Path(local_copy(self.settings.file)).expanduser()))
         except (OSError, SafetensorError) as error:

@@ -1,9 +1,8 @@
-"""Finds the bases U and V of subspace adapters (`zoray._core.trainables.subspace_layers`).
+"""Finds the bases U and V of subspace adapters (see `subspace_layers`). One replica does this before the first step.
 
-One replica does this before the first step:
-
-1. It records about 512 tokens in each layer (`zoray._core.trainables.subspace_recording`).
-2. It computes candidates for each layer's U and V (`zoray._core.trainables.subspace_bases`).
+1. It records about 512 tokens in each layer, and only those that predict a label. Bases from prompt tokens learn far
+   less (TREC: 55 % against 78 %).
+2. It computes candidates for each layer's U and V, from the SVD of its gradient, its weight or its activations.
 3. It divides the budget of trained parameters among the layers.
 4. It scales U, so that the same learning rate suits any model.
 
@@ -13,35 +12,36 @@ A run keeps its bases: new ones gain little, and every replica would need anothe
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import nn
 from torch.nn import functional
+from torch.utils.checkpoint import checkpoint
 
 from zoray._core.data.base import Task, WeightedBatch
+from zoray._core.forward.batch import IGNORED, Batch
 from zoray._core.forward.model_loss import ModelLoss
+from zoray._core.forward.modules import replaced_forwards
 from zoray._core.forward.self_check.loss import find_loss
+from zoray._core.memory.blocks import text_blocks
 from zoray._core.models.linear import linear_shape
 from zoray._core.models.outputs import moved
 from zoray._core.schema import SubspaceConfig
 from zoray._core.schema.trainables import MAX_SUBSPACE_RANK
 from zoray._core.trainables.subspace_layers import Bases, add_subspaces, remove_subspaces, subspaces_of
-from zoray._core.trainables.subspace_recording import (
-    TOKENS_PER_EXAMPLE,
-    TOKENS_PER_LAYER,
-    output_projections,
-    predicts_label,
-    record_tokens,
-)
+from zoray._core.trainables.targets import adaptable_layers
+from zoray.errors import ModelError
 
 _MIN_EXAMPLES = 64
-"""The bases come from at least so many examples."""
+"""Fewest examples that the bases come from."""
 
 SCALE_EXAMPLES = 32
-"""Their scale is measured on so many others."""
+"""Number of other examples, on which their scale is measured."""
 
 _BATCH_SIZE = 2
 
@@ -49,7 +49,7 @@ _MAX_TOTAL_TOKENS = 64 * 512
 """Token budget of the examples, because other replicas wait for the bases. `_MIN_EXAMPLES` overrides it."""
 
 _MAX_EXTRA_ROUNDS = 7
-"""How often more completions are sampled if too few of them differ in their rewards."""
+"""Most rounds of further sampling, if too few completions differ in their rewards."""
 
 _EPSILON = 0.1
 """Size of the perturbations that measure the scale."""
@@ -57,14 +57,26 @@ _EPSILON = 0.1
 _TARGET_SLOPE = 100.0
 """What `_typical_slope` gives after scaling. With it, epsilon and learning rates are like those of full fine-tuning."""
 
+_RIDGE = 1e-4
+"""Share of the inputs' variance above which whitening shrinks a direction."""
+
+_NEGLIGIBLE = 1e-4
+"""Share of the largest singular value below which others are dropped."""
+
+TOKENS_PER_EXAMPLE = 8
+"""The most tokens that are recorded of one example."""
+
+TOKENS_PER_LAYER = 512
+"""Number of tokens that memory is reserved for. The number of examples is chosen to fill it."""
+
 
 @torch.no_grad()
 def find_bases(model: Any, task: Task, settings: SubspaceConfig, seed: int) -> Bases:
     """Return the scaled bases for a frozen model.
 
     Raises:
-        ModelError: no layer can have an adapter.
-        DataError: the examples give no gradient.
+        ModelError: No layer can have an adapter.
+        DataError: The examples give no gradient.
     """
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
@@ -103,25 +115,6 @@ def count_basis_examples(task: Task, settings: SubspaceConfig) -> int:
     return max(_MIN_EXAMPLES, count - count % _BATCH_SIZE)
 
 
-def allocate_ranks(worth: Mapping[str, torch.Tensor], numbers: int) -> Counter[str]:
-    """Return the rank of each layer's adapter, chosen greedily by worth per trained parameter.
-
-    Args:
-        worth: says by layer what each further rank gains. From rank r to r + 1 costs 2 r + 1 parameters.
-        numbers: is the budget of trained parameters.
-    """
-    offers = []
-    for name, gains in worth.items():
-        offers += [(gain / (2 * rank + 1), name) for rank, gain in enumerate(gains.tolist())]
-    ranks = Counter[str]()
-    for gain_per_parameter, name in sorted(offers, reverse=True):
-        cost = 2 * ranks[name] + 1
-        if gain_per_parameter > 0 and cost <= numbers:
-            numbers -= cost
-            ranks[name] += 1
-    return ranks
-
-
 def _batches(model: Any, task: Task, ids: Any) -> list[WeightedBatch]:
     """Return the examples on the model's device."""
     batches = task.gradient_batches(model, ids, _BATCH_SIZE)
@@ -135,6 +128,128 @@ def _add_examples_with_gradient(examples: list[WeightedBatch], model: Any, task:
         if with_gradient >= count // 4:
             return
         examples.extend(_batches(model, task, torch.randint(task.train_size, (count,)).numpy()))
+
+
+# 1. Recording
+
+
+def predicts_label(batch: Batch) -> torch.Tensor:
+    """Return whether the next token is a label, bool (rows, length)."""
+    return functional.pad(batch["labels"][:, 1:] != IGNORED, (0, 1))
+
+
+def output_projections(model: Any, batch: Batch) -> dict[str, nn.Module]:
+    """Return the last linear layer of each upper attention and MLP: `o_proj` and `down_proj` in a Llama.
+
+    A forward pass on `batch` shows which layers run last.
+
+    Raises:
+        ModelError: There is none.
+    """
+    hidden_size = model.config.get_text_config().hidden_size
+    upper_modules = {module for block in _upper_blocks(model) for module in block.modules()}
+    last_by_parent: dict[str, tuple[str, nn.Module]] = {}
+
+    def note_call(name: str, layer: nn.Module, _: Any, output: torch.Tensor) -> None:
+        if output.shape[:-1].numel() == batch["input_ids"].numel():  # an expert gets only some of the tokens
+            last_by_parent[name.rpartition(".")[0]] = (name, layer)
+
+    projections = {
+        name: layer
+        for name, layer in model.named_modules()
+        if layer in upper_modules and (shape := linear_shape(layer)) and shape[0] == hidden_size
+    }
+    adaptable = {name: layer for name, layer in adaptable_layers(model).items() if name in projections}
+    with ExitStack() as hooks:
+        for name, layer in (adaptable or projections).items():  # Mamba has only projections that peft refuses
+            hooks.enter_context(layer.register_forward_hook(partial(note_call, name)))
+        ModelLoss(model).run(batch)
+    if not last_by_parent:
+        what = f"{type(model).__name__} has no transformer block with a linear layer that can be adapted."
+        raise ModelError(what, where="trainable", advice="Use trainable: full or lora.")
+    return dict(last_by_parent.values())
+
+
+def record_tokens(
+    loss: ModelLoss, task: Task, layers: Mapping[str, nn.Module], examples: Sequence[WeightedBatch], *, backward: bool
+) -> dict[str, torch.Tensor]:
+    """Return each layer's outputs and inputs side by side, bfloat16 (tokens, out + in).
+
+    With `backward`, it records the gradients of the outputs in their place. Of a long completion it then takes the
+    tokens that add most to the weight's gradient.
+    """
+    recorded: dict[str, torch.Tensor] = {}
+
+    def record(name: str, inputs: torch.Tensor, outputs: torch.Tensor) -> None:
+        # `batch` is the current one of the loop below.
+        rows = _select_tokens(batch, inputs, outputs, by_size=backward)
+        if not len(rows) or not rows.isfinite().all():
+            return
+        width = rows.shape[1]
+        if name not in recorded:  # reserve room: thousands of small tensors would fragment the heap
+            recorded[name] = torch.empty(TOKENS_PER_LAYER, width, dtype=torch.bfloat16)[:0]
+        start = len(recorded[name])
+        recorded[name].resize_(start + len(rows), width)
+        recorded[name][start:] = rows
+
+    def on_forward(name: str, _: nn.Module, inputs: tuple[torch.Tensor, ...], output: Any) -> None:
+        if not backward:
+            record(name, inputs[0], output)
+        elif output.requires_grad:
+            output.register_hook(partial(record, name, inputs[0].detach()))
+
+    with ExitStack() as hooks:
+        for name, layer in layers.items():
+            hooks.enter_context(layer.register_forward_hook(partial(on_forward, name)))
+        for batch, weights in examples:
+            if not backward:
+                loss(batch)
+            elif weights.any():
+                with _gradient_checkpointing(loss.model):
+                    losses: Any = task.objective.by_example(loss(batch), batch).sums
+                    losses.backward(weights.to(losses))
+    return recorded
+
+
+def _select_tokens(batch: Batch, inputs: torch.Tensor, outputs: torch.Tensor, *, by_size: bool) -> torch.Tensor:
+    """Return outputs and inputs (tokens, out + in) of the tokens that predict a label, or `by_size` the largest."""
+    inputs = inputs.reshape(*batch["labels"].shape, -1).float()
+    outputs = outputs.reshape(*batch["labels"].shape, -1).float()
+    sizes = inputs.norm(dim=2) * outputs.norm(dim=2) if by_size else 1.0
+    importance = predicts_label(batch) * sizes
+    top, positions = importance.topk(min(TOKENS_PER_EXAMPLE, importance.shape[1]))
+    selected = [tensor.take_along_dim(positions[..., None], 1)[top > 0] for tensor in (outputs, inputs)]
+    return torch.cat(selected, 1)
+
+
+def _upper_blocks(model: nn.Module) -> list[nn.Module]:
+    """Return the upper half of the blocks. Adapters in lower ones do not help, and double the backward pass."""
+    blocks = text_blocks(model)
+    return blocks[len(blocks) // 2 :]
+
+
+@contextmanager
+def _gradient_checkpointing(model: Any) -> Iterator[None]:
+    """Let the upper blocks of a frozen model run backward, with one block's activations in memory at a time."""
+
+    def checkpointed(forward: Any, hidden: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
+        # transformers' own checkpointing needs training mode, and so dropout.
+        return checkpoint(partial(forward, **kwargs), hidden.requires_grad_(), *args, use_reentrant=True)
+
+    forwards = {block: partial(checkpointed, block.forward) for block in _upper_blocks(model)}
+    with torch.enable_grad(), replaced_forwards(forwards):
+        yield
+
+
+# 2. Candidates
+
+
+class Candidates(NamedTuple):
+    """Columns for U (out, n) and rows for V (n, in), the best first, and how much each pair is worth (n,)."""
+
+    u: torch.Tensor
+    v: torch.Tensor
+    worth: torch.Tensor
 
 
 def _find_candidates(
@@ -177,43 +292,6 @@ def _dense_weight(layer: nn.Module, model: Any) -> torch.Tensor:
     return torch.cat(columns).t()
 
 
-def _typical_slope(loss: ModelLoss, task: Task, bases: Bases, examples: Sequence[WeightedBatch]) -> float:
-    """Return the RMS slope along random signs of a token's loss, or with rewards of a whole completion's."""
-    add_subspaces(loss.model, bases)
-    matrices = [adapter.R.weight for adapter in subspaces_of(loss.model).values()]
-    squared_slopes = []
-    for batch, _ in examples:
-        directions = [torch.randn(matrix.shape).sign() for matrix in matrices]
-        sides = []
-        for distance in (_EPSILON, -_EPSILON):
-            for matrix, direction in zip(matrices, directions, strict=True):
-                matrix.copy_(distance * direction)
-            sides.append(task.objective.by_example(loss(batch), batch))
-        plus, minus = sides
-        tokens = plus.counts.clamp(1) if task.settings.has_targets else 1
-        squared_slopes.append(((plus.sums - minus.sums) / (2 * _EPSILON)).square() / tokens)
-    remove_subspaces(loss.model)
-    return float(torch.cat(squared_slopes).mean().sqrt())
-
-
-# Candidates for the bases U and V of one layer, from the SVD of its gradient, its weight or its activations.
-
-
-_RIDGE = 1e-4
-"""Whitening shrinks the directions that have more than this share of the inputs' variance."""
-
-_NEGLIGIBLE = 1e-4
-"""Singular values below this share of the largest are dropped."""
-
-
-class Candidates(NamedTuple):
-    """Columns for U (out, n) and rows for V (n, in), the best first, and how much each pair is worth (n,)."""
-
-    u: torch.Tensor
-    v: torch.Tensor
-    worth: torch.Tensor
-
-
 def from_gradient(inputs: torch.Tensor, grads: torch.Tensor, examples_per_parameter: float) -> Candidates:
     """Return the singular vectors of the weight's gradient grads^T inputs, after whitening the inputs.
 
@@ -221,9 +299,9 @@ def from_gradient(inputs: torch.Tensor, grads: torch.Tensor, examples_per_parame
     alike. Whitening brings out what tells examples apart. It works on a tokens x tokens matrix, however wide the layer.
 
     Args:
-        inputs: are the layer's inputs, (tokens, in).
-        grads: are the gradients of its outputs, (tokens, out).
-        examples_per_parameter: is the number of recorded examples, divided by the trained parameters of all layers.
+        inputs: Inputs of the layer, (tokens, in).
+        grads: Gradients of its outputs, (tokens, out).
+        examples_per_parameter: Number of recorded examples, divided by the trained parameters of all layers.
     """
     # Weight each token by its gradient norm. The product grads^T inputs stays the same.
     grad_norms = grads.norm(dim=1, keepdim=True)
@@ -259,3 +337,44 @@ def _truncated_svd(matrix: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, to
     u, values, v = torch.svd_lowrank(matrix, min(2 * MAX_SUBSPACE_RANK, *matrix.shape), niter=4)
     count = min(MAX_SUBSPACE_RANK, int((values > _NEGLIGIBLE * values[0]).sum()))
     return u[:, :count], values[:count], v[:, :count]
+
+
+# 3. Ranks, and 4. scale
+
+
+def allocate_ranks(worth: Mapping[str, torch.Tensor], numbers: int) -> Counter[str]:
+    """Return the rank of each layer's adapter, chosen greedily by worth per trained parameter.
+
+    Args:
+        worth: Gain of each further rank, by layer. From rank r to r + 1 costs 2 r + 1 parameters.
+        numbers: Budget of trained parameters.
+    """
+    offers = []
+    for name, gains in worth.items():
+        offers += [(gain / (2 * rank + 1), name) for rank, gain in enumerate(gains.tolist())]
+    ranks = Counter[str]()
+    for gain_per_parameter, name in sorted(offers, reverse=True):
+        cost = 2 * ranks[name] + 1
+        if gain_per_parameter > 0 and cost <= numbers:
+            numbers -= cost
+            ranks[name] += 1
+    return ranks
+
+
+def _typical_slope(loss: ModelLoss, task: Task, bases: Bases, examples: Sequence[WeightedBatch]) -> float:
+    """Return the RMS slope along random signs of a token's loss, or with rewards of a whole completion's."""
+    add_subspaces(loss.model, bases)
+    matrices = [adapter.R.weight for adapter in subspaces_of(loss.model).values()]
+    squared_slopes = []
+    for batch, _ in examples:
+        directions = [torch.randn(matrix.shape).sign() for matrix in matrices]
+        sides = []
+        for distance in (_EPSILON, -_EPSILON):
+            for matrix, direction in zip(matrices, directions, strict=True):
+                matrix.copy_(distance * direction)
+            sides.append(task.objective.by_example(loss(batch), batch))
+        plus, minus = sides
+        tokens = plus.counts.clamp(1) if task.settings.has_targets else 1
+        squared_slopes.append(((plus.sums - minus.sums) / (2 * _EPSILON)).square() / tokens)
+    remove_subspaces(loss.model)
+    return float(torch.cat(squared_slopes).mean().sqrt())

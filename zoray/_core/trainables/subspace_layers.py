@@ -1,7 +1,7 @@
 """Subspace adapters: a layer's weight W becomes W + U R V, and only the r x r matrix R is trained.
 
-As in LoRA-XS (arXiv 2405.17604) and LoRA-SB (arXiv 2411.19557). `zoray._core.trainables.subspace_bases` finds U and V. The
-result is an ordinary LoRA adapter, with the factors U R and V.
+As in LoRA-XS (arXiv 2405.17604) and LoRA-SB (arXiv 2411.19557). `subspace_bases` finds U and V. The result is an
+ordinary LoRA adapter, with the factors U R and V.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from torch.nn import functional
 
 from zoray._core.forward.modules import is_conv1d
 from zoray._core.models.linear import linear_shape, ordered_product
-from zoray._core.models.merge import merge_adapter
+from zoray._core.models.peft import merge_adapter
 from zoray._core.schema.trainables import MAX_SUBSPACE_RANK
 from zoray.errors import ConfigError
 
@@ -46,7 +46,7 @@ def add_subspaces(model: Any, bases: Bases) -> None:
     """Give each layer that `bases` names an adapter.
 
     Raises:
-        ConfigError: the bases do not fit the model.
+        ConfigError: The bases do not fit the model.
     """
     layers = dict(model.named_modules())
     device = "cpu" if model.device.type == "meta" else model.device  # with vLLM the model has no weights here

@@ -33,7 +33,7 @@ def find_targets(model: Any, wanted: str | list[str] | None) -> Targets:
     """Return what a value of `target_modules` means for a model, and warn of names that match nothing.
 
     Raises:
-        ConfigError: nothing matches, or the value is no regular expression.
+        ConfigError: Nothing matches, or the value is no regular expression.
     """
     layers = adaptable_layers(model)
     in_blocks = {module for block in text_blocks(model) for module in block.modules()}

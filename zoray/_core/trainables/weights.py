@@ -18,5 +18,5 @@ class Weights(WithTokenRows):
         """Freeze the parameters that `trainable` does not select."""
         from zoray._core.trainables.selection import select
 
-        select(model, str(self.config.trainable), new, self.config.model_rules)
+        select(model, str(self._keys.trainable), new, self._keys.model_rules)
         return model

@@ -1,0 +1,29 @@
+"""Released functions of loading and batches that today's code does without."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+if TYPE_CHECKING:
+    from zoray._core.data.base import Task
+    from zoray._core.forward.batch import Batch
+    from zoray._core.ledger.header import Header
+    from zoray._core.plan import Plan
+    from zoray._core.replica import Replica
+    from zoray._core.schema import RunConfig
+
+
+def device_of(config: RunConfig) -> str:
+    """Return where a replica's weights are."""
+    return config.device
+
+
+def batch_for(task: Task, config: RunConfig, step: int, direction: int) -> Batch:
+    """Return the batch of one direction of an SPSA run."""
+    pass_number, index = divmod(direction, config.directions_per_pass)
+    return cast("Plan", config.plan).batches(task, step, pass_number)[index]
+
+
+def has_base(header: Header, replica: Replica) -> bool:
+    """Return whether a replica at step 0 has the weights that a ledger began with."""
+    return bool(header["identity"]["base"] == f"{replica.base_digest():016x}")
