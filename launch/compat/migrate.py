@@ -32,7 +32,7 @@ from zoray._core.ledger.commits import make_commit
 from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import Ledger
 from zoray._core.loading import load_model, make_batches
-from zoray._core.models.merge import merge_lora
+from zoray._core.models.peft import merge_lora
 from zoray._core.models.quiet import quiet
 from zoray._core.models.source import find, load_tokenizer
 from zoray._core.recipe import make_recipe
@@ -108,7 +108,7 @@ def migrate(run: str, to: str | None = None, output_dir: str = "runs", overrides
 
 def _with_old_classes(config: RunConfig, old: OldRun) -> tuple[RunConfig, Task]:
     """Return the configuration with the newest data rules that give the old run's classes, and its task."""
-    tokenizer = load_tokenizer(config)
+    tokenizer = load_tokenizer(config.model_keys)
     labels = old.header["labels"]
     id2label = {int(key): name for key, name in (labels["id2label"] or {}).items()}
     wanted = _class_names(labels["num_labels"], id2label)
@@ -211,7 +211,7 @@ def _carry_snapshot(old: OldRun, config: RunConfig, task: Task, folder: RunFolde
     if steps_left > 0:
         changes |= {"max_steps": steps_left, "learning_rate": config.rate_at(step)}
     config = config.model_copy(update=changes)
-    replica, header = _initial_replica(config, load_task(config, load_tokenizer(config)))
+    replica, header = _initial_replica(config, load_task(config, load_tokenizer(config.model_keys)))
     # Relative to the run's folder, which can then be moved.
     folder.write_config(config.model_copy(update={"model": _BASE}))
     folder.append("digests", {"step": 0, "digest": f"{replica.digest():016x}"})
@@ -257,12 +257,12 @@ def _write_base(old: OldRun, snapshot: Snapshot, config: RunConfig, task: Task, 
     if task.num_labels and config.trainable == BIAS_AND_NORM:
         lost.append("The head is part of the base model, so further steps train only its bias.")
     # Training turns the KV cache off.
-    original = AutoConfig.from_pretrained(**find(config))
+    original = AutoConfig.from_pretrained(**find(config.model_keys))
     if hasattr(original, "use_cache"):
         model.config.use_cache = original.use_cache
     with quiet():
         model.save_pretrained(path)
-        load_tokenizer(config).save_pretrained(path)
+        load_tokenizer(config.model_keys).save_pretrained(path)
 
 
 def _write_state(folder: RunFolder, replica: Replica, step: int, done: bool) -> None:

@@ -70,7 +70,7 @@ def plan(
         ResourceError: Not one replica fits.
     """
     config = RunFile(path, overrides).complete()
-    shapes = shapes_of(config)
+    shapes = shapes_of(config.model_keys)
     machine = _machine(config, device_memory, host_memory, devices)
     need = needs(config, shapes)
     replicas = machine.holds(config, need)

@@ -35,7 +35,7 @@ def show_answers(run: str, count: int, output_dir: str, overrides: Sequence[str]
             what, where=folder.store.locate("config.yaml"), advice="`zoray eval` measures the loss of any run"
         )
     replica = base_replica(folder, config, ledger)
-    tokenizer = load_tokenizer(config)
+    tokenizer = load_tokenizer(config.model_keys)
     task = open_task(config, ledger, tokenizer)
     for warning in task.warnings:
         plain_console(stderr=True).print(f"warning: {warning}")
@@ -84,7 +84,7 @@ def _show_choices(config: RunConfig, tokenizer: Any, batch: Batch, before: Any, 
     """Print how the predicted label words have changed; `before` and `after` are scores (examples, words)."""
     task: Any = config.task
     words = list(task.label_words.values())
-    prompts = _prompts(tokenizer, batch, is_seq2seq(config))
+    prompts = _prompts(tokenizer, batch, is_seq2seq(config.model_keys))
     right = Candidates(False).score_batch(batch)["labels"].cpu()
     old = before.argmax(1).cpu()
     new = after.argmax(1).cpu()

@@ -33,7 +33,7 @@ def evaluate(run: str, step: int | None, as_json: bool, output_dir: str, overrid
     step = step_to_load(folder, config, ledger.next_step, step)
     replica = restore(folder, config, ledger, step)
     unlimited = config.model_copy(update={"max_eval_samples": None})
-    task = open_task(unlimited, ledger, load_tokenizer(config))
+    task = open_task(unlimited, ledger, load_tokenizer(config.model_keys))
     for warning in task.warnings:
         plain_console(stderr=True).print(f"warning: {warning}")
     if not task.eval_batches:

@@ -53,7 +53,7 @@ def export(run: str, to: str, step: int | None, adapter: bool, output_dir: str, 
     try:
         _require_new(to)
         require_model(config)
-        tokenizer = load_tokenizer(config)
+        tokenizer = load_tokenizer(config.model_keys)
         prompt = _prompt_of(config, ledger, tokenizer)
         replica = base_replica(folder, config, ledger)
         exporter = Export(config, tokenizer, replica.model, adapter, labels_of(ledger))
@@ -65,7 +65,7 @@ def export(run: str, to: str, step: int | None, adapter: bool, output_dir: str, 
             with on_disk(config):
                 comparison = exporter.check(staging)
             changes = save_prompting(config, ledger.header.get("prompting"), tokenizer, staging)
-            tokenizer_notes = save_tokenizer(config, tokenizer, staging)
+            tokenizer_notes = save_tokenizer(config.model_keys, tokenizer, staging)
             policy_of(config).extend_model_card(folder, ledger.next_step, staging / "README.md")
             if prompt is not None:
                 (staging / "prompt.txt").write_text(prompt, encoding="utf-8")

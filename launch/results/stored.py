@@ -19,7 +19,6 @@ from zoray._core.files import exists
 from zoray._core.ledger.log import Ledger
 from zoray._core.loading import load_model, make_replica
 from zoray._core.memory.disk import loading_to_disk
-from zoray._core.models.checkpoint import device_of
 from zoray._core.models.source import find
 from zoray._core.replica import Replica
 from zoray._core.runs import RunFolder
@@ -67,7 +66,7 @@ def open_for_held_out(run: str, output_dir: str, overrides: Sequence[str]) -> tu
 def require_model(config: RunConfig) -> None:
     """Raise ModelError if the run's base model is not where the run had it."""
     try:
-        find(config, weights=False)
+        find(config.model_keys, weights=False)
     except ModelError as error:
         advice = f"If the run's base model is elsewhere, add model=FOLDER to the command. {error.advice}"
         raise ModelError(error.what, where=error.where, advice=advice) from error
@@ -97,7 +96,7 @@ def _load_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Repli
     with on_disk(config):
         model = load_model(config, **labels_of(ledger))
     if _fits_on_gpu(config, model):
-        model.to(device_of(config))
+        model.to(config.device)
     return make_replica(config, model, folder.read_trainable_file(ledger))
 
 
@@ -119,7 +118,7 @@ def _fits_on_gpu(config: RunConfig, model: torch.nn.Module) -> bool:
 
     Replay is much faster there.
     """
-    if device_of(config) == "cpu" or config.memory.kind != "resident" or not torch.cuda.is_available():
+    if config.device == "cpu" or config.memory.kind != "resident" or not torch.cuda.is_available():
         return False
     needed = sum(parameter.nbytes for parameter in model.parameters() if not parameter.is_cuda)
     return torch.cuda.mem_get_info()[0] > 2**31 + needed

@@ -32,9 +32,9 @@ def check_inputs(config: RunConfig) -> None:
 
     policy = policy_of(config)
     policy.check_key()
-    find(config, weights=False)
-    if is_seq2seq(config):
-        check_seq2seq(config)
+    find(config.model_keys, weights=False)
+    if is_seq2seq(config.model_keys):
+        check_seq2seq(config.model_keys)
     if isinstance(config.task, PromptTask | CausalLMTask):
         check_prompt(config.task.prompt or "", isinstance(config.task, LabelWordsTask | GenerationTask))
     policy.check_data()

@@ -39,7 +39,7 @@ class ServedClassifier(Served):
         trainable = make_trainable(config)
         self._task = config.task
         self._rules = config.data_rules
-        self._tokenizer = load_tokenizer(config)
+        self._tokenizer = load_tokenizer(config.model_keys)
         self._logits = trainable.compared_logits(self.model)
         inner: Any = trainable.inner_model(self.model)
         self._classes = [name for _, name in sorted(inner.config.id2label.items())]

@@ -68,7 +68,7 @@ class Served:
         self._start(config)
 
     def _start(self, config: RunConfig) -> None:
-        self._tokenizer = load_tokenizer(config)
+        self._tokenizer = load_tokenizer(config.model_keys)
         self._prompts = Prompts(self.model, self._tokenizer, config, self._prompting["chat_template_kwargs"])
         settings = self.model.generation_config
         settings.eos_token_id = with_stops(settings.eos_token_id, self._prompting) or None
@@ -154,14 +154,14 @@ class VllmServedModel(Served):
 
     def _start(self, config: RunConfig) -> None:
         self._names = deque[str]()
-        template = own_template(config) or load_tokenizer(config).chat_template
+        template = own_template(config) or load_tokenizer(config.model_keys).chat_template
         with NamedTemporaryFile(suffix=".jinja", buffering=0) as file:  # vLLM reads it as it starts
             if isinstance(template, str) and self._prompting["stop_tokens"]:
                 file.write(with_fixed_date(template).encode())
                 task: Any = config.task
                 task = task.model_copy(update={"engine_args": [*task.engine_args, f"--chat-template={file.name}"]})
                 config = config.model_copy(update={"task": task})
-            self._server = VllmServer(config, adapters=4, length="auto", layers=subspaces_of(self.model))
+            self._server = VllmServer(config.engine_keys, adapters=4, length="auto", layers=subspaces_of(self.model))
         self._load()
 
     def follow(self) -> None:

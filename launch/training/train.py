@@ -149,7 +149,7 @@ def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False)
     current = scaled(folder, config) if resume else config
     if (current.replicas, current.memory) != (config.replicas, config.memory):
         console.print(_describe_scaling(config, current))
-    if not os.environ.get("RAY_ADDRESS") and needs_download(config):
+    if not os.environ.get("RAY_ADDRESS") and needs_download(config.model_keys):
         console.print("the model is downloaded first; later runs find it on this machine")
 
     def exit_now() -> None:
