@@ -14,9 +14,9 @@ class ZorayError(Exception):
     """A fault the user can act on.
 
     Args:
-        what: is one sentence that says what is wrong, with the wrong value.
-        where: is the file, configuration key, line or byte offset.
-        advice: is what to do about it.
+        what: One sentence that says what is wrong, with the wrong value.
+        where: The file, configuration key, line or byte offset.
+        advice: What to do about it.
     """
 
     exit_code: ClassVar[int] = 1

@@ -8,7 +8,7 @@ from tests.unit.advice import follow_all, loaded, problems, ways_out, write_inpu
 from zoray._core.config.other_trainers.source import Source
 from zoray._core.config.other_trainers.table import RULES, rule_for
 from zoray._core.schema import RunConfig
-from zoray._core.schema.spelling import meant
+from zoray._core.schema.names import meant
 from zoray.errors import ConfigError
 
 TEXTS = {"kind": "causal_lm", "train": "texts.jsonl", "text_column": "body"}

@@ -24,7 +24,7 @@ from zoray._core.versions import versioned
 from zoray.errors import ConfigError
 
 SOURCE = ", source "
-"""Separates the name of a user's function from the digest of its source."""
+"""Separator between the name of a user's function and the digest of its source."""
 
 _PACKAGE = "_beside_run_file"
 """The package of a user's module whose own name is taken, such as `launch` or `evaluate`."""
@@ -88,12 +88,11 @@ def import_function(name: str, where: str, folder: str | None = None) -> tuple[C
     """Return the function that `package.module:function` names, and its name with a digest of its source.
 
     Args:
-        name: names the function.
-        where: is the key that names it.
-        folder: is `task.functions_dir`.
+        where: The key that names it, for errors.
+        folder: The run's `task.functions_dir`.
 
     Raises:
-        ConfigError: it cannot be imported here, or is no function.
+        ConfigError: It cannot be imported here, or is not a function.
     """
     function = import_name(name, where, folder)
     module = import_module_of(name, folder)

@@ -1,7 +1,7 @@
 """The tasks, trainables, estimators and engines that a run file can name. docs/extending.md shows how to add one.
 
-The classes are named by text, as entry points are, and imported when a run uses them. So `zoray._core.schema` can ask them
-for their defaults and checks, although they are built on it. Methods depend on nothing: see `zoray._core.methods.METHODS`.
+The classes are named by text, as entry points are, and imported on use. So `zoray._core.schema` can ask them for their
+defaults and checks, although they are built on it. SPSA's methods need no such detour: `zoray._core.methods.METHODS`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ TASKS = Registry(
     generation="zoray._core.schema.tasks:GenerationTask",
     reward="zoray._core.schema.tasks:RewardTask",
 )
-"""`task.kind` names one of these. `prompted` is no kind of its own: it stands for a classification with a prompt."""
+"""Values of `task.kind`. `prompted` is no kind of its own: it stands for a classification with a prompt."""
 
 TRAINABLES = Registry(
     full="zoray._core.trainables.weights:Weights",
@@ -40,36 +40,36 @@ TRAINABLES = Registry(
     head="zoray._core.trainables.head:Head",
     subspace="zoray._core.trainables.subspace:Subspace",
 )
-"""`trainable` names one of these. Any other text selects weights, as `full` does."""
+"""Values of `trainable`. Any other text selects weights, as `full` does."""
 
 ESTIMATORS = Registry(
     spsa="zoray._core.recipe:SpsaRecipes",
     backprop="zoray._core.recipe:BackpropRecipes",
 )
-"""`estimator` names one of these."""
+"""Values of `estimator`."""
 
 ESTIMATOR_VARIANTS = Registry(
     two_sided="zoray._core.recipe:TwoSidedRecipes",
     two_sided_with_curvature="zoray._core.recipe:CurvatureRecipes",
     one_sided="zoray._core.recipe:OneSidedRecipes",
 )
-"""`Method.estimator` names one of these."""
+"""Values of `Method.estimator`."""
 
 OPTIMIZERS = Registry(
     adamw="zoray._core.optimizers.adamw:AdamW",
     muon="zoray._core.optimizers.muon:Muon",
 )
-"""The key `optimizer` names one of these, or a class of the user's."""
+"""Values of `optimizer`, which may also name a class of the user's."""
 
 LOSSES = Registry(
     likelihood="zoray._core.gradients.losses:Likelihood",
     policy_gradient="zoray._core.gradients.policy_gradient:PolicyGradient",
     dpo="zoray._core.gradients.dpo:Dpo",
 )
-"""The key `loss` names one of these, or a class of the user's."""
+"""Values of `loss`, which may also name a class of the user's."""
 
 ENGINES = Registry(
     transformers="zoray._core.engines.base:Engine",
     vllm="zoray._core.engines.vllm:Vllm",
 )
-"""`task.engine` names one of these."""
+"""Values of `task.engine`."""

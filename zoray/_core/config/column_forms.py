@@ -29,10 +29,7 @@ def identifier(column: str) -> str:
 
 
 def keys_for_columns(cells: dict[str, Any], task: TaskKeys) -> TaskKeys:
-    """Return the keys of the first form that a row fits, or empty if it fits none.
-
-    `task` has the keys that the user gave.
-    """
+    """Return the keys of the first form that a row fits, or none. `task` has the keys that the user gave."""
     values = {identifier(name): cell for name, cell in cells.items()}
     names = {identifier(name).lower(): identifier(name) for name in cells}
     label = _first(names, (identifier(str(task["label_column"])).lower(),) if "label_column" in task else _LABELS)
@@ -70,10 +67,7 @@ def keys_for_columns(cells: dict[str, Any], task: TaskKeys) -> TaskKeys:
 
 
 def _first(names: dict[str, str], wanted: tuple[str, ...]) -> str | None:
-    """Return the first of the wanted columns that the data have.
-
-    `names` has their spelling there, by their lower case.
-    """
+    """Return the first wanted column that the data have. `names` maps lowercase names to the data's spelling."""
     return next((names[name] for name in wanted if name in names), None)
 
 
@@ -88,10 +82,7 @@ def _classification_keys(names: dict[str, str], columns: list[str], label: str) 
 
 
 def _prompt_keys(names: dict[str, str], column: str | None) -> TaskKeys:
-    """Return the keys for the prompt in a column.
-
-    TRL's `prompt` is continued as it is; the others are a user's message.
-    """
+    """Return the keys for a column of prompts. TRL's `prompt` is continued as it is; others are a user's message."""
     if column is None:
         return {}
     if column == "instruction":

@@ -32,10 +32,10 @@ from zoray._core.schema.run import RunConfig
 from zoray.errors import ConfigError
 
 _FIRST = ("model", "revision", "task", "optimizer", "loss", "trainable")
-"""A converted file begins with these keys."""
+"""The keys with which a converted file begins."""
 
 _OTHER_METHODS = {"orpo", "cpo", "simpo", "kto", "bco", "ppo", "rloo", "gkd"}
-"""TRL's files for these may have no key that tells them from one for DPO or GRPO."""
+"""Methods of TRL whose files may have no key that tells them from one for DPO or GRPO."""
 
 
 @dataclass(frozen=True)

@@ -24,13 +24,13 @@ from zoray._core.versions import versioned
 from zoray.errors import ModelError
 
 _CHARACTERS_PER_TOKEN = 4
-"""English text has about so many. This serves where only the cluster has the tokenizer."""
+"""Typical of English text, and used where only the cluster has the tokenizer."""
 
 _MAX_CHARACTERS_PER_TOKEN = 8
 
 _SAMPLE_ROWS = 1024
 _SAMPLE_CHARACTERS = 2_000_000
-"""Of chats, and of documents: up to so much is tokenized, and of more a random sample."""
+"""Most chats, and most characters of documents, that are tokenized. Larger data are sampled at random."""
 
 
 def count_examples(config: RunConfig, files: list[File], enough: float) -> tuple[float, bool]:
@@ -83,7 +83,7 @@ def _hide_torch() -> None:
 def _encode_sample(config: RunConfig, files: list[File], enough: float) -> tuple[float, bool]:
     """Scale the examples of a sample: by characters for documents, and by rows for chats."""
     task = config.task
-    encoder = make_encoder(config, load_tokenizer(config))
+    encoder = make_encoder(config, load_tokenizer(config.model_keys))
     draw = random.Random(0).random
     sample: list[tuple[float, int, int, Row]] = []  # a heap by a random rank, with each row's position and size
     total = sampled = 0

@@ -23,7 +23,7 @@ _log = logging.getLogger(__name__)
 
 
 class Form(NamedTuple):
-    """The keys for some files with the same columns, empty if none are known; the first of them; its first cells."""
+    """Files with the same columns: their task keys (empty if the form is unknown), first file and first cells."""
 
     keys: TaskKeys
     file: File
@@ -51,7 +51,7 @@ def joined(training: list[Form], held_out: list[Form]) -> TaskKeys:
     """Return the keys that read all files, each in its own form.
 
     Raises:
-        ConfigError: training files are for different kinds of tasks.
+        ConfigError: The training files are for different kinds of tasks.
     """
     first = training[0]
     kind = first.keys["kind"]

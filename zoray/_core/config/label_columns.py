@@ -24,7 +24,7 @@ _log = logging.getLogger(__name__)
 
 _ROWS = 20_000
 _CHARACTERS = 20_000_000
-"""So much of the data is looked at. Files are often sorted by their labels."""
+"""Most rows and characters that are read. Both are large, because files are often sorted by their labels."""
 
 _LONGEST_LABEL = 60
 _LONGEST_MEAN_TEXT = 2000
@@ -37,7 +37,7 @@ _OF_ORIGIN = re.compile(
     r"|unnamed.*|(.*_)?(id|idx|index|source|src|url|domain|lang|language|split|subset|dataset|dump|license|version|file"
     r"|filename|path|page|chapter|title|author|user|date|time|timestamp|year|count|length|meta|metadata)"
 )
-"""What corpora say of their documents. It has few values too, and is rarely meant to be learned."""
+"""Names of metadata columns. They have few values too, and are rarely meant to be learned."""
 
 _DATE = re.compile(r"\d{1,4}[-./]\d\d?[-./]\d{1,4}")
 _SEPARATOR = re.compile(f"[{SEPARATORS}]")
@@ -76,10 +76,10 @@ class _Column:
 
 @versioned("rules", rules_2="_tables:unchecked")
 def find_label_column(files: list[File], names: list[str], rules: int) -> str | None:
-    """Return the one of some columns that holds labels, if any does. Warn of those that only may.
+    """Return which of the named columns holds labels, if any does. Warn of doubtful ones.
 
     Raises:
-        ConfigError: several do.
+        ConfigError: Several columns do.
     """
     columns = {name: _Column() for name in names}
     rows = characters = 0

@@ -1,4 +1,4 @@
-"""Reading and writing configuration files."""
+"""Reads and writes run files, with their overrides, their paths and the chat template that they name."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from zoray._core.config.validation_errors import config_error, error_keys, to_co
 from zoray._core.config.wrong_keys import wrong_keys
 from zoray._core.config.yaml12 import Document, Keys, dump_yaml, parse, read_document
 from zoray._core.files import exists
-from zoray._core.schema.epochs import MAX_DEFAULT_STEPS, steps_for
 from zoray._core.schema.fixed import UNRECORDED, fixed_keys
 from zoray._core.schema.grpo_keys import other_names
-from zoray._core.schema.run import RunConfig
+from zoray._core.schema.replica_keys import SourceKeys
+from zoray._core.schema.run import MAX_DEFAULT_STEPS, RunConfig
 from zoray._core.schema.tasks.chat import is_jinja
 from zoray._core.schema.trainables import CORE
 from zoray.errors import ConfigError, ModelError, reason
@@ -40,14 +40,17 @@ _PATHS: tuple[Keys, ...] = (
     ("trainable", CORE, "file"),
 )
 
+_TEMPLATE_FILES = ("chat_template.jinja", "chat_template.json", "tokenizer_config.json")
+"""Files of a model that may have its chat template. The first one found wins."""
+
 
 class RunFile:
-    """A run file that is checked as far as that needs neither the data nor the model. `complete` looks into them.
+    """A run file, checked as far as is possible without the data and the model. `complete` reads those.
 
     So a misspelled key is reported before a data set is downloaded. The arguments are those of `load`.
 
     Raises:
-        ConfigError: the file is wrong, whatever the data are.
+        ConfigError: The file is wrong, whatever the data are.
     """
 
     def __init__(self, path: str | os.PathLike[str], overrides: Sequence[str] = ()) -> None:
@@ -60,8 +63,8 @@ class RunFile:
         """Find the keys that the file leaves to its data, and return the configuration.
 
         Raises:
-            ConfigError: the data do not tell a key, or the file's keys do not fit what they tell.
-            DataError: the data cannot be read.
+            ConfigError: A key cannot be inferred from the data, or the file's keys do not fit the data.
+            DataError: The data cannot be read.
         """
         _recognize(self._document, self._folders)
         return validate_keys(self._document)
@@ -70,17 +73,16 @@ class RunFile:
 def load(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, stored: bool = False) -> RunConfig:
     """Read a configuration file, complete it from its data, and check it. `RunFile` does so in two steps.
 
-    Args:
-        path: is a YAML file.
-        overrides: are `a.b=value`, the value in YAML; they win over the file.
-        stored: says whether the file is the config.yaml of a run, in which a missing key means what it meant then.
+    Relative paths of the model and the data are looked up beside the file, then in the working directory. For overrides
+    it is the other way round. A path that exists in neither place stays as written: it may be a name on the hub.
 
-    Relative paths of the model and the data are looked up beside the file, then in the working directory. For those
-    given as overrides it is the other way round. What exists in neither place stays as written: it may be a name on the
-    hub.
+    Args:
+        path: A YAML file.
+        overrides: Texts `a.b=value`, with the value in YAML. They win over the file.
+        stored: Whether the file is a run's config.yaml, in which a missing key has the value that the run began with.
 
     Raises:
-        ConfigError: all that is wrong with the file, with keys, lines and the nearest right spelling.
+        ConfigError: The file is wrong. The error lists all faults, with keys, lines and the nearest right spelling.
     """
     document = read_document(Path(path))
     if stored:
@@ -114,7 +116,7 @@ def _keep_or_count_steps(document: Document, steps: Any, epochs: Any) -> None:
     config = validate_keys(document)
     is_counted = epochs is not None or steps < MAX_DEFAULT_STEPS  # for the default length, counting stops at its limit
     if config.expected_examples and is_counted and "max_steps" not in fixed_keys(config):
-        data["max_steps"] = steps_for(config, config.expected_examples)
+        data["max_steps"] = config.steps_for(config.expected_examples)
         data["num_train_epochs"] = epochs  # the ledger records those of the start
 
 
@@ -140,7 +142,7 @@ def _refuse_wrong_keys(document: Document, folders: Sequence[Path]) -> None:
 
 
 def _stand_in(draft: Document, folders: Sequence[Path]) -> bool:
-    """Put valid values in place of those that the data will tell. Return whether any was needed."""
+    """Put valid placeholders in place of the values that the data will give. Return whether any was needed."""
     task = draft.data.get("task")
     if isinstance(task, dict) and "reward" in task:
         task.setdefault("kind", "reward")  # it decides which keys the top level has
@@ -148,7 +150,7 @@ def _stand_in(draft: Document, folders: Sequence[Path]) -> bool:
 
 
 def _recognize(document: Document, folders: Sequence[Path]) -> None:
-    """Fill in the keys that the data tell. That needs valid keys, so spellings are restored first."""
+    """Fill in the keys that follow from the data. That needs valid keys, so spellings are restored first."""
     draft = deepcopy(document)
     _stand_in(draft, folders)
     _errors_of_single_keys(draft)
@@ -176,30 +178,24 @@ def _apply(document: Document, folder: Path, overrides: Sequence[str]) -> list[P
     for keys in _PATHS:
         overridden = any(keys[: len(given)] == given for given in document.overrides)
         _resolve(document.data, keys, folders[::-1] if overridden else folders)
-    read_chat_template(document)
+    _read_chat_template(document)
     return folders
 
 
 def with_memory(config: RunConfig, text: str) -> RunConfig:
-    """Return the configuration with another section `memory`, given as YAML.
-
-    Raises:
-        ConfigError: it is not a valid section.
-    """
+    """Return the configuration with another section `memory`, given as YAML, or raise a `ConfigError`."""
     document = Document("the configuration", config.model_dump(mode="json"))
     _override(document, f"memory={text}")
     return validate_keys(document)
 
 
 def dump(config: RunConfig) -> str:
-    """Return the configuration as YAML, with every key that is settled.
-
-    `load` reads it back to an equal configuration.
-    """
+    """Return the configuration as YAML, with every settled key. `load` reads it back to an equal configuration."""
     return dump_yaml(config.model_dump(mode="json"))
 
 
 def validate_keys(document: Document) -> RunConfig:
+    """Return the configuration of a complete document, or raise a `ConfigError` with all its faults."""
     try:
         return RunConfig.model_validate(document.data)
     except ValidationError as error:
@@ -257,14 +253,14 @@ def _override(document: Document, text: str) -> None:
         raise ConfigError(f"{text!r} is not an override.", where="the command line", advice=advice)
     for other in other_names(keys, document.data):
         (document.data["task"] if len(other) > 1 else document.data).pop(other[-1], None)
-        document.spellings = {known: text for known, text in document.spellings.items() if known[: len(other)] != other}
+        document.forget(other)
     section, keys = _section_of(document, keys, repr(text), "the command line")
     is_template = keys[-1] in ("prompt", "choice_text") and value.startswith("{")  # for YAML this begins a mapping
     is_template |= keys[-1] == "chat_template" and "{" in value and value[0] not in "\"'"
     is_name = keys == ("run_name",) and value != "null"  # which may look like a number or a date
     is_separator = keys[-1] == "label_separator" and len(value) == 1  # for YAML, # begins a comment
     as_typed = is_template or is_name or is_separator
-    document.spellings = {known: text for known, text in document.spellings.items() if known[: len(keys)] != keys}
+    document.forget(keys)
     section[keys[-1]] = value if as_typed else parse(value, f"the command line, {text}", document, keys)
     document.lines = {known: line for known, line in document.lines.items() if known[: len(keys)] != keys}
     document.overrides[keys] = text
@@ -321,7 +317,7 @@ def _resolve(data: dict[str, Any], keys: Keys, folders: Sequence[Path]) -> None:
     """Make the path at `keys` absolute if it exists in one of the folders."""
     *sections, name = keys
     for section in sections:
-        data = data.get(section) if isinstance(data.get(section), dict) else {}  # type: ignore[assignment]
+        data = data[section] if isinstance(data.get(section), dict) else {}
     value = data.get(name)
     if isinstance(value, list):
         data[name] = [_absolute(element, folders) for element in value]
@@ -340,18 +336,8 @@ def _absolute(value: Any, folders: Sequence[Path]) -> Any:
     return value
 
 
-# Replaces the name in `task.chat_template` by the template's text, so that a run never needs that file again.
-
-
-_FILES = ("chat_template.jinja", "chat_template.json", "tokenizer_config.json")
-
-
-def read_chat_template(document: Document) -> None:
-    """Put the text of the template that a run file names into its keys.
-
-    Raises:
-        ConfigError: there is no such template.
-    """
+def _read_chat_template(document: Document) -> None:
+    """Replace the name in `task.chat_template` by the template's text, so that the run never needs that file again."""
     task = document.data.get("task")
     if not isinstance(task, dict):
         return
@@ -359,7 +345,7 @@ def read_chat_template(document: Document) -> None:
     if not isinstance(name, str) or is_jinja(name):
         return
     try:
-        text = _of_file(Path(name)) if Path(name).is_file() else _of_model(name)
+        text = _template_of_file(Path(name)) if Path(name).is_file() else _template_of_model(name)
         if not is_jinja(text):
             raise ValueError("it has no Jinja template")
     except (OSError, ValueError, TypeError, KeyError, ModelError) as error:
@@ -372,7 +358,7 @@ def read_chat_template(document: Document) -> None:
     task["chat_template"] = text
 
 
-def _of_file(path: Path) -> str:
+def _template_of_file(path: Path) -> str:
     text = path.read_text("utf-8-sig")
     if path.suffix != ".json":
         return text
@@ -382,7 +368,7 @@ def _of_file(path: Path) -> str:
     return str(template)
 
 
-def _of_model(name: str) -> str:
+def _template_of_model(name: str) -> str:
     from zoray._core.models.source import find, model_file
 
     if Path(name).is_dir():
@@ -390,6 +376,6 @@ def _of_model(name: str) -> str:
     elif "/" not in name or re.search(r"\.(jinja2?|j2|json|txt)$", name):
         raise ValueError("there is no such file or folder")
     else:
-        source = find(RunConfig.model_construct(model=name), weights=False)
-    paths = (model_file(source, file) for file in _FILES)
-    return next((_of_file(path) for path in paths if path), "")
+        source = find(SourceKeys(name, None, False), weights=False)
+    paths = (model_file(source, file) for file in _TEMPLATE_FILES)
+    return next((_template_of_file(path) for path in paths if path), "")

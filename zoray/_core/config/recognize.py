@@ -1,4 +1,4 @@
-"""What a run file may leave out because its data say it: the kind of task, the columns, and the number of steps.
+"""Infers the keys that a run file may leave out: the kind of task, the columns, the steps and the learning rate.
 
 `load` fills these keys in before it checks the file. A run's config.yaml has them, and so never needs the data.
 The readers are imported late, because a complete run file does not need pyarrow.
@@ -11,6 +11,7 @@ import math
 import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -22,10 +23,10 @@ from zoray._core.data.chat.messages import is_chat
 from zoray._core.files import File, exists
 from zoray._core.functions import has_module
 from zoray._core.registry import TASKS
-from zoray._core.schema.epochs import MAX_DEFAULT_STEPS, steps_for
-from zoray._core.schema.hidden_data import hiding_key
+from zoray._core.schema.defaults import rules_for
 from zoray._core.schema.paths import Paths, listed
-from zoray._core.schema.run import RunConfig
+from zoray._core.schema.privacy import hiding_key
+from zoray._core.schema.run import MAX_DEFAULT_STEPS, RunConfig
 from zoray._core.schema.sites import AT_SITES
 from zoray._core.schema.tasks import ClassificationTask, LabelWordsTask
 from zoray.errors import ConfigError, DataError, ModelError, shorten
@@ -45,9 +46,11 @@ _NAMING_KEYS = {
     "classification": {"text_column", "prompt", "label_words"},
     "multiple_choice": {"choices", "prompt"},
 }
-"""With these keys, a run file of each kind names its columns itself."""
+"""The keys with which a run file of each kind names its columns itself."""
 
-_KINDS = ", ".join(repr(kind) for kind in TASKS if kind != "prompted")
+KINDS = ", ".join(repr(kind) for kind in TASKS if kind != "prompted")
+"""The values of `task.kind`, for messages."""
+
 _NOT_HERE_ADVICE = (
     "Check task.train. If only the cluster has the data, as may be with `zoray submit` and `zoray render`,"
 )
@@ -59,13 +62,13 @@ def recognize(data: dict[str, Any], folders: Sequence[Path], where: Where) -> No
     """Fill in the keys that a run file leaves out, and log them.
 
     Args:
-        data: holds the keys of the file, with absolute paths. They are changed in place.
-        folders: says where the user's functions are looked for.
-        where: is the place of a key, for messages.
+        data: The keys of the file, with absolute paths. They are changed in place.
+        folders: Folders in which the user's functions are looked for.
+        where: Function that returns the place of a key, for messages.
 
     Raises:
-        ConfigError: a key is needed, and the data are not on this machine or have no known form.
-        DataError: the data cannot be read.
+        ConfigError: A key is needed, and the data are not on this machine or have no known form.
+        DataError: The data cannot be read.
     """
     task = data.get("task")
     if not isinstance(task, dict):
@@ -86,13 +89,13 @@ def recognize(data: dict[str, Any], folders: Sequence[Path], where: Where) -> No
 
 
 def _do_without_data(data: dict[str, Any], where: Where) -> None:
-    """Ask for the keys that hidden data must not tell."""
+    """Require the keys that must not be inferred from hidden data."""
     task = data["task"]
     why = f"and with {hiding_key(data)} it is not taken from the data"
     if "template" not in task:
         task |= from_keys(task)
         if task.get("kind") is None:
-            advice = f"Give one of {_KINDS}, and name the columns (docs/tasks.md)."
+            advice = f"Give one of {KINDS}, and name the columns (docs/tasks.md)."
             raise ConfigError(f"The key task.kind is missing, {why}.", where=where(("task",)), advice=advice)
     if data.get("max_steps") is None:
         raise ConfigError(f"The key max_steps is missing, {why}.", where=where(("max_steps",)), advice="Give it.")
@@ -101,9 +104,9 @@ def _do_without_data(data: dict[str, Any], where: Where) -> None:
 def _find_functions(data: dict[str, Any], folders: Sequence[Path]) -> None:
     """Record the folder of the user's code, so that the run finds it from any working directory."""
     task = data["task"]
-    rewards = task["reward"] if isinstance(task.get("reward"), list) else [task.get("reward")]
-    values = (*rewards, task.get("kind"), *map(data.get, ("objective", "loss", "optimizer")))
-    names = [name for name in values if isinstance(name, str) and ":" in name]
+    values = (task.get("reward"), task.get("kind"), *map(data.get, ("objective", "loss", "optimizer")))
+    lists = (value if isinstance(value, list) else [value] for value in values)
+    names = [name for name in chain(*lists) if isinstance(name, str) and ":" in name]
     folder = next((folder for folder in folders for name in names if has_module(folder, name)), None)
     if folder is not None and task.get("functions_dir") is None:
         task["functions_dir"] = str(folder)
@@ -122,9 +125,11 @@ def _fill_in_task(data: dict[str, Any], where: Where) -> None:
         _log.warning("recognized: %s", ", ".join(added))
         if unread := {name: None for cells in samples for name in _unread_columns(cells, task)}:
             _log.warning("columns that are not read: %s", shorten(list(unread)))
-    if "choices" in task.keys() - given and data.get("optimizer") == "adamw" and data.get("loss") is None:
-        data["loss"] = "dpo"
-        _log.warning("preference pairs are trained with loss: dpo; loss: likelihood learns the chosen answers alone")
+    if "choices" in task.keys() - given and (loss := rules_for(data).loss_for_pairs(data)):
+        data["loss"] = loss
+        _log.warning(
+            "preference pairs are trained with loss: %s; loss: likelihood learns the chosen answers alone", loss
+        )
 
 
 def _from_labels(data: dict[str, Any], was_read: bool) -> TaskKeys:
@@ -142,7 +147,7 @@ def _from_labels(data: dict[str, Any], was_read: bool) -> TaskKeys:
 
 
 def fill_in_stand_ins(data: dict[str, Any], folders: Sequence[Path]) -> bool:
-    """Do as `recognize` does, with a valid value in place of each look into the data. Return whether one was needed."""
+    """Do as `recognize` does, with valid placeholders in place of the data. Return whether any was needed."""
     task = data.get("task")
     if not isinstance(task, dict):
         return False
@@ -198,9 +203,7 @@ def _from_columns(task: TaskKeys, rules: int, where: Where) -> tuple[TaskKeys, l
         return {}, []
     if not first.keys:
         what = f"The key task.kind is missing, and the columns are of no known form: {shorten(list(first.cells))}."
-        advice = (
-            f"Give task.kind, one of {_KINDS}, and name the columns (docs/tasks.md). docs/chats.md lists the forms."
-        )
+        advice = f"Give task.kind, one of {KINDS}, and name the columns (docs/tasks.md). docs/chats.md lists the forms."
         raise ConfigError(what, where=f"{where(('task',))}, and {first.file.path}", advice=advice)
     if task.keys() & {"prompt", "text_column", "label_column", "other_forms"}:
         return first.keys, [first.cells]
@@ -219,7 +222,7 @@ def _files_for_kind(task: TaskKeys, where: Where) -> list[File]:
         if _is_local(task["train"]):
             raise
         what = f"The key task.kind is missing, and the data that would tell it cannot be opened here. {error.what}"
-        advice = f"{_NOT_HERE_ADVICE} give max_steps, the columns, and task.kind: one of {_KINDS}."
+        advice = f"{_NOT_HERE_ADVICE} give max_steps, the columns, and task.kind: one of {KINDS}."
         raise ConfigError(what, where=where(("task", "train")), advice=advice) from error
 
 
@@ -237,7 +240,7 @@ def _shorter_length(data: dict[str, Any]) -> int | None:
 
     with suppress(ValidationError, ModelError):  # the run reports it
         config = RunConfig.model_validate({**data, "max_steps": 1})
-        described = read_config(config)
+        described = read_config(config.model_keys)
         limit = described.get("max_position_embeddings", described.get("n_positions"))
         if isinstance(limit, int) and 2 <= limit < config.task.max_length:
             return limit
@@ -270,7 +273,7 @@ def _fill_in_steps(data: dict[str, Any], where: Where) -> None:
     limit = MAX_DEFAULT_STEPS * per_step
     examples, is_estimate = count_examples(config, files, limit if epochs is None else math.inf)
     data["expected_examples"] = max(1, math.ceil(examples))
-    data["max_steps"] = steps_for(config, data["expected_examples"])
+    data["max_steps"] = config.steps_for(data["expected_examples"])
     if epochs is not None:
         about = "about " if is_estimate else ""
         _log.warning("%d steps are %s%g epochs, at %d examples per step", data["max_steps"], about, epochs, per_step)
@@ -287,7 +290,7 @@ def _fill_in_rate(data: dict[str, Any], where: Where) -> None:
     def hidden_size() -> int:
         from zoray._core.models.source import read_config
 
-        described = read_config(config)
+        described = read_config(config.model_keys)
         described |= described.get("text_config") or {}
         sizes = [described.get(name) for name in ("hidden_size", "n_embd", "d_model", "dim", "n_embed", "model_dim")]
         size = next((size for size in sizes if isinstance(size, int) and size > 0), None)

@@ -9,19 +9,16 @@ from typing import Any
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
-from zoray._core.config.removed_keys import REMOVED_KEYS
-from zoray._core.config.wrong_keys import WrongKey, key_advice, source_of, value_advice
+from zoray._core.config.recognize import KINDS
+from zoray._core.config.wrong_keys import REMOVED_KEYS, WrongKey, key_advice, source_of, value_advice
 from zoray._core.config.yaml12 import Document, Keys
-from zoray._core.schema.spelling import meant
+from zoray._core.schema.names import meant
 from zoray._core.schema.tasks import TASKS
 from zoray._core.schema.templates import TEMPLATES
 from zoray.errors import ConfigError
 
 _UNION_TAGS = ("name", "list", "str", "list[str]", "bool")
 """Elements that pydantic adds to an error's location for members of a union. They are not keys of the file."""
-
-_KINDS = ", ".join(repr(kind) for kind in TASKS if kind != "prompted")
-"""Values of `task.kind`. Label words are a classification with a prompt."""
 
 _BOOLEANS = {
     **dict.fromkeys(("true", "yes", "y", "on", "1"), "true"),
@@ -81,10 +78,10 @@ def _problem(details: ErrorDetails, document: Document) -> Problem:
         case "missing":
             return f"The key {name} is missing.", where, _missing_advice(name, document.data.get("task"))
         case "union_tag_not_found":
-            return f"The key {name}.kind is missing.", where, f"Use one of {_KINDS}."
+            return f"The key {name}.kind is missing.", where, f"Use one of {KINDS}."
         case "union_tag_invalid":
-            what = f"{name}.kind is {context['tag']!r}; it must be one of {_KINDS}."
-            return what, document.where((*keys, "kind")), _nearest_value(context["tag"], _KINDS)
+            what = f"{name}.kind is {context['tag']!r}; it must be one of {KINDS}."
+            return what, document.where((*keys, "kind")), _nearest_value(context["tag"], KINDS)
         case "literal_error" if value is not None:
             what = f"{name} is {value!r}; it must be {context['expected']}."
             advice = REMOVED_KEYS.get(f"{name}={value}") or value_advice(keys, source_of(document))

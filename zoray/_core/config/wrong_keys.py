@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import NamedTuple
 
@@ -11,17 +12,53 @@ from pydantic import BaseModel
 
 from zoray._core.config.other_trainers.source import THEIR_SECTIONS, Advice, Source
 from zoray._core.config.other_trainers.table import RULES, VALUE_RULES, advise, rule_for
-from zoray._core.config.removed_keys import REMOVED_KEYS
 from zoray._core.config.yaml12 import Document, Keys
 from zoray._core.registry import OPTIMIZERS, TRAINABLES
 from zoray._core.schema.grpo_keys import GRPO_RUN_KEYS, GRPO_TASK_KEYS
 from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
+from zoray._core.schema.names import meant
 from zoray._core.schema.privacy import PrivacyConfig
 from zoray._core.schema.run import RunConfig
 from zoray._core.schema.sites import SiteConfig
-from zoray._core.schema.spelling import meant
 from zoray._core.schema.tasks import TASKS, section_of, task_tag
 from zoray._core.schema.trainables import CORE, LoraConfig, SubspaceConfig
+
+REMOVED_KEYS = {
+    "attn_implementation": "Leave it out: `transformers` chooses the attention.",
+    "digest_every": "Leave it out: replicas spend 1 % of the time on comparing their weights.",
+    "direction": "Leave it out: all directions are random signs.",
+    "directions_per_batch": "Set method to fzoo: all directions of a step then share one batch.",
+    "eval_on_start": "Leave it out: a run is evaluated at its start.",
+    "head": "Leave it out: the faster way that is right for the model is found at the start.",
+    "logging_steps": "Leave it out: every tenth step is logged.",
+    "max_projected_gradient": "Leave it out: the default method limits its steps by itself.",
+    "max_skipped_steps": "Leave it out: five steps in a row without a finite loss end a run.",
+    "microbatches": "Raise per_direction_batch_size.",
+    "per_device_eval_batch_size": "Leave it out: the batches of an evaluation follow from those of training.",
+    "save_total_limit": "Leave it out: `zoray export --step` gives the weights of any step.",
+    "signs": "Leave it out: the faster way that is right for the model is found at the start.",
+    "split_signs": "Give a step as many passes as there are replicas: directions / directions_per_pass.",
+    "start_timeout": "Leave it out: a run waits for machines as long as the cluster may still grow.",
+    "estimator=one_sided": "Leave it out, and set method to fzoo for one-sided losses.",
+    "memory.offload=nvme": "Leave it out: memory.nvme_path says it.",
+    "task.answers": "It is called task.answer.",
+    "task.dev_samples": "Name held-out data in task.eval.",
+    "task.eval_samples": "Set max_eval_samples.",
+    "task.k_shot": "Choose the rows in the data file.",
+    "task.loss": "Leave it out: each kind of task has the loss that MeZO uses for it.",
+    "task.num_labels": "Leave it out: it is found in the training data.",
+    "task.prompt_column": "Write the column in braces: task.prompt='{column}'.",
+    "task.sample_seed": "Choose the rows in the data file.",
+    "task.train_samples": "Choose the rows in the data file.",
+    "trainable.blocks": "Use full, bias_and_norm, a regular expression for names, or lora.",
+    "trainable.core.r": "Give trainable.core.numbers: each layer gets a rank of its own.",
+    "trainable.subspace.r": "Give trainable.subspace.numbers: each layer gets a rank of its own.",
+    "trainable.prefix": "Use lora.",
+    "trainable.sparse": "Use full, bias_and_norm, a regular expression for names, or lora.",
+    "trainable.lora.bias": "Leave it out: only the adapters are trained.",
+    "trainable.lora.init_lora_weights": "Leave it out.",
+}
+"""Advice for each `key` or `key=value` that only earlier releases had."""
 
 
 class WrongKey(NamedTuple):
@@ -147,11 +184,11 @@ def _keys_of(section: list[str], source: Source) -> list[str]:
         "memory": MemoryConfig,
         "privacy": PrivacyConfig,
         "quantization": QuantizationConfig,
-        "sites": SiteConfig,
+        "sites.*": SiteConfig,
         f"trainable.{CORE}": SubspaceConfig,
     }
     models |= {f"trainable.{name}": outer.model_fields[name].annotation for name, outer in with_settings.items()}
-    model = models.get("sites" if section[0] == "sites" else ".".join(section))
+    model = next((model for pattern, model in models.items() if fnmatchcase(".".join(section), pattern)), None)
     return list(model.model_fields) if model else []
 
 

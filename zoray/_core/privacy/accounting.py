@@ -1,4 +1,4 @@
-"""How much noise a budget needs, and how much of it some steps spend, by Opacus's PRV accountant (Gopi et al. 2021)."""
+"""The terms of a budget: the noise that it needs, and what steps spend of it (PRV accountant, Gopi et al. 2021)."""
 
 from __future__ import annotations
 
@@ -9,22 +9,25 @@ from functools import cache
 from typing import Any
 
 from zoray._core.ledger.header import Mechanisms
+from zoray._core.privacy.rows import RowHashes
 from zoray.errors import ConfigError
 
+NEW_KEY = "`zoray keygen` makes a key for a new run, whose epsilon adds to this one's for rows that both read."
+
 _LEAST_NOISE = 0.35
-"""Below this multiplier the accountant is slow and imprecise. A budget that allows less is not used up."""
+"""Lowest multiplier, below which the accountant is slow and imprecise. A budget that allows less is not used up."""
 
 _MOST_NOISE = 1e4
 
 
 @dataclass(frozen=True)
 class Terms:
-    """What a key's budget pays for: one noised count of the rows, and so many noised sums.
+    """What a key's budget pays for: one noised count of the rows, and `steps` noised sums.
 
     Attributes:
-        batch_size: is the expected size of a sample.
-        rows: is the noised count.
-        multiplier: is the standard deviation of a sum's noise, in clips.
+        batch_size: Expected size of a Poisson sample.
+        rows: The noised count.
+        multiplier: Standard deviation of a sum's noise, in units of the clip norm.
         unit: The column whose values are counted, sampled and protected in place of rows.
     """
 
@@ -76,6 +79,37 @@ class Terms:
             f"would allow one {'unit' if self.unit else 'row'} to be published in {self.delta * self.rows:.0%} of all "
             f"runs. With a new key, use {self.safe_delta}"
         ]
+
+
+@dataclass(frozen=True)
+class Request:
+    """What a run asks of a key.
+
+    Attributes:
+        terms: Its terms, without the count and the noise.
+        site: The replica's site. A run without sites has one unnamed site, None.
+        sites: All named sites of the run, sorted.
+        digest: Digest of the rows and their units. It does not depend on their order or on the tokenizer.
+        files: A hash of each file's rows.
+        units: The values of `terms.unit`, if it is set.
+        columns: The columns that `rows` are hashes of.
+        has_old_rules: Whether the run has the `data_rules` of release 0.3.0 or before.
+    """
+
+    terms: Terms
+    site: str | None
+    sites: list[str]
+    digest: str
+    rows: RowHashes
+    files: RowHashes
+    units: RowHashes
+    columns: list[str]
+    has_old_rules: bool
+
+    @property
+    def count(self) -> int:
+        """Return the exact number of rows, or of units. It leaves the replica only with noise."""
+        return len(self.units if self.terms.unit else self.rows)
 
 
 def refusal(what: str, *, advice: str, where: str = "privacy.key") -> ConfigError:

@@ -1,4 +1,4 @@
-"""Charges each sum to a key, and records it there. `zoray._core.privacy.key` lists the files.
+"""Charges each sum to a key, and records it there. `zoray._core.privacy.sites` lists the files.
 
 So no rollback, repair or copy of a run resets the count. A sum that is asked for again is sent as it was, for free.
 """
@@ -8,15 +8,15 @@ from __future__ import annotations
 import math
 
 from zoray._core.privacy.account import Account
-from zoray._core.privacy.accounting import Terms, refusal, spent
-from zoray._core.privacy.key import NEW_KEY, explained, make_key, named, of_site, read_key
-from zoray._core.privacy.randomness import Secret
+from zoray._core.privacy.accounting import NEW_KEY, Terms, refusal, spent
+from zoray._core.privacy.key import explained, make_key
+from zoray._core.privacy.sites import SiteFiles
 from zoray.errors import ConfigError
 
-__all__ = ["Budget", "make_key", "read_key"]
+__all__ = ["Budget", "make_key"]
 
 _REPORTS = 16
-"""Epsilon is computed so many times in a run, and rounded up in between."""
+"""Number of times that epsilon is computed in a run. In between it is rounded up."""
 
 
 class Budget:
@@ -35,25 +35,19 @@ class Budget:
     def __init__(self, account: Account, digest: str) -> None:
         self.account = account
         self._store = account.key.store
-        self._site = account.request.site
+        self._files = account.files
         self._digest = digest
         self._charges: dict[bytes, int] = {}
-        self.secret = self._secret_of(self._site)
+        self.secret = account.secret_of(account.request.site, digest)
         self.terms = account.open(self.secret)
         with explained(self._store):
-            self._old_accounts = account.old_accounts() if account.is_old else {}
+            self._old_accounts = account.others.old_accounts() if account.is_old else {}
         self._spent_elsewhere: tuple[tuple[Terms, int], ...] = ()
 
     @property
     def warnings(self) -> list[str]:
         """Return what the user should know of the key. It has no exact fact of the data."""
-        texts = self.terms.warnings
-        if others := [site for site in self._old_accounts if site not in self.account.request.sites]:
-            texts.append(
-                f"release 0.3.0 has spent this key for {named(others)} too. For rows that several of these have read, "
-                "their epsilons add up"
-            )
-        return texts
+        return self.terms.warnings + self.account.others.warnings(self._old_accounts)
 
     def charge(self, name: str, at_least: int = 0) -> None:
         """Pay for the sum of this name, unless that was done.
@@ -65,7 +59,7 @@ class Budget:
         with explained(self._store):
             while len(self._charges) < self.terms.steps:
                 number = len(self._charges)
-                slot = of_site(self._site, f"charges/{number}")
+                slot = self._files.path(f"charges/{number}")
                 if (content := self._store.read(slot)) is not None:
                     self._charges[content if content not in self._charges else slot.encode()] = number
                 elif own in self._charges:
@@ -94,22 +88,23 @@ class Budget:
     def released(self, name: str) -> bytes | None:
         """Return the sum of this name, if a replica has computed it."""
         with explained(self._store):
-            return self._store.read(of_site(self._site, f"sums/{name}"))
+            return self._files.read(f"sums/{name}")
 
     def release(self, name: str, content: bytes) -> bytes:
         """Record a sum, and return the one that was recorded first. Two roundings with one noise would leak."""
         with explained(self._store):
-            self._store.create(of_site(self._site, f"sums/{name}"), content)
+            self._files.create(f"sums/{name}", content)
         first = self.released(name)
         assert first is not None
         return first
 
     def _has_room(self, sums: int) -> bool:
         """Return whether the budget pays for these sums, beside what was spent on the rows under other names."""
+        accounts = [(SiteFiles(self._store, site), terms) for site, terms in self._old_accounts.items()]
         self._spent_elsewhere = tuple(
-            (terms, len(self._store.names(of_site(site, "charges"))))
-            for site, terms in self._old_accounts.items()
-            if self.account.has_same_rows(site, terms, self._secret_of(site))
+            (terms, len(self._store.names(files.path("charges"))))
+            for files, terms in accounts
+            if self.account.has_same_rows(files, terms, self._digest)
         )
         return not self._spent_elsewhere or spent(self.terms, sums, *self._spent_elsewhere) <= self.terms.epsilon
 
@@ -121,6 +116,3 @@ class Budget:
                 f"names of sites, epsilon is {self.epsilon:.3g}."
             )
         return refusal(what, advice=f"`zoray export` gives the model so far. {NEW_KEY}")
-
-    def _secret_of(self, site: str | None) -> Secret:
-        return self.account.key.secret.derive(site, self._digest)

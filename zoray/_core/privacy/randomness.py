@@ -12,7 +12,7 @@ import numpy.typing as npt
 Integers = npt.NDArray[np.int64]
 
 _BINS = 24
-"""A proposal lies in one of so many bins, each about a standard deviation wide."""
+"""Number of bins in which a proposal may lie. Each is about a standard deviation wide."""
 
 _PROPOSALS = 1 << 16
 
@@ -25,15 +25,15 @@ class Secret:
 
     def derive(self, *labels: object) -> Secret:
         """Return a key that is independent of this one, and of those with other labels."""
-        return Secret(hashlib.shake_256(self._key + repr(labels).encode()).digest(32))
+        return Secret(self._derived(*labels))
 
     def name(self) -> str:
         """Return a name for the key that may be published."""
-        return self.derive("name")._key.hex()
+        return self._derived("name").hex()
 
     def poisson(self, rows: int, rate: float) -> Integers:
         """Return the indices of a sample that has each row independently, with a probability of at most `rate`."""
-        return np.flatnonzero(self._words(rows) >> np.uint64(1) < np.uint64(int(rate * 2**63)))
+        return np.flatnonzero(_words(self._key, rows) >> np.uint64(1) < np.uint64(int(rate * 2**63)))
 
     def gaussian(self, size: int, deviation: float) -> Integers:
         """Return integers x with probabilities in proportion to exp(-x^2 / (2 deviation^2)).
@@ -46,21 +46,26 @@ class Secret:
         for attempt in count():
             if missing <= 0:
                 break
-            parts.append(self.derive(attempt)._accepted(min(_PROPOSALS, 2 * missing + 16), deviation))
+            parts.append(_accepted(self._derived(attempt), min(_PROPOSALS, 2 * missing + 16), deviation))
             missing -= len(parts[-1])
         return np.concatenate(parts)[:size]
 
-    def _accepted(self, proposals: int, deviation: float) -> Integers:
-        """Propose bin k with probability 2^-(k + 1), a place in it, and a sign. Return what is not rejected."""
-        width = 1 << max(0, round(math.log2(deviation)))
-        words, chances = self._words(2 * proposals).reshape(2, -1)
-        bits = words.view(np.int64)
-        bins = _BINS - np.frexp(bits & (2**_BINS - 1))[1].astype(np.int64)  # its leading zeros
-        sizes = bins * width + (bits >> _BINS & (width - 1))
-        largest = max(2**k * math.exp(-0.5 * (k * width / deviation) ** 2) for k in range(_BINS))
-        accepted = chances < np.ldexp(np.exp(-0.5 * np.square(sizes / deviation)), bins + 64) / largest
-        accepted &= (bins < _BINS) & ((sizes > 0) | (bits >= 0))  # 0 has two signs, and must not come twice as often
-        return np.asarray(np.where(bits < 0, -sizes, sizes)[accepted])
+    def _derived(self, *labels: object) -> bytes:
+        return hashlib.shake_256(self._key + repr(labels).encode()).digest(32)
 
-    def _words(self, size: int) -> npt.NDArray[np.uint64]:
-        return np.frombuffer(hashlib.shake_256(self._key).digest(8 * size), "<u8")
+
+def _accepted(key: bytes, proposals: int, deviation: float) -> Integers:
+    """Propose bin k with probability 2^-(k + 1), a place in it, and a sign. Return what is not rejected."""
+    width = 1 << max(0, round(math.log2(deviation)))
+    words, chances = _words(key, 2 * proposals).reshape(2, -1)
+    bits = words.view(np.int64)
+    bins = _BINS - np.frexp(bits & (2**_BINS - 1))[1].astype(np.int64)  # its leading zeros
+    sizes = bins * width + (bits >> _BINS & (width - 1))
+    largest = max(2**k * math.exp(-0.5 * (k * width / deviation) ** 2) for k in range(_BINS))
+    accepted = chances < np.ldexp(np.exp(-0.5 * np.square(sizes / deviation)), bins + 64) / largest
+    accepted &= (bins < _BINS) & ((sizes > 0) | (bits >= 0))  # 0 has two signs, and must not come twice as often
+    return np.asarray(np.where(bits < 0, -sizes, sizes)[accepted])
+
+
+def _words(key: bytes, size: int) -> npt.NDArray[np.uint64]:
+    return np.frombuffer(hashlib.shake_256(key).digest(8 * size), "<u8")

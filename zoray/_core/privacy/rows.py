@@ -12,17 +12,14 @@ HASH_BYTES = 8
 
 
 class RowHashes:
-    """The rows of some data, in no order.
-
-    Args:
-        hashes: `HASH_BYTES` bytes for each row.
-    """
+    """The rows of some data, in no order. Each is a hash of `HASH_BYTES` bytes."""
 
     def __init__(self, hashes: bytes | bytearray) -> None:
         self._sorted = np.sort(np.frombuffer(hashes, "<u8"))
 
     @classmethod
     def joined(cls, parts: Iterable[RowHashes]) -> RowHashes:
+        """Return the rows of all parts together."""
         return cls(b"".join(map(bytes, parts)))
 
     def __len__(self) -> int:

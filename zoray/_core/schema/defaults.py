@@ -1,4 +1,4 @@
-"""Completes the keys of a run file before they are checked. A run's config.yaml keeps the result."""
+"""Completes the keys of a run file before they are validated. A run's config.yaml keeps the result."""
 
 from __future__ import annotations
 
@@ -9,39 +9,24 @@ from typing import Any
 from pydantic_core import PydanticCustomError
 
 from zoray._core.registry import ESTIMATORS, LOSSES, OPTIMIZERS, TRAINABLES
-from zoray._core.schema.privacy import PRIVATE_DEFAULTS
+from zoray._core.schema.privacy import private_defaults
 from zoray._core.schema.rules import RecipeRules
 from zoray._core.schema.section import invalid
-from zoray._core.schema.tasks import ClassificationTask, section_of
+from zoray._core.schema.tasks import section_of
 from zoray._core.schema.trainables import trainable_name
-from zoray._core.versions import versioned
 
 _ON_GPU = {"directions_per_pass": 8, "per_pass_batch_size": 8}
 _ON_CPU = {"directions_per_pass": 2, "per_pass_batch_size": 4}
 
-_IMPLY_BACKPROP = ("optimizer", "loss")
-
 _EPSILON_IN_16_BITS = 3e-3
-"""The rounding of bfloat16 and float16 hides smaller changes. At this one, bfloat16 learns as much as float32."""
-
-_PRIVATE_BATCH_SIZE = 1024
-"""At one epsilon, signal over noise grows with the batch. On 5,000 rows this one has a fifth of them."""
-
-_PRIVATE_PROBE = {"learning_rate": 0.2}
-"""Its features have a norm of about 1 in any model. Half and twice this rate score within a point on TREC."""
-
-_NOT_FOR_A_PROBE = ("backprop_blocks", "trainable_tokens", "num_train_epochs")
+"""Default `epsilon` in 16 bits, whose rounding hides smaller changes. At it, bfloat16 learns as much as float32."""
 
 
 def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
     """Return the keys of a run file, with the defaults of its device, trainable, task and estimator. Later ones win."""
     task = section_of(given.get("task"))
-    estimator = ESTIMATORS.get(_estimator_name(given), RecipeRules)
-    if estimator.backpropagates:
-        given = task.for_backprop(given)
-    is_private = given.get("privacy") is not None
-    if is_private and estimator.backpropagates:
-        given = _with_private_defaults(given, given.get("data_rules"))
+    estimator = rules_for(given)
+    given = estimator.with_early_defaults(given)
     value = estimator.trainable(given)
     if value is not None:
         given = given | {"trainable": value}
@@ -58,44 +43,23 @@ def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
     defaults: dict[str, Any] = dict(_ON_GPU if on_gpu else _ON_CPU)
     if given["dtype"] in ("bfloat16", "float16"):
         defaults["epsilon"] = _EPSILON_IN_16_BITS
-    if is_private:
-        defaults |= PRIVATE_DEFAULTS
+    defaults |= private_defaults(given)
     defaults |= trainable.defaults(given)
     defaults |= task.defaults(name)
     if given.get("method") not in (None, defaults.get("method")):
         defaults.pop("learning_rate", None)  # it belongs to the default method
     defaults |= estimator.defaults(given) | {"estimator": _estimator_name(given)}
-    if is_private and estimator.backpropagates and trainable.is_linear_probe:
-        defaults |= _PRIVATE_PROBE
     return defaults | {key: value for key, value in given.items() if value is not None or key not in defaults}
 
 
-@versioned("rules", rules_3="_private_training:no_defaults")
-def _with_private_defaults(given: dict[str, Any], rules: Any) -> dict[str, Any]:
-    """Return the keys of a private run that backpropagates, with its batch size and what it trains."""
-    if given.get("batch_size") is None:
-        given = given | {"batch_size": _PRIVATE_BATCH_SIZE}
-    if given.get("trainable") is None and _suits_a_probe(given):
-        given = given | {"trainable": "head"}
-    return given
-
-
-def _suits_a_probe(given: Mapping[str, Any]) -> bool:
-    """Return whether AdamW trains a classification head, and the run has no key that a linear probe would refuse."""
-    memory = given.get("memory")
-    kind = memory.get("kind") if isinstance(memory, Mapping) else getattr(memory, "kind", None)
-    return (
-        issubclass(section_of(given.get("task")), ClassificationTask)
-        and given.get("optimizer") == "adamw"
-        and given.get("loss") in (None, "likelihood")
-        and given.get("model_rules") != 1  # there, `head` is a pattern
-        and kind in (None, "resident")
-        and not any(given.get(key) for key in _NOT_FOR_A_PROBE)
-    )
+def rules_for(given: Mapping[str, Any]) -> type[RecipeRules]:
+    """Return the rules of the estimator that a run file names or implies; the base class if it is unknown."""
+    rules: type[RecipeRules] = ESTIMATORS.get(_estimator_name(given), RecipeRules)
+    return rules
 
 
 def noise_factor(steps: Any, at_full_rate: int) -> float:
-    """Return the learning rate's factor with which so many steps add no more noise than `at_full_rate` steps."""
+    """Return the factor of the learning rate at which `steps` steps add no more noise than `at_full_rate` steps."""
     return math.sqrt(at_full_rate / steps) if isinstance(steps, int | float) and steps > at_full_rate else 1.0
 
 
@@ -106,10 +70,7 @@ def unused_keys(given: Mapping[str, Any]) -> frozenset[str]:
 
 
 def without_unused(given: dict[str, Any]) -> dict[str, Any]:
-    """Return the keys of a run file, without those of another estimator.
-
-    These must be null: they would have no effect.
-    """
+    """Return the keys of a run file without those of other estimators, which must be null: they have no effect."""
     estimator = _estimator_name(given)
     if estimator not in ESTIMATORS:
         return given  # the key's own check reports it
@@ -117,33 +78,34 @@ def without_unused(given: dict[str, Any]) -> dict[str, Any]:
     for key, value in given.items():
         if key in unused and value is not None:
             raise _does_not_apply(key, given)
-    left_out = unused | {key for key in _IMPLY_BACKPROP if given.get(key) is None}
+    left_out = unused | {key for key in _implying_keys() if given.get(key) is None}
     return {key: value for key, value in given.items() if key not in left_out}
 
 
 def _does_not_apply(key: str, given: Mapping[str, Any]) -> PydanticCustomError:
-    """Return the error for a key of another estimator or optimizer."""
+    """Return the error for a key of another estimator, optimizer or loss."""
     estimator = _estimator_name(given)
+    own = ESTIMATORS[estimator]
     removal = f"{key}=null removes it from a file's keys."
     optimizer = next((name for name in OPTIMIZERS if key in OPTIMIZERS[name].keys), None)
-    if optimizer and key in ESTIMATORS[estimator].keys:
-        what = (
-            f"{key} is a key of optimizer {optimizer}, and this run's optimizer is {given.get('optimizer') or 'muon'}."
-        )
+    if optimizer and key in own.keys:
+        chosen = given.get("optimizer") or "muon"
+        what = f"{key} is a key of optimizer {optimizer}, and this run's optimizer is {chosen}."
         return invalid(key, what, f"Leave it out, or set optimizer to {optimizer}. {removal}")
     losses = [name for name in LOSSES if key in LOSSES[name].keys]
     if losses:
         what = f"{key} is a key of loss {' and '.join(losses)}, which this run does not have."
         needs = "rewards or preference pairs" if len(losses) > 1 else "rewards"
-        if estimator == "backprop":
+        if key in own.keys:
             return invalid(key, what, f"It is for {needs}. Without them, leave it out. {removal}")
         return invalid(key, what, f"With {needs}, set optimizer to adamw. Or leave it out. {removal}")
     owner = next(name for name in ESTIMATORS if key in ESTIMATORS[name].keys)
     change = f"set estimator to {owner}"
     if optimizer:
         change += f" and optimizer to {optimizer}"
-    elif owner == "spsa":
-        change += "".join(f" and leave {name} out" for name in _IMPLY_BACKPROP if given.get(name))
+    else:
+        in_the_way = [name for name in _implying_keys() if given.get(name) and name not in ESTIMATORS[owner].keys]
+        change += "".join(f" and leave {name} out" for name in in_the_way)
     what = f"{key} is a key of estimator {owner}, and this run's estimator is {estimator}."
     nearest = ESTIMATORS[owner].keys[key]
     advice = f"Leave it out, or {change}."
@@ -153,5 +115,10 @@ def _does_not_apply(key: str, given: Mapping[str, Any]) -> PydanticCustomError:
 
 
 def _estimator_name(given: Mapping[str, Any]) -> str:
-    implied = "backprop" if any(given.get(key) is not None for key in _IMPLY_BACKPROP) else "spsa"
-    return str(given.get("estimator") or implied)
+    implied = (name for key, name in _implying_keys().items() if given.get(key) is not None)
+    return str(given.get("estimator") or next(implied, "spsa"))
+
+
+def _implying_keys() -> dict[str, str]:
+    """Return the keys that imply an estimator, each with its name. Of several, the first registered wins."""
+    return {key: name for name in reversed(list(ESTIMATORS)) for key in ESTIMATORS[name].implied_by}

@@ -7,6 +7,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from zoray._core.schema.run import RunConfig
+from zoray._core.schema.sites import recorded_sites
 from zoray._core.schema.tasks.chat import CHAT_KEYS
 from zoray._core.schema.trainables import CORE
 
@@ -23,7 +24,7 @@ def fixed_keys(config: RunConfig) -> dict[str, Any]:
     """Return the keys that decide what is computed, flat (`task.max_length`), with JSON values.
 
     Two runs with the same values on identical hardware have the same ledger. The model and the training data are left
-    out: their content is compared by digests (`zoray._core.identity`). `max_steps` is left out if the learning rate does
+    out, because their digests are compared (`zoray._core.identity`). `max_steps` is left out if the learning rate does
     not depend on it, so that a run can be lengthened.
     """
     unused = config.unused_keys | {name for name, value in UNRECORDED.items() if getattr(config, name) == value}
@@ -31,13 +32,12 @@ def fixed_keys(config: RunConfig) -> dict[str, Any]:
         unused |= {"task.other_forms"}
     flat = {name: value for name, value in _flatten(config, "").items() if name not in unused}
     flat = {name: value for name, value in flat.items() if value or name not in CHAT_KEYS}
-    # A ledger has one spelling of what has two.
+    # The ledger spells both `subspace` and `head` as `core`.
     flat = {name.replace("trainable.subspace.", f"trainable.{CORE}."): value for name, value in flat.items()}
     if config.trainable_name == "head":
         flat["trainable"] = CORE
-    if config.sites:
-        flat["sites"] = {name: site.weight for name, site in config.sites.items()}
-    # The default of a later version may be another one.
+    flat |= recorded_sites(config.sites)
+    # A later release may have another default.
     flat["learning_rate"] = config.peak_rate
     warmup_is_a_share = config.warmup and config.warmup_steps < 1
     if config.lr_scheduler_type.startswith("constant") and not warmup_is_a_share:

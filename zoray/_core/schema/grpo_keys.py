@@ -16,7 +16,7 @@ GRPO_RUN_KEYS = ("beta", "scale_rewards", "mask_truncated_completions")
 
 
 def in_their_places(given: dict[str, Any]) -> dict[str, Any]:
-    """Return a run file's keys, with each of TRL's where config.yaml has it."""
+    """Return a run file's keys, with each of TRL's under the name and in the section that config.yaml uses."""
     if not isinstance(given.get("task"), dict):
         return given
     task = dict(given["task"])

@@ -4,16 +4,11 @@ from __future__ import annotations
 
 import math
 import re
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
-from pydantic import (
-    Discriminator,
-    Tag,
-    ValidationInfo,
-    field_validator,
-)
+from pydantic import Discriminator, Tag, ValidationInfo, field_validator
 
-from zoray._core.files import bucket_fault, is_uri
+from zoray._core.files import bucket_fault
 from zoray._core.ledger.commits import MAX_DIRECTIONS
 from zoray._core.methods import METHODS
 from zoray._core.methods.base import Schedule
@@ -41,7 +36,7 @@ ONLY_IF_SET = (
     "site",
     "site_timeout",
 )
-"""At their defaults these keys are not recorded, so a ledger that lacks them stays valid."""
+"""Keys that are not recorded at their defaults, so that a ledger that lacks them stays valid."""
 
 
 class TopLevelKeys(Section):
@@ -75,12 +70,12 @@ class TopLevelKeys(Section):
     )
     layers: int | None = key(
         None,
-        "Use only the first layers of the model. With `head`, that takes less time, and may learn more or less.",
+        "Use only the first layers of the model. With `head` this is faster, and may score better or worse.",
         fixed=True,
         ge=1,
     )
     quantization: QuantizationConfig | None = key(
-        None, "Keep the frozen weights in few bits: `{bits: 4}`. For `head` and adapters.", fixed=True
+        None, "Quantize the frozen weights: `{bits: 4}`. For `head` and adapters.", fixed=True
     )
     trust_remote_code: bool = key(False, "Run Python code that comes with the model.")
     trainable: TrainableConfig = key(
@@ -131,8 +126,8 @@ class TopLevelKeys(Section):
     )
     estimator: EstimatorName = key(
         "spsa",
-        "How slopes are measured. `spsa`: zeroth-order, from differences of losses; works for any score. `backprop`: "
-        "from a backward pass; learns far more from each example, and needs a differentiable loss.",
+        "How the gradient is estimated. `spsa`: zeroth-order, from differences of losses; works for any score. "
+        "`backprop`: from a backward pass; learns far more from each example, and needs a differentiable loss.",
         fixed=True,
     )
     optimizer: str = key(
@@ -151,8 +146,8 @@ class TopLevelKeys(Section):
     )
     beta: float | None = key(
         None,
-        "How strongly the model is held to itself without its adapter. Default: 0.1 with `dpo`; with "
-        "`policy_gradient` 0, for no KL term.",
+        "Weight of the KL term against the reference, which is the model without its adapter. Default: 0.1 with "
+        "`dpo`, 0 with `policy_gradient`.",
         fixed=True,
         ge=0,
     )
@@ -162,7 +157,7 @@ class TopLevelKeys(Section):
         fixed=True,
     )
     mask_truncated_completions: bool = key(
-        False, "For `policy_gradient`: learn nothing from completions that `task.max_new_tokens` cut.", fixed=True
+        False, "For `policy_gradient`: ignore completions that `task.max_new_tokens` truncated.", fixed=True
     )
     method: str = key(
         "curvature",
@@ -193,8 +188,8 @@ class TopLevelKeys(Section):
     adam_beta1: float = key(0.9, "For `adamw`: decay of the first moment; with rewards, 0.5.", fixed=True, ge=0, lt=1)
     adam_beta2: float = key(0.999, "For `adamw`: decay of the second moment.", fixed=True, ge=0, lt=1)
     adam_epsilon: float = key(1e-8, "For `adamw`: added to the root of the second moment.", fixed=True, ge=0)
-    max_grad_norm: float = key(1.0, "For `adamw`: limit of the norm of a step's gradient; 0: none.", fixed=True, ge=0)
-    slope_bits: Literal[1, 2, 4, 8] = key(2, "For `adamw`: bits that are sent for each trained weight.", fixed=True)
+    max_grad_norm: float = key(1.0, "For `adamw`: clip a step's gradient to this norm; 0: never.", fixed=True, ge=0)
+    slope_bits: Literal[1, 2, 4, 8] = key(2, "For `adamw`: bits of the gradient sent per trained weight.", fixed=True)
     weight_decay: float = key(
         0.0,
         "A step multiplies the weights by 1 - learning rate * this; with `adamw`, not biases and norms.",
@@ -202,9 +197,9 @@ class TopLevelKeys(Section):
         ge=0,
     )
     epsilon: float = key(
-        1e-3, "A probe measures the loss at weights ± epsilon × direction. Default in 16 bits: 0.003.", fixed=True, gt=0
+        1e-3, "SPSA measures the loss at weights ± epsilon × direction. Default in 16 bits: 0.003.", fixed=True, gt=0
     )
-    seed: int = key(0, "Fixes directions, order of the data, and new weights.", fixed=True, ge=0, le=2**63 - 1)
+    seed: int = key(0, "Seed of the directions, the data order and new weights.", fixed=True, ge=0, le=2**63 - 1)
     max_steps: int = key(
         ...,
         "Steps of the run; -1 is the same as leaving it out. Default: one epoch, at most 1,000 steps; 100 with `head` "
@@ -251,7 +246,7 @@ class TopLevelKeys(Section):
     )
     bytes_per_step: int = key(
         64_000,
-        "For `muon`: most bytes of a commit. Each pass sends as many. More bytes learn more from each example.",
+        "For `muon`: size limit of a commit, and of each pass's message. With more, each example teaches more.",
         fixed=True,
         ge=1,
         le=2**28,
@@ -263,7 +258,7 @@ class TopLevelKeys(Section):
         fixed=True,
     )
     backprop_blocks: int | None = key(
-        None, "For `backprop`: backpropagate through the top so many blocks only. Default: all.", fixed=True, ge=1
+        None, "For `backprop`: number of top blocks to backpropagate through. Default: all.", fixed=True, ge=1
     )
     lower_blocks: Literal["frozen", "spsa"] = key(
         "frozen",
@@ -272,7 +267,7 @@ class TopLevelKeys(Section):
     )
     gradient_checkpointing: Literal["auto"] | bool = key(
         "auto",
-        "For `backprop`: compute each block's activations again in the backward pass. `false` is faster, and needs "
+        "For `backprop`: recompute each block's activations in the backward pass. `false` is faster, and needs "
         "resident weights and more memory. `auto` decides for each pass by the free memory. All give the same ledger.",
     )
     replicas: int = key(
@@ -290,7 +285,7 @@ class TopLevelKeys(Section):
     )
     check_share: float | None = key(
         None,
-        "Share of the time in which replicas repeat each other's passes, to find one that sends wrong slopes. Default: "
+        "Share of the time in which replicas repeat each other's passes, to find one with wrong gradients. Default: "
         "0.03; 0 with rewards, other objectives than the loss, and a linear probe (docs/faults.md).",
         ge=0,
         le=1,
@@ -348,7 +343,7 @@ class TopLevelKeys(Section):
     @field_validator("output_dir")
     @classmethod
     def _can_hold_runs(cls, value: str) -> str:
-        if is_uri(value) and (fault := bucket_fault(value)):
+        if fault := bucket_fault(value):
             raise invalid("output_dir", fault, "Name a folder, s3://BUCKET/FOLDER or gs://BUCKET/FOLDER.")
         return value
 
@@ -377,5 +372,5 @@ class TopLevelKeys(Section):
 
     @field_validator("model", "snapshot_dir")
     @classmethod
-    def _has_no_credentials(cls, value: str | None, info: Any) -> str | None:
-        return refuse_credentials(value, info.field_name)
+    def _has_no_credentials(cls, value: str | None, info: ValidationInfo) -> str | None:
+        return refuse_credentials(value, str(info.field_name))

@@ -10,9 +10,9 @@ from zoray._core.schema.section import Section, invalid, key
 
 
 class QuantizationConfig(Section):
-    """Frozen weights in few bits, by `bitsandbytes`. Models that come quantized need no key."""
+    """Quantization of frozen weights by `bitsandbytes`. Models that come quantized need no key."""
 
-    bits: Literal[4, 8] = key(..., "Bits of a weight of the linear layers.", fixed=True)
+    bits: Literal[4, 8] = key(..., "Bits per weight of the linear layers.", fixed=True)
 
 
 class MemoryConfig(Section):
@@ -25,10 +25,10 @@ class MemoryConfig(Section):
     )
     shards: int = key(1, "For `zero3`: processes of one replica. Each runs passes of its own.", ge=1, le=1024)
     offload: Literal["none", "cpu"] = key(
-        "none", "For `zero3`: with `cpu`, weights wait for their use in the host's memory, as with `streamed`."
+        "none", "For `zero3`: with `cpu`, weights are offloaded to host memory, as with `streamed`."
     )
     nvme_path: str | None = key(
-        None, "For `streamed`: a folder on a fast disk of each machine, where weights wait instead.", min_length=1
+        None, "For `streamed`: a folder on a fast disk of each machine, to offload weights to.", min_length=1
     )
     max_tokens: int | None = key(
         None,

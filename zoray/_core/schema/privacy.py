@@ -1,4 +1,7 @@
-"""The section `privacy`, its defaults, and what cannot be made private."""
+"""The section `privacy`, its defaults and checks, and the limits of any run that hides its data.
+
+The functions take every run, and do nothing for one that they do not concern.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +12,14 @@ from pydantic import field_validator
 
 from zoray._core.registry import TRAINABLES
 from zoray._core.schema import section
+from zoray._core.schema.rules import TrainableRules
 from zoray._core.schema.section import Section, invalid, refuse_credentials
-from zoray._core.schema.tasks import ClassificationTask, section_of
+from zoray._core.schema.sites import AT_SITES, held_out_override
+from zoray._core.schema.tasks import ClassificationTask, LabelWordsTask, TaskSection, section_of
 from zoray._core.schema.trainables import trainable_name
 from zoray._core.versions import versioned
 
-PRIVATE_DEFAULTS = {
+_DEFAULTS = {
     "batch_size": 128,
     "per_pass_batch_size": 8,
     "slope_bits": 8,
@@ -24,13 +29,16 @@ PRIVATE_DEFAULTS = {
     "replicas": 1,
     "check_share": 0.0,
 }
-"""Noise is the same for any batch, so large ones learn more. Even slopes of 4 bits would add 3 % to its variance."""
+"""Defaults of any private run.
+
+Noise is the same for any batch, so large ones learn more. Even slopes of 4 bits would add 3 % to its variance.
+"""
 
 _BACKPROP_BATCH_SIZE = 1024
 """Batch size with backprop, a fifth of 5,000 rows. At a given epsilon, signal over noise grows with the batch."""
 
 _PROBE_RATE = 0.2
-"""Learning rate of a linear probe, whose features have a norm near 1. Half and twice it score alike on TREC."""
+"""Learning rate of a probe, whose features have a norm near 1. On TREC, half or twice it is within a point."""
 
 _NOT_FOR_A_PROBE = ("backprop_blocks", "trainable_tokens", "num_train_epochs")
 
@@ -38,8 +46,10 @@ _NOT_FOR_A_PROBE = ("backprop_blocks", "trainable_tokens", "num_train_epochs")
 class PrivacyConfig(Section):
     """Differential privacy for each row of the training data, or each `unit` (docs/privacy.md)."""
 
-    epsilon: float = section.key(..., "The budget of the whole run. Lower is more private.", fixed=True, ge=0.1, le=50)
-    delta: float = section.key(1e-5, "Must be well below 1 / the number of rows.", fixed=True, ge=1e-10, lt=1)
+    epsilon: float = section.key(
+        ..., "Privacy budget of the whole run. Lower is more private.", fixed=True, ge=0.1, le=50
+    )
+    delta: float = section.key(1e-5, "The δ of (ε, δ); keep it well below 1 / rows.", fixed=True, ge=1e-10, lt=1)
     clip: float = section.key(1.0, "Limit of the norm of each example's gradient.", fixed=True, ge=1e-6, le=1e6)
     unit: str | None = section.key(
         None,
@@ -50,7 +60,7 @@ class PrivacyConfig(Section):
     key: str | None = section.key(
         None, "Folder or bucket with the secret key and its spent budget, from `zoray keygen`.", min_length=1
     )
-    public_eval: bool = section.key(False, "The held-out data need no protection, so exact scores may be reported.")
+    public_eval: bool = section.key(False, "Whether the held-out data are public, so exact scores may be reported.")
     pass_seconds: float | None = section.key(
         None, "Each pass waits for a multiple of this time, so that its duration hides the sample.", gt=0, le=1500
     )
@@ -64,6 +74,11 @@ class PrivacyConfig(Section):
     @classmethod
     def _has_no_credentials(cls, value: str | None) -> str | None:
         return refuse_credentials(value, "privacy.key")
+
+
+def private_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the defaults that privacy calls for with any estimator."""
+    return {} if given.get("privacy") is None else _DEFAULTS
 
 
 @versioned("rules", rules_3="_private_training:no_defaults")
@@ -104,27 +119,48 @@ def private_probe_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def check_privacy(config: Any) -> None:
-    """Raise `invalid` for a key of a private `RunConfig` that cannot keep the guarantee."""
+    """Raise `invalid` for a key of a `RunConfig` that would break its privacy guarantee."""
+    if config.privacy is None:
+        return
     if not config.task.has_targets:
         what = "Rewards cannot be private: their functions and statistics see the rows."
         raise invalid("privacy", what, "Leave privacy out, or train on labels or preferences.")
     if config.task.eval is not None and not config.privacy.public_eval:
         what = "Scores of held-out data are exact, and so not private."
-        override = "site=NAME sites.NAME.eval=PATH" if config.sites else "task.eval=PATH"
+        override = held_out_override(config.sites)
         advice = (
             f"Leave the held-out data out, and score them on your machine with `zoray eval RUN {override}`. Set "
             "privacy.public_eval only if they are public."
         )
         raise invalid("privacy", what, advice)
-    if config.task.eval == config.task.train and (config.site or not config.sites):
+    if config.task.eval == config.task.train != AT_SITES:
         what = "The held-out data are the training data, whose exact loss is not private."
         raise invalid("privacy.public_eval", what, "Name other held-out data, or none.")
     if config.check_share:
         raise invalid("check_share", "A private sum is computed once, so it cannot be checked.", "Leave the key out.")
     if config.aggregation != "mean":
         raise invalid("aggregation", f"No clip bounds a row's effect on a {config.aggregation}.", "Leave the key out.")
-    if config.estimator == "backprop" and config.optimizer == "muon":
-        raise invalid("optimizer", "Privacy works with AdamW and with SPSA, not with muon.", "Set optimizer to adamw.")
-    if config.estimator != "backprop" and config.method_rule.estimator != "two_sided":
-        what = f"Method {config.method} needs exact losses, which are not private."
-        raise invalid("method", what, "Leave method out, and give a learning_rate.")
+    config.recipe_rules.check_private(config)
+
+
+def hiding_key(given: Mapping[str, Any]) -> str | None:
+    """Return the key that hides a run's data from all that the run sends or stores, if it has one."""
+    return next((name for name in ("sites", "privacy") if given.get(name) is not None), None)
+
+
+def check_hidden_data(given: Mapping[str, Any], task: TaskSection, trainable: TrainableRules) -> None:
+    """Raise `invalid` for a key that would put something of hidden data into the run's files."""
+    if hiding_key(given) is None:
+        return
+    why = f"With {hiding_key(given)}"
+    is_private_probe = trainable.is_linear_probe and given["privacy"] is not None  # its file comes from no row
+    if trainable.has_file and not trainable.files and not is_private_probe:
+        kind = "linear probe without privacy" if trainable.is_linear_probe else "new subspace adapter"
+        what = f"{why}, there is no {kind}: the run would store features of rows."
+        raise invalid("trainable", what, "Set trainable to lora.")
+    if isinstance(task, LabelWordsTask) and task.examples:
+        what = f"{why}, few-shot examples cannot be taken from the data."
+        raise invalid("task.examples", what, "Leave task.examples out, and write public examples into task.prompt.")
+    if isinstance(task, ClassificationTask) and task.labels is None:
+        what = f"{why}, the classes cannot be taken from the data."
+        raise invalid("task.labels", what, "List them in task.labels: [negative, positive].")

@@ -35,7 +35,7 @@ def _not_null(value: Any) -> Any:
 
 
 class _NoText(ValueError):
-    """A value of which a model would read Python's `repr`."""
+    """A value that would reach the model as Python's `repr` of it."""
 
 
 def _no_repr(value: Any) -> NoReturn:
@@ -57,7 +57,7 @@ def _is_numbers(value: Any) -> bool:
 
 
 def _guarded(cell: Any) -> Any:
-    """Return a cell whose lists and objects no filter or operator can turn into Python's text of them."""
+    """Return a cell whose lists and objects no filter or operator can turn into their `repr`."""
     if isinstance(cell, dict):
         return _Dict({name: _guarded(inner) for name, inner in cell.items()})
     return _List(map(_guarded, cell)) if isinstance(cell, list) and not _is_numbers(cell) else cell
@@ -88,12 +88,12 @@ def render(prompt: str, cells: Mapping[str, Any], place: str, rules: int = 3) ->
     """Return the text of a prompt for a row.
 
     Args:
-        cells: are the row's cells, by column.
-        place: locates the row, for messages.
-        rules: is the run's `data_rules`.
+        cells: The row's cells, by column.
+        place: Location of the row, for messages.
+        rules: The run's `data_rules`.
 
     Raises:
-        DataError: the cells do not fit the prompt.
+        DataError: The cells do not fit the prompt.
     """
     cells = {name: _guarded(cells[name]) for name in columns(prompt) if name in cells}
     text: str = fill_template(_template(prompt), prompt, cells, place)
@@ -101,7 +101,7 @@ def render(prompt: str, cells: Mapping[str, Any], place: str, rules: int = 3) ->
 
 
 def evaluate(expression: str, cells: Mapping[str, Any], place: str) -> Any:
-    """Return the value of an expression for a row; arguments and errors as of `render`."""
+    """Return the value of an expression for a row. Arguments and errors are those of `render`."""
     return fill_template(_expression(expression), expression, cells, place)
 
 
@@ -152,6 +152,7 @@ def label_text(label: Any) -> str:
 
 
 def fill_template(compiled: Callable[..., Any], text: str, cells: Mapping[str, Any], place: str) -> Any:
+    """Call a compiled prompt or expression with a row's cells, and turn any failure into a `DataError`."""
     try:
         value = compiled({name: cell for name, cell in cells.items() if cell is not None})
         # An expression without a value is an object that raises as soon as it is used.

@@ -1,6 +1,7 @@
-"""A run's configuration: what follows from the keys in `_keys.py`, and whether they fit each other.
+"""A run's configuration: the values that follow from its keys, and the checks that span several keys.
 
-The checks that belong to one task, trainable, estimator or engine are in its class.
+`zoray._core.schema.keys` declares the keys. A check that belongs to one task, trainable, estimator or engine is in
+that class.
 """
 
 from __future__ import annotations
@@ -8,23 +9,19 @@ from __future__ import annotations
 import math
 from typing import Any, Self
 
-from pydantic import (
-    SerializerFunctionWrapHandler,
-    model_serializer,
-    model_validator,
-)
+from pydantic import SerializerFunctionWrapHandler, model_serializer, model_validator
 
 from zoray._core.methods import METHODS
 from zoray._core.methods.base import Method, learning_rate
 from zoray._core.registry import ENGINES, ESTIMATORS, TRAINABLES
 from zoray._core.schema.defaults import unused_keys, with_defaults, without_unused
 from zoray._core.schema.grpo_keys import in_their_places
-from zoray._core.schema.hidden_data import check_hidden_data, hiding_key
 from zoray._core.schema.keys import ONLY_IF_SET, TopLevelKeys, TrackerName
 from zoray._core.schema.paths import listed
-from zoray._core.schema.privacy import check_privacy
+from zoray._core.schema.privacy import check_hidden_data, check_privacy, hiding_key
 from zoray._core.schema.replica_keys import (
     BatchKeys,
+    DataKeys,
     EngineKeys,
     LoadCheckKeys,
     ModelKeys,
@@ -33,18 +30,24 @@ from zoray._core.schema.replica_keys import (
 )
 from zoray._core.schema.rules import EngineRules, RecipeRules, StepShape, TrainableRules
 from zoray._core.schema.section import invalid
-from zoray._core.schema.sites import with_site_files
+from zoray._core.schema.sites import check_sites, with_site_files
 from zoray._core.schema.trainables import trainable_name
 from zoray.errors import ConfigError
 
 __all__ = ["RunConfig", "TrackerName"]
 
+MAX_DEFAULT_STEPS = 1000
+"""Limit of the default of `max_steps`, which is otherwise one epoch."""
+
+_LENGTH_TOLERANCE = 0.02
+"""Share by which a run may be longer or shorter than was asked, without a warning."""
+
 _COMPILED_FROM = 2000
-"""Steps of a run from which on its passes are compiled on GPUs."""
+"""Least `max_steps` at which passes are compiled on GPUs."""
 
 
 class RunConfig(TopLevelKeys):
-    """One run."""
+    """The validated keys of a run, with their defaults filled in (docs/configuration.md)."""
 
     @property
     def method_rule(self) -> Method:
@@ -88,10 +91,7 @@ class RunConfig(TopLevelKeys):
 
     @property
     def passes(self) -> list[range]:
-        """Return the directions or the examples of each pass of a step.
-
-        The last pass may have fewer than the others.
-        """
+        """Return the directions or examples of each pass (micro-batch) of a step. The last one may have fewer."""
         return self.plan.passes
 
     @property
@@ -134,7 +134,7 @@ class RunConfig(TopLevelKeys):
     def compiled(self) -> bool:
         """Return whether passes are compiled. It takes minutes, which only long runs on GPUs make up for."""
         gains = self.max_steps >= _COMPILED_FROM and self.trainable_rule.compiles and self.task.has_targets
-        return self.gpus_per_replica > 0 and self.estimator == "spsa" and gains
+        return self.gpus_per_replica > 0 and self.recipe_rules.compiles(self) and gains
 
     @property
     def checked_share(self) -> float:
@@ -149,12 +149,12 @@ class RunConfig(TopLevelKeys):
         """Return the learning rate after the warmup.
 
         Raises:
-            ConfigError: it depends on the model, and the configuration was not made by `zoray._core.config.load`.
+            ConfigError: It depends on the model, and the configuration was not made by `zoray.config.load`.
         """
         if self.learning_rate is not None:
             return self.learning_rate
         if "method" in self.unused_keys or self.method_rule.default_learning_rate is None:
-            advice = "Give one, or let zoray._core.config.load find it from the model."
+            advice = "Give one, or let zoray.config.load find it from the model."
             raise ConfigError("The configuration has no learning rate.", where="learning_rate", advice=advice)
         return self.method_rule.default_learning_rate
 
@@ -210,6 +210,11 @@ class RunConfig(TopLevelKeys):
         """Return the keys of a replica's batches."""
         return BatchKeys.of(self)
 
+    @property
+    def data_keys(self) -> DataKeys:
+        """Return the keys of the task and its encoders."""
+        return DataKeys.of(self)
+
     def at_site(self, site: str) -> RunConfig:
         """Return the configuration of a site's replicas, with the same fixed keys. A run without sites is site ""."""
         return RunConfig.model_validate({**self.model_dump(), "site": site}) if site else self
@@ -219,6 +224,27 @@ class RunConfig(TopLevelKeys):
         return learning_rate(
             step, start=self.peak_rate, max_steps=self.max_steps, schedule=self.lr_scheduler_type, warmup=self.warmup
         )
+
+    def steps_for(self, examples: int) -> int:
+        """Return the `max_steps` of a run file that leaves it out, for a number of training examples."""
+        per_epoch = math.ceil(examples / self.plan.distinct_examples)
+        if self.num_train_epochs is None:
+            return min(per_epoch, MAX_DEFAULT_STEPS)
+        return math.ceil(self.num_train_epochs * per_epoch)
+
+    def size_warnings(self, examples: int) -> list[str]:
+        """Return a warning if `max_steps` was computed from an estimate that is far from this number of examples."""
+        if self.expected_examples is None or self.steps_for(self.expected_examples) != self.max_steps:
+            return []
+        steps = self.steps_for(examples)
+        if abs(steps - self.max_steps) <= _LENGTH_TOLERANCE * steps:
+            return []
+        epochs = self.max_steps * self.plan.distinct_examples / examples
+        return [
+            f"max_steps was computed from an estimate of {self.expected_examples:,} examples, and the data have "
+            f"{examples:,}. So {self.max_steps} steps are {epochs:.2f} epochs. For the length that was meant, start "
+            f"the run with max_steps={steps}."
+        ]
 
     def with_dtype(self, dtype: str) -> RunConfig:
         """Return the configuration with this dtype in place of `auto`, and with the defaults that depend on it."""
@@ -240,23 +266,13 @@ class RunConfig(TopLevelKeys):
 
     @model_validator(mode="after")
     def _parts_fit_each_other(self) -> Self:
-        if self.privacy:
-            check_privacy(self)
+        check_privacy(self)
         self.engine_rule.check()
         self.trainable_rule.check()
         self.recipe_rules.check(self)
         self.task.check(self)
-        if self.hides_data:
-            check_hidden_data(self, self.trainable_rule)
-        return self
-
-    @model_validator(mode="after")
-    def _sites_can_be_weighed(self) -> Self:
-        if self.sites and self.aggregation != "mean":
-            what = f"aggregation {self.aggregation} would drop the passes of a site whose data differ from the others'."
-            raise invalid("aggregation", what, "With sites, leave aggregation out.")
-        if self.sites and self.lower_blocks != "frozen":
-            raise invalid("lower_blocks", "With sites, lower blocks cannot learn by SPSA.", "Leave lower_blocks out.")
+        check_hidden_data(vars(self), self.task, self.trainable_rule)
+        check_sites(self.sites, self.aggregation, self.lower_blocks)
         return self
 
     @model_validator(mode="after")
@@ -270,47 +286,31 @@ class RunConfig(TopLevelKeys):
         return self
 
     @model_validator(mode="after")
-    def _weight_decay_leaves_weights(self) -> Self:
+    def _schedule_is_possible(self) -> Self:
         is_known = self.learning_rate is not None or "method" not in self.unused_keys
         if is_known and self.peak_rate * self.weight_decay >= 1:
             raise invalid("weight_decay", "learning_rate * weight_decay is 1 or more.", "Lower one of them.")
-        return self
-
-    @model_validator(mode="after")
-    def _evaluation_has_data(self) -> Self:
         if self.eval_steps is not None and self.task.eval is None and self.site is None:
             what = "eval_steps is given, but task.eval is not."
             raise invalid("eval_steps", what, "Name held-out data in task.eval.")
         if self.load_best_model_at_end and self.eval_steps is None:
             what = "load_best_model_at_end chooses among the evaluated steps, and eval_steps is not given."
             raise invalid("load_best_model_at_end", what, "Set eval_steps, and name held-out data in task.eval.")
-        return self
-
-    @model_validator(mode="after")
-    def _steps_go_through_the_data(self) -> Self:
         if self.num_train_epochs is not None and self.trainable_rule.is_linear_probe:
             what = "A linear probe has no epochs: each of its steps has the same examples."
             raise invalid("num_train_epochs", what, "Set max_steps in its place.")
-        return self
-
-    @model_validator(mode="after")
-    def _schedule_has_a_warmup(self) -> Self:
         if self.warmup and self.lr_scheduler_type == "constant":
             what = "lr_scheduler_type constant has no warmup."
             raise invalid("lr_scheduler_type", what, "Set it to constant_with_warmup.")
         return self
 
     @model_validator(mode="after")
-    def _quantized_weights_are_frozen(self) -> Self:
+    def _weights_can_be_placed(self) -> Self:
         if self.quantization and not self.has_adapter:
             what = "Quantized weights cannot be trained."
             raise invalid("quantization", what, "Set trainable to {lora: {r: 8}}, or leave quantization out.")
         if self.quantization and self.memory.kind != "resident":
             raise invalid("memory.kind", "Quantized weights must be resident.", "Leave memory out.")
-        return self
-
-    @model_validator(mode="after")
-    def _each_shard_has_one_device(self) -> Self:
         if self.memory.shards > 1 and self.gpus_per_replica not in (0, 1):
             what = f"Each process of a sharded replica uses one GPU, and gpus_per_replica is {self.gpus_per_replica:g}."
             raise invalid("gpus_per_replica", what, "Set it to 1, or to 0 to compute on CPUs.")

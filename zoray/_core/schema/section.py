@@ -23,17 +23,17 @@ def key(default: Any, description: str, *, fixed: bool | Literal["content"] = Fa
     """Declare a configuration key.
 
     Args:
-        default: is `...` if the key is required.
-        description: goes into docs/configuration.md, which is generated.
-        fixed: says whether the key decides what is computed, so it cannot change when a run is resumed. "content": a
+        default: The default value, or `...` if the key is required.
+        description: Text for docs/configuration.md, which is generated.
+        fixed: Whether the key decides what is computed, and so cannot change when a run is resumed. "content" marks a
             file that may be moved, but not changed.
-        limits: are passed on to `pydantic.Field`.
+        limits: Further arguments of `pydantic.Field`.
     """
     return Field(default, description=description, json_schema_extra={"fixed": fixed}, **limits)
 
 
 def invalid(key: str, message: str, advice: str) -> PydanticCustomError:
-    """Return an error that a validator raises. `zoray._core.config.load` adds the file and the line of the key."""
+    """Return an error for a validator to raise. Loading a run file adds the file and the line of the key."""
     return PydanticCustomError("invalid", "{message}", {"key": key, "message": message, "advice": advice})
 
 

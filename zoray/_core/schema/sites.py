@@ -1,4 +1,7 @@
-"""The key `sites`, and the configuration as one site sees it."""
+"""The key `sites`: its checks, and the configuration as one site sees it.
+
+The functions take every run, and do nothing for one without sites.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +18,12 @@ SITE_LABEL = "zoray.io/site"
 """The label of a Ray node whose value names its site."""
 
 AT_SITES = "(at the sites)"
-"""Stands in `task.train` of the whole run, and in `task.eval` if any site has held-out data."""
+"""Placeholder in `task.train` of the whole run, and in `task.eval` if any site has held-out data."""
 
 MAX_SITES = 256
 
 _NAME = re.compile(r"[a-z]([a-z0-9-]{0,18}[a-z0-9])?")
-"""A site's name is a part of the names of Kubernetes objects."""
+"""Form of a site's name, which becomes a part of the names of Kubernetes objects."""
 
 NAME_ADVICE = "Use up to 20 lowercase letters, digits and hyphens, and begin with a letter."
 
@@ -29,13 +32,9 @@ class SiteConfig(Section):
     """The data of one site, which only its own machines open (docs/sites.md)."""
 
     train: str | list[str] = key(..., "Training data, as `task.train`, on the site's machines.", fixed="content")
-    eval: str | list[str] | None = key(None, "Held-out data there.")
+    eval: str | list[str] | None = key(None, "Held-out data, on the site's machines.")
     weight: float | None = key(
-        None,
-        "Its weight in a step, relative to the others'. Default: its number of examples.",
-        fixed=True,
-        gt=0,
-        le=1e18,
+        None, "The site's relative weight in a step. Default: its number of examples.", fixed=True, gt=0, le=1e18
     )
 
     @field_validator("train", "eval", mode="before")
@@ -61,6 +60,25 @@ def checked_sites(sites: dict[str, SiteConfig]) -> dict[str, SiteConfig]:
         what = f"Some sites have a weight, and these have none: {shorten(without)}."
         raise invalid("sites", what, "Give each site a weight, or none to weigh them by their rows.")
     return dict(sorted(sites.items()))
+
+
+def check_sites(sites: dict[str, SiteConfig] | None, aggregation: str, lower_blocks: str) -> None:
+    """Raise `invalid` for a key with which the sites' passes cannot be weighted."""
+    if sites and aggregation != "mean":
+        what = f"aggregation {aggregation} would drop the passes of a site whose data differ from the others'."
+        raise invalid("aggregation", what, "With sites, leave aggregation out.")
+    if sites and lower_blocks != "frozen":
+        raise invalid("lower_blocks", "With sites, lower blocks cannot learn by SPSA.", "Leave lower_blocks out.")
+
+
+def recorded_sites(sites: dict[str, SiteConfig] | None) -> dict[str, Any]:
+    """Return what the sites add to a run's fixed keys: their names and weights, but not their paths."""
+    return {"sites": {name: site.weight for name, site in sites.items()}} if sites else {}
+
+
+def held_out_override(sites: dict[str, SiteConfig] | None) -> str:
+    """Return the overrides that name held-out data, for advice."""
+    return "site=NAME sites.NAME.eval=PATH" if sites else "task.eval=PATH"
 
 
 def with_site_files(given: dict[str, Any]) -> dict[str, Any]:

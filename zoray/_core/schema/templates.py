@@ -56,4 +56,4 @@ TEMPLATES: dict[str, dict[str, Any]] = {
         "answer": "answers_spans.spans",
     },
 }
-"""The keys of a task by the name of a data set."""
+"""The keys of a task, by the name of its data set."""

@@ -18,7 +18,7 @@ BIAS_AND_NORM = "bias_and_norm"
 """The value of `trainable` for all biases and norms."""
 
 MAX_SUBSPACE_RANK = 8
-"""The trained matrix of one layer has at most this rank."""
+"""Highest rank of the trained matrix of one layer."""
 
 _TEXT = TypeAdapter(str)
 
@@ -67,7 +67,7 @@ class SubspaceConfig(Section):
         "examples, once. `weights` and `inputs` need no backward pass.",
         fixed=True,
     )
-    numbers: int = key(256, "Limit on trained numbers across all layers. A layer has at most 64.", fixed=True, ge=1)
+    numbers: int = key(256, "Limit on trained parameters across all layers. A layer has at most 64.", fixed=True, ge=1)
     file: str | None = key(
         None, "Take the bases from another run's `core.safetensors`, on a path that replicas can read.", fixed="content"
     )
@@ -90,10 +90,8 @@ def trainable_name(value: Any, *, classifies: bool, model_rules: Any = 3) -> str
     """Return the entry of `TRAINABLES` that a value of `trainable` means.
 
     Args:
-        value: is the key's value as it stands in a file, or in a `RunConfig`.
-        classifies: says whether the task chooses between labels, so that a linear probe can learn it. Else `head` is a
-            pattern.
-        model_rules: is the run's key of that name.
+        value: The key's value, as in a file or in a `RunConfig`.
+        classifies: Whether the task chooses between labels, as a linear probe needs. Otherwise `head` is a pattern.
     """
     if isinstance(value, dict | Section):
         keys = ["subspace" if name == CORE else name for name in dict(value)]
@@ -127,4 +125,4 @@ TrainableConfig = Annotated[
     PlainValidator(_parse, json_schema_input_type=str | dict[str, Any]),
     PlainSerializer(lambda value: value.model_dump() if isinstance(value, Section) else value),
 ]
-"""The union lists Zoray's own sections. The validator takes that of any entry of `TRAINABLES`."""
+"""Type of `trainable`. The union lists the built-in sections, but that of any entry of `TRAINABLES` is accepted."""

@@ -15,14 +15,14 @@ from zoray._core.config.other_trainers.source import AXOLOTL, LLAMA_FACTORY, Adv
 from zoray.errors import reason
 
 _REGISTRY = "dataset_info.json"
-"""LLaMA-Factory describes its data sets in this file."""
+"""The file in which LLaMA-Factory describes its data sets."""
 
 _HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*")
 _FILE = re.compile(r".*\.(jsonl?|ndjson|csv|tsv|parquet|arrow|txt|xlsx)(\.(gz|bz2|zst))?")
 _FORMATS = ("json", "csv", "parquet", "arrow", "text")
 
 _KNOWN_FORMATS = (None, "chat_template", "chat_template.default", "completion", "pretrain", "sharegpt")
-"""For these values of Axolotl's `type`, rows are trained on as they are."""
+"""Values of Axolotl's `type` with which rows are trained on as they are."""
 
 _READ = {"path", "id", "name", "config", "split", "train_on_split", "data_files", "ds_type", "type", "field"}
 _READ |= {"field_messages", "field_prompt", "field_chosen", "field_rejected", "text_column", "columns"}
@@ -33,7 +33,7 @@ _USUAL_FIELDS = {"role", "content", "from", "value"}
 
 @dataclass
 class _DataSets:
-    """Some data sets.
+    """The data sets that one key of a file names.
 
     Attributes:
         columns: For each data set, its columns by their part: `text`, `prompt`, `input`, `chosen`, `rejected`.
@@ -166,8 +166,7 @@ def _add_entry(data_sets: _DataSets, entry: Mapping[str, Any], source: Source) -
     if isinstance(files, dict):
         files = files.get(str(entry.get("split") or "train"))
     if files:
-        for file in items(files):
-            data_sets.paths.append(str(file))
+        data_sets.paths += map(str, items(files))
         if path and path not in _FORMATS and not _is_local(str(path), source):
             data_sets.to_do.append(f"Download the data_files of {path!r}: only whole splits are read from the hub.")
     elif path:

@@ -21,12 +21,12 @@ from zoray._core.config.other_trainers.source import (
 )
 from zoray._core.methods.base import Schedule
 from zoray._core.schema.keys import TrackerName
-from zoray._core.schema.spelling import meant
+from zoray._core.schema.names import meant
 from zoray._core.schema.tasks import FUNCTION
 from zoray._core.schema.tasks.chat import is_jinja
 
 PROMPT_TOKENS = 512
-"""Beside a completion, a prompt gets so many tokens unless the file says more."""
+"""Tokens left for a prompt beside its completion, unless the file gives a length."""
 
 ALL_WEIGHTS = (
     "adamw trains LoRA adapters, of rank 2 unless trainable.lora.r is higher, and needs another learning_rate than the "
@@ -41,7 +41,7 @@ _DTYPES = {
 }
 
 _TRL_REWARDS = ("accuracy_reward", "reasoning_accuracy_reward", "think_format_reward")
-"""TRL's script takes these functions of `trl.rewards` by their bare names."""
+"""Functions of `trl.rewards` that TRL's script takes by their bare names."""
 
 
 def renamed(ours: str) -> Rule:
@@ -199,7 +199,7 @@ def max_length(value: Any, source: Source) -> Advice:
     """Advise on the length of a sequence. With rewards, it must leave room for a prompt beside the completion."""
     completion = source.count("max_completion_length", "max_new_tokens")
     if source.method == "GRPO" and completion and is_number(value) and value <= completion:
-        return Advice({"task.max_length": value + completion}, "It counts the prompt and its completion together.")
+        return prompt_length(value, source)
     return Advice({"task.max_length": value})
 
 
@@ -294,7 +294,7 @@ def target_modules(value: Any, source: Source) -> Advice:
 
 
 def quantization(bits: int | None) -> Rule:
-    """Return the rule for a switch to so many bits; with None, for a key whose value is the bits."""
+    """Return the rule for a switch that quantizes to `bits`; with None, for a key whose value is the bits."""
 
     def rule(value: Any, source: Source) -> Advice:
         if not is_on(value):

@@ -50,7 +50,7 @@ class Advice:
 
 
 class Trainer(NamedTuple):
-    """A trainer, with what it does if a file is silent. `lora_alpha` None is twice the rank."""
+    """A trainer and its defaults. A `lora_alpha` of None means twice the rank."""
 
     name: str
     rows_per_device: int
@@ -76,7 +76,7 @@ _BETAS = ("rl_beta", "dpo_beta", "pref_beta")
 
 ON_REWARDS = ("grpo", "gdpo")
 ON_PAIRS = ("dpo", "ipo", "orpo", "simpo", "sppo_hard", "nca_pair")
-"""These two list the values of Axolotl's `rl` and LLaMA-Factory's `stage` by the data that they train on."""
+"""Values of Axolotl's `rl` and LLaMA-Factory's `stage`, by the data that they train on."""
 
 
 @dataclass(frozen=True)
@@ -116,7 +116,7 @@ class Source:
 
     @property
     def task(self) -> Mapping[str, Any]:
-        """Return our section `task`, or nothing."""
+        """Return our section `task`, which is empty if the file has none."""
         return mapping(self.data.get("task"))
 
     @property
@@ -223,7 +223,7 @@ class Source:
 
 
 Rule = Callable[[Any, Source], Advice]
-"""Returns the advice for a key's value, which is not null, in its file."""
+"""A function from a key's value, which is not null, and its file to the advice."""
 
 
 def is_on(value: object) -> bool:
@@ -232,7 +232,7 @@ def is_on(value: object) -> bool:
 
 
 def is_number(value: object) -> bool:
-    """Return whether a value is a finite number, and no truth value."""
+    """Return whether a value is a finite number, and not a boolean."""
     return isinstance(value, int | float) and not isinstance(value, bool) and abs(value) < 2**63
 
 

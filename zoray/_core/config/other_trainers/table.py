@@ -13,7 +13,7 @@ from zoray._core.config.other_trainers.source import THEIR_SECTIONS, Advice, Rul
 from zoray._core.config.yaml12 import Keys, in_yaml
 
 _Table = dict[str, Rule]
-"""A key of such a table lists names, separated by spaces. `*` in a name stands for any text."""
+"""Rules by the names of their keys, separated by spaces. `*` in a name stands for any text."""
 
 
 def _earlier_adapter(value: Any, source: Source) -> Advice:
@@ -262,7 +262,7 @@ VALUE_RULES: dict[str, Rule] = {
     "dtype": rules.dtype,
     "report_to": rules.trackers,
 }
-"""These keys are ours too, but have more values elsewhere."""
+"""The rules for keys that are ours too, but have more values in other trainers."""
 
 
 def rule_for(name: str) -> Rule | None:

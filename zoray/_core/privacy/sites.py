@@ -1,0 +1,175 @@
+"""The sites of one key: the files of each, and the rules that keep a row from getting two budgets.
+
+A run without sites has one unnamed site, None, whose files are at the top of the key's place. A key that was made for
+no site may serve all sites of its first run, each with an account of its own, if their rows differ. Release 0.3.0
+opened an account for any name. Those go on, and no more are opened.
+
+[SITE/]key.json     the key, the address at which it was made, and its owner's limits
+sites.json          the sites of the first run, if the key was not made for one
+SITE/rows.bin       hashes of the site's rows, if the place serves several sites
+SITE/files.bin      those of its whole files
+SITE/units.bin      those of its units, if the sites have one key
+[SITE/]terms.json   what the budget pays for, and for which data. It is fixed at the first use
+[SITE/]data.json    those data, if the terms are from release 0.3.0
+[SITE/]charges/N    the name of the Nth sum. It is created only if absent, before the sum is computed
+[SITE/]sums/NAME    the sum as it was sent
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from zoray._core.privacy.accounting import NEW_KEY, Request, Terms, refusal
+from zoray._core.privacy.rows import RowHashes
+from zoray._core.store.base import RunStore
+from zoray.errors import ConfigError, shorten
+
+KEY = "key.json"
+TERMS = "terms.json"
+DATA = "data.json"
+_SITES = "sites.json"
+_ROWS = "rows.bin"
+_FILES = "files.bin"
+_UNITS = "units.bin"
+
+
+class Record(NamedTuple):
+    """The terms of an account, and the digest of its data, which release 0.3.0 did not record."""
+
+    terms: Terms
+    digest: str | None
+
+
+@dataclass(frozen=True)
+class SiteFiles:
+    """The files of one site in a key's place."""
+
+    store: RunStore
+    site: str | None
+
+    def path(self, name: str) -> str:
+        """Return the path of a file within the place."""
+        return f"{self.site}/{name}" if self.site else name
+
+    def read(self, name: str) -> bytes | None:
+        """Return the content of a file, or None if it is absent."""
+        return self.store.read(self.path(name))
+
+    def create(self, name: str, content: bytes) -> bool:
+        """Write a file, as `RunStore.create` does."""
+        return self.store.create(self.path(name), content)
+
+    def record(self) -> Record | None:
+        """Return the record of the site's account, or None if it has none."""
+        content = self.read(TERMS)
+        if content is None:
+            return None
+        fields = dict(json.loads(content))
+        digest = fields.pop("data", None)
+        return Record(Terms(**fields), digest)
+
+    def old_digest(self) -> str | None:
+        """Return the digest of the data that an account of release 0.3.0 has since been bound to, if any."""
+        content = self.read(DATA)
+        return None if content is None else str(json.loads(content))
+
+
+@dataclass(frozen=True)
+class OtherSites:
+    """The accounts in a key's place besides the one that a request is for.
+
+    Attributes:
+        share_key: Whether the key was made for no site, so that all sites of its first run use it.
+    """
+
+    store: RunStore
+    request: Request
+    share_key: bool
+
+    def old_accounts(self) -> dict[str | None, Terms]:
+        """Return the terms of those that release 0.3.0 opened, by site."""
+        others = [site for site in (None, *self.store.names()) if site != self.request.site]
+        records = {site: SiteFiles(self.store, site).record() for site in others}
+        return {site: record.terms for site, record in records.items() if record and record.digest is None}
+
+    def warnings(self, old_sites: Iterable[str | None]) -> list[str]:
+        """Return a warning if some of the sites of `old_accounts` are not the run's."""
+        strangers = [site for site in old_sites if site not in self.request.sites]
+        if not strangers:
+            return []
+        return [
+            f"release 0.3.0 has spent this key for {named(strangers)} too. For rows that several of these have read, "
+            "their epsilons add up"
+        ]
+
+    def check(self) -> None:
+        """Refuse to open an account that would be a second budget for some rows."""
+        request = self.request
+        if self.share_key:
+            self._check_first_run()
+        for site in self.store.names():
+            if site == request.site:
+                continue
+            both = f"Sites {site} and {request.site}"
+            if request.files.found_in(self._hashes(site, _FILES)) or request.rows.overlaps(self._hashes(site, _ROWS)):
+                what = f"{both} have the same training rows, on which each would spend a budget."
+                raise refusal(what, where=f"sites.{request.site}.train", advice="Give each row to one site.")
+            if request.units.found_in(self._hashes(site, _UNITS)):
+                what = f"{both} have one key and equal values of {request.terms.unit!r}, which would get two budgets."
+                advice = "Give each unit to one site. If the values mean others there: zoray keygen FOLDER --site NAME."
+                raise refusal(what, where="privacy.unit", advice=advice)
+
+    def claim(self) -> None:
+        """Record what `check` needs when another site asks."""
+        request = self.request
+        records = {_ROWS: request.rows, _FILES: request.files}
+        if self.share_key:
+            first = {"sites": request.sites, "columns": request.columns, "unit": request.terms.unit}
+            self.store.create(_SITES, json.dumps(first).encode())
+            self._check_first_run()
+            sites = request.sites
+            if request.terms.unit:
+                records[_UNITS] = request.units
+        else:
+            sites = sites_with_keys(self.store)
+        if len(sites) > 1:
+            own = SiteFiles(self.store, request.site)
+            if not all(own.create(name, bytes(hashes)) for name, hashes in records.items()):
+                raise other_data()
+            self.check()  # of two sites that write at the same time, at least one sees the other
+
+    def _check_first_run(self) -> None:
+        """Refuse all but the sites of the first run, for a key that was made for none."""
+        request = self.request
+        owners = list(self.old_accounts())
+        if not owners and (content := self.store.read(_SITES)) is not None:
+            first = json.loads(content)
+            if first["sites"] != request.sites:
+                owners = first["sites"] or [None]
+            elif (first["columns"], first["unit"]) != (request.columns, request.terms.unit):
+                raise other_data()
+        if owners:
+            what = f"The key belongs to {named(owners)}, and the run has {named(request.sites or [None])}."
+            raise refusal(what, advice=f"Keep the sites of its first run. {NEW_KEY}")
+
+    def _hashes(self, site: str, name: str) -> RowHashes:
+        return RowHashes(SiteFiles(self.store, site).read(name) or b"")
+
+
+def sites_with_keys(store: RunStore) -> list[str]:
+    """Return the sites that have a key of their own in a place."""
+    return [name for name in store.names() if SiteFiles(store, name).read(KEY) is not None]
+
+
+def named(sites: Sequence[str | None]) -> str:
+    """Return sites as a text for a message. None stands for a run without sites."""
+    return shorten([f"site {site}" if site else "a run without sites" for site in sites])
+
+
+def other_data() -> ConfigError:
+    """Return the error for a run whose data are not those that the key is bound to."""
+    what = "The key belongs to other training data: its first run read other rows or columns."
+    return refusal(what, advice=f"To resume a run, restore its data. {NEW_KEY}")
