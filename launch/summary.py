@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, is_dataclass
-from typing import Any
+from dataclasses import dataclass
 
 import pydantic_core
 
 from zoray._core.evaluation import LOSS, Metric
 from zoray._core.runs import RunFolder, StorageError
-from zoray.compat.aliases import with_old_keys
 from zoray.errors import ZorayError
 
 
@@ -102,14 +100,6 @@ def summarize(folder: RunFolder) -> Summary:
     )
 
 
-def to_json(value: Any) -> str:
+def to_json(value: object) -> str:
     """Return one line of JSON; numbers that are not finite are null."""
-    return pydantic_core.to_json(_as_dicts(value), inf_nan_mode="null").decode()
-
-
-def _as_dicts(value: Any) -> Any:
-    if isinstance(value, list):
-        return [_as_dicts(item) for item in value]
-    if is_dataclass(value) and not isinstance(value, type):
-        return asdict(value, dict_factory=with_old_keys)
-    return value
+    return pydantic_core.to_json(value, inf_nan_mode="null").decode()

@@ -27,9 +27,10 @@ def describe(
     """Return the status of a run. `state` is None while it starts, and `now` is the coordinator's clock in seconds."""
     faults = asdict(state.counters) if state else {}
     checks = faults.pop("checks", 0)
+    phase = "starting" if state is None else "stopping" if state.stopping else "running"
     return RunStatus(
         run=run,
-        state=_phase(finish, state),
+        state=finish.reason if finish else phase,
         target=members.wanted,
         replicas=tuple(_replica(name, members, state, handshakes.get(name), now) for name in members.replicas),
         progress=progress,
@@ -69,14 +70,6 @@ def first_estimate(state: State, progress: Progress) -> float | None:
     done, total = state.progress_of(Kind.PASS)
     at_once = min(total, max(1, len(state.members)))
     return median_low(durations) * (total * steps - done) / at_once
-
-
-def _phase(finish: Finish | None, state: State | None) -> str:
-    if finish is not None:
-        return finish.reason
-    if state is None:
-        return "starting"
-    return "stopping" if state.stopping else "running"
 
 
 def _activity(state: State, progress: Progress) -> str:

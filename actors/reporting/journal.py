@@ -29,7 +29,7 @@ _KEPT_WARNINGS = 100
 """Number of recent warnings that are kept, and not repeated. A run of weeks may have thousands."""
 
 _MOST_WARNINGS = 10
-"""Number of warnings from which on completions without a reward are only logged."""
+"""Number of warnings after which a completion without a reward is only logged."""
 
 _SAMPLE_LENGTH = 1000
 """Number of characters of a completion that the table of steps keeps."""
@@ -182,7 +182,7 @@ class Journal:
         if record.digest is not None:
             self._digest(record.step, record.digest)
         if record.update is not None:
-            self._committed(record)
+            self._committed(record, record.update)
         self.warn(*self._trackers.dropped())
 
     def finish(self, finish: Finish) -> None:
@@ -231,15 +231,14 @@ class Journal:
         self._sent = 0
         self._received = 0
 
-    def _committed(self, record: StepRecord) -> None:
-        assert record.update is not None
+    def _committed(self, record: StepRecord, update: StepUpdate) -> None:
         total = record.durable - record.opened
         commit = record.durable - record.decided
         probe = (record.probe_seconds + record.apply_seconds) / max(record.processes, 1)
         split = Split(total, probe, commit, max(0.0, total - probe - commit))
         self._count_bytes()
-        self._warn_of_update(record.step, record.update)
-        row = self._step_row(record, split)
+        self._warn_of_update(record.step, update)
+        row = self._step_row(record, update, split)
         for figures in self._figures:
             self.progress = figures.add(record, split, row, self.progress)
             self.warn(*figures.warnings())
@@ -271,19 +270,18 @@ class Journal:
         if update.outliers:
             self.warn(f"step {step}: {update.outliers} of its passes lie far from the others")
 
-    def _step_row(self, record: StepRecord, split: Split) -> dict[str, float]:
-        assert record.update is not None
-        slopes = np.asarray(record.update.slopes)
+    def _step_row(self, record: StepRecord, update: StepUpdate, split: Split) -> dict[str, float]:
+        slopes = np.asarray(update.slopes)
         finite = slopes[np.isfinite(slopes)]
-        directions = record.update.directions or len(slopes)
+        directions = update.directions or len(slopes)
         return {
             "step": record.step,
-            "loss": record.update.commit.loss,
+            "loss": update.commit.loss,
             "learning_rate": record.learning_rate,
             "gradient_rms": math.sqrt(np.square(finite).mean()) if len(finite) else math.nan,
-            "gradient_noise": record.update.noise_share,
-            "step_factor": record.update.step_factor,
-            "nonfinite": max(len(slopes) - len(finite), round(record.update.share_left_out * directions)),
+            "gradient_noise": update.noise_share,
+            "step_factor": update.step_factor,
+            "nonfinite": max(len(slopes) - len(finite), round(update.share_left_out * directions)),
             "directions": directions,
             "replicas": record.replicas,
             "seconds": round(split.total, 6),

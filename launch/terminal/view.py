@@ -9,7 +9,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from actors.reporting.status import Progress, ReplicaStatus, RunStatus, describe_replicas
+from actors.reporting.status import Progress, RunStatus, describe_replicas
 from launch.terminal.console import clock, size
 from zoray._core.rollouts.statistics import by_function
 
@@ -146,12 +146,9 @@ def _replicas(status: RunStatus) -> Table:
     for column in ("replica", "state", "for", "step", "doing", "process", "machine"):
         table.add_column(column, no_wrap=True)
     for replica in status.replicas[:_MAX_REPLICAS]:
-        table.add_row(*map(Text, _replica(replica)))
+        step = "-" if replica.step is None else str(replica.step)
+        processes = ", ".join(map(str, replica.pids)) or "-"
+        machine = replica.host or replica.node[:8]
+        cells = replica.name, replica.state, clock(replica.seconds), step, replica.item or "-", processes, machine
+        table.add_row(*map(Text, cells))
     return table
-
-
-def _replica(replica: ReplicaStatus) -> tuple[str, ...]:
-    step = "-" if replica.step is None else str(replica.step)
-    processes = ", ".join(map(str, replica.pids)) or "-"
-    machine = replica.host or replica.node[:8]
-    return replica.name, replica.state, clock(replica.seconds), step, replica.item or "-", processes, machine

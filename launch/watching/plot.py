@@ -40,6 +40,9 @@ def plot(run: str, to: Path | None, output_dir: str) -> None:
     except ImportError as error:
         raise ConfigError("Drawing needs matplotlib.", advice="pip install matplotlib") from error
     figure, axes = plt.subplots(2, 2, figsize=(11, 7), layout="constrained")
+    for axis in axes.flat:
+        axis.set_xlabel("step")
+        axis.grid(alpha=0.3)
     metric = folder.config().task.metric
     for row in (*steps, *evaluations):
         row["loss"] = metric.value(row["loss"])
@@ -81,8 +84,7 @@ def _draw_curve(axis: Any, rows: list[dict[str, Any]], key: str, title: str, col
     # One point has no line.
     axis.plot(x, y, color=color, alpha=0.3, linewidth=1, marker="o" if len(rows) == 1 else None)
     axis.plot(x, smooth(y), color=color, linewidth=2)
-    axis.set(title=title, xlabel="step")
-    axis.grid(alpha=0.3)
+    axis.set(title=title)
 
 
 def _draw_functions(axis: Any, rows: list[dict[str, Any]]) -> None:
@@ -96,8 +98,7 @@ def _draw_functions(axis: Any, rows: list[dict[str, Any]]) -> None:
 
 
 def _draw_evaluations(axis: Any, rows: list[dict[str, Any]], metric: str) -> None:
-    axis.set(title=f"held-out {metric} ± standard error", xlabel="step")
-    axis.grid(alpha=0.3)
+    axis.set(title=f"held-out {metric} ± standard error")
     if not rows:
         axis.text(0.5, 0.5, "no held-out data", ha="center", va="center", transform=axis.transAxes)
         return
@@ -118,8 +119,7 @@ def _draw_evaluations(axis: Any, rows: list[dict[str, Any]], metric: str) -> Non
 def _draw_epsilon(axis: Any, rows: list[dict[str, Any]]) -> None:
     x = [row["step"] for row in rows]
     axis.plot(x, [row["epsilon"] for row in rows], color="#4c78a8", marker="o" if len(rows) == 1 else None)
-    axis.set(title="epsilon spent", xlabel="step", ylim=(0, None))
-    axis.grid(alpha=0.3)
+    axis.set(title="epsilon spent", ylim=(0, None))
 
 
 def _draw_time(axis: Any, rows: list[dict[str, Any]]) -> None:
@@ -131,6 +131,5 @@ def _draw_time(axis: Any, rows: list[dict[str, Any]]) -> None:
         parts = [part * 2 for part in parts]
     axis.stackplot(x, *parts, labels=[label for _, label, _ in _PHASES], colors=[color for *_, color in _PHASES])
     typical = sorted(row["seconds"] for row in rows)[int(0.98 * (len(rows) - 1))]
-    axis.set(title="seconds per step", xlabel="step", ylim=(0, 1.3 * typical or 1))
+    axis.set(title="seconds per step", ylim=(0, 1.3 * typical or 1))
     axis.legend(loc="upper right", fontsize=8)
-    axis.grid(alpha=0.3)

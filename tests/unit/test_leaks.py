@@ -28,7 +28,7 @@ from actors.worker import _pass_time
 from launch.jobs.job_client import JobServer
 from launch.jobs.submit import resume, submit
 from launch.kubernetes.transfer import _files_to_upload
-from launch.runtime.preflight import check_inputs
+from launch.runtime._preflight import check_inputs
 from launch.summary import summarize
 from launch.terminal.view import facts, line
 from launch.watching.plot import plot

@@ -48,7 +48,9 @@ def check_passes(state: State, now: float, actions: list[Action]) -> bool:
             state.rounds_unchecked = 0
     if state.due:
         _pair_up(state, now, actions)
-    if state.due or any(_is_repeating(state, name, item) for name, item in state.repeating.items()):
+    # The state machine takes an item away from a replica that is overdue, so that no result is awaited forever.
+    awaited = (item in state.members[name].items for name, item in state.repeating.items() if name in state.members)
+    if state.due or any(awaited):
         return False
     state.repeating = {}
     if state.votes:
@@ -136,12 +138,6 @@ def _ask(state: State, name: str, item: Item, now: float, actions: list[Action])
     # No other replica can stand in for it, so it is late only by its own measure.
     member = state.members[name]
     state.members[name] = replace(member, timeout=max(member.timeout, _SLOWDOWN * member.pass_seconds))
-
-
-def _is_repeating(state: State, name: str, item: Item) -> bool:
-    """Return whether a result may still come. The state machine takes an item away from a replica that is overdue."""
-    member = state.members.get(name)
-    return member is not None and item in member.items
 
 
 def _settle(state: State, item: Item, agreements: _Agreements, now: float, actions: list[Action]) -> None:

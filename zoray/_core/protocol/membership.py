@@ -356,7 +356,8 @@ def _record_failure(
         # Replicas that were started before the last failure may have had the same cause, and count as one.
         if before is None or place.started >= before.retry_at:
             failures = 1 if before is None else before.failures + 1
-            delay = _backoff(failures)
+            doublings = min(failures - 2, 30)  # no overflow
+            delay = 0.0 if failures == 1 else min(_FIRST_DELAY * 2.0**doublings, _LONGEST_DELAY)
             state.failing[node] = FailingMachine(failures, now + delay)
             if delay:
                 text = f"{failures} replicas in a row failed on machine {state.host(node)}, the last one with: {reason}"
@@ -369,14 +370,6 @@ def _record_failure(
         state.over = True
         text = f"replicas die before they can finish a step, {state.failures} times in a row"
         actions.append(GiveUp(f"{text}; the last one with: {reason}"))
-
-
-def _backoff(failures: int) -> float:
-    """Return the seconds before the next replica starts on a machine, after a number of failures in a row there."""
-    if failures == 1:
-        return 0.0
-    doublings = min(failures - 2, 30)  # no overflow
-    return min(_FIRST_DELAY * 2.0**doublings, _LONGEST_DELAY)
 
 
 def _approach_target(state: Membership, owner: str, now: float, actions: list[MembershipAction]) -> None:
