@@ -20,8 +20,9 @@ from zoray._core.ledger.commits import RoundedSlopes, make_commit
 from zoray._core.ledger.log import Ledger
 from zoray._core.runs import RunFolder, StorageError
 from zoray._core.schema import RunConfig
-from zoray._core.store import manifest, objects, texts
-from zoray._core.store.slots import BLOCK
+from zoray._core.store import manifest, objects
+from zoray._core.store.ledger import BLOCK
+from zoray._core.store.lock import JobNotes
 from zoray.errors import LedgerError, RunError
 
 pytestmark = pytest.mark.slow
@@ -122,6 +123,19 @@ def test_one_of_two_clusters_gets_a_run_and_a_replaced_one_writes_nothing(runs):
     assert elsewhere(folder).read_state() == {} and elsewhere(folder).store.owner() is None
 
 
+def test_the_terms_of_a_job_share_notes_without_ray(runs):
+    class Notes(JobNotes, dict):
+        get, put = dict.get, dict.__setitem__
+
+    with new_run(runs).store.lock() as lock:
+        first = lock.supervise(Notes())
+        first.write_note("handover", b"replicas")
+        second = lock.next_term()
+        assert second.holds() and second.is_takeover and second.read_note("handover") == b"replicas"
+        with pytest.raises(LedgerError, match="taken this run over"):
+            first.write_note("handover", b"late")
+
+
 def test_another_machine_keeps_the_run_until_it_is_silent_or_its_pod_is_replaced(runs, monkeypatch):
     folder = new_run(runs)
     owner = {"host": "far", "pid": 1, "kubernetes_job": "one"}
@@ -139,7 +153,7 @@ def test_another_machine_keeps_the_run_until_it_is_silent_or_its_pod_is_replaced
 def test_failing_requests_and_paged_listings_lose_and_repeat_nothing(runs, proxy, monkeypatch):
     monkeypatch.setattr(file_clients, "REPLY_TIMEOUT", 1.0)
     monkeypatch.setattr(objects, "COMMAND_TIMEOUT", 120.0)
-    monkeypatch.setattr(texts, "TAIL_SIZE", 50)
+    monkeypatch.setattr(manifest, "TAIL_SIZE", 50)
     faults = {
         "500": lambda request: error(500, "InternalError"),
         "503": lambda request: error(503, "SlowDown"),
@@ -269,8 +283,8 @@ def test_damage_is_named_and_repaired(runs, slot, content, kept):
 
 
 def test_tables_are_those_of_a_folder_and_leave_no_garbage(runs, tmp_path, monkeypatch):
-    monkeypatch.setattr(texts, "TAIL_SIZE", 100)
-    monkeypatch.setattr(texts, "CHUNK_SIZE", 300)
+    monkeypatch.setattr(manifest, "TAIL_SIZE", 100)
+    monkeypatch.setattr(manifest, "CHUNK_SIZE", 300)
     monkeypatch.setattr(manifest, "KEPT_VERSIONS", 0)
     monkeypatch.setattr(manifest, "KEPT_SECONDS", 0.0)
     folder = new_run(runs)

@@ -21,9 +21,8 @@ from zoray._core.store.base import CONFIG, LOG, NoReply, R, Relay, Request, RunS
 from zoray._core.store.bucket_lock import BucketLock, hold, living_owner
 from zoray._core.store.ledger import HEADER, BucketLedger
 from zoray._core.store.lock import Lock, Owner, Term
-from zoray._core.store.manifest import VERSIONS, Manifest, Manifests
+from zoray._core.store.manifest import CHUNKS, VERSIONS, Manifest, Manifests
 from zoray._core.store.objects import Objects
-from zoray._core.store.texts import CHUNKS
 from zoray.errors import LedgerError, ZorayError
 
 _RELAY_INTERVAL = 0.25

@@ -3,31 +3,41 @@
 So one request renews the lock, and adds to the tables and the log. A change creates the next version, `manifest/N`, if
 that is absent. A writer that loses reads the winner's version, and applies its change to that. This is also how it
 learns that it has been replaced. Old versions are deleted, so the ledger has a fence of its own.
+
+A bucket cannot append, so the newest lines of a text are in the manifest, and its old ones in chunks.
 """
 
 from __future__ import annotations
 
 import gzip
+import io
+import json
 import math
 import secrets
 import threading
 import time
 import zlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any
 
 from zoray._core.store.lock import Owner, taken_over
 from zoray._core.store.objects import Objects
-from zoray._core.store.texts import CHUNKS, Text
 from zoray.errors import LedgerError
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
 
 VERSIONS = "manifest"
+CHUNKS = "chunks"
+
+TAIL_SIZE = 32 << 10
+"""Length at which a tail moves into a chunk."""
+
+CHUNK_SIZE = 4 << 20
+"""Bytes of a full chunk. Until it is full, the last chunk is replaced by longer ones."""
 
 READ_INTERVAL = 2.0
 """Seconds for which a reader keeps a version."""
@@ -41,6 +51,65 @@ KEPT_SECONDS = 60.0
 
 _GATHER_SECONDS = 0.05
 """Seconds for which a change waits for the others of its step."""
+
+
+@dataclass(frozen=True, slots=True)
+class Chunk:
+    """An object with whole lines, which never changes.
+
+    Attributes:
+        name: Name of the object, which begins with the version of the manifest that it was made for.
+        size: Bytes before compression.
+        last_step: Highest step of a table's rows, or -1 in the log.
+    """
+
+    name: str
+    size: int
+    last_step: int
+
+
+@dataclass(frozen=True, slots=True)
+class Text:
+    """The log or a table."""
+
+    chunks: tuple[Chunk, ...] = ()
+    tail: str = ""
+
+    @property
+    def size(self) -> int:
+        return sum(chunk.size for chunk in self.chunks) + len(self.tail.encode())
+
+    def lines(self, objects: Objects, start: int) -> Iterator[bytes]:
+        """Yield the lines from a byte on."""
+        if start < sum(chunk.size for chunk in self.chunks):
+            last = _read_chunk(objects, self.chunks[-1])  # first, because a run in progress will soon replace it
+        for chunk in self.chunks:
+            if start < chunk.size:
+                yield from io.BytesIO((last if chunk is self.chunks[-1] else _read_chunk(objects, chunk))[start:])
+            start = max(0, start - chunk.size)
+        yield from io.BytesIO(self.tail.encode()[start:])
+
+    def sealed(self, objects: Objects, version: int) -> Text:
+        """Return the same text, after a long tail has been written into a chunk."""
+        if len(self.tail) < TAIL_SIZE:
+            return self
+        chunks = list(self.chunks)
+        content = self.tail.encode()
+        last_step = max(map(_step, io.BytesIO(content)))
+        if chunks and chunks[-1].size < CHUNK_SIZE:
+            short = chunks.pop()
+            content = _read_chunk(objects, short) + content
+            last_step = max(last_step, short.last_step)
+        chunk = Chunk(f"{version:012d}-{secrets.token_hex(4)}.gz", len(content), last_step)
+        objects.put(f"{CHUNKS}/{chunk.name}", gzip.compress(content, 1))
+        return Text((*chunks, chunk))
+
+    def until(self, objects: Objects, step: int) -> Text:
+        """Return the table without the rows of later steps."""
+        first_changed = next((index for index, chunk in enumerate(self.chunks) if chunk.last_step > step), None)
+        kept = Text(self.chunks[:first_changed])
+        rows = (line for line in self.lines(objects, kept.size) if _step(line) <= step)
+        return Text(kept.chunks, b"".join(rows).decode())
 
 
 @dataclass(frozen=True, slots=True)
@@ -276,3 +345,19 @@ def _applied(manifest: Manifest, changes: Iterable[Change]) -> Manifest:
     for change in changes:
         manifest = change(manifest)
     return manifest
+
+
+@lru_cache(maxsize=2)
+def _read_chunk(objects: Objects, chunk: Chunk) -> bytes:
+    stored = objects.get(f"{CHUNKS}/{chunk.name}")
+    with suppress(OSError, EOFError, zlib.error):
+        if stored:
+            return gzip.decompress(stored)
+    where = f"{objects.address}/{CHUNKS}/{chunk.name}"
+    raise LedgerError("A part of the run's tables or log is missing or damaged.", where=where, advice="restore it")
+
+
+def _step(line: bytes) -> int:
+    with suppress(ValueError, KeyError, TypeError):
+        return int(json.loads(line)["step"])
+    return -1
