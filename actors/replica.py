@@ -14,21 +14,18 @@ import resource
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import psutil
 
-from actors.worker._data_facts import data_facts
-from actors.worker._inputs import check_training_data, is_here
-from actors.worker._pass_time import hide_duration
-from actors.worker._redaction import Redaction
+from actors.worker._redaction import Redaction, redaction_for
 from actors.worker.gpus import make_visible, own_gpus
 from actors.worker.yielding import Yielding
 from zoray._core.devices import require_gpu
 from zoray._core.engines import make_engine
-from zoray._core.evaluation import CompletionReport, Evaluation
-from zoray._core.identity import Identity, check_optimizer, identify, ledger_header
+from zoray._core.evaluation import Evaluation
+from zoray._core.identity import check_optimizer, identify, ledger_header
 from zoray._core.ledger.header import Header
 from zoray._core.memory_plan import check_vllm_share
 from zoray._core.protocol.messages import DigestValue, Failed, Item, Kind, Payload, Reply
@@ -36,13 +33,16 @@ from zoray._core.protocol.wire import decode_request, encode_reply, missing_comm
 from zoray._core.recipe import make_recipe
 from zoray._core.schema import RunConfig
 from zoray._core.step import Worker
+from zoray._core.transport.comparison import check_training_data, is_here
+from zoray._core.transport.records import HandshakeReply, JoinReply, Position, ProcessReport
 from zoray.errors import EngineEnded, ResourceError, RunError
 
 if TYPE_CHECKING:
-    from actors.worker._uploads import Uploads
     from zoray._core.batches import Batches
     from zoray._core.replica import Replica
-    from zoray._core.snapshot import Agreed
+    from zoray._core.snapshot import Agreed, Uploads
+
+__all__ = ["HandshakeReply", "ReplicaActor"]
 
 _FIRST_REPLICA = "r0"
 
@@ -50,51 +50,34 @@ _SNAPSHOTS_KEPT = 2
 """Older snapshots are deleted; replay gives the weights of any step."""
 
 
-@dataclass(frozen=True, slots=True)
-class HandshakeReply:
-    """What a replica tells the coordinator of itself when it has loaded the model.
-
-    Attributes:
-        identity: is compared with that of the other replicas and of the ledger.
-        header: becomes the ledger's header, if this is a new run.
-        weights, trainable: count the model's weights, and those that are trained.
-        eval_batches, tokens_per_example: are copied from the task.
-        warnings: holds what the user should know about the model and the data.
-        host, pids: locate the replica's processes.
-        eval_digest: stands for the held-out data.
-        rows: counts the training examples.
-    """
-
-    identity: Identity
-    header: Header
-    weights: int
-    trainable: int
-    eval_batches: int
-    tokens_per_example: float
-    warnings: tuple[str, ...]
-    host: str
-    pids: tuple[int, ...]
-    eval_digest: str = ""
-    rows: int = 0
-
-
 class ReplicaActor:
-    """One process of a replica; nearly always the only one. Ray makes it an actor (see `actors.cluster.pool`).
+    """One process of a replica, nearly always the only one. `zoray._core.transport.records` has the requests to it.
 
     The processes of a sharded replica are asked for the same things in the same order. Only the passes and evaluations
     that they run at the same time differ.
     """
 
     def __init__(self) -> None:
-        self.replica: Replica | None = None
-        self._batches: Batches | None = None
-        self._uploads: Uploads | None = None
-        self._model: Any = None
-        self._reference: Any = None
         self._gpu_index: int | None = None
         self._redaction = Redaction()
         self._warnings = _Warnings(lambda logger, text: self._redaction.lets_out(logger, text))
         logging.getLogger("zoray").addHandler(self._warnings)
+        self._unload()
+
+    def _unload(self) -> None:
+        """Drop all that refers to the model."""
+        self.replica: Replica | None = None
+        self._worker: Worker | None = None
+        self._batches: Batches | None = None
+        self._uploads: Uploads | None = None
+        self._model: Any = None
+        self._reference: Any = None
+
+    @property
+    def worker(self) -> Worker:
+        """Return what runs the passes. `handshake` makes it."""
+        assert self._worker is not None
+        return self._worker
 
     def gpus(self) -> list[str]:
         """Return the ids of the GPUs that Ray has given this process."""
@@ -137,14 +120,14 @@ class ReplicaActor:
         """Load the model and the data. A process that did so before goes back to the base weights, in any run.
 
         Args:
-            name: names the replica in messages.
-            snapshots: is the folder or URI where the run keeps its snapshots.
-            rank: numbers this process among those of the replica.
-            rendezvous: is the address from `open_rendezvous`, if the replica is sharded.
-            data_digest: is that of the run's training data, if it is known.
+            name: Name of the replica in messages.
+            snapshots: Folder or URI where the run keeps its snapshots.
+            rank: Number of this process among those of the replica.
+            rendezvous: Address from `open_rendezvous`, if the replica is sharded.
+            data_digest: Digest of the run's training data, if it is known.
 
         Raises:
-            ZorayError: the model, the data or the configuration do not fit each other, or there is too little memory.
+            ZorayError: The model, the data and the configuration do not fit each other, or there is too little memory.
         """
         _import_libraries()
         import torch
@@ -153,49 +136,42 @@ class ReplicaActor:
         from zoray._core.load_check import Reference
         from zoray._core.loading import load_placed
         from zoray._core.memory.process_group import join_process_group
-        from zoray._core.models.checkpoint import device_of
         from zoray._core.models.checks import check_lengths
         from zoray._core.models.source import load_tokenizer
 
-        self.replica = None
-        self._batches = None
-        vars(self).pop("worker", None)
-        self._uploads = None
-        self._model = None
-        self._reference = None
+        self._unload()
         gc.collect()  # frees the model of the run before
         self.name = name
         self.config = config
-        self._redaction = Redaction(config)
-        if config.hides_data:
-            self._hide_output()
+        self._redaction = redaction_for(config)
+        self._redact_output()
         self._snapshots = snapshots
         shards = config.memory.shards
         self._who = f"replica {name}" + (f", process {rank} of {shards}" if shards > 1 else "")
         torch.set_num_threads(config.threads_per_replica)
-        self._device = device_of(config)
+        self._device = config.device
         with self._explained("loading the model", loading=True):
             if self._device == "cuda":
                 require_gpu()  # before torch and NCCL fail in their own words
-                check_vllm_share(config)
+                check_vllm_share(config.engine_keys)
             if self._gpu_index is not None:
                 torch.cuda.set_device(self._gpu_index)
             if rendezvous is not None:
                 join_process_group(rendezvous, rank, shards, accelerator=self._device == "cuda")
-            tokenizer = load_tokenizer(config)
-            self._reference = Reference(config, tokenizer, self._device)
+            tokenizer = load_tokenizer(config.model_keys)
+            self._reference = Reference(config.load_check_keys, tokenizer, self._device)
             # One process of a machine tokenizes for all, and the others load the model meanwhile. A classifier's head
             # depends on the data.
             is_first = name == _FIRST_REPLICA or config.task.architecture == "classifier"
             with self._redaction.errors():
                 task = load_task(config, tokenizer) if is_first else None
                 if task is not None and data_digest:
-                    check_training_data(config, data_facts(config, task).digest, data_digest)
+                    check_training_data(config, self._redaction.data_facts(task).digest, data_digest)
             labels: dict[str, Any] = {} if task is None else {"num_labels": task.num_labels, "id2label": task.id2label}
             model, memory = load_placed(config, **labels, reference=self._reference)
             with self._redaction.errors():
                 self.task = load_task(config, tokenizer) if task is None else task
-            check_lengths(config, model)
+            check_lengths(config.model_keys, model)
             with self._redaction.errors():
                 check_tokens(self.task, model)
             self._model = model
@@ -212,10 +188,10 @@ class ReplicaActor:
         """Attach the trained parameters, run the self-check on the first batch, and describe the replica.
 
         Args:
-            by_row: says that another replica has found that directions can share a forward.
+            by_row: Whether another replica has found that directions can share a forward.
 
         Raises:
-            ZorayError: the model cannot run, or there is too little memory.
+            ZorayError: The model cannot run, or there is too little memory.
         """
         from zoray._core.directions import shape_of
         from zoray._core.loading import make_batches, make_replica
@@ -226,16 +202,16 @@ class ReplicaActor:
             )
             self._batches = make_batches(self.config, self.task, self.replica.model, self._device)
         self.replica.known_by_row = by_row or None
-        self.worker = Worker(make_recipe(self.config), self.replica, self._batches)
+        self._worker = Worker(make_recipe(self.config), self.replica, self._batches)
         with self._redaction.errors(), self._explained("its first forwards"):
             prepared = self.worker.prepare()
-            facts = data_facts(self.config, self.task)
+            facts = self._redaction.data_facts(self.task)
         reasons = self.replica.self_check.reasons if self.replica.self_check else ()
         identity = identify(self.replica, facts.digest, self.config)
         with self._explained("its first forwards"):
             self._reference.check(self.replica)  # last, so that it covers all that has touched the weights
         weights = sum(math.prod(shape_of(parameter)) for parameter in self.replica.model.parameters())
-        of_run = [*self.config.recipe_rules.warnings(self.config), *facts.warnings, *_unprotected(self.config)]
+        of_run = [*self.config.recipe_rules.warnings(self.config), *facts.warnings, *self._redaction.caveats()]
         of_data = self._redaction.data_warnings([*self.task.warnings, *reasons])
         return HandshakeReply(
             identity=identity,
@@ -251,16 +227,15 @@ class ReplicaActor:
             rows=facts.rows,
         )
 
-    def join(self, header: Header, genesis: bytes, agreed: Agreed) -> tuple[int, tuple[str, ...]]:
-        """Load the newest snapshot that is right, if there is one. Return the step of the weights and warnings.
+    def join(self, header: Header, genesis: bytes, agreed: Agreed) -> JoinReply:
+        """Follow a ledger's header, and load the newest snapshot that is right, if there is one.
 
         Args:
-            header, genesis: are the ledger's header, and its hash of 32 bytes.
-            agreed: holds the digests of the run's steps, which tell the snapshots that are right.
+            genesis: Hash of the header, of 32 bytes.
+            agreed: Digests of the run's steps, which tell the snapshots that are right.
         """
-        from actors.worker._uploads import Uploads
         from zoray._core.memory.blocks import transformer_blocks
-        from zoray._core.snapshot import load_newest
+        from zoray._core.snapshot import Uploads, load_newest
 
         assert self.replica is not None
         with self._redaction.errors(), self._explained("its first forwards"):
@@ -271,13 +246,18 @@ class ReplicaActor:
         self._yielding = Yielding(genesis, blocks or [self._model], make_engine(self.config).processes())
         self._uploads = Uploads(self._snapshots, self.replica, _SNAPSHOTS_KEPT)
         self._head = load_newest(self._snapshots, self.replica, agreed) or genesis
-        return self.replica.step, self._warnings.take()
+        return JoinReply(self.replica.step, self._warnings.take())
+
+    def position(self) -> Position:
+        """Return where in the ledger the weights are."""
+        assert self.replica is not None
+        return Position(self.replica.step, self._head)
 
     def catch_up(self, commits: bytes) -> int:
         """Apply the commits that the weights lack, each checked against the chain. Return the step of the weights.
 
         Raises:
-            LedgerError: a commit is damaged, or does not follow the one before.
+            LedgerError: A commit is damaged, or does not follow the one before.
         """
         assert self.replica is not None
         missing = list(missing_commits(commits, self.replica.step, self._head))
@@ -292,7 +272,7 @@ class ReplicaActor:
         An error of the item is a reply too: the coordinator gives the item to others, or ends the run.
 
         Raises:
-            ResourceError: this replica cannot go on.
+            ResourceError: This replica cannot go on.
         """
         from zoray._core.memory.process_group import peer_failed
 
@@ -316,18 +296,18 @@ class ReplicaActor:
                     raise
             return encode_reply(Failed.of(self.name, item, self._redaction.error(error)))
 
-    def report(self) -> tuple[dict[str, int], CompletionReport | None, tuple[str, ...]]:
-        """Return the bytes of memory by kind, and a reward's completions and the warnings since the last call."""
+    def report(self) -> ProcessReport:
+        """Return the memory in use, and a reward's completions and the warnings since the last call."""
         completions = self.task.objective.report() if self.replica is not None else None
-        return self._memory(), self._redaction.completions(completions), self._warnings.take()
+        if completions is not None:
+            completions = self._redaction.completions(completions)
+        return ProcessReport(self._redaction.memory(self._memory()), completions, self._warnings.take())
 
-    def _hide_output(self) -> None:
-        """Keep what the process prints from the cluster. Only one that Ray has started has anything to do."""
+    def _redact_output(self) -> None:
+        """Do nothing: what the process prints reaches the cluster only if Ray has started it."""
 
     def _memory(self) -> dict[str, int]:
-        """Return the bytes this process uses: `resident` now, `peak` so far, and `reserved` on a GPU."""
-        if self.config.privacy:  # they grow with the longest row that was sampled
-            return {}
+        """Return the bytes that this process uses: `resident` now, `peak` so far, and `reserved` on a GPU."""
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
         sizes = {"resident": psutil.Process().memory_info().rss, "peak": peak}
         if self._device == "cuda":
@@ -337,24 +317,19 @@ class ReplicaActor:
         return sizes
 
     def _run_item(self, item: Item, apply_seconds: float) -> Payload:
-        assert self.replica is not None and self._batches is not None
+        assert self.replica is not None
         if item.kind is Kind.PASS:
             started = time.perf_counter()
             part = item.part % len(self.worker.recipe.plan.passes)  # each site has all passes
             self.task.objective.take_statistics()  # drops those of evaluations
             result = self.worker.run_pass(item.step, part)
-            of_completions = self._redaction.statistics(self.task.objective.take_statistics())
-            result = replace(result, statistics=of_completions)
-            if self.config.privacy:
-                hide_duration(self.config.privacy, item.step, time.perf_counter() - started)
+            result = replace(result, statistics=self._redaction.statistics(self.task.objective.take_statistics()))
+            self._redaction.pad_duration(item.step, time.perf_counter() - started)
             seconds = time.perf_counter() - started
             deferred = min(seconds, self.replica.memory.take_deferred_seconds())
             return replace(result, apply_seconds=apply_seconds + deferred, probe_seconds=seconds - deferred)
         if item.kind is Kind.EVAL:
-            if self.config.site:  # only the sums over all held-out examples leave a site
-                held_out = map(self._batches.of_evaluation, range(self.task.eval_batches))
-                return Evaluation.total(map(self.worker.evaluate, held_out))
-            return self.worker.evaluate(self._batches.of_evaluation(item.part))
+            return self._redaction.evaluation(self._evaluate, item.part, self.task.eval_batches)
         is_last = item.step >= self.config.max_steps
         if item.kind is Kind.SNAPSHOT:
             assert self._uploads is not None
@@ -362,6 +337,10 @@ class ReplicaActor:
         if is_last and self._uploads is not None:
             self._uploads.finish()
         return DigestValue(self.replica.digest())
+
+    def _evaluate(self, number: int) -> Evaluation:
+        assert self._batches is not None
+        return self.worker.evaluate(self._batches.of_evaluation(number))
 
     @contextmanager
     def _explained(self, doing: str, loading: bool = False) -> Iterator[None]:
@@ -375,23 +354,13 @@ class ReplicaActor:
         except Exception as error:
             cause = error.__cause__ or error  # the error around it may blame the model, or a function of the user
             if out_of_memory(cause):
-                raise shortage_error(cause, self.config, f"{self._who}, {doing}", loading=loading) from cause
+                who = f"{self._who}, {doing}"
+                raise shortage_error(cause, self.config.placement_keys, who, loading=loading) from cause
             if self.config.memory.shards > 1 and peer_failed(cause):
                 what = f"{self._who} has lost the others: {cause}"
                 advice = "the log of the one that died says why"
                 raise ResourceError(what, where="memory", advice=advice) from cause
             raise
-
-
-def _unprotected(config: RunConfig) -> list[str]:
-    """Return a warning for each input of a private run that comes from data, and that its epsilon does not cover."""
-    if not config.privacy:
-        return []
-    return [
-        f"epsilon does not cover {file}: its bases come from exact gradients and show in the model, so the data that "
-        "they were computed from must be public"
-        for file in config.trainable_rule.files
-    ]
 
 
 @functools.cache

@@ -1,1 +1,1 @@
-"""Finds machines for a run's replicas, starts their processes on Ray, and calls them."""
+"""The replicas of a run. `fleet`, `handshake` and `dispatch` work on any transport, and most of the rest is Ray's."""

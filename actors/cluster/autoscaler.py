@@ -2,52 +2,49 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import ray
 
 from actors.cluster._ray_private import draining_nodes, free_resources
-from zoray._core.schema.sites import SITE_LABEL
+from actors.cluster._sites import label_selector, sites_of
 from zoray.errors import reason
 
 
-def request_machines(needs: Mapping[str, float], missing: int, avoided: Collection[str] = ()) -> str | None:
+def request_machines(
+    needs: Mapping[str, float], missing: int | Sequence[str], avoided: Collection[str] = ()
+) -> str | None:
     """Ask Ray's autoscaler for room for more processes, beside all that runs now; 0 withdraws the request.
 
     The cluster has one request, which each call replaces. So a run repeats its own as long as replicas are missing.
 
     Args:
-        needs, missing: are the CPUs and GPUs of one process, and the number of processes.
-        avoided: holds the machines that count as full.
+        needs: CPUs and GPUs of one process.
+        missing: Number of processes, or the site of each.
+        avoided: Machines that count as full.
 
     Returns:
         A warning for the run's log if the request fails.
     """
-    return _request(needs, [""] * missing, avoided)
-
-
-def _request(needs: Mapping[str, float], missing: list[str], avoided: Collection[str]) -> str | None:
-    """Do as `request_machines` does. `missing` has the site of each process, which is empty in a run without sites."""
     from ray.autoscaler.sdk import request_resources
 
+    selectors = [label_selector()] * missing if isinstance(missing, int) else list(map(label_selector, missing))
     try:
-        bundles = [(site, {kind: need for kind, need in needs.items() if need > 0}) for site in missing]
-        if missing:
+        bundles = [(selector, {kind: need for kind, need in needs.items() if need > 0}) for selector in selectors]
+        if bundles:
             bundles += _in_use(avoided)  # a request is for the whole cluster, and not for an addition to it
         request: dict[str, Any] = {"bundles": [_whole_as_int(bundle) for _, bundle in bundles if bundle]}
-        if any(missing):
-            request["bundle_label_selectors"] = [
-                {SITE_LABEL: site} if site else {} for site, bundle in bundles if bundle
-            ]
+        if any(selectors):
+            request["bundle_label_selectors"] = [selector for selector, bundle in bundles if bundle]
         request_resources(**request)
     except Exception as error:  # a cluster without an autoscaler works all the same
         return f"Ray's autoscaler cannot be asked for machines, so it adds none: {reason(error)}."
     return None
 
 
-def _in_use(avoided: Collection[str]) -> list[tuple[str, dict[str, float]]]:
-    """Return the site of each machine that stays, and the CPUs and GPUs that are in use on it."""
+def _in_use(avoided: Collection[str]) -> list[tuple[dict[str, str], dict[str, float]]]:
+    """Return the site's label of each machine that stays, and the CPUs and GPUs that are in use on it."""
     free = free_resources()
     draining = draining_nodes()
     bundles = []
@@ -55,8 +52,8 @@ def _in_use(avoided: Collection[str]) -> list[tuple[str, dict[str, float]]]:
         if node["Alive"] and node["NodeID"] not in draining:
             unused = {} if node["NodeID"] in avoided else free.get(node["NodeID"], {})
             used = {kind: node["Resources"].get(kind, 0) - unused.get(kind, 0) for kind in ("CPU", "GPU")}
-            site = node.get("Labels", {}).get(SITE_LABEL, "")
-            bundles.append((site, {kind: amount for kind, amount in used.items() if amount > 0}))
+            selector = label_selector(*sites_of(node))
+            bundles.append((selector, {kind: amount for kind, amount in used.items() if amount > 0}))
     return bundles
 
 

@@ -2,32 +2,24 @@
 
 from __future__ import annotations
 
-import logging
-
 from ray.exceptions import ActorDiedError, ActorUnavailableError, OutOfMemoryError, RayError, RayTaskError
 
-from zoray.errors import ResourceError, RunError, ZorayError, reason
-
-_log = logging.getLogger(__name__)
+from zoray._core.transport.base import explained
+from zoray.errors import ResourceError, ZorayError, reason
 
 
 def as_zoray_error(error: BaseException, who: str, host: str = "its machine") -> ZorayError:
     """Return the `ZorayError` that the other process raised, or a new one that says what happened to it.
 
     Args:
-        error: is what the call has raised.
-        who: is the process, as in "replica r1".
-        host: is the name of its machine.
+        who: The process, as in "replica r1".
+        host: Name of its machine.
     """
     cause = error.cause if isinstance(error, RayTaskError) else error
-    if isinstance(cause, ZorayError):
-        return cause
     if isinstance(cause, RayError):
         advice = "it may have run out of memory: use fewer replicas per machine, or set memory.max_tokens"
         return ResourceError(_describe_loss(cause, host), advice=advice)
-    _log.error("%s failed", who, exc_info=error)  # Ray itself does not log the traceback of an actor's error
-    advice = "the traceback is in Ray's logs, in /tmp/ray/session_latest/logs on the coordinator's machine"
-    return RunError(f"{who} failed: {cause!r}.", advice=advice)
+    return explained(cause, who, traced=error)  # Ray's wrapper has the traceback of the other process
 
 
 def _describe_loss(error: RayError, host: str) -> str:

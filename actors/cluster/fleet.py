@@ -1,6 +1,6 @@
 """The replicas of a run: starts, adopts and ends them as `zoray._core.protocol.membership` decides.
 
-`provisioning` finds room for them, `handshake` brings them in, and `dispatch` gives them work.
+A `Transport` finds room for them and reaches them, `handshake` brings them in, and `dispatch` gives them work.
 """
 
 from __future__ import annotations
@@ -12,20 +12,9 @@ from dataclasses import replace
 from itertools import count
 from typing import Any
 
-from ray.exceptions import ActorUnschedulableError
-
-from actors.cluster._site_replies import SiteReplies
-from actors.cluster.claims import ORPHAN_TIMEOUT
 from actors.cluster.dispatch import collect_report, run_items
-from actors.cluster.failures import as_zoray_error
 from actors.cluster.handshake import Handshake
-from actors.cluster.machines import host_names
-from actors.cluster.pool import ReplicaPool
-from actors.cluster.processes import ProcessFailed, ReplicaProcesses, RoomTaken, Stage
-from actors.cluster.provisioning import Provisioning
-from actors.replica import HandshakeReply
 from actors.reporting.journal import Journal
-from actors.storage.lock import Term
 from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol.handover import Handover
@@ -46,9 +35,21 @@ from zoray._core.protocol.membership import (
     check_target,
     rebalance,
 )
-from zoray._core.protocol.messages import Avoid, Event, Item, Kind, RemoveReplica, ReplicaLost, ReplicaReady
-from zoray._core.protocol.replica_names import site_of
+from zoray._core.protocol.messages import (
+    Avoid,
+    Event,
+    Item,
+    Kind,
+    RemoveReplica,
+    ReplicaLost,
+    ReplicaReady,
+    replica_owner,
+)
 from zoray._core.schema import RunConfig
+from zoray._core.store.lock import Term
+from zoray._core.transport.base import ORPHAN_TIMEOUT, Link, ProcessFailed, RoomTaken, Stage, Transport
+from zoray._core.transport.records import HandshakeReply, MalformedRecord
+from zoray._core.transport.sites import comparison_for
 from zoray.errors import ResourceError, StoppedAtStart, ZorayError, shorten
 
 Events = asyncio.Queue[Event | ZorayError]
@@ -62,41 +63,40 @@ class Fleet:
     """All replicas of a run. It does nothing before `start`.
 
     Args:
-        snapshots: is the folder or URI where the run keeps its snapshots.
-        events: gets the replicas' replies, and the replicas that join or are lost.
+        snapshots: Folder or URI where the run keeps its snapshots.
+        events: Queue for the replicas' replies, and for the replicas that join or are lost.
 
     Attributes:
-        members: holds what is known of the replicas and their machines.
-        handshakes: are the replies of the replicas that have loaded the model, by name.
-        trainable_file: is the run's core.safetensors, if it has one.
-        dtype: is the run's dtype. It is `auto` until `start` has returned, unless the configuration or the ledger names
-            one.
-        data_digest: is that of the training data, if the run is resumed.
-        on_change: is called when `members` has changed, before anything is done about it.
+        members: What is known of the replicas and their machines.
+        handshakes: Handshakes of the replicas that have loaded the model, by name.
+        trainable_file: The run's core.safetensors, if it has one.
+        dtype: The run's dtype. It is `auto` until `start` has returned, unless the run file or the ledger names one.
+        comparison: What refuses a replica whose model or data are not the run's.
+        on_change: Function that is called when `members` has changed, before anything is done about it.
     """
 
-    def __init__(self, config: RunConfig, snapshots: str, journal: Journal, events: Events, pool: ReplicaPool) -> None:
+    def __init__(
+        self, config: RunConfig, snapshots: str, journal: Journal, events: Events, transport: Transport
+    ) -> None:
         self.members = Membership(config.replicas, shards=config.memory.shards, sites=tuple(config.sites or ()))
         self.handshakes: dict[str, HandshakeReply] = {}
         self.trainable_file = b""
         self.dtype: str = config.dtype
-        self.data_digest = ""
-        self._site_replies = SiteReplies(self.members.sites)
+        self.comparison = comparison_for(config)
         self.on_change: Callable[[], None] = lambda: None
         self._config = config
         self._snapshots = snapshots
         self._journal = journal
         self._events = events
-        self._pool = pool
-        self._replicas: dict[str, ReplicaProcesses] = {}
+        self._transport = transport
+        self._replicas: dict[str, Link] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._provisioning = Provisioning(pool, journal)
         self._lost_races = 0  # replicas whose room other work has taken
 
     @property
     def activity(self) -> str:
         """Say what the replica that is nearest to joining does."""
-        away = sorted(set(self._site_replies.missing) - set(map(site_of, self._replicas)))
+        away = sorted(set(self.comparison.missing) - set(map(replica_owner, self._replicas)))
         if away and self.members.nodes:
             return f"waiting for site {shorten(away)}: a new run needs a machine of each"
         stages = {replica.stage for replica in self._replicas.values() if replica.joining is not None}
@@ -105,32 +105,31 @@ class Fleet:
             waiting = "a replica could not join"
         return next((stage.value for stage in reversed(Stage) if stage in stages), waiting)
 
-    def _expect(self, header: Header) -> None:
+    def expect(self, header: Header) -> None:
         """Let only replicas join that have the data with which the run began."""
-        self.data_digest = header["identity"]["data"]
-        self._site_replies = SiteReplies(self.members.sites, header.get("sites"))
+        self.comparison = comparison_for(self._config, header)
+
+    _expect = expect
 
     def inherit(self, handover: Handover, config: RunConfig) -> None:
         """Go on with the replicas of an earlier coordinator, and start new ones with this configuration."""
         self._config = config
         self.members = handover.members(config.memory.shards, time.monotonic())
         self.members.sites = tuple(config.sites or ())
-        self.members.hosts = host_names()  # replicas may be adopted before the first look at the machines
-        self._provisioning.requested = True
+        self.members.hosts = self._transport.take_over()  # replicas may be adopted before the first look at machines
         self._count_processes()
 
     async def start(self, term: Term, handover: Handover | None = None) -> HandshakeReply:
         """Start the first replicas, or adopt those of the handover, and wait until one of them has the model.
 
         Raises:
-            ZorayError: the model, the data or the configuration are wrong, or no machine can run a replica.
+            ZorayError: The model, the data or the configuration are wrong, or no machine can run a replica.
         """
         self._term = term
         self._handshake = Handshake(self._snapshots, self._journal)
         self._handshake.trainable_file = self.trainable_file
         self._handshake.dtype = self.dtype
-        self._handshake.data_digest = self.data_digest
-        self._handshake._site_replies = self._site_replies
+        self._handshake.comparison = self.comparison
         self.handshakes = self._handshake.replies
         if handover is not None:
             self._adopt(handover)
@@ -150,10 +149,10 @@ class Fleet:
         self._handshake.ledger.set_result(ledger)
 
     def scale(self, target: int, config: RunConfig | None = None) -> None:
-        """Change how many replicas there should be, and the configuration of those that are started from now on.
+        """Change the number of replicas, and the configuration of those that are started from now on.
 
         Raises:
-            ConfigError: the run cannot have this number of replicas.
+            ConfigError: The run cannot have this number of replicas.
         """
         check_target(target)
         if config is not None:
@@ -205,7 +204,7 @@ class Fleet:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if started and self._term.holds():
-            self._provisioning.withdraw(self._config)
+            self._transport.withdraw(self._config)
 
     def ask_for_reports(self) -> None:
         """Ask the replicas for their reports, which also keeps them from ending as orphans."""
@@ -218,7 +217,7 @@ class Fleet:
     def _adopt(self, handover: Handover) -> None:
         missing = []
         for name, nodes in handover.replicas.items():
-            replica = ReplicaProcesses(name, nodes, self._config, self._pool, self._term)
+            replica = self._transport.link(name, nodes, self._config, self._term)
             is_alive = replica.find()
             if name in handover.leaving:
                 replica.end(healthy=False)
@@ -237,19 +236,18 @@ class Fleet:
         """Look at the cluster's machines once a second, and start replicas where there is room."""
         for second in count():
             config = self._config
-            seen = await self._provisioning.look(config)
+            seen = await self._transport.look(config)
             self._term.check()
             if seen is not None and config is self._config:
                 self._rebalance(seen)
                 if self.members.launched == self._lost_races:  # no replica has had a machine yet
-                    self._provisioning.wait_for_first_machine(config)
-            self._provisioning.request(self._config, self.members)
-            self._provisioning.report_missing(self._config, self.members)
+                    self._transport.wait_for_first_machine(config)
+            self._transport.provide(self._config, self.members)
             if second % _REPORT_INTERVAL == 0:
                 self.ask_for_reports()
             await asyncio.sleep(1.0)
 
-    async def _join(self, replica: ReplicaProcesses, handover: Handover | None = None) -> None:
+    async def _join(self, replica: Link, handover: Handover | None = None) -> None:
         """Bring a new or an adopted replica to the run's step. The run goes on meanwhile."""
         name = replica.name
         worked = handover is not None and name not in handover.joining
@@ -259,7 +257,7 @@ class Fleet:
             else:  # it first finishes what the last coordinator has asked for
                 await replica.reach(Stage.LOADING, replica.claim(), ORPHAN_TIMEOUT if worked else None)
             step = await self._handshake.bring_in(replica)
-        except (ActorUnschedulableError, RoomTaken):
+        except RoomTaken:
             # Until the next look at the machines, these count as full.
             full = tuple(replace(view, room=0) if view.node in replica.nodes else view for view in self.members.nodes)
             self._rebalance(NodesSeen(full, self.members.seen))
@@ -267,7 +265,7 @@ class Fleet:
             self.end(name, "other work was faster to take its machine", fault=False)
             return
         except Exception as error:
-            self._cannot_join(name, as_zoray_error(error, f"replica {name}", self.members.hosts_of(name)))
+            self._cannot_join(name, self._explain(name, error))
             return
         replica.joining = None
         self._journal.note_refusal("")
@@ -277,24 +275,27 @@ class Fleet:
         )
         self._journal.exporter.changed("joined")
         proven = handover is not None and name in handover.proven
-        self._events.put_nowait(ReplicaReady(name, step, len(replica.actors), replica.nodes, proven))
+        self._events.put_nowait(ReplicaReady(name, step, len(replica.nodes), replica.nodes, proven))
         self._rebalance(ReplicaJoined(name))
+
+    def _explain(self, name: str, error: Exception) -> ZorayError:
+        return self._transport.explain(error, f"replica {name}", self.members.hosts_of(name))
 
     def _cannot_join(self, name: str, error: ZorayError) -> None:
         hosts = self.members.hosts_of(name)
         text = error.what if error.advice is None else f"{error.what} ({error.advice})"
         self._journal.note_refusal(f"{name} on {hosts}: {text}")
-        can_do_without = self._config.site_timeout is not None and not self._site_replies.missing
+        can_do_without = self._config.site_timeout is not None and not self.comparison.missing
         may_pass = isinstance(error, ResourceError) or self.members.may_work_elsewhere(name)
         if self._handshake.first.done() or may_pass or can_do_without:
             self._journal.warn(f"replica {name} cannot join on {hosts}: {text}")
             self.end(name, text, fault=True)
         else:  # the model, the data or the configuration are wrong, so every replica would fail
-            if not self._pool.embedded:
+            if not self._transport.is_local:
                 error.where = f"{error.where or f'replica {name}'}, on {hosts}"
             self._fail(error)
 
-    async def _work(self, replica: ReplicaProcesses, items: tuple[Item, ...], commits: bytes) -> None:
+    async def _work(self, replica: Link, items: tuple[Item, ...], commits: bytes) -> None:
         """Let a replica run items, and report the results, unless it was ended meanwhile."""
         name = replica.name
 
@@ -312,8 +313,7 @@ class Fleet:
             return
         except Exception as error:
             if name in self._replicas:
-                failure = as_zoray_error(error, f"replica {name}", self.members.hosts_of(name))
-                self.end(name, failure.what, fault=True)
+                self.end(name, self._explain(name, error).what, fault=True)
             return
         if items[0].kind in (Kind.DIGEST, Kind.SNAPSHOT) and name in self._replicas:
             await self._collect_report(replica)  # a run ends with these, and would miss the last warnings
@@ -321,11 +321,11 @@ class Fleet:
             for outcome in outcomes:
                 self._events.put_nowait(outcome)
 
-    async def _collect_report(self, replica: ReplicaProcesses) -> None:
+    async def _collect_report(self, replica: Link) -> None:
         """Write down a replica's report, or end the replica if that is malformed."""
         try:
             await collect_report(replica, self._journal)
-        except (TypeError, ValueError, LookupError, AttributeError) as error:
+        except (MalformedRecord, ValueError, OverflowError) as error:  # the metrics refuse some numbers
             self.end(replica.name, f"its report is malformed: {error!r}", fault=True)
 
     def _rebalance(self, event: MembershipEvent) -> None:
@@ -352,7 +352,7 @@ class Fleet:
 
     def _launch(self, name: str, nodes: tuple[str, ...]) -> None:
         self._term.check()
-        replica = ReplicaProcesses(name, nodes, self._config, self._pool, self._term)
+        replica = self._transport.link(name, nodes, self._config, self._term)
         self._replicas[name] = replica
         replica.start()
         replica.joining = self._run(self._join(replica))
@@ -383,4 +383,4 @@ class Fleet:
         self._tasks.discard(task)
         error = None if task.cancelled() else task.exception()
         if error is not None:
-            self._fail(as_zoray_error(error, "the coordinator"))
+            self._fail(self._transport.explain(error, "the coordinator"))

@@ -4,44 +4,41 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Awaitable
 from dataclasses import replace
 
-from actors.cluster._site_replies import SiteReplies
-from actors.cluster.processes import ReplicaProcesses, Stage
-from actors.replica import HandshakeReply
 from actors.reporting.journal import Journal
-from actors.storage._access import off_loop
-from actors.worker._inputs import check_held_out_data, check_training_data, is_here, missing_files_error
-from actors.worker.progress_notes import take_progress_note
 from zoray._core.identity import check_newcomer
 from zoray._core.ledger.log import Ledger
 from zoray._core.schema import RunConfig
+from zoray._core.transport import records
+from zoray._core.transport.base import Link, Stage
+from zoray._core.transport.comparison import Comparison, is_here, missing_files_error
+from zoray._core.transport.records import HandshakeReply
 from zoray.errors import ResourceError
 
 _COMMITS_AT_ONCE = 512
-"""Commits sent at a time to a replica that joins."""
+"""Commits in one request to a replica that joins."""
 
 _COMMITS_WITH_FIRST_REQUEST = 2
-"""So few commits need no call of their own."""
+"""Most commits that come along with a replica's first work, in place of a request of their own."""
 
 _PROGRESS_INTERVAL = 3.0
-"""Seconds between two looks at what a replica that loads says of its progress."""
+"""Seconds between two looks at the progress of a replica that loads."""
 
 
 class Handshake:
     """Brings replicas into one run. A replica that has been through it before does no part of it again.
 
     Args:
-        snapshots: is the folder or URI where the run keeps its snapshots.
+        snapshots: Folder or URI where the run keeps its snapshots.
 
     Attributes:
-        first: is the reply of the first replica that has loaded the model. All others must have its identity.
-        ledger: is awaited by replicas before they replay. In a new run it is made from `first`.
-        replies: holds the replies of the replicas that have loaded the model, by name.
-        trainable_file: is the run's core.safetensors. In a new run, the first replica makes it.
-        dtype: is the run's. While it is `auto`, the first replica that is asked chooses it.
-        data_digest: is that of the training data. In a new run it is empty until there is a `first`.
+        first: Handshake that stands for the run: the first replica's, or one made of those of all sites.
+        ledger: The run's ledger, for which replicas wait before they replay. In a new run it is made from `first`.
+        replies: Handshakes of the replicas that have loaded the model, by name.
+        trainable_file: The run's core.safetensors. In a new run, the first replica makes it.
+        dtype: The run's dtype. While it is `auto`, the first replica that is asked chooses it.
+        comparison: What refuses a replica whose model or data are not the run's.
     """
 
     def __init__(self, snapshots: str, journal: Journal) -> None:
@@ -49,104 +46,95 @@ class Handshake:
         self.ledger: asyncio.Future[Ledger] = asyncio.get_running_loop().create_future()
         self.replies: dict[str, HandshakeReply] = {}
         self.trainable_file = b""
-        self._has_asked_for_file = False
         self.dtype = "auto"
-        self.data_digest = ""
-        self._site_replies = SiteReplies()
+        self.comparison = Comparison()
         self._snapshots = snapshots
         self._journal = journal
-        self._making_core = asyncio.Lock()
+        self._making_file = asyncio.Lock()
+        self._has_asked_for_file = False
 
-    async def bring_in(self, replica: ReplicaProcesses) -> int:
+    async def bring_in(self, replica: Link) -> int:
         """Load the model, the newest snapshot and the commits after it. Return the step of the weights.
 
         Raises:
-            ZorayError: it cannot load the model or the data, differs from the others, or hangs.
-            RayError: it has died.
+            ZorayError: The replica cannot load the model or the data, differs from the others, or hangs.
+            Exception: `Link.lost`, if it has died.
         """
-        await self._load_and_compare(replica)
+        config = await self._load(replica)
+        await self._compare(replica, config)
         ledger = await asyncio.shield(self.ledger)
         folder = self._journal.folder
-        agreed = await off_loop(folder, folder.agreed_digests, ledger)
-        joining = replica.call("join", ledger.header, ledger.genesis, agreed)
-        snapshot_step, warnings = (await replica.reach(Stage.REPLAYING, joining))[0]
-        self._journal.warn(*warnings)
-        step, head = (await replica.reach(Stage.REPLAYING, replica.call("position")))[0]
-        if step > ledger.next_step or head != await off_loop(folder, ledger.hash_before, step):
+        agreed = await folder.store.off_loop(folder.agreed_digests, ledger)
+        joined = await _ask(replica, Stage.REPLAYING, records.Join(ledger.header, ledger.genesis, agreed))
+        self._journal.warn(*joined.warnings)
+        step, head = await _ask(replica, Stage.REPLAYING, records.GetPosition())
+        if step > ledger.next_step or head != await folder.store.off_loop(ledger.hash_before, step):
             raise ResourceError("it has applied commits that were removed from the ledger")
-        if snapshot_step and snapshot_step == step:
+        if joined.step and joined.step == step:
             self._journal.say(f"replica {replica.name} has loaded the snapshot of step {step}")
         return await self._replay(replica, ledger, step)
 
-    async def _load(self, replica: ReplicaProcesses, config: RunConfig) -> None:
-        """Load the model and the data, unless the replica's machine lacks files that this one has."""
-        needed = [path for path in config.files if path not in config.trainable_rule.files]  # one replica reads those
-        here = await asyncio.to_thread(lambda: [path for path in needed if path.startswith("/") and is_here(path)])
-        for missing in await replica.call("missing_files", here):
-            if missing:
-                raise missing_files_error(config, missing, socket.gethostname())
-        digest = self._site_replies.data_digest(config.site) if config.site else self.data_digest
-        await replica.load(replica.name, config, self._snapshots, digest)
-
-    async def _load_and_compare(self, replica: ReplicaProcesses) -> None:
+    async def _load(self, replica: Link) -> RunConfig:
+        """Let a replica load the model and the data. Return its configuration, with the run's dtype."""
         if replica.config.dtype == "auto" and self.dtype == "auto":
             chosen = await replica.reach(Stage.LOADING, replica.choose_dtype())
             if self.dtype == "auto":  # or another replica has been faster
                 self.dtype = chosen
         config = replica.config.with_dtype(self.dtype)
-        who = f"replica {replica.name}"
-        loading = replica.reach(Stage.LOADING, self._load(replica, config))
-        await self._with_progress(replica, loading)
-        async with self._making_core:  # if this replica dies meanwhile, the next one makes the file
-            if not self.trainable_file and not self._has_asked_for_file:
-                stage = Stage.TRAINABLE if config.trainable_rule.has_file else Stage.LOADING
-                self.trainable_file = (await replica.reach(stage, replica.call("make_trainable_file")))[0]
-                self._has_asked_for_file = True
-        stage = Stage.VLLM if config.engine_rule.has_server else Stage.CHECKING
-        by_row = self.first.done() and self.first.result().identity.proof.get("by_row", False)
-        by_rank = await replica.reach(stage, replica.call("handshake", self.trainable_file, by_row))
-        reply = replace(by_rank[0], pids=tuple(pid for process in by_rank for pid in process.pids))
-        check_newcomer(reply.identity, config, who)
-        if config.site:
-            self._site_replies.add(config, reply, who)
-            self._journal.warn(*self._site_replies.warnings)
-            self._journal._site_digests[config.site] = reply.eval_digest
-            if not self.first.done() and not self._site_replies.missing:
-                self.first.set_result(self._site_replies.of_run())
-        else:
-            self._compare(config, reply, who)
-        self.replies[replica.name] = reply
-        self._journal.warn(*reply.warnings)
-
-    def _compare(self, config: RunConfig, reply: HandshakeReply, who: str) -> None:
-        check_training_data(config, reply.identity.data, self.data_digest)
-        if not self.first.done():
-            self.data_digest = reply.identity.data
-            self.first.set_result(reply)
-        self.first.result().identity.check(reply.identity, who)
-        check_held_out_data(config, reply.eval_digest, self.first.result().eval_digest)
-
-    async def _with_progress(self, replica: ReplicaProcesses, loading: Awaitable[None]) -> None:
-        async def follow() -> None:
-            while True:
-                await asyncio.sleep(_PROGRESS_INTERVAL)
-                for actor in replica.actors:
-                    if note := await asyncio.to_thread(take_progress_note, actor):
-                        self._journal.say(f"replica {replica.name}: {note}")
-
-        following = asyncio.create_task(follow())
+        following = asyncio.create_task(self._follow_progress(replica))
         try:
-            await loading
+            await replica.reach(Stage.LOADING, self._load_files(replica, config))
         finally:
             following.cancel()
+        return config
 
-    async def _replay(self, replica: ReplicaProcesses, ledger: Ledger, step: int) -> int:
+    async def _load_files(self, replica: Link, config: RunConfig) -> None:
+        """Load the model and the data, unless the replica's machine lacks files that this one has."""
+        needed = [path for path in config.files if path not in config.trainable_rule.files]  # one replica reads those
+        here = await asyncio.to_thread(lambda: [path for path in needed if path.startswith("/") and is_here(path)])
+        for missing in await replica.ask(records.FindMissingFiles(here)):
+            if missing:
+                raise missing_files_error(config, missing, socket.gethostname())
+        await replica.load(replica.name, config, self._snapshots, self.comparison.digest_at(config.site or ""))
+
+    async def _follow_progress(self, replica: Link) -> None:
+        while True:
+            await asyncio.sleep(_PROGRESS_INTERVAL)
+            for note in await replica.take_progress_notes():
+                self._journal.say(f"replica {replica.name}: {note}")
+
+    async def _compare(self, replica: Link, config: RunConfig) -> None:
+        """Get the handshake of a replica that has loaded, and compare it with this process and the other replicas."""
+        async with self._making_file:  # if this replica dies meanwhile, the next one makes the file
+            if not self.trainable_file and not self._has_asked_for_file:
+                stage = Stage.TRAINABLE if config.trainable_rule.has_file else Stage.LOADING
+                self.trainable_file = await _ask(replica, stage, records.MakeTrainableFile())
+                self._has_asked_for_file = True
+        stage = Stage.VLLM if config.engine_rule.has_server else Stage.CHECKING
+        by_row = self.first.done() and bool(self.first.result().identity.proof.get("by_row"))
+        by_rank = await replica.reach(stage, replica.ask(records.Identify(self.trainable_file, by_row)))
+        reply = replace(by_rank[0], pids=tuple(pid for process in by_rank for pid in process.pids))
+        who = f"replica {replica.name}"
+        check_newcomer(reply.identity, config, who)
+        self.comparison.add(config, reply, who)
+        self._journal.note_held_out(config.site or "", reply.eval_digest)
+        if not self.first.done() and not self.comparison.missing:
+            self.first.set_result(self.comparison.of_run())
+        self.replies[replica.name] = reply
+        self._journal.warn(*self.comparison.warnings, *reply.warnings)
+
+    async def _replay(self, replica: Link, ledger: Ledger, step: int) -> int:
         while ledger.next_step - step > _COMMITS_WITH_FIRST_REQUEST:
             stop = min(ledger.end_of_chunk(step), step + _COMMITS_AT_ONCE)
             is_last = stop == ledger.next_step
-            commits = await off_loop(self._journal.folder, ledger.records, step, stop)
+            commits = await self._journal.folder.store.off_loop(ledger.records, step, stop)
             self._journal.exchanged(sent=len(commits))
-            step = (await replica.reach(Stage.REPLAYING, replica.call("catch_up", commits)))[0]
+            step = await _ask(replica, Stage.REPLAYING, records.CatchUp(commits))
             if is_last:
                 break  # what was committed meanwhile comes along with its first request
         return step
+
+
+async def _ask(replica: Link, stage: Stage, request: records.Request[records.Result]) -> records.Result:
+    """Let all processes of a replica run the request of a stage. Return the reply of the first."""
+    return (await replica.reach(stage, replica.ask(request)))[0]

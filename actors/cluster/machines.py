@@ -6,12 +6,9 @@ from collections.abc import Mapping
 
 import ray
 
-from actors.cluster._ray_private import (
-    draining_nodes,
-    free_resources,
-)
+from actors.cluster._ray_private import draining_nodes, free_resources
+from actors.cluster._sites import sites_of
 from zoray._core.protocol.membership import NodeView
-from zoray._core.schema.sites import SITE_LABEL
 from zoray.errors import ResourceError
 
 _HEAD = "node:__internal_head__"
@@ -25,7 +22,7 @@ def find_machines(needs: Mapping[str, float]) -> tuple[NodeView, ...]:
     """Return the live machines, and how many more processes fit on each.
 
     Args:
-        needs: are the CPUs and GPUs of one process, by Ray's names. Kinds of which it needs none do not count.
+        needs: CPUs and GPUs of one process, by Ray's names. Kinds of which it needs none do not count.
     """
     free = free_resources()
     draining = draining_nodes()
@@ -35,8 +32,7 @@ def find_machines(needs: Mapping[str, float]) -> tuple[NodeView, ...]:
             name = node["NodeID"]
             rooms = [_room(free.get(name, {}).get(kind, 0.0), need) for kind, need in needs.items() if need > 0]
             room = min(rooms, default=_UNLIMITED)
-            site = node.get("Labels", {}).get(SITE_LABEL)
-            views.append(NodeView(name, room, name in draining, node["NodeManagerHostname"], (site,) if site else ()))
+            views.append(NodeView(name, room, name in draining, node["NodeManagerHostname"], sites_of(node)))
     return tuple(views)
 
 

@@ -9,15 +9,16 @@ from typing import Any, NamedTuple
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from actors.cluster.claims import ORPHAN_TIMEOUT, ClaimedReplicaActor
+from actors.cluster.claims import ClaimedReplicaActor
 from actors.cluster.remote import remote_class
 from zoray._core.schema import RunConfig
+from zoray._core.transport.base import ORPHAN_TIMEOUT
 
 NAMESPACE = "zoray"
 """Ray's namespace of the processes that outlive their coordinator."""
 
 CALL_OPTIONS: dict[str, Any] = {"max_restarts": 0, "max_task_retries": 0, "enable_task_events": False}
-"""Replicas' actors get these. The run repeats failed passes itself, and Ray's record of each call takes time."""
+"""Options of replicas' actors. The run repeats failed passes itself, and Ray's record of each call takes time."""
 
 
 class _Slot(NamedTuple):
@@ -31,7 +32,7 @@ class _Slot(NamedTuple):
 class ReplicaPool:
     """Starts the processes of replicas, and keeps them for the next run when a run ends.
 
-    Most of a replica's start is imports. A process that is kept only loads the base model again. So many short runs
+    Most of a replica's start is imports. A process that is kept only loads the base model again. That way, short runs
     cost little more than their steps::
 
         with ReplicaPool(embedded=True) as pool:
@@ -39,8 +40,8 @@ class ReplicaPool:
                 status = run_here(config, RunFolder.create(config, "trial"), pool)
 
     Args:
-        keep: says whether to keep processes between runs.
-        embedded: says whether Ray was started for this program alone. Replicas may then share CPU cores.
+        keep: Whether to keep processes between runs.
+        embedded: Whether Ray was started for this program alone. Replicas may then share CPU cores.
     """
 
     def __init__(self, *, keep: bool = True, embedded: bool = False) -> None:
@@ -64,8 +65,8 @@ class ReplicaPool:
         """Return a process on this machine: one that was kept, or a new one.
 
         Args:
-            place: is Ray's scheduling strategy, if room is reserved for the process.
-            name: lets other coordinators find the process, which then outlives this one.
+            place: Ray's scheduling strategy, if room is reserved for the process.
+            name: Name by which other coordinators find the process, which then outlives this one.
         """
         slot = self._slot(node, config)
         if self._idle[slot] and place is None and name is None:

@@ -6,15 +6,14 @@ import asyncio
 import time
 from dataclasses import replace
 
-from actors.cluster.autoscaler import _request
+from actors.cluster._sites import no_labeled_machine, standing_in, where_missing
+from actors.cluster.autoscaler import request_machines
 from actors.cluster.machines import describe_needs, find_machines, no_room
 from actors.cluster.pool import ReplicaPool
 from actors.reporting.journal import Journal
 from actors.reporting.status import describe_replicas
 from zoray._core.protocol.membership import Membership, NodesSeen, ReplicaPhase
 from zoray._core.schema import RunConfig
-from zoray._core.schema.sites import SITE_LABEL
-from zoray.errors import ResourceError, shorten
 
 _VIEW_LAG = 2.0
 """Seconds until a new process shows in Ray's view of its machine."""
@@ -23,7 +22,7 @@ _WARN_AFTER = 30.0
 """Seconds that a run waits for a first machine with room before it warns."""
 
 _MACHINE_TIMEOUT = 1800.0
-"""Seconds that it waits before it ends. A cluster may grow."""
+"""Seconds that a run waits for that machine before it ends. A cluster may grow."""
 
 _REQUEST_INTERVAL = 5.0
 """Seconds between two requests for machines, while replicas are missing."""
@@ -42,8 +41,7 @@ class Provisioning:
     """The machines of one run. `zoray._core.protocol.membership` decides which of them get replicas.
 
     Attributes:
-        requested: says whether the autoscaler may have a request of this run. After a takeover, it may be the last
-            coordinator's.
+        requested: Whether the autoscaler may have a request of this run, also one of the last coordinator.
     """
 
     def __init__(self, pool: ReplicaPool, journal: Journal) -> None:
@@ -63,9 +61,8 @@ class Provisioning:
         except Exception as error:  # the cluster's head may be restarting
             self._journal.warn(f"the machines of the cluster cannot be listed: {error}")
             return None
-        if config.sites and self._pool.embedded:
-            self._journal.warn("without a cluster, this machine stands in for all sites, and opens all their files")
-            machines = tuple(replace(view, sites=tuple(config.sites)) for view in machines)
+        if self._pool.embedded:
+            machines = standing_in(machines, config, self._journal.warn)
         views = (replace(view, room=view.room + self._pool.idle(view.node, config)) for view in machines)
         return NodesSeen(tuple(views), seen)
 
@@ -73,14 +70,11 @@ class Provisioning:
         """Note that there has been no room for a single replica so far.
 
         Raises:
-            ResourceError: no machine will come, or none has come for too long.
+            ResourceError: No machine will come, or none has come for too long.
         """
         error = no_room(self._pool.needs(config), config.memory.shards)
-        if config.sites and not self._pool.embedded:
-            what = f"No machine with {describe_needs(config.needs)} free has a site's name in its label {SITE_LABEL}."
-            error = ResourceError(
-                what, where="sites", advice=f"ray start --labels={SITE_LABEL}={min(config.sites)} ..."
-            )
+        if not self._pool.embedded:
+            error = no_labeled_machine(config, describe_needs(config.needs)) or error
         waited = time.monotonic() - self._began
         if self._pool.embedded or waited >= _MACHINE_TIMEOUT:
             raise error
@@ -117,8 +111,9 @@ class Provisioning:
             return
         self._next_report = now + _REPORT_INTERVAL
         needs = describe_needs(self._pool.needs(config))
-        where = f", at {SITE_LABEL}={shorten(list(members.unfilled()))}" if members.sites else ""
-        self._journal.say((f"{missing} with {needs} free" if needs and not refused else missing) + where)
+        self._journal.say(
+            (f"{missing} with {needs} free" if needs and not refused else missing) + where_missing(members)
+        )
 
     def withdraw(self, config: RunConfig) -> None:
         """Ask for no more machines. What was asked for has to be withdrawn, or its machines stay."""
@@ -127,7 +122,7 @@ class Provisioning:
     def _ask(self, config: RunConfig, missing: list[str], avoided: frozenset[str]) -> None:
         if self._pool.embedded or not (missing or self.requested):
             return
-        warning = _request(self._pool.needs_of_process(config), missing * config.memory.shards, avoided)
+        warning = request_machines(self._pool.needs_of_process(config), missing * config.memory.shards, avoided)
         if warning is not None:
             self._journal.warn(warning)
         self.requested = bool(missing)

@@ -1,4 +1,4 @@
-"""Lines of progress from a loading replica. It replies to no call, so they go through Ray's key-value store."""
+"""Lines of progress from a loading replica, which cannot reply meanwhile. They go through Ray's key-value store."""
 
 from __future__ import annotations
 

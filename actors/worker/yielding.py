@@ -22,7 +22,7 @@ from zoray._core.protocol.messages import Kind
 _POLL_SECONDS = 0.02
 
 _PAUSE_FACTOR = 4.0
-"""A pass pauses for at most 4 times the previous pass's compute time. At 5 it would time out."""
+"""Longest pause of a pass, in compute times of the previous pass. At 5 the pass would time out."""
 
 
 @contextmanager
@@ -55,9 +55,9 @@ class Yielding:
     """Pauses one replica for requests. Under constant requests, it still computes a fifth of the time.
 
     Args:
-        genesis: identifies the run, by the hash of its ledger's header.
-        modules: are the modules before which the replica can pause.
-        engine: holds vLLM's processes, if they compute for the replica. They are suspended.
+        genesis: Hash of the ledger's header, which identifies the run.
+        modules: Modules before which the replica can pause.
+        engine: vLLM's processes, if they compute for the replica. A pause suspends them.
     """
 
     def __init__(self, genesis: bytes, modules: Sequence[Any], engine: Sequence[psutil.Process]) -> None:

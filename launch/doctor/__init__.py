@@ -6,7 +6,7 @@
 | `machines` | finds the machines that could hold a replica, and checks their versions and storage |
 | `replicas` | starts a trial replica on each of them, and takes it through the checks |
 | `process` | the Ray actor of a trial replica's process |
-| `hardware`, `timing` | what that process measures |
+| `hardware`, `_timing` | what that process measures |
 | `sample` | the model and the data for a check without a run file |
 | `report` | results, and their text without secrets |
 """

@@ -17,11 +17,11 @@ from zoray._core.step import Committer, Worker
 from zoray.errors import NumericsError
 
 _PASSES = 3
-"""Passes that are run. The others are taken to last as long."""
+"""Number of passes that are run. The others are taken to last as long."""
 
 _REPEATS = 3
 _REPEAT_BELOW = 0.5
-"""Work that takes fewer seconds is repeated, and its best time counts."""
+"""Seconds below which work is repeated. Its best time counts."""
 
 
 def time_worker(worker: Worker, learning_rate: float) -> str:

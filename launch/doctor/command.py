@@ -1,4 +1,4 @@
-"""The command itself. The checks always run through Ray, as a run does: on a cluster, or on one that starts here."""
+"""The command `zoray doctor`. Its checks run through Ray, as a run does: on a cluster, or on one that starts here."""
 
 from __future__ import annotations
 
@@ -8,43 +8,32 @@ import os
 import platform
 import shlex
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
+from launch._policy import policy_of
 from launch.doctor.report import Report
 from launch.doctor.sample import sample_config
 from zoray._core import files as stores
 from zoray._core.config.load import RunFile
 from zoray._core.schema import RunConfig
-from zoray.errors import ConfigError, ResourceError, ZorayError
-
-if TYPE_CHECKING:
-    from launch.doctor.machines import Machine
+from zoray.errors import ResourceError, ZorayError
 
 
 def doctor(path: str | None, overrides: Sequence[str], address: str | None = None) -> None:
     """Run all checks, and print each result and a report.
 
     Args:
-        path: is the run's YAML file. Without one, a tiny sample model is checked, on GPUs if there are any.
-        address: names a cluster's job server, on whose head the command then runs.
+        path: The run's YAML file. Without one, a tiny sample model is checked, on GPUs if there are any.
+        address: Address of a cluster's job server, on whose head the command then runs.
 
     Raises:
-        ConfigError: the configuration is wrong.
-        SystemExit: a check has failed.
+        ConfigError: The configuration is wrong.
+        SystemExit: A check has failed.
     """
     if path is not None and "=" in path and not os.path.exists(path):  # there is no file, only overrides
         overrides = [path, *overrides]
         path = None
     config = sample_config(overrides) if path is None else RunFile(path, overrides).complete()
-    if config.sites and (config.site is None or address or os.environ.get("RAY_ADDRESS")):
-        what = "The report may quote data, so with sites `zoray doctor` checks only the machine that it runs on."
-        advice = "Run it at a site with site=NAME, and without an address. Without a file, it checks a whole cluster."
-        raise ConfigError(what, where="sites", advice=advice)
-    if config.privacy:
-        advice = "Leave the run file out, or add privacy=null and name public data."
-        raise ConfigError(
-            "The doctor's trial steps would spend a private run's budget.", where="privacy", advice=advice
-        )
+    policy_of(config).check_doctor(on_cluster=bool(address or os.environ.get("RAY_ADDRESS")))
     if address is not None:
         _run_on_head(address, None if path is None else config, overrides)
         return
@@ -85,15 +74,11 @@ async def _check_cluster(config: RunConfig, embedded: bool, report: Report) -> R
         report.failed("Ray", "head", no_room(pool.needs(config), config.memory.shards))
         report.not_run("replica", "any machine", "there is no room for one, so no device, kernel or model is checked")
     await check_machines(machines, config, report)
-    if placements:
-        _report_busy([machine for machine in machines if not machine.room], report)
+    for machine in machines:
+        if placements and not machine.room:
+            report.not_run("replica", machine.name, "other work has its CPUs or GPUs, and is not disturbed")
     first = await check_replicas(placements, config, needs, report)
     return config.with_dtype(first.dtype)
-
-
-def _report_busy(machines: Sequence[Machine], report: Report) -> None:
-    for machine in machines:
-        report.not_run("replica", machine.name, "other work has its CPUs or GPUs, and is not disturbed")
 
 
 def _facts(config: RunConfig) -> dict[str, str]:

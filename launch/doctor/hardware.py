@@ -17,10 +17,10 @@ from zoray._core.update.reference import Shard
 from zoray.errors import NumericsError, ResourceError
 
 _UPDATE_DIGEST = 0xF2A808B8FC56F74D
-"""The weights have this digest after `check_cpu_update`. The update is exact, so every correct machine gets it."""
+"""Digest of the weights after `check_cpu_update`. The update is exact, so every correct machine gets it."""
 
 _GATHERED_BYTES = 16 << 20
-"""Each process contributes so many bytes to the all-gather that is timed."""
+"""Bytes that each process contributes to the all-gather that is timed."""
 
 _BROKEN = "do not train on this machine; if it happens on others too, report it"
 
@@ -63,9 +63,8 @@ def check_cpu_update() -> str:
     apply_commits(directions, [Shard(spec, weights[spec.name].view(-1)) for spec in directions.layout.specs], [commit])
     digest = sum(tensor_digest(name, values) for name, values in weights.items()) % 2**64
     if digest != _UPDATE_DIGEST:
-        raise NumericsError(
-            f"A known update gives the digest {digest:016x}, not {_UPDATE_DIGEST:016x}.", advice=_BROKEN
-        )
+        what = f"A known update gives the digest {digest:016x}, not {_UPDATE_DIGEST:016x}."
+        raise NumericsError(what, advice=_BROKEN)
     return "a known update gives the known bits"
 
 
@@ -76,9 +75,8 @@ def check_kernels(dtype: str) -> str:
         fault = kernel_fault(device, getattr(torch, dtype), sketched)
         if fault:
             what = f"Updates would be correct, but dozens of times as slow, because Triton fails: {fault}."
-            raise ResourceError(
-                what, advice="install a C compiler and Python's headers, and the Triton that torch names"
-            )
+            advice = "install a C compiler and Python's headers, and the Triton that torch names"
+            raise ResourceError(what, advice=advice)
     return f"both give the CPU's bits in {dtype}"
 
 

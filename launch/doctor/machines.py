@@ -26,7 +26,6 @@ from zoray._core import files as stores
 from zoray._core.identity import code_digest
 from zoray._core.runs import RunFolder, StorageError
 from zoray._core.schema import RunConfig
-from zoray._core.store.bucket import BucketStore
 from zoray.errors import ResourceError, ZorayError, reason
 
 _LIBRARIES = ("ray", "torch", "transformers", "peft", "numpy", "triton", "deepspeed", "bitsandbytes")
@@ -44,9 +43,9 @@ class Machine:
     """A node of the cluster.
 
     Attributes:
-        node: is Ray's id of the machine.
-        name: is its host name, which on Kubernetes is that of the pod.
-        room: says how many processes of a replica fit on it now.
+        node: Ray's id of the machine.
+        name: Host name, which on Kubernetes is that of the pod.
+        room: Number of a replica's processes that fit on it now.
     """
 
     node: str
@@ -116,7 +115,7 @@ async def await_reply(reply: Awaitable[Any], timeout: float, machine: str, advic
     """Wait for an actor.
 
     Raises:
-        ZorayError: its own; or it has died, or takes too long, in which case the `advice` is given.
+        ZorayError: The actor has raised it or has died, or the wait takes too long. `advice` is for the last case.
     """
     try:
         async with asyncio.timeout(timeout):
@@ -174,11 +173,10 @@ def _trial_place(config: RunConfig, report: Report) -> Iterator[str | None]:
     """
     folder = RunFolder.at(config.output_dir, f".doctor-{secrets.token_hex(4)}")
     output_dir = folder.output_dir
-    is_new = not folder.store.is_remote and not stores.exists(output_dir)
+    new_folders = [path for path in stores.local_paths([output_dir]) if not stores.exists(path)]
     places = [folder.address, folder.snapshots_of(config)]
     try:
-        if isinstance(folder.store, BucketStore):
-            folder.store.objects.check_conditions()
+        folder.store.check_conditions()
         for place in places:
             _write(place, "head")
     except StorageError as error:
@@ -196,9 +194,9 @@ def _trial_place(config: RunConfig, report: Report) -> Iterator[str | None]:
         for place in reversed(places):
             with suppress(OSError):
                 stores.remove(place)
-        if is_new:
+        for path in new_folders:
             with suppress(OSError):
-                Path(output_dir).rmdir()
+                Path(path).rmdir()
 
 
 def _write(place: str, name: str) -> None:

@@ -4,21 +4,22 @@ from __future__ import annotations
 
 from typing import Any
 
-from actors.replica import HandshakeReply, ReplicaActor
+from actors.replica import ReplicaActor
 from launch.doctor.report import shareable
 from launch.doctor.sample import with_local_sample
 from zoray._core.ledger.header import Header
 from zoray._core.schema import RunConfig
+from zoray._core.transport.records import HandshakeReply
 
 
 class TrialProcess(ReplicaActor):
-    """Ray makes it an actor, which is called through `call`. Torch is imported late: the command imports this too."""
+    """A Ray actor that is called through `call`. It imports torch late, because the command imports this module."""
 
     def call(self, method: str, *arguments: Any) -> Any:
         """Call a method of this class.
 
         Raises:
-            ZorayError: whatever went wrong, without this machine's secrets.
+            ZorayError: Whatever went wrong, without this machine's secrets.
         """
         try:
             return getattr(self, method)(*arguments)

@@ -9,19 +9,19 @@ from typing import Any
 
 import ray
 
-from actors.replica import HandshakeReply
-from actors.worker.gpus import gpus_to_share
 from launch.doctor.machines import Machine, await_reply
 from launch.doctor.process import TrialProcess
 from launch.doctor.report import Report
 from zoray._core.schema import RunConfig
+from zoray._core.transport.base import gpus_to_share
+from zoray._core.transport.records import HandshakeReply
 from zoray.errors import ResourceError, ZorayError
 
 _TIMEOUT = 300.0
 """Seconds for a check that loads no model."""
 
 _MODEL_TIMEOUT = 3600.0
-"""Seconds for one that may download a model, or start vLLM."""
+"""Seconds for a check that may download a model, or start vLLM."""
 
 _NETWORK_ADVICE = (
     "let the workers reach each other on all ports; name the interface in NCCL_SOCKET_IFNAME or GLOO_SOCKET_IFNAME; "
@@ -34,9 +34,9 @@ class _Check:
     """One check of a trial replica.
 
     Attributes:
-        run: returns what it has seen.
-        why_not: gives the reason if the check does not apply.
-        is_needed: means that the checks after it cannot run if it fails.
+        run: Function that runs the check, and returns what it has seen.
+        why_not: Reason why the check does not apply, if it does not.
+        is_needed: Whether the checks after it cannot run if it fails.
     """
 
     name: str
@@ -73,10 +73,10 @@ def place_replicas(machines: Sequence[Machine], shards: int) -> list[list[Machin
 async def check_replicas(
     placements: Sequence[Sequence[Machine]], config: RunConfig, needs: Mapping[str, float], report: Report
 ) -> FirstReplica:
-    """Run the trial replicas at the same time, but for those that share a machine.
+    """Run the trial replicas at the same time, except for those that share a machine.
 
     Args:
-        needs: are the CPUs and GPUs that each process reserves.
+        needs: CPUs and GPUs that each process reserves.
     """
     first = FirstReplica(dtype=config.dtype)
     waiting = list(placements)
@@ -157,28 +157,23 @@ class _TrialReplica:
     async def _check_collective(self) -> str:
         address = await await_reply(self._processes[0].call.remote("open_rendezvous"), _TIMEOUT, self._name)
         size = len(self._processes)
+        calls = [("check_collective", address, rank, size, self._device) for rank in range(size)]
         try:
-            details = await self._call_each(
-                [("check_collective", address, rank, size, self._device) for rank in range(size)]
-            )
+            return str((await self._call_each(calls))[0])
         except ZorayError as error:
             raise ResourceError(error.what, advice=_NETWORK_ADVICE) from None
-        return str(details[0])
 
     async def _load(self) -> str:
         config = self._config.with_dtype(await self._dtype())
-        await self._call_each(
-            [("load_for_trial", config, rank) for rank in range(len(self._processes))], _MODEL_TIMEOUT
-        )
+        calls = [("load_for_trial", config, rank) for rank in range(len(self._processes))]
+        await self._call_each(calls, _MODEL_TIMEOUT)
         if not self._first.trainable_files:
             made = await self._call("make_trainable_file", timeout=_MODEL_TIMEOUT)
             self._first.trainable_files.extend(made)
         return f"it loads in {config.dtype}, and so do the data"
 
     async def _self_check(self) -> str:
-        trainable_file = next(
-            iter(self._first.trainable_files), b""
-        )  # several replicas may have made one at the same time
+        trainable_file = next(iter(self._first.trainable_files), b"")  # several replicas may have made one at once
         self._reply, by_row = (await self._call("self_check", trainable_file, timeout=_MODEL_TIMEOUT))[0]
         notes = [f"{self._reply.weights:,} weights, which compute what the plain model does"]
         if by_row:

@@ -13,10 +13,10 @@ from pathlib import Path
 from zoray.errors import ZorayError, _as_sentence, reason
 
 _SECRET_NAME = re.compile("TOKEN|SECRET|PASSW|CREDENTIAL|KEY", re.IGNORECASE)
-"""Matches the name of an environment variable whose value is a secret."""
+"""Pattern of the names of environment variables whose values are secrets."""
 
 _SHORTEST_SECRET = 6
-"""Shorter values are switches, such as TOKENIZERS_PARALLELISM=false."""
+"""Length of the shortest secret. Shorter values are switches, such as TOKENIZERS_PARALLELISM=false."""
 
 _SECRET_TEXTS = (
     r"(?<=://)[^/\s]+(?=@)",  # the user and the password of a URL
@@ -39,8 +39,8 @@ class Result:
     """One check on one machine, or on the machines of one replica.
 
     Attributes:
-        detail: is what was seen, or why the check was not run.
-        advice: is what to do, if it has failed.
+        detail: What was seen, or why the check was not run.
+        advice: What to do, if the check has failed.
     """
 
     check: str

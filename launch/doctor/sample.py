@@ -15,14 +15,14 @@ from zoray._core.schema import RunConfig
 
 _MODEL = "(sample model)"
 _TEXTS = "(sample texts).jsonl"
-"""Stand in the configuration for files that each machine makes for itself."""
+"""Placeholders in the configuration for files that each machine makes for itself."""
 
 
 def sample_config(overrides: Sequence[str]) -> RunConfig:
     """Return the configuration of a run on the sample.
 
     Raises:
-        ConfigError: an override is wrong.
+        ConfigError: An override is wrong.
     """
     has_data = any(text.startswith("task.train=") and stores.exists(text.partition("=")[2]) for text in overrides)
     task = {"max_length": 64} if has_data else {"kind": "causal_lm", "train": _TEXTS, "max_length": 64}

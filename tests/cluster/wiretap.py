@@ -1,9 +1,8 @@
-"""Runs the coordinator of run.yaml in this process, and writes all that replicas return or raise to received.bin."""
+"""Runs the coordinator of run.yaml in this process, and writes all that comes from replicas to received.bin."""
 
 from __future__ import annotations
 
 import os
-import pickle
 import sys
 
 import ray
@@ -14,7 +13,7 @@ from actors.in_process import run_here
 from zoray._core.config.load import load
 from zoray._core.runs import RunFolder
 
-send = ReplicaProcesses._send
+send = ReplicaProcesses.send
 
 
 async def tapped(*arguments):
@@ -24,12 +23,12 @@ async def tapped(*arguments):
         except Exception as error:
             received.write(str(error).encode() + ray.cloudpickle.dumps(error))
             raise
-        received.write(pickle.dumps(reply))
+        received.write(reply)
         return reply
 
 
 if __name__ == "__main__":
-    ReplicaProcesses._send = tapped
+    ReplicaProcesses.send = tapped
     config = load("run.yaml", sys.argv[1:])
     with ray.init(os.environ["RAY_ADDRESS"], log_to_driver=True):
         print(run_here(config, RunFolder.create(config, "run"), ReplicaPool(keep=False)))

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 import yaml
 
-from actors.cluster.processes import Stage
 from tests.integration.conftest import Inputs
 from zoray._core.ledger.log import Ledger
 from zoray._core.runs import RunFolder
+from zoray._core.transport.base import Stage
 
 ZORAY = [sys.executable, "-m", "zoray"]
 

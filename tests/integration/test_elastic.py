@@ -14,9 +14,8 @@ import actors.cluster.handshake
 import actors.cluster.provisioning
 from actors.cluster.machines import find_machines
 from actors.cluster.pool import ReplicaPool
-from actors.cluster.processes import ReplicaProcesses, Stage
+from actors.cluster.processes import ReplicaProcesses
 from actors.coordinator import Coordinator
-from actors.storage.lock import RunLock
 from benchmarks.liar import negate_slopes
 from tests.integration.conftest import LONG, Inputs, Launch, Ran, after, assert_same_result, kill, until, until_active
 from zoray._core.ledger.log import Ledger
@@ -24,6 +23,7 @@ from zoray._core.protocol import membership
 from zoray._core.protocol.membership import NodeView
 from zoray._core.protocol.messages import Kind
 from zoray._core.runs import RunFolder
+from zoray._core.transport.base import Stage
 from zoray.errors import ConfigError, DataError, RunError
 
 
@@ -157,7 +157,7 @@ def test_a_replica_that_hangs_while_it_joins_is_replaced(
     async def hang(self: Any, stage: Stage, call: Any) -> Any:
         if stage is Stage.LOADING:
             call.close()
-            monkeypatch.setattr("actors.cluster.processes._STAGE_TIMEOUT", 0.1)
+            monkeypatch.setattr("zoray._core.transport.base._STAGE_TIMEOUT", 0.1)
             call = asyncio.Event().wait()
         return await reach(self, stage, call)
 
@@ -261,7 +261,7 @@ def test_a_second_coordinator_is_refused(inputs: Inputs, launch: Launch) -> None
 
     ran = launch(inputs.config(replicas=1), at=after({3: second}))
     assert ran.finish.reason == "done"
-    RunLock(ran.folder.path).acquire().release()
+    ran.folder.store.lock().acquire().release()
 
 
 def test_a_coordinator_whose_run_was_taken_over_stops_writing(inputs: Inputs, launch: Launch) -> None:

@@ -8,21 +8,20 @@ import json
 import re
 import shutil
 import socket
-import textwrap
 import urllib.request
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-import actors.coordinator
-from actors.cluster.processes import ReplicaProcesses, Stage
+from actors.cluster.processes import ReplicaProcesses
 from actors.coordinator import Coordinator
 from actors.in_process import run_here
 from tests.conftest import SENTENCES, make_model, make_tokenizer
 from tests.integration.conftest import Inputs, Launch, after
 from zoray._core.ledger.log import Ledger
 from zoray._core.runs import RunFolder
+from zoray._core.transport.base import Stage
 from zoray.errors import (
     ConfigError,
     DataError,
@@ -81,8 +80,8 @@ def test_a_core_takes_nothing_from_a_deleted_run_of_the_same_name(
     assert ledger_of("again", "film", "heart") == ledger_of("new", "film", "heart")
 
 
-def test_the_loop_in_the_docstring_makes_the_same_commits(inputs: Inputs, launch: Launch, tmp_path: Path) -> None:
-    """Without Ray, and with nothing but what `import zoray` offers."""
+def test_a_loop_without_ray_makes_the_same_commits(inputs: Inputs, launch: Launch) -> None:
+    """It needs nothing but what `import zoray` offers."""
     from transformers import AutoModelForCausalLM
 
     import zoray
@@ -94,21 +93,19 @@ def test_the_loop_in_the_docstring_makes_the_same_commits(inputs: Inputs, launch
         method="mezo", learning_rate=1e-4, lr_scheduler_type="constant", max_steps=4, directions=16, replicas=2
     )
     task = load_task(config, load_tokenizer(config))
-    code = textwrap.dedent(str(actors.coordinator.__doc__).split("::\n")[1].split("\nThe loop")[0])
-    code = code.replace("range(1000)", "range(4)").replace('"commits.bin"', repr(str(tmp_path / "commits.bin")))
-    names = {
-        "copy": copy,
-        "zoray": zoray,
-        "model": AutoModelForCausalLM.from_pretrained(config.model),
-        "batch": lambda step, k: batch_for(task, config, step, k),
-    }
-    exec(code, names)
+    model = AutoModelForCausalLM.from_pretrained(config.model)
+    replicas = [zoray.Replica(copy.deepcopy(model), run_seed=0) for _ in range(2)]
+    plain = None
+    for step in range(4):
+        probes = [replicas[k % 2].probe(step, k, batch_for(task, config, step, k), epsilon=1e-3) for k in range(16)]
+        plain = zoray.commit(step, probes, learning_rate=1e-4, after=plain)
+        for replica in replicas:
+            replica.apply(plain)
     with Ledger.open(launch(config).folder.ledger) as ledger:
         *_, last = ledger.commits()
-    plain = names["commit"]
-    assert (plain.step, plain.eta) == (3, pytest.approx(last.eta, rel=0.02))  # type: ignore[attr-defined]
+    assert (plain.step, plain.eta) == (3, pytest.approx(last.eta, rel=0.02))
     # Replicas round slopes to one byte before they send them.
-    assert plain.coefficients == pytest.approx(last.coefficients, abs=2)  # type: ignore[attr-defined]
+    assert plain.coefficients == pytest.approx(last.coefficients, abs=2)
 
 
 def test_only_scalars_cross_the_network(inputs: Inputs, launch: Launch) -> None:

@@ -16,7 +16,7 @@ from launch.doctor.sample import sample_config, with_local_sample
 from launch.jobs.job_client import JobServer
 from zoray._core.config.load import load
 from zoray._core.loading import load_model
-from zoray.errors import NumericsError, ResourceError, ZorayError
+from zoray.errors import ConfigError, NumericsError, ResourceError, ZorayError
 
 
 def test_the_report_has_no_secrets(monkeypatch, tmp_path, capsys):
@@ -96,6 +96,7 @@ def test_a_cpu_that_gives_other_bits_fails(monkeypatch):
         ["directions=5", "per_direction_batch_size=1"],
         ["method=fzoo", "learning_rate=1e-4", "per_direction_batch_size=1"],
         ["estimator=backprop", "batch_size=4", "per_pass_batch_size=1", "aggregation=median"],
+        ["estimator=backprop", "optimizer=adamw", "batch_size=2", "per_pass_batch_size=1"],
     ],
 )
 def test_a_step_is_timed_with_each_estimator(keys, monkeypatch):
@@ -107,6 +108,13 @@ def test_a_step_is_timed_with_each_estimator(keys, monkeypatch):
     step, ratio, plain = map(float, re.findall(r"\d[\d.e-]*", process.time_step(reply.header)))
     assert ratio == pytest.approx(step / plain, rel=0.02) and process.replica.digest() != before
     assert by_row is (None if "estimator=backprop" in keys else True)
+
+
+def test_no_trial_step_spends_a_private_runs_budget(tmp_path):
+    (tmp_path / "rows.jsonl").write_text('{"text": "a row"}\n')
+    keys = [f"task.train={tmp_path}/rows.jsonl", "task.kind=causal_lm", "optimizer=adamw"]
+    with pytest.raises(ConfigError, match="budget"):
+        doctor(None, [*keys, f"privacy={{epsilon: 3, delta: 1.0e-5, key: {tmp_path}/key}}"])
 
 
 def test_with_an_address_the_configuration_travels_to_the_head_and_the_status_comes_back(tmp_path, monkeypatch, capsys):

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from actors.replica import ReplicaActor
-from actors.worker._redaction import Redaction
+from actors.worker._redaction import redaction_for
 from tests.conftest import SENTENCES, make_model
 from zoray._core.config.load import dump, load
 from zoray._core.data.class_labels.classes import read_classes
@@ -74,7 +74,7 @@ def test_warnings_and_failed_passes_stay_too(configure, actor, tmp_path):
 
 
 def test_completions_leave_as_counts(configure):
-    redaction = Redaction(configure())
+    redaction = redaction_for(configure())
     report = redaction.completions(CompletionReport(4, 9, 1, 0.5, [SECRET], (1.0, SECRET), (0.0, SECRET)))
     assert report.answers == 4 and report.reasons and SECRET not in repr(report)
     sums = CompletionSums()

@@ -6,15 +6,17 @@ import asyncio
 import os
 from functools import partial
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 from ray.exceptions import RayTaskError
 
+from actors.cluster._server import ReplicaServer
 from actors.cluster.failures import as_zoray_error
 from actors.cluster.machines import _room
-from actors.cluster.processes import ReplicaProcesses, Stage
-from actors.replica import ReplicaActor
+from actors.cluster.pool import ReplicaPool
+from actors.cluster.processes import ReplicaProcesses
+from tests.unit.test_journal import CONFIG
+from zoray._core.transport.base import Stage
 
 
 def test_replicas_share_a_gpu_but_take_no_parts_of_two() -> None:
@@ -33,7 +35,8 @@ def test_a_replica_that_is_ended_stops_joining_even_if_a_stage_has_just_ended() 
     term = SimpleNamespace(job="job", supervised=False)
 
     async def run() -> None:
-        replica, call = ReplicaProcesses("r0", ("node",), None, None, term), asyncio.get_running_loop().create_future()
+        replica = ReplicaProcesses("r0", ("node",), CONFIG, ReplicaPool(), term)
+        call = asyncio.get_running_loop().create_future()
         replica.joining = asyncio.create_task(replica.reach(Stage.LOADING, call))
         await asyncio.sleep(0)
         call.set_result(None)
@@ -46,19 +49,20 @@ def test_a_replica_that_is_ended_stops_joining_even_if_a_stage_has_just_ended() 
 
 def test_the_shards_of_one_machine_see_each_others_gpus_and_know_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
     own_gpus = ["5", "2", "2"]
-    shards = [ReplicaActor() for _ in own_gpus]
+    shards = [ReplicaServer() for _ in own_gpus]
+    monkeypatch.setattr(ReplicaServer, "load", lambda *_: None)
     visible = {}
 
-    async def call(rank: int, epoch: int, method: str, *arguments: Any) -> Any:
+    async def serve(rank: int, epoch: int, request: bytes) -> bytes:
         monkeypatch.setattr("ray.get_gpu_ids", lambda: [int(own_gpus[rank])])
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible.get(rank, own_gpus[rank]))
-        result = getattr(shards[rank], method)(*arguments) if "gpus" in method else None
+        result = shards[rank].serve(epoch, request)
         visible[rank] = os.environ["CUDA_VISIBLE_DEVICES"]
         return result
 
-    config = SimpleNamespace(gpus_per_replica=1, memory=SimpleNamespace(kind="resident"))
+    config = CONFIG.model_copy(update={"gpus_per_replica": 1.0})
     replica = ReplicaProcesses("r0", ("a", "a", "b"), config, None, SimpleNamespace(job="job", epoch=1))
-    replica.actors = [SimpleNamespace(call=SimpleNamespace(remote=partial(call, rank))) for rank in range(3)]
+    replica.actors = [SimpleNamespace(serve=SimpleNamespace(remote=partial(serve, rank))) for rank in range(3)]
     asyncio.run(replica.load("r0", config, "snapshots"))
     assert visible == {0: "2,5", 1: "2,5", 2: "2"}
     assert [shard._gpu_index for shard in shards] == [1, 0, 0]

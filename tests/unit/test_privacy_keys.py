@@ -6,11 +6,9 @@ from dataclasses import replace
 import pytest
 from typer.testing import CliRunner
 
-from actors.cluster._site_replies import SiteReplies
-from actors.replica import HandshakeReply
-from actors.worker._data_facts import data_facts
+from actors.worker._redaction import redaction_for
 from launch.cli import app
-from launch.runtime.preflight import check_inputs
+from launch.runtime._preflight import check_inputs
 from tests.unit.private_runs import configure, curator_of, notes, write_rows
 from zoray._core.data.load import load_task
 from zoray._core.identity import Identity
@@ -18,6 +16,8 @@ from zoray._core.models.source import load_tokenizer
 from zoray._core.privacy.accounting import Terms, spent
 from zoray._core.privacy.key import check_key_place, make_key
 from zoray._core.privacy.randomness import Secret
+from zoray._core.transport.records import HandshakeReply
+from zoray._core.transport.sites import SiteComparison
 from zoray.errors import ConfigError
 
 OLD_KEY = bytes(range(32))
@@ -134,11 +134,11 @@ def test_one_key_does_not_give_a_unit_two_budgets(folder):
 def test_the_header_has_each_sites_noise_and_equal_keys_are_a_warning(folder, words, warnings):
     keygen(folder, *words)
     files = {"north": "rows", "south": "others"}
-    replies = SiteReplies(files)
+    replies = SiteComparison(files, {})
     records = {}
     for site in files:
         config = at_site(folder, site, files)
-        facts = data_facts(config, load_task(config, load_tokenizer(config)))
+        facts = redaction_for(config).data_facts(load_task(config, load_tokenizer(config)))
         records[site] = facts.header["privacy"]
         identity = Identity("", "", "", "", "", facts.digest, {})
         replies.add(config, HandshakeReply(identity, {"identity": {}, **facts.header}, 1, 1, 0, 0.0, (), "", ()), site)

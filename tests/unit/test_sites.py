@@ -8,8 +8,7 @@ import pytest
 import torch
 import yaml
 
-from actors.cluster.autoscaler import _request
-from benchmarks.sites import SitesRun
+from actors.cluster.autoscaler import request_machines
 from tests.conftest import SENTENCES, make_model
 from tests.unit.helpers import commit_of
 from tests.unit.test_render import render
@@ -50,14 +49,14 @@ def test_steps_equal_those_on_all_rows_in_one_place(size, keys, tmp_path, monkey
     task = {"kind": "classification", "labels": [0, 1], "max_length": 16}
     sites = {site: {"train": str(path)} for site, path in paths.items()}
 
-    def change(kind, **more):
-        run = kind(RunConfig.model_validate(keys | more))
+    def change(**more):
+        run = LocalRun(RunConfig.model_validate(keys | more))
         before = torch.nn.utils.parameters_to_vector(run.model.parameters())
         list(run.steps())
         return torch.nn.utils.parameters_to_vector(run.model.parameters()) - before
 
-    apart = change(SitesRun, task=task, sites=sites, **{size: 1})
-    pooled = change(LocalRun, task=task | {"train": list(map(str, paths.values()))}, **{size: 4})
+    apart = change(task=task, sites=sites, **{size: 1})
+    pooled = change(task=task | {"train": list(map(str, paths.values()))}, **{size: 4})
     assert (apart - pooled).norm() < 0.05 * pooled.norm()
 
 
@@ -81,9 +80,11 @@ def test_each_site_has_its_replicas_on_its_own_machines():
 
 def test_the_autoscaler_is_asked_for_machines_of_the_right_site(monkeypatch):
     asked = {}
-    monkeypatch.setattr("actors.cluster.autoscaler._in_use", lambda _: [("", {}), ("a", {"CPU": 1.0})])
+    monkeypatch.setattr(
+        "actors.cluster.autoscaler._in_use", lambda _: [({}, {}), ({"zoray.io/site": "a"}, {"CPU": 1.0})]
+    )
     monkeypatch.setattr("ray.autoscaler.sdk.request_resources", asked.update)
-    assert _request({"CPU": 2.0}, ["b"], ()) is None
+    assert request_machines({"CPU": 2.0}, ["b"], ()) is None
     assert asked["bundles"] == [{"CPU": 2}, {"CPU": 1}]
     assert asked["bundle_label_selectors"] == [{"zoray.io/site": "b"}, {"zoray.io/site": "a"}]
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from transformers import AutoTokenizer
 
-from actors.worker._redaction import Redaction
+from actors.worker._redaction import redaction_for
 from launch.preparing.preview import preview
 from launch.results.answers import show_answers
 from launch.results.evaluate import evaluate
@@ -111,7 +111,7 @@ def test_the_counts_of_a_private_run_stay_on_its_machine(tmp_path, monkeypatch):
     task = {"kind": "multiple_choice", "prompt": "{prompt}", "choices": ["chosen", "rejected"], "answer": "chosen"}
     privacy = {"epsilon": 3, "delta": 1e-5, "key": str(tmp_path / "key")}
     config = load(run_file(tmp_path, PAIRS, task, privacy=privacy, loss="dpo"))
-    redaction = Redaction(config)
+    redaction = redaction_for(config)
     assert redaction.data_warnings(load_task(config, TOKENIZER).warnings) == redaction.data_warnings([])
     assert "3 of 4 rows" in (tmp_path / "cache" / "logs" / "replicas.log").read_text()
 

@@ -1,4 +1,4 @@
-"""Requests and replies as bytes, little endian, without padding.
+"""Work items and their results as bytes, little endian, without padding.
 
     request:  u8 kind | u32 step | u32 part | records of the commits that the replica lacks
     reply:    u8 1 if the item failed, 2 for a backward pass, 3 for a pass with statistics, 4 with an epsilon, else 0
@@ -12,7 +12,8 @@
         snapshot, digest:  u64 digest
         failed:            u8 flags (1 fatal, 2 lacks resources); reason and advice in UTF-8, with a 0 between them
 
-A pass takes 30 bytes and one for each of its directions, request and reply together.
+A pass takes 30 bytes and one for each of its directions, request and reply together. All other requests are in
+`zoray._core.transport.records`.
 """
 
 from __future__ import annotations
@@ -53,12 +54,12 @@ def missing_commits(records: bytes, held: int, head: bytes) -> Iterator[Commit]:
     """Yield the commits among `records` that a replica at step `held` lacks, each checked against the chain.
 
     Args:
-        records: holds what came with a request. Commits that the replica has are skipped; at a gap the iteration ends.
-        held: is the step of the replica's weights.
-        head: is the hash of the last commit that the replica applied; at step 0, of the ledger's header.
+        records: Encoded commits of a request. Those that the replica has are skipped, and a gap ends the iteration.
+        held: Step of the replica's weights.
+        head: Hash of the last commit that the replica has applied, or at step 0 of the ledger's header.
 
     Raises:
-        LedgerError: a record is damaged, cut short, or belongs to another ledger.
+        LedgerError: A record is damaged, cut short, or belongs to another ledger.
     """
     at = 0
     while at < len(records):
@@ -67,17 +68,14 @@ def missing_commits(records: bytes, held: int, head: bytes) -> Iterator[Commit]:
             return
         if step == held:
             commit = Commit.decode(records[at : at + length], head)
-            held = held + 1
+            held += 1
             head = commit.hash
             yield commit
         at += length
 
 
 def encode_reply(reply: Reply | Failed) -> bytes:
-    """Encode what a replica sends back.
-
-    Its name and the item are not sent: the coordinator knows whom it asked for what.
-    """
+    """Encode what a replica sends back, without its name and the item: the coordinator knows both."""
     if isinstance(reply, Failed):
         texts = (text.replace("\0", " ").encode(errors="replace") for text in (reply.reason, reply.advice or ""))
         flags = reply.fatal + 2 * reply.lacks_resources
@@ -109,7 +107,7 @@ def decode_reply(replica: str, item: Item, data: bytes) -> Reply | Failed:
     """Return the event for the bytes that `replica` has sent when it was asked for `item`.
 
     Raises:
-        RunError: these bytes are not a reply.
+        RunError: These bytes are not a reply.
     """
     try:
         form = data[:1]

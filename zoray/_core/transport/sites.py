@@ -7,67 +7,68 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-from actors.replica import HandshakeReply
-from actors.worker._inputs import check_held_out_data, check_training_data
-from zoray._core.ledger.header import RecordedSite
+from zoray._core.ledger.header import Header, RecordedSite
 from zoray._core.schema import RunConfig
+from zoray._core.transport.comparison import Comparison, check_held_out_data, check_training_data
+from zoray._core.transport.records import HandshakeReply
 from zoray.errors import shorten
 
 
-class SiteReplies:
-    """The first reply from each site.
+def comparison_for(config: RunConfig, header: Header | None = None) -> Comparison:
+    """Return what compares the handshakes of a run. `header` is that of its ledger, if it is resumed."""
+    if config.sites:
+        return SiteComparison(config.sites, header.get("sites", {}) if header else {})
+    return Comparison(header["identity"]["data"] if header else "")
+
+
+class SiteComparison(Comparison):
+    """Compares a replica's data with those of its site, and all else with the first replica of any site.
 
     Args:
-        recorded: is what the ledger's header says of the sites. It is empty in a new run, which needs them all.
+        recorded: What the ledger's header says of the sites. It is empty in a new run, which needs them all.
     """
 
-    def __init__(self, sites: Iterable[str] = (), recorded: Mapping[str, RecordedSite] | None = None) -> None:
+    def __init__(self, sites: Iterable[str], recorded: Mapping[str, RecordedSite]) -> None:
+        super().__init__()
         self._sites = sorted(sites)
-        self._recorded = dict(recorded or {})
-        self._replies: dict[str, HandshakeReply] = {}
+        self._recorded = dict(recorded)
+        self._sites_by_key = defaultdict[str, set[str]](set)
 
     @property
     def missing(self) -> list[str]:
-        """Return the sites without which the run cannot begin."""
+        """Return the sites that neither the ledger nor a handshake describes."""
         return [site for site in self._sites if site not in self._recorded]
 
     @property
     def warnings(self) -> list[str]:
-        """Return a warning for each key that several sites have, in one place or as copies."""
-        by_key = defaultdict(list)
-        for site, reply in sorted(self._replies.items()):
-            if "privacy" in reply.header:
-                by_key[reply.header["privacy"]["key"]].append(site)
+        """Return a warning for each privacy key that several sites have, in one place or as copies."""
         return [
             f"sites {shorten(sites)} have the same key, so they must trust each other, and epsilon holds only for a "
             "row that is at one of them. For a new run, make a key for each: zoray keygen FOLDER --site NAME"
-            for sites in by_key.values()
+            for sites in sorted(map(sorted, self._sites_by_key.values()))
             if len(sites) > 1
         ]
 
-    def data_digest(self, site: str) -> str:
-        """Return the digest of a site's training data, or an empty one if it is not known yet."""
+    def digest_at(self, site: str) -> str:
+        """Return the digest of a site's training data, or "" if it is not known yet."""
         return self._recorded[site]["data"] if site in self._recorded else ""
 
     def add(self, config: RunConfig, reply: HandshakeReply, who: str) -> None:
-        """Take in the reply of a replica with this configuration.
-
-        Raises:
-            ZorayError: its data are not its site's, or anything else is not the run's.
-        """
+        """Take in a handshake. Raise a `ZorayError` if its data are not its site's, or the rest is not the run's."""
         site = config.site
         assert site is not None
-        check_training_data(config, reply.identity.data, self.data_digest(site))
+        check_training_data(config, reply.identity.data, self.digest_at(site))
         earliest = next(iter(self._replies.values()), reply).identity
         earliest.check(replace(reply.identity, data=earliest.data), who)
         check_held_out_data(config, reply.eval_digest, self._replies.setdefault(site, reply).eval_digest)
         facts = RecordedSite(rows=reply.rows, data=reply.identity.data, tokens_per_example=reply.tokens_per_example)
         if "privacy" in reply.header:
             facts["privacy"] = reply.header["privacy"]
+            self._sites_by_key[facts["privacy"]["key"]].add(site)
         self._recorded.setdefault(site, facts)
 
     def of_run(self) -> HandshakeReply:
-        """Return the reply that stands for all sites, once none is missing. It does not depend on who came first."""
+        """Return the handshake that stands for all sites. It does not depend on who came first."""
         first, *others = (reply for _, reply in sorted(self._replies.items()))
         header = first.header.copy()
         for reply in others:

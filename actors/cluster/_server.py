@@ -1,0 +1,93 @@
+"""The replica's end of any transport: it turns requests into calls, and obeys only the newest coordinator.
+
+Every request comes with its sender's epoch (`zoray._core.store.lock.Term`). A successor repeats the handshake, whose
+results are kept, so the replica keeps its weights.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from actors.replica import ReplicaActor
+from zoray._core.transport.records import Claim, is_record, read_request, write_error, write_reply
+from zoray.errors import RunError
+
+_BEFORE_LOADING = frozenset({"missing_files", "gpus", "share_gpus", "choose_dtype", "open_rendezvous"})
+
+_DONE_ONCE = _BEFORE_LOADING | {"load", "make_trainable_file", "handshake", "join"}
+"""The calls of the handshake, whose results are kept."""
+
+_WITHOUT_COLLECTIVES = _BEFORE_LOADING | {"report", "position"}
+"""Calls that the processes of a sharded replica need not make together."""
+
+
+class Superseded(RunError):
+    """The caller is a coordinator from which another has taken over."""
+
+
+class ReplicaServer(ReplicaActor):
+    """A `ReplicaActor` that is reached through `serve`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._busy = False
+        self._idle_seconds = 0
+        self.end()
+
+    def serve(self, epoch: int, data: bytes) -> bytes:
+        """Run the request in these bytes, and return the bytes of its reply or of its error."""
+        try:
+            if not is_record(data):
+                result: bytes = self.call(epoch, "work", data)
+                return result
+            request = read_request(data)
+            if isinstance(request, Claim):  # its epoch counts from 1 again if it is of another run
+                return write_reply(self.claim(request.tenant, request.epoch))
+            return write_reply(self.call(epoch, request.method, *vars(request).values()))
+        except Exception as error:
+            return write_error(error)
+
+    def claim(self, tenant: str, epoch: int) -> int:
+        """Become, or stay, the replica `tenant`. Return how many calls it has made with its other processes.
+
+        Raises:
+            Superseded: A coordinator with a higher epoch has claimed it.
+        """
+        if tenant != self._tenant:
+            self.end()
+            self._tenant = tenant
+        self._obey(epoch)
+        return self._calls
+
+    def call(self, epoch: int, method: str, *arguments: Any) -> Any:
+        """Call a method, unless it is a part of the handshake that has been done.
+
+        Raises:
+            Superseded: A coordinator with a higher epoch has claimed this replica.
+        """
+        self._obey(epoch)
+        if method in self._results:
+            return self._results[method]
+        if method not in _WITHOUT_COLLECTIVES:
+            self._calls += 1
+        self._busy = True
+        try:
+            result = getattr(self, method)(*arguments)
+        finally:
+            self._busy = False
+        if method in _DONE_ONCE:
+            self._results[method] = result
+        return result
+
+    def end(self) -> None:
+        """Forget the coordinator and the results of the handshake, so that the process can serve another run."""
+        self._tenant = ""
+        self._epoch = 0
+        self._calls = 0
+        self._results: dict[str, Any] = {}
+
+    def _obey(self, epoch: int) -> None:
+        if epoch < self._epoch:
+            raise Superseded(f"The coordinator of epoch {self._epoch} has taken over from that of epoch {epoch}.")
+        self._epoch = epoch
+        self._idle_seconds = 0

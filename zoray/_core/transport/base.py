@@ -1,0 +1,286 @@
+"""The interface of a transport, which finds machines, starts processes on them, and carries bytes to and fro.
+
+A transport implements the abstract methods of `Transport` and `Link`. It never looks into the bytes, which are those of
+`zoray._core.transport.records`. `actors.cluster._ray_transport` is the one on Ray.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from collections.abc import Awaitable, Sequence
+from dataclasses import replace
+from enum import Enum
+from typing import Any, ClassVar
+
+from zoray._core.protocol.membership import Membership, NodesSeen
+from zoray._core.protocol.messages import Failed, Item, Kind, Reply, replica_owner
+from zoray._core.protocol.wire import decode_reply
+from zoray._core.schema import RunConfig
+from zoray._core.store.lock import Term
+from zoray._core.transport import records
+from zoray._core.transport.records import Request, Result
+from zoray.errors import ResourceError, RunError, ZorayError
+
+_log = logging.getLogger(__name__)
+
+Outcome = Reply | Failed
+"""What comes back for an item."""
+
+ORPHAN_TIMEOUT = 120
+"""Seconds without a request after which a replica that may outlive its coordinator ends."""
+
+_START_TIMEOUT = 360.0
+"""Seconds for a process to start."""
+
+_STAGE_TIMEOUT = 3600.0
+"""Seconds for each later stage of joining."""
+
+_LOCKSTEP_TIMEOUT = 30.0
+"""Seconds between the first and the last process of a sharded replica to finish a request that they run together."""
+
+
+class Stage(Enum):
+    """What a replica does, in this order, before it joins the run."""
+
+    STARTING = "starting processes"
+    LOADING = "loading the model"
+    TRAINABLE = "preparing the trained parameters on the first examples"
+    CHECKING = "running the self-check"
+    VLLM = "starting vLLM, which can take minutes"
+    REPLAYING = "replaying commits"
+
+
+class ProcessFailed(Exception):
+    """One process of a sharded replica failed, so the others would wait for it forever."""
+
+    def __init__(self, outcome: Failed) -> None:
+        super().__init__(f"one of its processes failed: {outcome.reason.splitlines()[0]}")
+        self.outcome = outcome
+
+
+class RoomTaken(Exception):
+    """Other work was faster to take a machine of the replica."""
+
+
+class Transport(ABC):
+    """The machines of one run. `zoray._core.protocol.membership` decides which of them get replicas.
+
+    Attributes:
+        is_local: Whether all is on the user's own machine, so that errors need not name it.
+    """
+
+    is_local = False
+
+    @abstractmethod
+    def link(self, name: str, nodes: tuple[str, ...], config: RunConfig, term: Term) -> Link:
+        """Return the link to a replica with one process on each of `nodes`. It starts nothing yet."""
+
+    @abstractmethod
+    async def look(self, config: RunConfig) -> NodesSeen | None:
+        """Return the live machines with their room for such processes, or None if that is not known now."""
+
+    def provide(self, config: RunConfig, members: Membership) -> None:  # noqa: B027
+        """Ask for machines for the replicas that have none. It is called after each `look`."""
+
+    def wait_for_first_machine(self, config: RunConfig) -> None:  # noqa: B027
+        """Note that no replica has had a machine yet. Raise `ResourceError` if none will come."""
+
+    def withdraw(self, config: RunConfig) -> None:  # noqa: B027
+        """Ask for no more machines."""
+
+    def take_over(self) -> dict[str, str]:
+        """Go on after an earlier coordinator. Return the host name of each machine that it may have used."""
+        return {}
+
+    def explain(self, error: BaseException, who: str, host: str = "its machine") -> ZorayError:
+        """Return the error for the user, also if it is one of the transport's own. `who` is as in "replica r1"."""
+        return explained(error, who)
+
+
+class Link(ABC):
+    """A coordinator's connection to the processes of one replica. A sharded replica has one for each shard.
+
+    Attributes:
+        lost: Class of what `send` raises if a process is dead, or cannot be reached.
+        unreachable: Its subclass for a process that may still be alive, and may have run the request.
+        nodes: Machine of each process, by rank.
+        config: Configuration that the processes were started for, with the files of their site.
+        joining: Task that loads the model and replays commits, or None once the replica has joined.
+        stage: How far that task is.
+    """
+
+    lost: ClassVar[type[Exception]] = ConnectionError
+    unreachable: ClassVar[type[Exception]] = ConnectionResetError
+
+    def __init__(self, name: str, nodes: tuple[str, ...], config: RunConfig, term: Term) -> None:
+        self.name = name
+        self.nodes = nodes
+        self.config = config.at_site(replica_owner(name))
+        self.joining: asyncio.Task[None] | None = None
+        self.stage = Stage.STARTING
+        self._term = term
+        self._tenant = f"zoray-{term.job}-{name}"
+
+    @abstractmethod
+    def start(self) -> None:
+        """Ask for new processes, without waiting for them."""
+
+    @abstractmethod
+    def find(self) -> bool:
+        """Look for the processes that an earlier coordinator has started. Return whether all of them are there."""
+
+    @abstractmethod
+    async def send(self, rank: int, request: bytes) -> bytes:
+        """Bring a request and the term's epoch to a process's `ReplicaServer.serve`, and return its reply.
+
+        A process must get its requests in the order of these calls, since shards run them together.
+
+        Raises:
+            RoomTaken: The process cannot start.
+        """
+
+    @abstractmethod
+    def post(self, request: bytes) -> list[Any]:
+        """Send a request to all processes, without waiting. Return the transport's handles of their replies."""
+
+    @abstractmethod
+    def release(self, *, healthy: bool) -> None:
+        """End the processes, or keep healthy ones for another run after an `End`."""
+
+    async def take_progress_notes(self) -> list[str]:
+        """Return what the processes have said of their progress since the last call, while they load."""
+        return []
+
+    async def ask(self, request: Request[Result]) -> list[Result]:
+        """Return the reply of each process.
+
+        Raises:
+            ZorayError, UnexpectedError: A process has raised it, or its reply is malformed.
+        """
+        return await asyncio.gather(*(self._ask_one(rank, request) for rank in range(len(self.nodes))))
+
+    async def claim(self) -> None:
+        """Wait until the processes are there and idle, and make them this coordinator's.
+
+        Raises:
+            RoomTaken: They cannot start.
+            ResourceError: An earlier coordinator has died between two processes' requests, so they wait for each other.
+        """
+        request = records.Claim(self._tenant, self._term.epoch)
+        claims = [asyncio.create_task(self._ask_one(rank, request)) for rank in range(len(self.nodes))]
+        try:
+            await asyncio.wait(claims, return_when=asyncio.FIRST_COMPLETED)
+            # New processes take different times to start, and have run no request.
+            begun = any(claim.done() and claim.result() for claim in claims)
+            async with asyncio.timeout(_LOCKSTEP_TIMEOUT if begun else None):
+                in_step = len(set(await asyncio.gather(*claims))) == 1
+        except TimeoutError:
+            in_step = False
+        finally:
+            for claim in claims:
+                claim.cancel()
+        if not in_step:
+            raise ResourceError("its processes are out of step: the last coordinator has reached only some of them")
+
+    def renew_claim(self) -> list[Any]:
+        """Keep the processes from ending as orphans. Return what `post` does."""
+        return self.post(records.write_request(records.Claim(self._tenant, self._term.epoch)))
+
+    async def reach(self, stage: Stage, call: Awaitable[Result], timeout: float | None = None) -> Result:
+        """Set the stage, and wait for the call that does it. Raise `ResourceError` if that takes too long."""
+        self.stage = stage
+        timeout = timeout or (_START_TIMEOUT if stage is Stage.STARTING else _STAGE_TIMEOUT)
+        try:
+            async with asyncio.timeout(timeout):  # wait_for of Python 3.11 can miss that the task is cancelled
+                return await call
+        except TimeoutError:
+            what = f"it hangs: {stage.value} has taken {timeout:g} s"
+            raise ResourceError(what, advice="look at its machine and at the storage it reads from") from None
+
+    async def choose_dtype(self) -> str:
+        """Return what `dtype: auto` means on the GPU of the first process."""
+        await self._share_gpus()
+        return await self._ask_one(0, records.ChooseDtype(self.config))
+
+    async def load(self, name: str, config: RunConfig, snapshots: str, data_digest: str = "") -> None:
+        """Load the model and the data. The arguments are those of `ReplicaActor.load`."""
+        await self._share_gpus()
+        rendezvous = await self._ask_one(0, records.OpenRendezvous()) if config.memory.kind == "zero3" else None
+        loads = [
+            records.Load(name, config, snapshots, rank, rendezvous, data_digest) for rank in range(len(self.nodes))
+        ]
+        await asyncio.gather(*(self._ask_one(load.rank, load) for load in loads))
+
+    async def work(self, name: str, requests: Sequence[tuple[Item, bytes]]) -> tuple[list[Outcome], int]:
+        """Send one request to each process. Return the outcomes, and the size of the replies in bytes.
+
+        If there are fewer requests than processes, the remaining processes get the last request too: each of them
+        holds a part of the weights.
+
+        Raises:
+            ProcessFailed: One of several processes failed, so the replica has to end.
+            ZorayError, UnexpectedError: The replica cannot go on.
+        """
+        width = len(self.nodes)
+        received = 0
+
+        async def run(rank: int) -> Outcome:
+            nonlocal received
+            item, request = requests[min(rank, len(requests) - 1)]
+            data = await self.send(rank, request)
+            if records.is_record(data):
+                raise records.read_error(data)
+            received += len(data)
+            outcome = decode_reply(name, item, data)
+            # If a snapshot cannot be written, all processes fail together, and none waits.
+            if isinstance(outcome, Failed) and width > 1 and item.kind is not Kind.SNAPSHOT:
+                raise ProcessFailed(outcome)
+            return outcome
+
+        if width == 1:
+            return [await run(0)], received
+        outcomes = await asyncio.gather(*map(run, range(width)))
+        if failures := [outcome for outcome in outcomes if isinstance(outcome, Failed)]:
+            reasons = dict.fromkeys(failure.reason for failure in failures)
+            return [replace(failures[0], reason="; ".join(reasons))], received
+        return outcomes[: len(requests)], received
+
+    def end(self, *, healthy: bool) -> None:
+        """Stop joining, and release the processes, unless another coordinator has taken them over."""
+        if self.joining is not None:
+            self.joining.cancel()
+        if not self._term.supervised or self._term.holds():
+            self.release(healthy=healthy)
+
+    async def _ask_one(self, rank: int, request: Request[Result]) -> Result:
+        return records.read_reply(request, await self.send(rank, records.write_request(request)))
+
+    async def _share_gpus(self) -> None:
+        """Let the shards on a machine see each other's GPUs. This must precede any request that initializes CUDA."""
+        if self.config.gpus_per_replica and len(self.nodes) > 1:
+            shared = gpus_to_share(self.nodes, await self.ask(records.ListGpus()))
+            await asyncio.gather(*(self._ask_one(rank, records.ShareGpus(gpus)) for rank, gpus in enumerate(shared)))
+
+
+def gpus_to_share(nodes: Sequence[str], gpus: Sequence[Sequence[str]]) -> list[list[str]]:
+    """Return for each process the GPUs of all processes on its machine, in one order for all of them.
+
+    Args:
+        nodes, gpus: Machine and own GPUs of each process.
+    """
+    by_node = defaultdict[str, set[str]](set)
+    for node, own in zip(nodes, gpus, strict=True):
+        by_node[node].update(own)
+    return [sorted(by_node[node]) for node in nodes]
+
+
+def explained(error: BaseException, who: str, traced: BaseException | None = None) -> ZorayError:
+    """Return the error for the user. If it is no `ZorayError`, log its traceback, or that of `traced`."""
+    if isinstance(error, ZorayError):
+        return error
+    _log.error("%s failed", who, exc_info=traced or error)
+    advice = "the traceback is in Ray's logs, in /tmp/ray/session_latest/logs on the coordinator's machine"
+    return RunError(f"{who} failed: {error!r}.", advice=advice)

@@ -1,0 +1,83 @@
+"""Checks that all replicas of a run have the same model and the run's data. Errors name the file and the machine."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from glob import iglob
+
+from zoray._core.schema import RunConfig
+from zoray._core.schema.paths import named
+from zoray._core.transport.records import HandshakeReply
+from zoray.errors import DataError, LedgerError, ModelError, ZorayError, shorten
+
+
+class Comparison:
+    """Compares the handshakes of a run with one data set: each must equal the first.
+
+    Attributes:
+        data_digest: Digest of the run's training data. In a new run it is empty before the first handshake.
+    """
+
+    def __init__(self, data_digest: str = "") -> None:
+        self.data_digest = data_digest
+        self._replies: dict[str, HandshakeReply] = {}  # the first of each site
+
+    @property
+    def missing(self) -> Sequence[str]:
+        """Return the sites without whose handshakes the run cannot begin."""
+        return ()
+
+    @property
+    def warnings(self) -> Sequence[str]:
+        """Return what the user should know about the handshakes so far, taken together."""
+        return ()
+
+    def digest_at(self, site: str) -> str:
+        """Return the digest of the training data that a site's replicas must have, or "" if it is not known yet."""
+        return self.data_digest
+
+    def add(self, config: RunConfig, reply: HandshakeReply, who: str) -> None:
+        """Take in the handshake of a replica with this configuration, or raise a `ZorayError` if it differs."""
+        check_training_data(config, reply.identity.data, self.data_digest)
+        first = self._replies.setdefault("", reply)
+        self.data_digest = first.identity.data
+        first.identity.check(reply.identity, who)
+        check_held_out_data(config, reply.eval_digest, first.eval_digest)
+
+    def of_run(self) -> HandshakeReply:
+        """Return the handshake that stands for the whole run, after an `add` that has left nothing `missing`."""
+        return self._replies[""]
+
+
+def check_training_data(config: RunConfig, digest: str, expected: str) -> None:
+    """Raise `LedgerError` unless the tokenized training data are the run's. In a new run, `expected` is empty."""
+    if expected and digest != expected:
+        what = f"The training data {named(config.task.train)} have changed since the run began, or the tokenizer has."
+        if config.privacy:
+            what += " Or privacy.key is not the key that the run began with."
+        key = f"sites.{config.site}.train" if config.site else "task.train"
+        advice = f"restore them, or resume with {key}=THE_OLD_DATA; other data need a new run"
+        raise LedgerError(what, where=key, advice=advice).free_of_data()
+
+
+def check_held_out_data(config: RunConfig, digest: str, expected: str) -> None:
+    """Raise `DataError` unless a replica evaluates what the others do: each of them runs a part of an evaluation."""
+    if digest != expected:
+        what = f"The held-out data {named(config.task.eval or [])} have changed since the other replicas read them."
+        raise DataError(what, where="task.eval", advice="restore them, or stop and resume the run to use the new ones")
+
+
+def is_here(path: str) -> bool:
+    """Return whether this machine has a file, a folder or a pattern's files. A link must lead to something."""
+    return os.path.exists(path) or any(map(os.path.exists, iglob(path, recursive=True)))
+
+
+def missing_files_error(config: RunConfig, paths: list[str], coordinator: str) -> ZorayError:
+    """Return the error for paths that the machine `coordinator` has, and a replica's lacks."""
+    kind = ModelError if config.model in paths else DataError
+    role = "Ray's head" if config.coordinator_node == "head" else "the coordinator's machine"
+    return kind(
+        f"A replica's machine does not have {shorten(paths)}, although {role} ({coordinator}) does.",
+        advice="every machine reads the model and the data itself: put them on a shared volume or an object store",
+    )

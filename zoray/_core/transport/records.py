@@ -1,0 +1,359 @@
+"""The requests to a replica's process, in the order of its life, with their replies and their bytes.
+
+    record:  "R" | u32 length of the JSON, little endian | JSON [name, value] | blobs
+
+`name` is that of a request's class, "reply", or "error". In the JSON, {"$bytes": N} stands for the next N bytes of the
+blobs, and {"$items": [[key, value], ...]} for a mapping whose keys JSON would change. Reading checks every type, and
+unpickles nothing. Work has a shorter form, which never begins with "R": see `zoray._core.protocol.wire`.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import struct
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, fields, is_dataclass
+from functools import cache
+from typing import Annotated, Any, ClassVar, Generic, NamedTuple, TypeVar, cast, get_args
+
+from pydantic import BaseModel, GetPydanticSchema, TypeAdapter, ValidationError
+from typing_extensions import get_original_bases
+
+from zoray._core.evaluation import CompletionReport
+from zoray._core.identity import Identity
+from zoray._core.ledger.header import Header
+from zoray._core.schema import RunConfig
+from zoray.errors import RunError, ZorayError, reason
+
+Result = TypeVar("Result")
+
+_MARK = b"R"
+_LENGTH = struct.Struct("<I")
+
+_ExactHeader = Annotated[Header, GetPydanticSchema(lambda _, schema_of: schema_of(dict[str, Any]))]
+"""A header whose values are left as they are: the ledger hashes it, and a user's estimator may add keys."""
+
+
+@dataclass(frozen=True, slots=True)
+class HandshakeReply:
+    """What a replica tells the coordinator of itself when it has loaded the model.
+
+    Attributes:
+        identity: What must equal that of the other replicas and of the ledger.
+        header: Header of the ledger, if this is a new run.
+        weights, trainable: Number of the model's weights, and of those that are trained.
+        eval_batches: Number of batches in an evaluation.
+        tokens_per_example: Mean length of the training examples.
+        warnings: What the user should know about the model and the data.
+        host, pids: Machine and ids of the replica's processes.
+        eval_digest: Digest of the held-out data.
+        rows: Number of training examples.
+    """
+
+    identity: Identity
+    header: _ExactHeader
+    weights: int
+    trainable: int
+    eval_batches: int
+    tokens_per_example: float
+    warnings: tuple[str, ...]
+    host: str
+    pids: tuple[int, ...]
+    eval_digest: str = ""
+    rows: int = 0
+
+
+class JoinReply(NamedTuple):
+    """The step of the snapshot that a replica has loaded, or 0, and its warnings."""
+
+    step: int
+    warnings: tuple[str, ...]
+
+
+class Position(NamedTuple):
+    """The step of a replica's weights, and the hash of the last commit before it."""
+
+    step: int
+    head: bytes
+
+
+class ProcessReport(NamedTuple):
+    """The bytes of a process's memory by kind, and a reward's completions and the warnings since the last report."""
+
+    memory: dict[str, int]
+    completions: CompletionReport | None
+    warnings: tuple[str, ...]
+
+
+class Request(Generic[Result]):
+    """A request whose reply is a `Result`. Its fields are the arguments of the replica's `method`."""
+
+    method: ClassVar[str]
+
+
+@dataclass(frozen=True)
+class Claim(Request[int]):
+    """The first request to a process. It is repeated as a heartbeat, and by a coordinator that takes over."""
+
+    method = "claim"
+    tenant: str
+    epoch: int
+
+
+@dataclass(frozen=True)
+class ListGpus(Request[list[str]]):
+    """Asks for the GPUs of a shard."""
+
+    method = "gpus"
+
+
+@dataclass(frozen=True)
+class ShareGpus(Request[None]):
+    """Shows a shard the GPUs of the others on its machine."""
+
+    method = "share_gpus"
+    gpus: list[str]
+
+
+@dataclass(frozen=True)
+class ChooseDtype(Request[str]):
+    """Asks what `dtype: auto` means on the process's device."""
+
+    method = "choose_dtype"
+    config: RunConfig
+
+
+@dataclass(frozen=True)
+class FindMissingFiles(Request[list[str]]):
+    """Asks which of these paths the machine lacks."""
+
+    method = "missing_files"
+    paths: list[str]
+
+
+@dataclass(frozen=True)
+class OpenRendezvous(Request[str]):
+    """Asks rank 0 for the address at which the shards find each other."""
+
+    method = "open_rendezvous"
+
+
+@dataclass(frozen=True)
+class Load(Request[None]):
+    """Loads the model and the data."""
+
+    method = "load"
+    name: str
+    config: RunConfig
+    snapshots: str
+    rank: int
+    rendezvous: str | None
+    data_digest: str
+
+
+@dataclass(frozen=True)
+class MakeTrainableFile(Request[bytes]):
+    """Asks one replica for the run's core.safetensors."""
+
+    method = "make_trainable_file"
+
+
+@dataclass(frozen=True)
+class Identify(Request[HandshakeReply]):
+    """Runs the self-check, and asks for the replica's handshake."""
+
+    method = "handshake"
+    trainable_file: bytes
+    by_row: bool
+
+
+@dataclass(frozen=True)
+class Join(Request[JoinReply]):
+    """Ties the replica to a ledger, and loads a snapshot."""
+
+    method = "join"
+    header: _ExactHeader
+    genesis: bytes
+    agreed: Mapping[int, tuple[str, bytes]]
+
+
+@dataclass(frozen=True)
+class GetPosition(Request[Position]):
+    """Asks where in the ledger the weights are."""
+
+    method = "position"
+
+
+@dataclass(frozen=True)
+class CatchUp(Request[int]):
+    """Replays commits."""
+
+    method = "catch_up"
+    commits: bytes
+
+
+@dataclass(frozen=True)
+class GetReport(Request[ProcessReport]):
+    """Asks for what the replies to work leave out."""
+
+    method = "report"
+
+
+@dataclass(frozen=True)
+class End(Request[None]):
+    """The last request to a process that is kept for another run. Any other is killed, since it may hang."""
+
+    method = "end"
+
+
+@dataclass(frozen=True)
+class _Error:
+    """An error of a replica.
+
+    Attributes:
+        classes: Names of a `ZorayError`'s class and of its bases. It is empty for an unexpected error.
+        trace: Traceback of an unexpected error.
+    """
+
+    classes: list[str]
+    what: str
+    where: str | None = None
+    advice: str | None = None
+    trace: str = ""
+
+
+class MalformedRecord(RunError):
+    """Bytes that are not the record that was expected."""
+
+
+class UnexpectedError(Exception):
+    """Stands for a replica's error that is no `ZorayError`. It has that error's `repr`, and its traceback as a note."""
+
+    def __repr__(self) -> str:
+        return str(self)
+
+
+def is_record(data: bytes) -> bool:
+    """Return whether these bytes are a record, and not work or its result."""
+    return data[:1] == _MARK
+
+
+def write_request(request: Request[Any]) -> bytes:
+    """Return the bytes of a request."""
+    return _write(type(request).__name__, request)
+
+
+def write_reply(result: object) -> bytes:
+    """Return the bytes of a reply."""
+    return _write("reply", result)
+
+
+def write_error(error: Exception) -> bytes:
+    """Return the bytes that take the place of any reply, also to work, if the request has raised an error."""
+    if isinstance(error, ZorayError):
+        classes = [kind.__name__ for kind in type(error).__mro__]
+        return _write("error", _Error(classes, error.what, error.where, error.advice))
+    return _write("error", _Error([], repr(error), trace="".join(traceback.format_exception(error))))
+
+
+def read_request(data: bytes) -> Request[Any]:
+    """Return the request in these bytes, or raise `MalformedRecord`."""
+    kinds = {kind.__name__: kind for kind in Request.__subclasses__()}
+    return cast(Request[Any], _read(data, kinds, "request"))
+
+
+def read_reply(request: Request[Result], data: bytes) -> Result:
+    """Return the result of a request.
+
+    Raises:
+        ZorayError, UnexpectedError: The replica's own error.
+        MalformedRecord: The bytes are no reply to this request.
+    """
+    (result_type,) = get_args(get_original_bases(type(request))[0])
+    result = _read(data, {"reply": result_type, "error": _Error}, f"reply to {type(request).__name__}")
+    if isinstance(result, _Error):
+        raise _rebuilt(result)
+    return cast(Result, result)
+
+
+def read_error(data: bytes) -> Exception:
+    """Return the error in these bytes, or raise `MalformedRecord`."""
+    return _rebuilt(cast(_Error, _read(data, {"error": _Error}, "reply")))
+
+
+def _write(name: str, value: object) -> bytes:
+    blobs: list[bytes] = []
+
+    def plain(value: object) -> object:
+        if isinstance(value, bytes):
+            blobs.append(value)
+            return {"$bytes": len(value)}
+        if isinstance(value, BaseModel):
+            return plain(value.model_dump())
+        if is_dataclass(value):
+            return {field.name: plain(getattr(value, field.name)) for field in fields(value)}
+        if isinstance(value, Mapping):
+            if all(isinstance(key, str) and not key.startswith("$") for key in value):
+                return {key: plain(entry) for key, entry in value.items()}
+            return {"$items": plain(list(value.items()))}
+        return list(map(plain, value)) if isinstance(value, list | tuple) else value
+
+    # Unlike pydantic's JSON, this keeps NaN and unpaired surrogates. `float` is for the scalars of numpy and torch.
+    text = json.dumps([name, plain(value)], separators=(",", ":"), default=float).encode()
+    return b"".join([_MARK, _LENGTH.pack(len(text)), text, *blobs])
+
+
+def _read(data: bytes, types: Mapping[str, Any], expected: str) -> object:
+    """Return the value of a record, which must have one of the names in `types`, and the type that goes with it."""
+    stream = io.BytesIO(data)
+
+    def take(size: int) -> bytes:
+        taken = stream.read(size)
+        if len(taken) != size:
+            raise ValueError("they are cut short")
+        return taken
+
+    def restored(mapping: dict[str, Any]) -> object:
+        return take(mapping["$bytes"]) if "$bytes" in mapping else dict(mapping.get("$items", mapping))
+
+    try:
+        if not is_record(take(1)):
+            raise ValueError("they are no record")
+        name, value = json.loads(take(*_LENGTH.unpack(take(_LENGTH.size))), object_hook=restored)
+        if name not in types or stream.read(1):
+            raise ValueError("they are another record, or more than one")
+        return _validator(types[name])(value)
+    except (ValueError, TypeError, OverflowError, RecursionError) as error:
+        what = f"{len(data)} bytes are not a valid {expected}: {_fault(error)}."
+        raise MalformedRecord(what, advice="run the same version of Zoray everywhere") from None
+
+
+@cache
+def _validator(kind: Any) -> Callable[[object], object]:
+    return TypeAdapter(kind).validate_python
+
+
+def _fault(error: Exception) -> str:
+    if not isinstance(error, ValidationError):
+        return reason(error)
+    first = error.errors()[0]
+    return f"{first['msg'].rstrip('.')} ({'.'.join(map(str, first['loc'])) or 'the whole'})"
+
+
+def _rebuilt(error: _Error) -> Exception:
+    """Return the error with its class, or with the nearest base that this process has imported."""
+    known = {kind.__name__: kind for kind in _family(ZorayError)}
+    for name in error.classes:
+        if name in known:
+            return known[name](error.what, where=error.where, advice=error.advice)
+    unexpected = UnexpectedError(error.what)
+    unexpected.add_note(error.trace)
+    return unexpected
+
+
+def _family(kind: type[ZorayError]) -> Iterator[type[ZorayError]]:
+    for subclass in kind.__subclasses__():
+        yield from _family(subclass)
+    yield kind
