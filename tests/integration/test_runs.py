@@ -85,7 +85,6 @@ def test_a_loop_without_ray_makes_the_same_commits(inputs: Inputs, launch: Launc
     from transformers import AutoModelForCausalLM
 
     import zoray
-    from zoray._core.batches import batch_for
     from zoray._core.data.load import load_task
     from zoray._core.models.source import load_tokenizer
 
@@ -95,9 +94,14 @@ def test_a_loop_without_ray_makes_the_same_commits(inputs: Inputs, launch: Launc
     task = load_task(config, load_tokenizer(config))
     model = AutoModelForCausalLM.from_pretrained(config.model)
     replicas = [zoray.Replica(copy.deepcopy(model), run_seed=0) for _ in range(2)]
+
+    def batch(step: int, direction: int) -> Any:
+        part, place = divmod(direction, config.directions_per_pass)
+        return config.plan.batches(task, step, part)[place]
+
     plain = None
     for step in range(4):
-        probes = [replicas[k % 2].probe(step, k, batch_for(task, config, step, k), epsilon=1e-3) for k in range(16)]
+        probes = [replicas[k % 2].probe(step, k, batch(step, k), epsilon=1e-3) for k in range(16)]
         plain = zoray.commit(step, probes, learning_rate=1e-4, after=plain)
         for replica in replicas:
             replica.apply(plain)

@@ -20,8 +20,9 @@ from tests.unit.test_journal import CONFIG, journal_of
 from zoray._core.evaluation import CompletionReport
 from zoray._core.identity import Identity
 from zoray._core.protocol.membership import NodesSeen, NodeView
-from zoray._core.protocol.messages import Item, Kind
-from zoray._core.protocol.wire import encode_request
+from zoray._core.protocol.messages import Item, Kind, Reply
+from zoray._core.protocol.wire import decode_reply, encode_reply, encode_request
+from zoray._core.records import PassResult, PassSketches
 from zoray._core.schema import RunConfig
 from zoray._core.transport import records as r
 from zoray._core.transport.base import Link, Transport, explained
@@ -72,6 +73,24 @@ def test_a_request_and_its_reply_arrive_as_they_were(sent, result):
 def test_blobs_are_not_inflated_and_work_is_no_record():
     assert len(r.write_request(r.CatchUp(bytes(10_000)))) < 10_100
     assert not any(r.is_record(encode_request(Item(kind, 0))) for kind in Kind)
+
+
+@pytest.mark.parametrize(
+    ("figures", "more_bytes"),
+    [
+        ({"gradient_rms": 0.5}, 0),
+        ({"spread": 0.0}, 0),
+        ({"gradient_rms": math.nan, "spread": 2.0}, 0),
+        ({"epsilon": 3.0}, 7),
+    ],
+)
+def test_the_figures_of_a_backward_pass_arrive_and_take_no_room_of_their_own(figures, more_bytes):
+    item = Item(Kind.PASS, 0)
+    result = PassResult((), 0.0, 2.0, sketches=PassSketches(4, b"ab", b"cde"), **figures)
+    data = encode_reply(Reply("r0", item, result))
+    received = decode_reply("r0", item, data).payload
+    assert (repr(received), received.sketches) == (repr(result), result.sketches)
+    assert len(data) == 33 + 5 + more_bytes
 
 
 def test_a_users_report_may_have_numpys_numbers():

@@ -4,10 +4,11 @@
     reply:    u8 1 if the item failed, 2 for a backward pass, 3 for a pass with statistics, 4 with an epsilon, else 0
         pass:              f32 scale, loss, noise, curvature; f16 seconds of applying commits, seconds of the pass;
                            i8 slope of each direction, in units of the scale
-        backward pass:     u32 targets, bytes of scales, bytes of slopes; f32 RMS of the gradient, spread; scales;
-                           slopes; then the result of a pass, with no direction or a hybrid's one
+        backward pass:     u32 targets, bytes of scales, bytes of slopes; scales; slopes; then the result of a pass,
+                           with no direction or a hybrid's one. Without a direction, the first byte has 8 added if the
+                           gradient's RMS is in the place of the scale, and 16 if the spread is in that of the noise
         with statistics:   u16 their number; f32 each; then the reply without them
-        with an epsilon:   f32; then the reply without it
+        with an epsilon:   the same, with one number
         evaluation:        f64 sum of losses, f64 sum of squares, u32 count, u32 correct, f64 sum of scores
         snapshot, digest:  u64 digest
         failed:            u8 flags (1 fatal, 2 lacks resources); reason and advice in UTF-8, with a 0 between them
@@ -25,18 +26,21 @@ from dataclasses import replace
 
 from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.commits import HEADER_SIZE, Commit, float32, read_header
-from zoray._core.protocol.messages import DigestValue, Failed, Item, Kind, Payload, Reply
+from zoray._core.protocol.messages import DigestValue, Failed, Item, Kind, Reply
 from zoray._core.records import PassResult, PassSketches
 from zoray.errors import RunError
 
 _ITEM = struct.Struct("<BII")
 _PASS = struct.Struct("<4f2e")
-_SKETCHES = struct.Struct("<3I2f")
-_EPSILON = struct.Struct("<f")
+_SKETCHES = struct.Struct("<3I")
 _MOST_SECONDS = 65504.0  # in 16 bits
 _EVALUATION = struct.Struct("<2d2Id")
 _DIGEST = struct.Struct("<Q")
 _LONGEST_REASON = 4096
+
+_RESULT, _FAILED, _BACKWARD, _STATISTICS, _EPSILON = range(5)
+_HAS_RMS = 8
+_HAS_SPREAD = 16
 
 
 def encode_request(item: Item, records: bytes = b"") -> bytes:
@@ -79,28 +83,15 @@ def encode_reply(reply: Reply | Failed) -> bytes:
     if isinstance(reply, Failed):
         texts = (text.replace("\0", " ").encode(errors="replace") for text in (reply.reason, reply.advice or ""))
         flags = reply.fatal + 2 * reply.lacks_resources
-        return bytes((1, flags)) + b"\0".join(text[:_LONGEST_REASON] for text in texts)
+        return bytes((_FAILED, flags)) + b"\0".join(text[:_LONGEST_REASON] for text in texts)
     match reply.payload:
-        case PassResult(epsilon=float(epsilon)):
-            rest = encode_reply(replace(reply, payload=replace(reply.payload, epsilon=None)))
-            return b"\4" + _EPSILON.pack(float32(epsilon)) + rest
-        case PassResult(statistics=numbers) if numbers:
-            rest = encode_reply(replace(reply, payload=replace(reply.payload, statistics=())))
-            return struct.pack(f"<BH{len(numbers)}f", 3, len(numbers), *map(float32, numbers)) + rest
-        case PassResult(slopes, scale, loss, noise, curvature, applying, probing, sketches):
-            seconds = (min(duration, _MOST_SECONDS) for duration in (applying, probing))
-            body = _PASS.pack(*map(float32, (scale, loss, noise, curvature)), *seconds)
-            body += struct.pack(f"{len(slopes)}b", *slopes)
-            if sketches is not None:
-                figures = (reply.payload.gradient_rms, reply.payload.spread)
-                rounded = (math.nan if figure is None else float32(figure) for figure in figures)
-                sizes = _SKETCHES.pack(sketches.targets, len(sketches.scales), len(sketches.slopes), *rounded)
-                return b"".join((b"\2", sizes, sketches.scales, sketches.slopes, body))
+        case PassResult() as result:
+            return _encode_pass(result)
         case Evaluation(loss_sum, square_sum, count, correct, score_sum):
             body = _EVALUATION.pack(loss_sum, square_sum, count, correct, score_sum)
         case DigestValue(digest):
             body = _DIGEST.pack(digest)
-    return b"\0" + body
+    return bytes((_RESULT,)) + body
 
 
 def decode_reply(replica: str, item: Item, data: bytes) -> Reply | Failed:
@@ -110,58 +101,72 @@ def decode_reply(replica: str, item: Item, data: bytes) -> Reply | Failed:
         RunError: These bytes are not a reply.
     """
     try:
-        form = data[:1]
-        if form == b"\1" and b"\0" <= data[1:2] <= b"\3":
+        if data[0] == _FAILED and data[1] <= 3:
             reason, advice = data[2:].decode(errors="replace").split("\0")
             return Failed(replica, item, reason, advice or None, bool(data[1] & 1), bool(data[1] & 2))
-        if form in (b"\2", b"\3", b"\4") and item.kind is Kind.PASS:
-            return Reply(replica, item, _decode_with_epsilon(data))
-        if form != b"\0":
+        if item.kind is Kind.PASS:
+            return Reply(replica, item, _decode_pass(data))
+        if data[0] != _RESULT:
             raise ValueError
-        return Reply(replica, item, _decode_payload(item.kind, data[1:]))
-    except (struct.error, ValueError) as error:
+        if item.kind is Kind.EVAL:
+            return Reply(replica, item, Evaluation(*_EVALUATION.unpack(data[1:])))
+        return Reply(replica, item, DigestValue(*_DIGEST.unpack(data[1:])))
+    except (struct.error, ValueError, IndexError) as error:
         what = f"{len(data)} bytes from replica {replica} are not a valid reply"
         raise RunError(what, advice="run the same version of Zoray everywhere") from error
 
 
-def _decode_pass(body: bytes, sketches: PassSketches | None = None) -> PassResult:
-    slopes = struct.unpack(f"{len(body) - _PASS.size}b", body[_PASS.size :])
-    scale, loss, noise, curvature, applying, probing = _PASS.unpack_from(body)
-    return PassResult(slopes, scale, loss, noise, curvature, applying, probing, sketches)
+def _encode_pass(result: PassResult) -> bytes:
+    parts = []
+    epsilons = () if result.epsilon is None else (result.epsilon,)
+    for form, numbers in ((_EPSILON, epsilons), (_STATISTICS, result.statistics)):
+        if numbers:
+            parts.append(struct.pack(f"<BH{len(numbers)}f", form, len(numbers), *map(float32, numbers)))
+    scale = result.scale
+    noise = result.noise
+    if (sketches := result.sketches) is None:
+        parts.append(bytes((_RESULT,)))
+    else:
+        form = _BACKWARD
+        if result.gradient_rms is not None and not result.slopes:
+            form += _HAS_RMS
+            scale = result.gradient_rms
+        if result.spread is not None and not result.slopes:
+            form += _HAS_SPREAD
+            noise = result.spread
+        sizes = _SKETCHES.pack(sketches.targets, len(sketches.scales), len(sketches.slopes))
+        parts += [bytes((form,)), sizes, sketches.scales, sketches.slopes]
+    seconds = (min(duration, _MOST_SECONDS) for duration in (result.apply_seconds, result.probe_seconds))
+    parts.append(_PASS.pack(*map(float32, (scale, result.loss, noise, result.curvature)), *seconds))
+    return b"".join([*parts, struct.pack(f"{len(result.slopes)}b", *result.slopes)])
 
 
-def _decode_backward_pass(data: bytes) -> PassResult:
-    targets, scale_bytes, slope_bytes, *figures = _SKETCHES.unpack_from(data, 1)
-    scales = 1 + _SKETCHES.size
-    slopes = scales + scale_bytes
-    end = slopes + slope_bytes
-    result = _decode_pass(data[end:], PassSketches(targets, data[scales:slopes], data[slopes:end]))
-    rms, spread = (None if math.isnan(figure) else figure for figure in figures)
-    return replace(result, gradient_rms=rms, spread=spread)
-
-
-def _decode_with_epsilon(data: bytes) -> PassResult:
-    if data[:1] != b"\4":
-        return _decode_with_statistics(data)
-    (epsilon,) = _EPSILON.unpack_from(data, 1)
-    return replace(_decode_with_statistics(data[1 + _EPSILON.size :]), epsilon=epsilon)
-
-
-def _decode_with_statistics(data: bytes) -> PassResult:
-    statistics: tuple[float, ...] = ()
-    if data[:1] == b"\3":
-        (count,) = struct.unpack_from("<H", data, 1)
-        statistics = struct.unpack_from(f"<{count}f", data, 3)
-        data = data[3 + 4 * count :]
-    if data[:1] not in (b"\0", b"\2"):
+def _decode_pass(data: bytes) -> PassResult:
+    epsilons, at = _decode_numbers(data, 0, _EPSILON)
+    statistics, at = _decode_numbers(data, at, _STATISTICS)
+    form = data[at]
+    at += 1
+    sketches = None
+    if form & ~(_HAS_RMS | _HAS_SPREAD) == _BACKWARD:
+        targets, scale_bytes, slope_bytes = _SKETCHES.unpack_from(data, at)
+        middle = at + _SKETCHES.size + scale_bytes
+        at = middle + slope_bytes
+        sketches = PassSketches(targets, data[middle - scale_bytes : middle], data[middle:at])
+    elif form != _RESULT:
         raise ValueError
-    result = _decode_backward_pass(data) if data[:1] == b"\2" else _decode_pass(data[1:])
-    return replace(result, statistics=statistics)
+    scale, loss, noise, curvature, applying, probing = _PASS.unpack_from(data, at)
+    slopes = struct.unpack_from(f"{len(data) - at - _PASS.size}b", data, at + _PASS.size)
+    result = PassResult(slopes, scale, loss, noise, curvature, applying, probing, sketches, statistics)
+    if form & _HAS_RMS:
+        result = replace(result, scale=0.0, gradient_rms=scale)
+    if form & _HAS_SPREAD:
+        result = replace(result, noise=math.nan, spread=noise)
+    return replace(result, epsilon=epsilons[0]) if epsilons else result
 
 
-def _decode_payload(kind: Kind, body: bytes) -> Payload:
-    if kind is Kind.PASS:
-        return _decode_pass(body)
-    if kind is Kind.EVAL:
-        return Evaluation(*_EVALUATION.unpack(body))
-    return DigestValue(*_DIGEST.unpack(body))
+def _decode_numbers(data: bytes, at: int, form: int) -> tuple[tuple[float, ...], int]:
+    """Return the numbers at this offset if they have this form, and the offset of what follows."""
+    if data[at] != form:
+        return (), at
+    (count,) = struct.unpack_from("<H", data, at + 1)
+    return struct.unpack_from(f"<{count}f", data, at + 3), at + 3 + 4 * count
