@@ -236,7 +236,7 @@ def test_a_check_takes_other_rounding_and_finds_wrong_slopes(bits, tmp_path):
     honest = measure(run)
     run.model.get_decoder().norm.register_full_backward_hook(lambda _, x, y: (x[0].bfloat16().float(),))
     other_hardware = measure(run)
-    allowed = tolerance(run.config, {})
+    allowed = tolerance(run.config, run.header)
     assert honest.sketches != other_hardware.sketches
     assert allowed.agree(honest, other_hardware) and allowed.is_telling(honest)
     zeros = replace(honest, sketches=replace(honest.sketches, scales=bytes(len(honest.sketches.scales))))

@@ -84,7 +84,7 @@ def compare(shapes: dict[str, Any], dtype: torch.dtype, commits: list[Commit], d
 
 
 def compare_in_the_interpreter() -> None:
-    from zoray._core.update.kernel_check import gives_the_same_bits
+    from zoray._core.update.gpu import gives_the_same_bits
 
     draw = random.Random(3)
     for dtype, counts in zip(DTYPES, ((1, 1), (40, 7), (1, 1)), strict=True):

@@ -1,8 +1,15 @@
-"""Which bits of a direction belong to which trained parameter.
+"""Random directions, which are made from their address wherever they are needed, and never sent or stored.
 
-A direction is one string of bits, and each parameter owns a fixed range of it. So every machine,
-and every shard of a parameter, reads the same signs for the same weights. The layout depends only
-on names, shapes and dtypes.
+A direction is one string of bits, and each parameter owns a fixed range of it. So every machine, and every shard of a
+parameter, reads the same signs for the same weights. This layout depends only on names, shapes and dtypes. The
+direction of a matrix is z = a b^T with random signs a and b, and that of a vector is random signs. Both have
+E[z z^T] = I (Spall 1992; Sarkar et al. 2025, EGGROLL).
+
+The bits are the raw stream of NumPy's Philox 4x64 counter generator (Salmon et al. 2011), which NumPy guarantees not to
+change. The run seed is the key and (step, index) is the counter, so no two directions of a run share a block of bits.
+
+A backward pass measures the slopes of all a_i b_j^T of a few vectors a_i and b_j, the bases. Their address is (step,
+parameter). It sets the second word of the counter, which is 0 for all other directions.
 """
 
 from __future__ import annotations
@@ -21,7 +28,17 @@ from zoray._core.ledger.commits import Ranks
 from zoray.errors import ModelError
 
 BLOCK_BYTES = 32
-"""One block of the random generator. Every factor of a direction starts at a multiple of it."""
+"""Size of a block of the random generator. Every factor of a direction starts at a multiple of it."""
+
+Bytes = npt.NDArray[np.uint8]
+Signs = npt.NDArray[np.int8]
+Bases = tuple[Signs | None, Signs | None]
+PackedBases = tuple[Bytes, Bytes]
+Address = tuple[int, int]
+"""(step, index) of a direction."""
+
+_KEY = 0x5A6F_7261_7901
+"""Second half of the generator's key: keeps directions apart from other uses of the run seed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,10 +46,10 @@ class ParamSpec:
     """One trained parameter, viewed as a matrix of `rows` x `cols` in row-major order.
 
     Attributes:
-        factored: says whether the direction of this parameter is an outer product of a left factor (one sign per row)
-            and a right factor (one sign per column). Otherwise it has one sign per element, and `rows` is 1.
-        offset: says where the parameter's bytes begin in a direction: first the left factor, then the right one.
-        row_bytes, col_bytes: are the length of the two factors; `row_bytes` is 0 if not factored.
+        factored: Whether its direction is the outer product of a left factor (one sign per row) and a right one (one
+            sign per column). Otherwise it has one sign per element, and `rows` is 1.
+        offset: First of the parameter's bytes in a direction. The left factor comes first.
+        row_bytes, col_bytes: Lengths of the two factors. `row_bytes` is 0 if it is not factored.
     """
 
     name: str
@@ -90,7 +107,7 @@ def make_layout(parameters: Mapping[str, torch.Tensor]) -> Layout:
     """Give each parameter its range of a direction's bytes.
 
     Raises:
-        ModelError: there is no parameter, or one is not float32, bfloat16 or float16.
+        ModelError: There is no parameter, or one is not float32, bfloat16 or float16.
     """
     if not parameters:
         raise ModelError("The model has no trainable parameter.", advice="check `trainable` in the configuration")
@@ -127,32 +144,8 @@ def matrix_view(shape: tuple[int, ...]) -> tuple[int, int]:
 
 
 def _aligned_bytes(bits: int) -> int:
-    """Return the bytes that hold so many bits, rounded up to whole blocks."""
+    """Return the bytes that hold `bits` bits, rounded up to whole blocks."""
     return -(-bits // (8 * BLOCK_BYTES)) * BLOCK_BYTES
-
-
-# Random directions, made from their address wherever they are needed: never sent or stored.
-#
-# The address is (run seed, step, index). The bits are the raw stream of NumPy's Philox 4x64 counter
-# generator (Salmon et al. 2011), which NumPy guarantees not to change. The run seed is the key and
-# the address is the counter, so no two directions of a run share a block of bits.
-#
-# The direction of a matrix is z = a b^T with random signs a and b, and that of a vector is random
-# signs. Both have E[z z^T] = I (Spall 1992; Sarkar et al. 2025, EGGROLL).
-#
-# A backward pass measures the slopes of all a_i b_j^T of a few vectors a_i and b_j, the bases. Their address is (run
-# seed, step, parameter). It sets the second word of the counter, which is 0 for all other directions.
-
-
-Bytes = npt.NDArray[np.uint8]
-Signs = npt.NDArray[np.int8]
-Bases = tuple[Signs | None, Signs | None]
-PackedBases = tuple[Bytes, Bytes]
-Address = tuple[int, int]
-"""(step, index) of a direction."""
-
-_KEY = 0x5A6F_7261_7901
-"""Second half of the generator's key: keeps directions apart from other uses of the run seed."""
 
 
 def direction_bytes(run_seed: int, step: int, index: int, start: int, stop: int) -> Bytes:
@@ -175,20 +168,12 @@ def unpack_signs(packed: Bytes, count: int) -> npt.NDArray[np.int8]:
 
 
 def vector_bytes(rank: int, length: int) -> int:
-    """Return the bytes of each vector of a basis: whole 64-bit words.
-
-    A basis of full rank is the identity, and has none.
-    """
+    """Return the bytes of a basis's vector, in whole 64-bit words. One of full rank, the identity, has none."""
     return 0 if rank == length else 8 * -(-length // 64)
 
 
 class Directions:
-    """The directions of one run.
-
-    Args:
-        layout: describes the trained parameters.
-        run_seed: seeds the directions, with 0 <= run_seed < 2^64.
-    """
+    """The directions of one run, for a seed with 0 <= run_seed < 2^64."""
 
     def __init__(self, layout: Layout, run_seed: int) -> None:
         self.layout = layout
@@ -201,10 +186,7 @@ class Directions:
         return np.stack(rows) if rows else np.zeros((0, stop - start), np.uint8)
 
     def bases(self, step: int, spec: ParamSpec, ranks: tuple[int, int]) -> Bases:
-        """Return A^T (ranks[0], rows) and B^T (ranks[1], cols) of a parameter in a step.
-
-        None stands for the identity.
-        """
+        """Return A^T (ranks[0], rows) and B^T (ranks[1], cols) of a parameter in a step. None is the identity."""
         left, right = self.packed_bases(step, spec, ranks)
         return (
             unpack_signs(left, spec.rows) if left.size else None,
@@ -229,18 +211,15 @@ class Directions:
         return newest[1]
 
 
-# Where each parameter's sketch and bases lie in flat arrays, so that those of all reach a GPU in one copy.
-
-
 @dataclass(frozen=True, slots=True)
 class SketchSpec:
     """The sketch C = A^T G B of one parameter.
 
     Attributes:
-        index: is the parameter's position in the layout.
-        ranks: are the rows and columns of C.
-        entries: says where C is among the entries of all sketches.
-        left, right: say where A^T and B^T are among the bytes of all bases; empty for the identity.
+        index: Parameter's position in the layout.
+        ranks: Rows and columns of C.
+        entries: Place of C among the entries of all sketches.
+        left, right: Places of A^T and B^T among the bytes of all bases; empty for the identity.
     """
 
     parameter: ParamSpec
@@ -252,15 +231,15 @@ class SketchSpec:
 
 
 class SketchLayout:
-    """The sketches of all parameters that have one.
+    """Where the sketches and bases of all parameters lie in flat arrays, which reach a GPU in one copy.
 
     Args:
-        ranks: gives the ranks of each parameter of the layout, or (0, 0) if it has no sketch.
+        ranks: Ranks of each parameter of the layout, or (0, 0) if it has no sketch.
 
     Attributes:
-        specs: describes each sketch by its parameter's name, in the order of the layout.
-        entries: counts the numbers in all sketches.
-        basis_bytes: counts the bytes of all bases of one step.
+        specs: Each sketch by its parameter's name, in the order of the layout.
+        entries: Number of entries in all sketches.
+        basis_bytes: Size of all bases of one step.
     """
 
     def __init__(self, directions: Directions, ranks: Sequence[Ranks]) -> None:

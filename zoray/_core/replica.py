@@ -1,12 +1,4 @@
-"""A replica: one copy of the weights at some step. It can `probe`, `apply` and `digest`.
-
-Training without any cluster::
-
-    replica = zoray.Replica(model, run_seed=0)
-    for step in range(1000):
-        probes = [replica.probe(step, k, batch(step, k), epsilon=1e-3) for k in range(16)]
-        replica.apply(zoray.commit(step, probes, learning_rate=1e-4))
-"""
+"""A replica: one copy of the weights at some step, with the means to run its model and to apply commits."""
 
 from __future__ import annotations
 
@@ -37,34 +29,38 @@ from zoray._core.update.digest import moments_digest, tensor_digest
 from zoray.errors import NumericsError, RunError
 
 MakeProber = Callable[[nn.Module, Directions, Objective], Any]
-"""Makes an object with `losses` and `evaluate` as a `Prober` has them, for a model that runs in another process."""
+"""Factory of an object with `losses` and `evaluate` as a `Prober` has them, for a model in another process."""
 
 
 class Replica:
-    """One copy of a model that is trained along seeded directions.
+    """One copy of a model's weights, which measures slopes and applies commits.
+
+    Replicas that apply the same commits have the same weights, bit for bit. A *slope* is a projected gradient: the
+    derivative of the loss along a seeded direction.
 
     Args:
-        model: is any module. Its parameters that require a gradient are trained; they must be float32, bfloat16 or
-            float16. The model is put in eval mode.
-        run_seed: is the seed of the directions and of stochastic rounding, 0 <= run_seed < 2^64.
-        loss: is a loss of your own, (model, batch) -> `RowLosses`; default: that of the labels.
-        objective: is what is minimized and evaluated (`zoray._core.forward.objective`); default: the loss.
-        memory: makes the object that holds the weights, from the model and the run's directions:
-            `Resident`, `Streamed` (`zoray._core.memory.streamed`) or `Zero3` (`zoray._core.memory.zero3`). With
-            `Zero3`, all processes of the replica must call the same methods in the same order; only
-            the address and the batch of a probe may differ.
-        engine: runs the model in place of this process (`zoray._core.engines`).
-        optimizer: makes the moments of an optimizer that runs on the replicas: `AdamW().make_state`.
+        model: Any module. Its parameters that require a gradient are trained in place, and must be float32, bfloat16 or
+            float16. It is put in eval mode.
+        run_seed: Seed of the directions and of stochastic rounding, below 2^64. Default: 0.
+        loss: Function from (model, batch) to `RowLosses`. Default: None, for the model's loss on the batch's `labels`.
+        objective: What a run's task minimizes and evaluates. Default: None, for the loss.
+        memory: Factory of a run's store of weights. With a sharded one, all processes must call the same methods in the
+            same order; only a probe's direction and batch may differ. Default: all weights stay on their device.
+        engine: Factory of a run's inference server, which runs the model in place of this process. Default: None.
+        optimizer: `make_state` of the optimizer whose commits the replica applies. Default: None, for SPSA and `Muon`.
 
     Attributes:
-        step: is the step of the weights: the number of commits applied.
-        optimizer: Applies commits, and holds the optimizer's moments.
-        self_check: says how the model is run, or None before the first probe.
-        incomplete_update: says whether an update or the loading of a snapshot failed halfway, so the weights are those
-            of no step.
+        step: Number of commits applied.
+        self_check: How perturbed forwards run, or None before the first probe.
+        incomplete_update: Whether an update or a load failed halfway, so that the weights are those of no step.
 
     Raises:
-        ModelError: the model has nothing to train, or a parameter that cannot be trained.
+        ModelError: The model has nothing to train, or a parameter that cannot be trained.
+
+    Example:
+        >>> replica = zoray.Replica(model)
+        >>> probes = [replica.probe(0, k, batches[k], epsilon=1e-3) for k in range(16)]
+        >>> replica.apply(zoray.commit(0, probes, learning_rate=1e-4))
     """
 
     def __init__(
@@ -87,7 +83,7 @@ class Replica:
         self.incomplete_update = False
         self.objective = objective or Objective()
         self._loss = loss
-        self._engine = engine or getattr(self.objective, "engine", None)
+        self._engine = engine
         self.self_check: SelfCheck | None = None
         self._repeat_self_check: Callable[..., tuple[Prober, SelfCheck]] | None = None
         self.known_by_row: bool | None = None  # from another replica of the run, which spares comparing losses
@@ -99,13 +95,13 @@ class Replica:
     def run_self_check(
         self, batch: Batch, compiled: bool = False, perturbed: Collection[str] | None = None
     ) -> SelfCheck:
-        """Find the fastest correct way to run the model (see `zoray._core.forward.self_check`).
+        """Find the fastest correct way to run the model, by trials on a batch.
 
         The first probe calls this. In a run, every replica calls it with the run's first batch.
 
         Args:
-            compiled: says whether to compile passes on GPUs. It takes minutes, and is worth it for thousands of steps.
-            perturbed: holds the names of the trained parameters that directions perturb; default: all.
+            compiled: Whether to compile passes on GPUs. It takes minutes, and pays off over thousands of steps.
+            perturbed: Names of the trained parameters that directions perturb. Default: None, for all.
         """
         specs = tuple(spec for spec in self.layout.specs if perturbed is None or spec.name in perturbed)
         directions = Directions(replace(self.layout, specs=specs), self.directions.run_seed)
@@ -125,7 +121,7 @@ class Replica:
         Whether directions share a forward rests on a comparison of losses, whose last bits depend on the device.
 
         Raises:
-            RunError: this replica cannot run the model in that way at all.
+            RunError: This replica cannot run the model in that way at all.
         """
         own = self.self_check
         recorded = header["identity"]["proof"].get("by_row")
@@ -150,7 +146,16 @@ class Replica:
         one_sided: bool = False,
         curvature: bool = False,
     ) -> ProbeResult:
-        """Measure the slope of the loss along one direction, as `run_pass` does for several."""
+        """Measure the slope of the loss along one direction z, at the current weights, which are only read.
+
+        Args:
+            step: Number of the step. With `direction`, it seeds z.
+            direction: Number of the direction in the step, from 0.
+            batch: Inputs of the model, with `labels`.
+            epsilon: Distance from the weights theta at which losses are taken.
+            one_sided: Whether to compare theta + epsilon z with theta, not with theta - epsilon z. Default: False.
+            curvature: Whether to also measure the second derivative along z, with one more loss. Default: False.
+        """
         return self.run_pass(step, [direction], [batch], epsilon, one_sided=one_sided, curvature=curvature)[0]
 
     def run_pass(
@@ -163,16 +168,10 @@ class Replica:
         one_sided: bool = False,
         curvature: bool = False,
     ) -> list[ProbeResult]:
-        """Measure the slopes of the loss along some directions, at the current weights, which are only read.
+        """Measure the slopes along several directions, in one forward if the model allows it.
 
-        Args:
-            step, directions: are the addresses of the directions.
-            batches: has one for each direction: inputs of the model with `labels`. With `one_sided`, all of them are
-                equal.
-            epsilon: is the distance between the weights and where the losses are taken.
-            one_sided: says whether to take the losses at theta + epsilon z and theta, the second one once for all
-                directions on a batch. Default: at theta + epsilon z and theta - epsilon z.
-            curvature: says whether to measure the curvature along the first direction too.
+        The arguments are those of `probe`, with one batch for each direction. With `one_sided`, all batches must be
+        equal. With `curvature`, it is measured along the first direction.
         """
         if one_sided:
             return one_sided_probes(self, step, directions, batches, epsilon)
@@ -209,16 +208,16 @@ class Replica:
         return self._unperturbed(batch).run
 
     def evaluate(self, batch: Batch) -> RowLosses:
-        """Return the losses of each row at the current weights."""
+        """Return the losses of a batch's rows at the current weights, without gradients."""
         prober = self._unperturbed(batch)
         with self.memory.forwards():
             return prober.evaluate(batch)
 
     def apply(self, commits: Commit | Sequence[Commit]) -> None:
-        """Apply each commit that is new to this replica: an update along directions, or a step of its optimizer.
+        """Apply a commit, or consecutive ones, in place. Those of steps that the replica has made are skipped.
 
         Raises:
-            NumericsError: a commit is missing, or an earlier update failed halfway.
+            NumericsError: A commit is missing, or an earlier update failed halfway.
         """
         given = [commits] if isinstance(commits, Commit) else commits
         missing = [commit for commit in given if commit.step >= self.step]
@@ -240,18 +239,16 @@ class Replica:
 
     @property
     def moments(self) -> Mapping[str, torch.Tensor]:
-        """Return the optimizer's moments by name. Only an optimizer that runs on the replicas has any."""
+        """Return the optimizer's moments by name. Only a `SlopeOptimizer`, such as `AdamW`, has any."""
         return self.optimizer.moments
 
     def digest(self) -> int:
-        """Return a digest of the trained weights and the moments: equal if and only if all bits are (up to 2^-64)."""
+        """Return a 64-bit digest of the trained weights and the moments. It differs if any bit does."""
         self._require_complete()
         return self.total_digest(self.memory.digest(), self.moments)
 
     def total_digest(self, of_shards: int, moments: Mapping[str, torch.Tensor]) -> int:
         """Add up the digests of all processes. Their copies of the moments count once, and must all be equal."""
-        if not moments:
-            return self.memory.total(of_shards)
         own = moments_digest(moments)
         of_first_rank = self.memory.total(own if self.memory.rank == 0 else 0)
         return (self.memory.total(of_shards + own - of_first_rank) + of_first_rank) % 2**64

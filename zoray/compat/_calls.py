@@ -72,6 +72,17 @@ def settings_with_directions(current: Function) -> Function:
     return either(earlier, current, when=lambda given: isinstance(given["directions"], int))
 
 
+def with_engine_of_objective(current: Function) -> Function:
+    """Let a `Replica` take its engine from its objective, unless it is given one."""
+
+    @functools.wraps(current)
+    def call(*arguments: Any, **keywords: Any) -> Any:
+        engine = keywords.pop("engine", None) or engine_of(keywords.get("objective"))
+        return current(*arguments, engine=engine, **keywords)
+
+    return call
+
+
 def engine_of(objective: object) -> Any:
     """Return `Objective.engine`, which a program may set in place of the argument `engine` of a `Replica`."""
     return getattr(objective, "engine", None)

@@ -17,14 +17,14 @@ from zoray._core.backward.taps import Taps, is_linear
 from zoray._core.forward.modules import is_conv1d
 
 SMALL_MATRIX = 1 << 16
-"""For a matrix with fewer weights, oneDNN takes longer to set up a product than it saves."""
+"""Number of weights below which oneDNN takes longer to set up a product than it saves."""
 
 
 class FusedLayers:
     """Finds the layers of a model that have a faster forward.
 
     Attributes:
-        inside: are the adapters' modules, which only those forwards read.
+        inside: The adapters' modules, which only those forwards read.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -48,6 +48,7 @@ class FusedLayers:
 
 
 def is_frozen_linear(module: nn.Module) -> bool:
+    """Return whether a module is a plain linear layer of which nothing is trained."""
     return is_linear(module) and not any(parameter.requires_grad for parameter in module.parameters(recurse=False))
 
 

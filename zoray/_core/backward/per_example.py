@@ -25,12 +25,11 @@ from zoray._core.forward.modules import replaced_forwards
 from zoray._core.memory.base import WeightStore
 
 _ROUNDING = 3e-5
-
 _TRIAL_TOKENS = 8
 
 _OF_TOKENS = ("input_ids", "attention_mask", "token_type_ids")
 _KNOWN = {*_OF_TOKENS, "labels", "words", "right", "candidate", "correct"}
-"""The tensors of an example that can be padded and made up. A task of the user's may have others."""
+"""Tensors of an example that can be padded and made up. A task of the user's may have others."""
 
 
 class PerExample:
@@ -49,7 +48,7 @@ class PerExample:
             for spec, end in zip(specs, ends, strict=True)
         }
         self._layers = [
-            module for module in model.modules() if any(each in self._spans for each in module._parameters.values())
+            module for module in model.modules() if not self._spans.keys().isdisjoint(module.parameters(recurse=False))
         ]
         self._frozen = {module: FrozenHead(module) for module in model.modules() if is_frozen_linear(module)}
         self._is_precise = all(parameter.dtype == torch.float32 for parameter in model.parameters())
@@ -58,7 +57,7 @@ class PerExample:
         self._longest = longest
 
     def batches(self, examples: Sequence[Batch], rows: int) -> Iterator[Batch]:
-        """Yield batches of at most so many examples. None is padded for the sake of another."""
+        """Yield batches of at most `rows` examples. None is padded for the sake of another."""
         by_shape: dict[tuple[torch.Size, ...], list[Batch]] = defaultdict(list)
         for example in examples:
             padded = self._padded(example)

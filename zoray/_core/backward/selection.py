@@ -27,10 +27,10 @@ def lower_parameters(model: nn.Module, top_blocks: int | None, rules: int = 3) -
     """Return the trained parameters that come before the top blocks, by name, or none if `top_blocks` is None.
 
     Args:
-        rules: is the run's `model_rules`.
+        rules: The run's `model_rules`.
 
     Raises:
-        ConfigError: no trained block lies below so many.
+        ConfigError: No trained block lies below the top ones.
     """
     if top_blocks is None:
         return {}

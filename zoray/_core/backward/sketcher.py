@@ -2,6 +2,7 @@
 
 With checkpointing, the forward keeps the input of each block and nothing else. The backward pass runs the block again,
 and only then are its weights needed. So streamed and sharded weights come one block at a time, in both directions.
+`Headroom` decides whether a pass can go without checkpointing, and `Determinism` makes it repeatable on GPUs.
 """
 
 from __future__ import annotations
@@ -37,6 +38,12 @@ from zoray.errors import ModelError, reason, shorten
 
 _USE_SPSA = "set estimator to spsa, which needs forward passes only"
 
+_T = TypeVar("_T")
+_REFUSAL = " does not have a deterministic implementation"
+
+_KEPT_PER_FEATURE = 2
+"""Upper estimate of the numbers that autograd keeps for each input and output feature of a block's matrices."""
+
 
 class _Part(NamedTuple):
     """Modules, and the parameters that no other part uses."""
@@ -49,12 +56,12 @@ class Sketcher:
     """Runs the backward passes of a replica.
 
     Args:
-        losses: runs the model on a batch.
+        losses: Function that runs the model on a batch.
 
     Attributes:
-        fused: gives LoRA layers a faster forward.
-        packed: runs the rows of a batch as one; `can_pack` must have said that the model allows it.
-        as_tree: lets packed rows share the tokens that they begin with.
+        fused: Whether LoRA layers get a faster forward.
+        packed: Whether the rows of a batch run as one. `can_pack` must have allowed it.
+        as_tree: Whether packed rows compute a shared prefix once.
     """
 
     fused = False
@@ -76,7 +83,7 @@ class Sketcher:
 
     @cached_property
     def headroom(self) -> Headroom:
-        """Return what tells whether a pass needs checkpointing."""
+        """Return the estimate of whether a pass needs checkpointing."""
         return Headroom(self._model)
 
     def can_pack(self, batch: Batch) -> bool:
@@ -130,7 +137,7 @@ class Sketcher:
         """Try a backward pass, and warn of trained parameters that it does not reach.
 
         Raises:
-            ModelError: the model has no backward pass.
+            ModelError: The model has no backward pass.
         """
         try:
             _, taps = self.backward(0, batch, ranks, checkpointing)
@@ -236,15 +243,11 @@ def _parts(model: nn.Module) -> tuple[dict[nn.Module, _Part], _Part]:
     return parts, _Part(outside, [parameter for parameter in model.parameters() if parameter in in_rest])
 
 
-# Makes backward passes repeatable on GPUs, where fused attention by default adds in the order of its threads.
-
-
-_T = TypeVar("_T")
-_REFUSAL = " does not have a deterministic implementation"
-
-
 class Determinism:
-    """Runs the passes of one model with torch's deterministic algorithms, unless torch has none for it."""
+    """Runs the passes of one model with torch's deterministic algorithms, unless torch has none for it.
+
+    By default, a GPU's fused attention adds in the order of its threads.
+    """
 
     def __init__(self) -> None:
         self._refused = False
@@ -279,13 +282,6 @@ def _deterministic_algorithms() -> Iterator[None]:
     finally:
         settings.fill_uninitialized_memory = filled
         torch.use_deterministic_algorithms(was_enabled, warn_only=warned_only)
-
-
-# Decides whether a backward pass has the memory to keep all its activations, and so need not run its blocks twice.
-
-
-_KEPT_PER_FEATURE = 2
-"""Autograd keeps at most about so many numbers for each input and output feature of a block's matrices."""
 
 
 class Headroom:

@@ -23,6 +23,9 @@ from zoray._core.forward.modules import is_conv1d
 Basis = torch.Tensor | None
 """Signs (rank, length); None stands for the identity."""
 
+_PENDING_BYTES = 64 << 20
+"""Size of the queued factors at which `Products` computes them."""
+
 
 def unpack_on_device(packed: Bytes, device: torch.device, dtype: torch.dtype) -> torch.Tensor:
     """Return the signs of packed bytes, (bytes, 8). Only the bytes cross the bus."""
@@ -34,13 +37,13 @@ class Tap:
     """The sketch of one parameter in one pass.
 
     Args:
-        signs: holds all bases of the step (see `unpack_on_device`).
-        sketches: are the entries of all sketches, flat.
+        signs: All bases of the step (see `unpack_on_device`).
+        sketches: Entries of all sketches, flat.
 
     Attributes:
-        left, right: are A^T and B^T.
-        sketch: is the sum of all that was added, float32 (p, q).
-        reached: says whether anything was added.
+        left, right: A^T and B^T.
+        sketch: Sum of all that was added, float32 (p, q).
+        reached: Whether anything was added.
     """
 
     def __init__(self, spec: SketchSpec, signs: torch.Tensor, sketches: torch.Tensor) -> None:
@@ -60,16 +63,11 @@ class Tap:
 class Taps(dict[nn.Parameter, Tap]):
     """The tap of each parameter that has a sketch, for one pass.
 
-    Args:
-        parameters: are the trained ones, by name.
-        signs: holds all bases of the step (see `unpack_on_device`).
-
     Attributes:
-        sketches: are the entries of all sketches in one tensor, so that they leave a GPU in one copy.
-        products: are the terms of linear layers. The sketches are complete when it is flushed.
-        anchor: is a scalar that requires a gradient. Every tap depends on it, which makes autograd visit the tap.
-        will_recompute: says whether the running forward is repeated in the backward pass, so nothing that it saves is
-            read.
+        sketches: Entries of all sketches in one tensor, so that they leave a GPU in one copy.
+        products: Pending terms of linear layers. The sketches are complete when it is flushed.
+        anchor: Scalar that requires a gradient. Every tap depends on it, which makes autograd visit the tap.
+        will_recompute: Whether the backward pass repeats the running forward, so that nothing that it saves is read.
     """
 
     def __init__(self, layout: SketchLayout, parameters: Mapping[str, nn.Parameter], signs: torch.Tensor) -> None:
@@ -242,13 +240,6 @@ def _projection_dtype(values: torch.Tensor) -> torch.dtype:
     return torch.float32 if values.dtype == torch.float16 else values.dtype
 
 
-# The last step of a linear layer's sketch: sketch += left^T right, of two matrices with a row for each token.
-
-
-_PENDING_BYTES = 64 << 20
-"""Flush once the queued factors exceed this many bytes."""
-
-
 class _Term(NamedTuple):
     sketch: torch.Tensor
     left: torch.Tensor
@@ -256,11 +247,11 @@ class _Term(NamedTuple):
 
 
 class Products:
-    """Adds such products to sketches, in float32.
+    """Adds left^T right to sketches, in float32. Both factors have a row for each token.
 
     Args:
-        batched: says whether to collect products of equal shape, and compute them together. Each is so small that a GPU
-            takes longer to launch its kernels than to run them.
+        batched: Whether to compute products of equal shape together. Each is so small that a GPU takes longer to launch
+            its kernels than to run them.
     """
 
     def __init__(self, batched: bool) -> None:

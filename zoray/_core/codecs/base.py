@@ -10,7 +10,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Generic, Literal, NamedTuple, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, Protocol, Self, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 _Measured = TypeVar("_Measured")
 Combined = TypeVar("Combined")
+_Inner = TypeVar("_Inner", bound="Codec[Any, Any]")
 _Float = TypeVar("_Float", np.float32, np.float64)
 
 Aggregation = Literal["mean", "trimmed_mean", "median"]
@@ -38,7 +39,7 @@ _OUTLIER_FACTOR = 5.0
 """An outlier's least distance from the aggregate, as a multiple of the median pass's."""
 
 _WHOLE = 1 << 24
-"""Shares are rounded to multiples of 1 / this, so that the weights of passes are integers."""
+"""Denominator to which shares are rounded, so that the weights of passes are integers."""
 
 
 class Codec(ABC, Generic[_Measured, Combined]):
@@ -86,6 +87,30 @@ class Codec(ABC, Generic[_Measured, Combined]):
         return None
 
 
+@dataclass(frozen=True)
+class WrappingCodec(Codec[_Measured, Combined], Generic[_Measured, Combined, _Inner]):
+    """A codec that adds to the messages of another, which decides what passes measure."""
+
+    inner: _Inner
+
+    def prepare(self, replica: Replica, unreached: Collection[str]) -> Prepared:
+        """Prepare the inner codec."""
+        return self.inner.prepare(replica, unreached)
+
+    def for_ledger(self, header: Prepared) -> Self:
+        """Return the codec with what was recorded when the run began."""
+        return replace(self, inner=self.inner.for_ledger(header))
+
+    def commit_bytes(self, weights: int) -> int:
+        """Return the bytes of the inner codec."""
+        return self.inner.commit_bytes(weights)
+
+    @property
+    def decoder(self) -> Decoder | None:
+        """Return the inner codec's decoder."""
+        return self.inner.decoder
+
+
 class Shapes(NamedTuple):
     """What a backward pass measures of each trained parameter. The ledger's header records it.
 
@@ -99,11 +124,7 @@ class Shapes(NamedTuple):
 
 
 class Weighted(NamedTuple):
-    """The message of a pass with targets.
-
-    Attributes:
-        weight: Number of times that the pass counts.
-    """
+    """The message of a pass with targets, which counts `weight` times."""
 
     result: PassResult
     sketches: PassSketches
@@ -217,7 +238,7 @@ class GradientCodec(Codec[Gradient, StepGradient[Values]]):
 
 
 def share_weights(shares: Sequence[float], passes: int) -> list[int]:
-    """Return the integer weight of each of a step's passes, of which each share has equally many in a row."""
+    """Return the integer weight of each of a step's passes, which come in one equally long run for each share."""
     weights = [max(1, round(share * _WHOLE)) for share in shares] or [1]
     return [weight for weight in weights for _ in range(passes // len(weights))]
 

@@ -23,22 +23,22 @@ if TYPE_CHECKING:
     from zoray._core.replica import Replica
 
 _RECORD_BYTES = 256
-"""A commit needs these bytes besides its sketches: header, hash, and a hybrid's coefficients and state."""
+"""Bytes of a commit besides its sketches: header, hash, and a hybrid's coefficients and state."""
 
 _USUAL_MAGNITUDE = 0.02
-"""Stands in for the magnitude of a parameter that is all zeros. Transformers are initialized with it."""
+"""Magnitude that is assumed for a parameter that is all zeros. Transformers are initialized with it."""
 
 _LORA_A_FACTOR = 10.0
-"""A acts through B, which starts at 0 and stays small. So it needs longer steps than its own size suggests."""
+"""Factor of the steps of LoRA's A. It acts through B, which starts at 0 and stays small."""
 
 _NEW_TOKEN_FACTOR = 10.0
-"""The row of a new token must change by as much as a trained row is large, where other weights change little."""
+"""Factor of the steps of a new token's row, which must change by the whole size of a trained row."""
 
 _SAMPLED_FROM = 1 << 18
-"""From so many weights on, a sample gives a parameter's magnitude."""
+"""Number of weights from which on a sample gives a parameter's magnitude."""
 
 _STRIDE = 61
-"""The sample's stride is a prime, so that it visits all columns."""
+"""Stride of that sample: a prime, so that it visits all columns."""
 
 
 def plan_sketches(
@@ -47,10 +47,10 @@ def plan_sketches(
     """Return for each trained parameter the ranks of its sketch, and the RMS of eta C at a learning rate of 1.
 
     Args:
-        without_sketch: holds the names of parameters that get ranks of 0.
+        without_sketch: Names of the parameters that get ranks of 0.
 
     Raises:
-        ConfigError: the bytes are too few for this model.
+        ConfigError: The bytes are too few for this model.
     """
     specs = replica.layout.specs
     sketched = [spec for spec in specs if spec.name not in without_sketch]
@@ -97,7 +97,7 @@ def _magnitudes(replica: Replica) -> Mapping[str, float]:
     magnitudes = {parameter: _magnitude(memory, parameter) for parameter in memory.parameters.values()}
     layer: Any
     for layer in replica.model.modules():
-        if "token_rows" in layer._modules:
+        if "token_rows" in dict(layer.named_children()):
             magnitudes[layer.token_rows.change.weight] = _NEW_TOKEN_FACTOR * _magnitude(memory, layer.weight)
         for adapter, down in layer.lora_A.items() if hasattr(layer, "lora_A") else ():
             up = layer.lora_B[adapter].weight

@@ -36,17 +36,14 @@ if TYPE_CHECKING:
 
 Floats = npt.NDArray[np.float64]
 
-
 _EXACT = 2**24
-"""float32 holds all integers up to this."""
-
+"""Limit up to which float32 holds all integers."""
 
 _GROUP = 32
 """Passes that are added in one float32 product."""
 
-
 _LARGEST_WEIGHT = _EXACT // (128 * _GROUP)
-"""Up to this, a group's weighted sum of int8 slopes is exact."""
+"""Largest weight at which a group's weighted sum of int8 slopes is exact."""
 
 
 class SummedSketches(NamedTuple):
@@ -54,7 +51,7 @@ class SummedSketches(NamedTuple):
 
     Attributes:
         summed: Entries of all sketches, one parameter after the other.
-        factor: Turns them into those of the step's gradient.
+        factor: Factor that turns them into those of the step's gradient.
     """
 
     shapes: Shapes
@@ -64,11 +61,7 @@ class SummedSketches(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class SketchCodec(GradientCodec[SummedSketches]):
-    """Sends sketches.
-
-    Attributes:
-        budget: Most bytes of a message, and of a commit.
-    """
+    """Sends sketches. A message and a commit have at most `budget` bytes."""
 
     budget: int
 
@@ -135,17 +128,14 @@ def repeated(weighted: Weighted) -> PassSketches:
 
 
 class Aggregate(NamedTuple):
-    """The sketches of a whole step, all parameters one after the other, and how many passes are outliers."""
+    """The sketches of a whole step, all parameters one after the other, and the number of outlying passes."""
 
     summed: Floats
     outliers: int = 0
 
 
 def aggregate(passes: Sequence[PassSketches], ranks: Sequence[Ranks], how: Aggregation = "mean") -> Aggregate:
-    """Return the sum of the passes' sketches; or a robust mean per target, times the targets.
-
-    Two passes have only a sum.
-    """
+    """Return the sum of the passes' sketches, or a robust mean per target times the number of targets."""
     if not is_robust_mean(how, len(passes)):
         return Aggregate(add_sketches(passes, ranks))
     targets = np.array([sketches.targets for sketches in passes])

@@ -52,28 +52,27 @@ Table = npt.NDArray[np.generic]
 
 _QUARTER_OCTAVES = (1.0, 1.1892071, 1.4142135, 1.6817929)
 _SCALES = np.array([math.ldexp(_QUARTER_OCTAVES[code % 4], code // 4 - 20) for code in range(256)], np.float32)
-"""The RMS that each value of a block's scale byte stands for: 2^-20 to 2^44."""
+"""RMS that each value of a block's scale byte stands for: 2^-20 to 2^44."""
 
 _SCALE_BORDERS = SLOPE_BLOCK * _SCALES[:-1] * _SCALES[1:]
-"""The sums of squares at which a block gets the next scale."""
+"""Sums of squares at which a block gets the next scale."""
 
 _DECODED_SCALES = np.concatenate([np.zeros(1, np.float32), _SCALES[1:]])
-"""The lowest scale stands for 0, so that a weight without a gradient gets no rounding noise."""
+"""Scales as they are decoded. The lowest is 0, so that a weight without a gradient gets no rounding noise."""
 
 LARGEST = 2.0**43
-"""No value that a pass rounds may be larger."""
+"""Largest value that a pass may round."""
 
 _FIXED_POINT = 1024
-"""A block is rounded to integers of this RMS. Its product with a rotation then stays below 2^24."""
-
+"""RMS of the integers to which a block is rounded. Its product with a rotation then stays below 2^24."""
 
 _CHUNK = 1024
-"""Blocks that are combined at a time. They stay in a CPU's cache, and memory does not grow with the adapter."""
+"""Blocks per chunk. They stay in a CPU's cache, and memory does not grow with the adapter."""
 
 _MOST_THREADS = 8
 
 _LEVEL_CHANGES = 2.8
-"""Rounding to b bits turns a relative difference d into a squared one of about d times this / 2^b."""
+"""The c with which rounding to b bits turns a relative difference d into a squared one of about c d / 2^b."""
 
 
 class MeanSlopes(NamedTuple):
@@ -89,7 +88,7 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
 
     Attributes:
         bits: Size of a slope: 1, 2, 4 or 8.
-        seed: Seed of the directions.
+        seed: Seed of the rotations.
     """
 
     bits: int
@@ -177,9 +176,9 @@ class _Grid(NamedTuple):
     """The levels for a standard normal number y (Max 1960).
 
     Attributes:
-        spacing: is the distance between two thresholds.
-        levels: are integers, so that their product with a rotation is exact.
-        unit: is 1 / E[level(y) y]. With this factor, the rounded vector is right on average.
+        spacing: Distance between two thresholds.
+        levels: Integers, so that their product with a rotation is exact.
+        unit: 1 / E[level(y) y]. With this factor, the rounded vector is right on average.
     """
 
     spacing: float

@@ -1,4 +1,8 @@
-"""Batches: joining, splitting and padding their rows."""
+"""Batches: joining, splitting and padding their rows, and running one in parts if it does not fit into memory.
+
+Such a part is collated anew from its examples, so the rows of an example stay together, and short ones lose the padding
+of a long one. Nothing is remembered: a batch that fits gives the same bits as on a machine where all do.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +27,17 @@ A multi-label classification has labels (rows, classes), float32.
 """
 
 TEMPERATURE = "_temperature"
-"""The name of a batch's scalar that divides the logits. Names that begin with `_` do not reach the model."""
+"""Name of a batch's scalar that divides the logits. Names that begin with `_` do not reach the model."""
 
 IGNORED = -100
-"""The label of rows and tokens that are no targets, as in `torch` and `transformers`."""
+"""Label of rows and tokens that are no targets, as in `torch` and `transformers`."""
+
+_T = TypeVar("_T")
+Indices = npt.NDArray[np.int64]
 
 
 def count_rows(batch: Batch) -> int:
-    """Count the rows of a batch: those of `labels`, or of the first tensor if it has none."""
+    """Return the number of rows: those of `labels`, or of the first tensor if it has none."""
     if not batch:
         raise DataError("The batch is empty.")
     return len(batch["labels"] if "labels" in batch else next(iter(batch.values())))
@@ -47,12 +54,10 @@ def has_rows(tensor: torch.Tensor, rows: int) -> bool:
 
 
 def join_batches(batches: Sequence[Batch], padding: int = 0) -> Batch:
-    """Concatenate the rows of all batches.
-
-    Shorter rows are padded: tokens with `padding`, labels with -100, and the rest with zeros.
+    """Concatenate the rows of all batches. Tokens are padded with `padding`, labels with -100, and the rest with 0.
 
     Raises:
-        RowsUnclear: the batches differ in a tensor that has no rows.
+        RowsUnclear: The batches differ in a tensor that has no rows.
     """
     first = batches[0]
     if len(batches) == 1:
@@ -70,7 +75,7 @@ def join_batches(batches: Sequence[Batch], padding: int = 0) -> Batch:
 
 
 def split_batch(batch: Batch, sizes: Sequence[int]) -> list[Batch]:
-    """Split a batch into parts of so many rows. This undoes `join_batches`, but for the padding."""
+    """Split a batch into parts with these numbers of rows. This undoes `join_batches`, but for the padding."""
     parts = {
         name: torch.split(tensor, list(sizes)) if has_rows(tensor, sum(sizes)) else [tensor] * len(sizes)
         for name, tensor in batch.items()
@@ -97,7 +102,7 @@ def pad_to_width(name: str, tensor: torch.Tensor, width: int, padding: int = 0) 
     """Pad the second dimension of a batch's tensor to this size. Prompts are padded on the left.
 
     Args:
-        padding: fills up tokens. A mask hides it, but a classifier over a decoder looks for the last token before it.
+        padding: Token to pad with. A mask hides it, but a classifier over a decoder looks for the last token before it.
     """
     missing = width - tensor.shape[1]
     if not missing:
@@ -111,8 +116,7 @@ def pad_to_bucket(batch: Batch, padding: int, longest: int | None = None) -> Bat
     """Pad the batch's rows to the next of 8, 12, 16, 24, 32, 48, ..., because each width is compiled by itself.
 
     Args:
-        padding: is the token to pad with.
-        longest: is the most tokens that the model takes.
+        longest: Most tokens that the model takes.
     """
     if "attention_mask" not in batch:
         return batch
@@ -127,6 +131,7 @@ def pad_to_bucket(batch: Batch, padding: int, longest: int | None = None) -> Bat
 
 
 def are_tokens(labels: torch.Tensor) -> bool:
+    """Return whether labels are tokens, and not classes or numbers."""
     return labels.dim() == 2 and not labels.is_floating_point()
 
 
@@ -145,23 +150,13 @@ def _bucket(tokens: int, longest: int | None) -> int:
     return max(tokens, min(width, longest or width))
 
 
-# Runs a batch in parts if it does not fit into memory.
-#
-# A part is collated anew from its examples, so the rows of an example stay together, and short ones lose the padding
-# of a long one. Nothing is remembered: a batch that fits gives the same bits as on a machine where all do.
-
-
-_T = TypeVar("_T")
-Indices = npt.NDArray[np.int64]
-
-
 class Divisible(dict[str, torch.Tensor]):
-    """A batch that knows how it was made.
+    """A batch that can collate any of its examples again.
 
     Attributes:
-        collate: returns the batch of some examples.
+        collate: Function that returns the batch of some examples.
         ids: The indices of its examples. In a matrix they are the first column, and the others are for `collate`.
-        max_tokens: is the key `memory.max_tokens`.
+        max_tokens: The key `memory.max_tokens`.
     """
 
     def __init__(self, collate: Callable[[Indices], Batch], ids: Indices) -> None:

@@ -14,17 +14,17 @@ from zoray._core.devices import out_of_memory
 from zoray.errors import reason
 
 _SHAPES = 64
-"""Shapes of passes that are compiled; further ones run eagerly."""
+"""Number of shapes that are compiled; further ones run eagerly."""
 
 _FEW_TOKENS = 4096
-"""Up to so many tokens a GPU waits for the CPU's launches, so passes run as CUDA graphs."""
+"""Number of tokens up to which a GPU waits for the CPU's launches, so passes run as CUDA graphs."""
 
 
 class CompiledForward:
     """Runs a model's forward compiled, or eagerly if the compiler fails.
 
     Args:
-        model: is resident, and with slots for all that is trained. Its forward is taken as it is now.
+        model: A resident model, with slots for all that is trained. Its forward is taken as it is now.
     """
 
     def __init__(self, model: nn.Module) -> None:

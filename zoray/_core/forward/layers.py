@@ -26,16 +26,11 @@ Specs = Mapping[nn.Parameter, ParamSpec]
 
 
 class Layer:
-    """A module that uses trained parameters.
-
-    Args:
-        slots: holds what the pass adds to the weights.
-        name: is the module's name in the model.
-        specs: describe the trained parameters that it uses.
+    """The perturbed forward of a module that uses the trained parameters in `specs`.
 
     Attributes:
-        by_row: says whether each row may have a direction and a sign of its own.
-        rows: says which of its inputs have the rows in front (see `zoray._core.forward.rows`).
+        by_row: Whether each row may have a direction and a sign of its own.
+        rows: Which of its inputs have the rows in front (see `forward.rows`).
     """
 
     by_row = True
@@ -110,8 +105,8 @@ class LinearLayer(Layer):
         """Return the output for single tokens, a range of features at a time.
 
         Args:
-            x: holds the inputs (tokens, in).
-            row: is the row of the pass that each token is from.
+            x: Inputs, (tokens, in).
+            row: Row of the pass that each token is from.
         """
         matrix, base, a, b = self._parts(x.dtype)
         slot = row // (self.slots.rows // self.slots.count)
@@ -142,7 +137,7 @@ class LinearLayer(Layer):
 
 
 class CopiedModule(Layer):
-    """Any module at all; it runs with perturbed copies of its parameters."""
+    """Any module. It runs with perturbed copies of its parameters."""
 
     by_row = False
 
@@ -224,7 +219,7 @@ class NormLayer(CopiedModule):
 
 
 def make_layer(slots: Slots, module: nn.Module, name: str, specs: Specs) -> Layer:
-    """Return the layer for a module; the arguments are those of `Layer`.
+    """Return the fastest layer that suits a module.
 
     A class that derives from `nn.Linear` and has a `forward` of its own is not that layer, nor is an instance that
     another library has given a `forward`.

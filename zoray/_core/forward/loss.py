@@ -20,16 +20,15 @@ from zoray._core.methods.base import total
 
 @dataclass(frozen=True, slots=True)
 class RowLosses:
-    """Losses of a batch, shape (rows,) each.
+    """The losses of a batch, with one entry for each row.
 
     Attributes:
-        sums: is the sum over the row's targets, float64.
-        counts: is the number of targets, int64.
-        correct: says whether the most likely class is the right one, for a classification.
-        scores: rate the model's outputs (float64, higher is better), where an evaluation measures one.
-        outputs: are the log-likelihoods of the batch's `words`, if it has any; else the logits, if they exist as a
-            whole.
-        tokens: holds the loss at each label, (rows, T) with 0 elsewhere, if the targets are tokens.
+        sums: Loss of each row, summed over its targets; float64 (rows,).
+        counts: Number of each row's targets; int64 (rows,).
+        correct: Whether a classifier's most likely class is the right one; (rows,). Default: None.
+        scores: Score that an evaluation gives each output, where higher is better; float64 (rows,). Default: None.
+        outputs: Log-likelihoods of the label words, or the logits if they exist as a whole. Default: None.
+        tokens: Loss at each label, and 0 elsewhere, if the targets are tokens; (rows, T). Default: None.
     """
 
     sums: torch.Tensor
@@ -46,7 +45,7 @@ class RowLosses:
         return self.tokens
 
     def split(self, sizes: Sequence[int]) -> list[RowLosses]:
-        """Return the losses of parts of the rows, in order; `sizes` says how many rows each has."""
+        """Return the losses of consecutive parts with these numbers of rows."""
         tensors = self.sums, self.counts, self.correct, self.scores, self.outputs
         columns = [[None] * len(sizes) if tensor is None else torch.split(tensor, list(sizes)) for tensor in tensors]
         return [RowLosses(*part) for part in zip(*columns, strict=True)]
@@ -58,8 +57,7 @@ class RowLosses:
     def noise(self) -> float | None:
         """Return a sample with mean 0 and the variance of `mean`, or None without two rows with a target.
 
-        It is (m_1 - m_2) sqrt(n_1 n_2) / n, with the means m of n_1 and n_2 targets in the two
-        halves of the rows.
+        It is (m_1 - m_2) sqrt(n_1 n_2) / n, with the means m of n_1 and n_2 targets in the two halves of the rows.
         """
         # Two transfers from a device, and not one for every number.
         sums: list[float] = self.sums.tolist()
@@ -73,7 +71,7 @@ class RowLosses:
         return (total(sums[:middle]) / n_1 - total(sums[middle:]) / n_2) * math.sqrt(n_1 * n_2) / (n_1 + n_2)
 
     def summary(self) -> Evaluation:
-        """Return the sums over the examples: the rows that have a target."""
+        """Return the sums that an evaluation reports, over the rows that have a target."""
         losses = (self.sums / self.counts)[self.counts > 0]
         correct = 0 if self.correct is None else int(self.correct.sum())
         score = 0.0 if self.scores is None else float(self.scores.sum())

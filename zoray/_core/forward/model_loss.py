@@ -8,6 +8,9 @@
 | (rows, T) | (rows, T, vocabulary) | cross entropy of each token |
 
 For any other head, the user gives a loss. Labels of -100 are no targets.
+
+Cross entropies of tokens are computed a slice of the vocabulary at a time. The logits of a slice stay in a CPU's cache,
+and those of all tokens never exist together.
 """
 
 from __future__ import annotations
@@ -40,19 +43,26 @@ _OF_GENERATION = {"prompt_ids", "prompt_mask", "references", "examples", "draws"
 _NO_INPUTS = {"labels", *_OF_CANDIDATES, *_OF_GENERATION}
 """What a batch has besides the model's inputs: labels, and what objectives need. Losses add names with `_`."""
 
+_CPU_LOGITS = 1 << 20
+_GPU_LOGITS = 1 << 26
+"""Numbers of logits that exist at a time."""
+
+_WIDEST = 1 << 14
+"""Tokens of the vocabulary in a slice. Of 16-bit weights, a slice may be copied to float32."""
+
 
 class ModelLoss:
     """Losses of each row of a batch.
 
     Args:
-        model: returns logits, or an output with `logits`.
-        shifted: says whether the logits at t belong to the label at t + 1, as in causal language models.
-        head: is the module that computes the logits, if the model returns its output untouched. It then runs for
+        model: Module that returns logits, or an output with `logits`.
+        shifted: Whether the logits at t belong to the label at t + 1, as in causal language models.
+        head: Module that computes the logits, if the model returns its output untouched. It then runs for
             labeled tokens only, a slice of the vocabulary at a time.
 
     Attributes:
-        accepted: holds the names of the arguments that the model's forward takes.
-        checkpointing: says whether a backward pass computes the logits of each slice again, and none are kept for it.
+        accepted: Names of the arguments that the model's forward takes.
+        checkpointing: Whether a backward pass computes the logits of each slice again, and keeps none.
     """
 
     checkpointing = False
@@ -106,22 +116,14 @@ class ModelLoss:
         return self.model(**inputs)
 
     def logits(self, output: Any) -> torch.Tensor:
-        """Return the logits in the model's output.
-
-        Raises:
-            ModelError: there are none.
-        """
+        """Return the logits in the model's output, or raise `ModelError`."""
         logits = output if isinstance(output, torch.Tensor) else getattr(output, "logits", None)
         if not isinstance(logits, torch.Tensor):
             raise ModelError(f"{type(self.model).__name__} returns no logits.", advice=OWN_LOSS)
         return logits
 
     def from_logits(self, logits: torch.Tensor, batch: Batch) -> RowLosses:
-        """Return the losses of each row from logits of one of the shapes above.
-
-        Raises:
-            ModelError: the logits or the labels have another shape.
-        """
+        """Return the losses of each row from logits of one of the shapes above. Any other raises `ModelError`."""
         labels = batch["labels"]
         shape = logits.shape
         if labels.dim() == 1 and shape == (len(labels), 1):
@@ -131,9 +133,8 @@ class ModelLoss:
             return _multi_label_losses(logits, labels)
         if labels.is_floating_point() or labels.shape != shape[:-1] or labels.dim() not in (1, 2):
             what = f"logits of shape {tuple(shape)} for labels of shape {tuple(labels.shape)}"
-            raise ModelError(
-                f"{type(self.model).__name__} returns {what}, and no loss is known for these.", advice=OWN_LOSS
-            )
+            name = type(self.model).__name__
+            raise ModelError(f"{name} returns {what}, and no loss is known for these.", advice=OWN_LOSS)
         if labels.dim() == 1:
             losses = functional.cross_entropy(logits.double(), labels, reduction="none", ignore_index=IGNORED)
             return RowLosses(losses, (labels != IGNORED).long(), logits.argmax(1) == labels, outputs=logits)
@@ -142,6 +143,7 @@ class ModelLoss:
 
 
 def has_multiple_labels(model: nn.Module) -> bool:
+    """Return whether a classifier lets an example have several classes."""
     return getattr(getattr(model, "config", model), "problem_type", None) == "multi_label_classification"
 
 
@@ -156,14 +158,12 @@ def _multi_label_losses(logits: torch.Tensor, labels: torch.Tensor) -> RowLosses
 
 
 def identity_forward(hidden: torch.Tensor) -> torch.Tensor:
+    """Stand in for a head, so that the model returns its hidden states."""
     return hidden
 
 
 def _outputs_of(head: nn.Linear) -> Callable[[torch.Tensor, torch.Tensor], Logits]:
-    """Return a function that computes a linear layer's outputs for some tokens.
-
-    They are perturbed or tapped if the layer is.
-    """
+    """Return a function that computes a linear layer's outputs for some tokens, perturbed or tapped if it is."""
     layer = head.__dict__.get("forward")
     of_tokens: Callable[[torch.Tensor, torch.Tensor], Logits] | None = getattr(layer, "of_tokens", None)
     if of_tokens is not None:
@@ -186,20 +186,6 @@ def _decoder_inputs(model: Any, labels: torch.Tensor) -> torch.Tensor:
     return tokens
 
 
-# Cross entropies of tokens, from a slice of the vocabulary at a time.
-#
-# The logits of a slice stay in a CPU's cache, and those of all tokens never exist together.
-
-
-_CPU_LOGITS = 1 << 20
-"""Logits that exist at a time on a CPU."""
-
-_GPU_LOGITS = 1 << 26
-
-_WIDEST = 1 << 14
-"""Tokens of the vocabulary in a slice. Of 16-bit weights, a slice may be copied to float32."""
-
-
 def token_losses(
     batch: Batch,
     shifted: bool,
@@ -207,14 +193,12 @@ def token_losses(
     vocabulary: int,
     checkpointing: bool = False,
 ) -> RowLosses:
-    """Return the losses of each row, and the log-likelihoods of its `words` if the batch has any.
+    """Return the losses of each row, and the log-likelihoods of its `words`. `ModelLoss` describes the flags.
 
     Args:
-        batch: has `labels` (rows, T). With `words` (rows, n), a row has one label, and these are other tokens that
-            could stand in its place. A scalar `TEMPERATURE` divides the logits.
-        shifted: says whether the logits at t belong to the label at t + 1.
-        logits_at: returns the logits of tokens, given their rows and their places in them.
-        checkpointing: says whether a backward pass computes the logits of each slice again.
+        batch: Batch with `labels` (rows, T). With `words` (rows, n), a row has one label, and these are other tokens
+            that could stand in its place. A scalar `TEMPERATURE` divides the logits.
+        logits_at: Function that returns the logits of tokens, given their rows and their places in them.
     """
     labels = batch["labels"]
     words = batch.get("words")

@@ -1,4 +1,8 @@
-"""What passes minimize and evaluations measure: the loss, or a score of the model's outputs."""
+"""What SPSA minimizes and evaluations measure: the loss of each example, or a score of the model's outputs.
+
+An objective belongs to a task. It starts from the model's losses of rows (`model_loss`, or a user's `LossFunction`). A
+backward pass gives its losses of examples to a `zoray.Loss`, which makes one scalar of them.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +23,11 @@ from zoray._core.forward.score import ACCURACY, F1, Score
 from zoray._core.functions import implementation_of
 
 Losses = Callable[[], RowLosses]
-"""Runs the model and returns the losses of the batch's rows."""
+"""A function that runs the model, and returns the losses of the batch's rows."""
 
 
 class Objective:
-    """The loss of each row, or a score instead.
-
-    Args:
-        score: is what probes maximize in place of minimizing the loss.
-    """
+    """The loss of each row. With a `score`, probes maximize that instead."""
 
     generates = False
     """Whether passes generate text, token by token."""
@@ -91,12 +91,11 @@ class Objective:
 class Candidates(Objective):
     """Examples with several candidates, of which one or more are right.
 
-    Either an example is one row, whose label is one of the `words` (rows, candidates) that could
-    stand in its place, number `right` (rows,). Or it has a row for each candidate, numbered by
-    `candidate`, and `correct` says which are right.
+    Either an example is one row, whose label is number `right` (rows,) of the `words` (rows, candidates) that could
+    stand in its place. Or it has a row for each candidate, numbered by `candidate`, and `correct` says which are right.
 
     Args:
-        answer_only: says whether the loss is that of the first right candidate. Otherwise it is the cross entropy of
+        answer_only: Whether the loss is that of the first right candidate. Otherwise it is the cross entropy of
             that one among all, by mean log-likelihoods per token.
     """
 
@@ -132,9 +131,8 @@ class Text(Objective):
     """Text that the model generates after `prompt_ids`, compared with `references`.
 
     Args:
-        generator: runs the model and returns a text for each row.
-        score: is what probes maximize.
-        rules: is the run's `data_rules`.
+        generator: Function that runs the model, and returns a text for each row.
+        rules: The run's `data_rules`.
     """
 
     needs_logits = False
@@ -177,9 +175,8 @@ class Text(Objective):
 
 def _without_tokens(by_example: RowLosses) -> RowLosses:
     """Drop the outputs for each token, which may be large, and keep those for each class or word."""
-    return (
-        by_example if by_example.outputs is None or by_example.outputs.dim() < 3 else replace(by_example, outputs=None)
-    )
+    is_small = by_example.outputs is None or by_example.outputs.dim() < 3
+    return by_example if is_small else replace(by_example, outputs=None)
 
 
 def references(batch: Batch) -> list[list[str]]:

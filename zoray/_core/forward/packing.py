@@ -42,7 +42,7 @@ class PackedLoss(ModelLoss):
             or not can_pack_length(self.model, len(columns), int(lengths.sum()))
         ):
             return super().run(batch, with_labels)
-        _register_attention()
+        extend_attention(_attention)
         rows, positions = mask.nonzero().to(tokens.device).unbind(1)
         packed: dict[str, Any] = {
             "input_ids": tokens[rows, positions][None],
@@ -79,8 +79,12 @@ def keeps_rows_apart(losses: object, batch: Batch) -> bool:
             if device_failed(error) or peer_failed(error):
                 raise
             return False
-    rounding = max(1e-4, 8 * torch.finfo(alone.dtype).eps)
-    return torch.equal(one, other) and bool((one - alone).abs().mean() <= rounding * alone.abs().mean())
+    return torch.equal(one, other) and differ_by_rounding(one, alone, alone.dtype)
+
+
+def differ_by_rounding(actual: torch.Tensor, expected: torch.Tensor, dtype: torch.dtype) -> bool:
+    """Return whether two outputs of a model are equal but for the rounding of its dtype."""
+    return bool((actual - expected).abs().mean() <= max(1e-4, 8 * torch.finfo(dtype).eps) * expected.abs().mean())
 
 
 def can_pack_length(model: Any, longest: int, total: int) -> bool:
@@ -99,22 +103,27 @@ def has_only_attention(model: Any) -> bool:
 
 
 @cache
-def _register_attention() -> None:
-    """Let transformers' attention take the argument `packed_lengths`. Calls without it stay as they are."""
+def extend_attention(attention: Callable[..., Any]) -> None:
+    """Let transformers call `attention(plain, ...)` in place of its `sdpa`. It passes other calls on to `plain`."""
     from transformers import AttentionInterface
 
     interface: Any = AttentionInterface
-    interface.register("sdpa", partial(_attention, interface()["sdpa"]))
+    interface.register("sdpa", partial(attention, interface()["sdpa"]))
+
+
+def unmasked_inputs(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
+    """Return the module, queries, keys and values of a call of attention, and take its mask out of `kwargs`."""
+    (mask,) = args[4:] or [kwargs.pop("attention_mask")]
+    if mask is not None and mask.numel() > 1:
+        raise ValueError("the model makes an attention mask of its own")
+    return args[:4]
 
 
 def _attention(plain: Callable[..., Any], *args: Any, packed_lengths: list[int] | None = None, **kwargs: Any) -> Any:
     """Attend causally within each packed row. Queries, keys and values are (1, heads, tokens, features)."""
     if packed_lengths is None:
         return plain(*args, **kwargs)
-    module, query, key, value, *rest = args
-    (mask,) = rest or [kwargs.pop("attention_mask")]
-    if mask is not None and mask.numel() > 1:
-        raise ValueError("the model makes an attention mask of its own")
+    module, query, key, value = unmasked_inputs(args, kwargs)
     dtype = torch.float32 if query.device.type == "cpu" else query.dtype  # the CPU's 16-bit kernel is far slower
     if _needs_equal_heads(query, key, value):
         groups = query.shape[1] // key.shape[1]

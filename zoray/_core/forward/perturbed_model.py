@@ -23,14 +23,10 @@ IndirectUses = Mapping[nn.Module | None, Sequence[nn.Parameter]]
 class PerturbedModel:
     """A model and the layers that compute its perturbed output.
 
-    Args:
-        indirect: lists the parameters that modules use without owning them (`zoray._core.forward.self_check`).
-
     Attributes:
-        slots: holds what a pass adds to the weights.
-        specs: describe the trained parameters. A tied one has one spec, whichever module uses it.
-        layers: has a layer for each module that uses trained parameters.
-        compiled: runs the whole model in a pass, if it is set.
+        specs: Spec of each trained parameter. A tied one has one, whichever module uses it.
+        layers: Layer of each module that uses trained parameters.
+        compiled: Forward of the whole model in a pass, if it is set.
     """
 
     def __init__(self, model: nn.Module, directions: Directions, indirect: IndirectUses | None = None) -> None:
@@ -65,10 +61,7 @@ class PerturbedModel:
     def perturbed(
         self, points: Sequence[Point], epsilon: float, rows: int, device: torch.device, compiled: bool = True
     ) -> Iterator[None]:
-        """Run the model at other points during the block, as compiled code if there is any and it may be used.
-
-        The other arguments are those of `Slots.write`.
-        """
+        """Run the model at other points during the block, as compiled code if there is any and it may be used."""
         self.slots.write(points, epsilon, rows, device)
         forwards: dict[nn.Module, Callable[..., Any]] = {**self.layers}
         if self.compiled and compiled:

@@ -1,4 +1,4 @@
-"""Runs rows that begin alike as a tree, so that a causal language model computes each shared token once.
+"""Runs rows with a shared prefix as a tree, so that a causal language model computes each shared token once.
 
 The completions of a prompt share the prompt, all prompts share the system prompt, and samples often share their first
 words. The tree's tokens go through the model as one row, and each attends to its ancestors. Not every model allows
@@ -10,7 +10,6 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache, partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -21,11 +20,17 @@ from torch.nn import functional
 from zoray._core.devices import device_failed
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.model_loss import ModelLoss
-from zoray._core.forward.packing import can_pack_length, has_only_attention
+from zoray._core.forward.packing import (
+    can_pack_length,
+    differ_by_rounding,
+    extend_attention,
+    has_only_attention,
+    unmasked_inputs,
+)
 from zoray._core.memory.process_group import peer_failed
 
 _QUERIES = 256
-"""Rows attend together until they have so many new tokens. More would waste work on pairs that are masked."""
+"""Number of new tokens up to which rows attend together. More would waste work on pairs that are masked."""
 
 
 class _Chunk(NamedTuple):
@@ -36,13 +41,13 @@ class _Chunk(NamedTuple):
 
 
 class PrefixTree:
-    """Rows of tokens in which equal beginnings are the same nodes.
+    """A trie of token sequences, so that a shared prefix is computed once.
 
     Args:
-        keeps_keys: keeps each layer's keys and values, so that the tree can grow again after a forward.
+        keeps_keys: Whether to keep a KV cache, so that the tree can grow again after a forward.
 
     Attributes:
-        paths: holds the nodes of each row. They are numbered in the order in which the model reads them.
+        paths: Nodes of each row. They are numbered in the order in which the model reads them.
     """
 
     def __init__(self, device: torch.device, keeps_keys: bool = False) -> None:
@@ -53,11 +58,11 @@ class PrefixTree:
         self._chunks: list[_Chunk] = []
         self._caches: list[torch.Tensor] | None = [] if keeps_keys else None
         self._layer = 0
-        _register_attention()
+        extend_attention(_attention)
 
     @property
     def cached_layers(self) -> int:
-        """Return how many layers keep their keys and values here."""
+        """Return the number of layers that keep their keys and values here."""
         return len(self._caches or ()) // 2
 
     def grow(self, tokens: Mapping[int, Sequence[int]]) -> dict[str, Any]:
@@ -188,26 +193,13 @@ def follows_trees(model: Any, batch: Batch) -> bool:
         if device_failed(error) or peer_failed(error):
             raise
         return False
-    rounding = max(1e-4, 8 * torch.finfo(model.dtype).eps)
     layers = getattr(model.config.get_text_config(), "num_hidden_layers", math.inf)
     all_attend = tree.cached_layers >= layers  # in 16 bits, rounding could hide what another kind of layer carries
-    return all_attend and bool((logits[which[1]] - alone).abs().mean() <= rounding * alone.abs().mean())
-
-
-@cache
-def _register_attention() -> None:
-    """Let transformers' attention take the argument `prefix_tree`. Calls without it stay as they are."""
-    from transformers import AttentionInterface
-
-    interface: Any = AttentionInterface
-    interface.register("sdpa", partial(_attention, interface()["sdpa"]))
+    return all_attend and differ_by_rounding(logits[which[1]], alone, model.dtype)
 
 
 def _attention(plain: Callable[..., Any], *args: Any, prefix_tree: PrefixTree | None = None, **kwargs: Any) -> Any:
     if prefix_tree is None:
         return plain(*args, **kwargs)
-    _, query, key, value, *rest = args
-    (mask,) = rest or [kwargs["attention_mask"]]
-    if mask is not None and mask.numel() > 1:
-        raise ValueError("the model makes an attention mask of its own")
+    _, query, key, value = unmasked_inputs(args, kwargs)
     return prefix_tree.attend(query, key, value, kwargs.get("scaling")), None

@@ -1,4 +1,4 @@
-"""Losses of a model: pure functions of the weights, the directions and the batches."""
+"""Losses at perturbed weights, and the slopes that are their differences: pure functions of weights and batches."""
 
 from __future__ import annotations
 
@@ -19,12 +19,11 @@ from zoray._core.forward.batch import (
     pad_to_bucket,
     split_batch,
 )
-from zoray._core.forward.frozen_blocks import Forward, deduplicating_forwards
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.modules import replaced_forwards
 from zoray._core.forward.objective import Objective
 from zoray._core.forward.perturbed_model import PerturbedModel
-from zoray._core.forward.rows import RowsUnclear
+from zoray._core.forward.rows import Forward, RowsUnclear, deduplicating_forwards
 from zoray._core.forward.slots import Point
 from zoray._core.ledger.commits import float32
 from zoray._core.memory.base import is_partitioned
@@ -32,20 +31,18 @@ from zoray._core.methods.probes import MeanLoss, ProbeResult, one_sided_probe, t
 from zoray.errors import ModelError
 
 Losses = Callable[[Batch], RowLosses]
-"""Runs the model on a batch."""
+"""A function that runs the model on a batch."""
 
 
 class Prober:
     """Runs the forwards of a model.
 
     Attributes:
-        run: computes the model's losses on a batch.
-        objective: is what passes minimize and evaluations measure.
-        by_row: says whether to run all points in one forward.
-        can_pad: says whether rows of unequal width can be padded. That would change a user's loss, and inputs without a
-            mask.
-        shared_blocks: are the blocks that run before any trained layer, once for all points that share a batch.
-        before_passes: is called once, before the first pass, with its number of points.
+        run: Function that computes the model's losses on a batch.
+        by_row: Whether to run all points in one forward.
+        can_pad: Whether rows can be padded to one width. That would change a user's loss, and inputs without a mask.
+        shared_blocks: Blocks before any trained layer, which run once for all points that share a batch.
+        before_passes: Function that is called once, before the first pass, with its number of points.
     """
 
     def __init__(self, model: PerturbedModel, losses: Losses) -> None:
@@ -115,8 +112,8 @@ class Prober:
         """Return the losses of a batch's rows, from one forward.
 
         Args:
-            sizes: says how many of the rows are at each point.
-            compiled: allows compiled code, which takes minutes for each new shape.
+            sizes: Number of rows at each point.
+            compiled: Whether compiled code may run, which takes minutes for each new shape.
         """
         uneven = len(set(sizes)) > 1
         if uneven:
@@ -156,9 +153,6 @@ class Prober:
             start = starts.setdefault(id(batch), len(sources))
             sources += range(start, start + size)
         return deduplicating_forwards(self.shared_blocks, torch.tensor(sources, device=batches[0]["labels"].device))
-
-
-# Slopes along directions, from the losses at perturbed weights (finite differences).
 
 
 class LossSource(Protocol):

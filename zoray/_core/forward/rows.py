@@ -3,26 +3,29 @@
 In a forward of several points, a module must know which part of a tensor belongs to which point. Sizes do not tell: 8
 positions look like 8 rows. Two forwards with different numbers of rows do. A tensor that grows with them has them in
 front. One that keeps its shape, with a leading 1, is shared by all rows. Anything else rules out a shared forward.
+
+Blocks below the first trained layer give the same output at every point, so they can compute each distinct row once.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from itertools import zip_longest
 from typing import Any
 
 import torch
 from torch import nn
-from torch.utils._pytree import tree_leaves
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from zoray.errors import ModelError
 
 FEW = 2
-"""The first of the two forwards has so many rows."""
-
 MORE = 3
-"""The second forward has so many rows."""
+"""Numbers of rows in the two forwards."""
+
+Forward = Callable[..., Any]
 
 Call = tuple[str, list[torch.Size]]
 """The name of a module that was called, and the shapes of the tensors it was given."""
@@ -54,7 +57,7 @@ def find_rows(few: Sequence[Call], more: Sequence[Call]) -> dict[str, RowsInFron
     """Return what each module is given, from the calls of a forward of `FEW` rows and of one of `MORE`.
 
     Raises:
-        RowsUnclear: a tensor is of neither kind, or a module is not always given the same kinds.
+        RowsUnclear: A tensor is of neither kind, or a module is not always given the same kinds.
     """
     by_module: dict[str, RowsInFront] = {}
     for (name, shapes), (other, others) in zip_longest(few, more, fillvalue=("", [])):
@@ -73,3 +76,35 @@ def _has_rows(name: str, few: torch.Size, more: torch.Size) -> bool:
         return False
     shapes = f"{tuple(few)} for {FEW} rows and {tuple(more)} for {MORE}"
     raise RowsUnclear(f"the rows are not in front of a tensor that {name} is given (its shape is {shapes})")
+
+
+def deduplicating_forwards(blocks: Sequence[nn.Module], sources: torch.Tensor) -> dict[nn.Module, Forward]:
+    """Return a forward for each block that computes only the distinct rows, and copies the outputs to their repeats.
+
+    Args:
+        blocks: Blocks whose calls `find_rows` has accepted.
+        sources: For each row, the index of the first row with the same inputs.
+    """
+    distinct, copies = torch.unique(sources, return_inverse=True)
+    return selecting_forwards(blocks, distinct, copies) if len(distinct) < len(copies) else {}
+
+
+def selecting_forwards(
+    blocks: Sequence[nn.Module], selected: torch.Tensor, restored: torch.Tensor
+) -> dict[nn.Module, Forward]:
+    """Return a forward for each block that computes `block(inputs[selected])[restored]`."""
+
+    def run(forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
+        args, kwargs = tree_map_only(torch.Tensor, partial(_select, selected, len(restored)), (args, kwargs))
+        return tree_map_only(torch.Tensor, partial(_select, restored, len(selected)), forward(*args, **kwargs))
+
+    return {block: partial(run, block.forward) for block in blocks}
+
+
+def _select(index: torch.Tensor, rows: int, tensor: torch.Tensor) -> torch.Tensor:
+    """Return some of a tensor's rows, or the tensor itself if all rows share it."""
+    if len(tensor) % rows == 0:
+        return torch.unflatten(tensor, 0, (rows, -1))[index].flatten(0, 1)
+    if len(tensor) > 1:
+        raise RowsUnclear(f"a frozen block has a tensor of shape {tuple(tensor.shape)} for {rows} rows")
+    return tensor

@@ -1,7 +1,7 @@
 """Scores of a model's outputs, which SPSA can maximize in place of minimizing the loss.
 
-Probes need values, not gradients, so accuracy or F1 of generated text will do (Malladi et al.
-2023, section 3.3). What a score function is given depends on the task:
+Probes need values, not gradients, so accuracy or F1 of generated text will do (Malladi et al. 2023, section 3.3). What
+a score function is given depends on the task:
 
 | task | outputs | batch |
 |---|---|---|
@@ -29,10 +29,10 @@ class Score:
     """One number per example, computed from a model's outputs; higher is better.
 
     Attributes:
-        name: is what a run file calls it.
-        function: maps (outputs, batch) to a number per example. None scores whether the likeliest answer is right.
-        maximum: is the best score. Training minimizes this minus the score.
-        identity: tells a user's function from one of the same name with another source.
+        name: Its name in a run file.
+        function: Function from (outputs, batch) to a number per example. None: whether the likeliest choice is right.
+        maximum: Best score. Training minimizes this minus the score.
+        identity: Digest that tells a user's function from one of the same name with another source.
     """
 
     name: str
@@ -44,9 +44,9 @@ class Score:
         """Return what the function returns, float64 (examples,) on the CPU.
 
         Raises:
-            RunError: the function fails. On another machine it may not.
-            ConfigError: it does not return one number per example.
-            NumericsError: a number is not finite.
+            RunError: The function fails. On another machine it may not.
+            ConfigError: It does not return one number per example.
+            NumericsError: A number is not finite.
         """
         assert self.function is not None
         try:
@@ -67,10 +67,10 @@ class Score:
 ACCURACY = Score("accuracy")
 
 F1 = Score("f1", lambda texts, batch: overlap(texts, batch["references"]))
-"""How well texts agree with the right answers."""
+"""Overlap of texts with the right answers."""
 
 
 def load_function(name: str, where: str = "objective", folder: str | None = None) -> Score:
-    """Return the score that `package.module:function` names. See `zoray._core.functions.import_function`."""
+    """Return the score that `package.module:function` names. See `functions.import_function`."""
     function, identity = import_function(name, where, folder)
     return Score(name, function, 0.0, identity)

@@ -23,9 +23,9 @@ class _Buffers(NamedTuple):
     """The memory of a number of slots.
 
     Attributes:
-        signs: holds each slot's whole direction, int8 (count, 8 * bytes of a direction).
-        steps: holds sign * epsilon of each slot, (count, 1).
-        factors: are views of `signs`, by their first byte.
+        signs: Each slot's whole direction, int8 (count, 8 * bytes of a direction).
+        steps: Each slot's sign * epsilon, (count, 1).
+        factors: Views of `signs`, by their first byte.
     """
 
     signs: torch.Tensor
@@ -36,13 +36,10 @@ class _Buffers(NamedTuple):
 class Slots:
     """The points at which a pass evaluates the loss.
 
-    Args:
-        directions: are the run's directions.
-
     Attributes:
-        count: is the number of slots. The rows of the pass are divided into as many equal parts, in order.
-        rows: counts the rows of the pass.
-        applied_to: holds the parameters that have perturbed values at the moment.
+        count: Number of slots. The rows of the pass are divided into as many equal parts, in order.
+        rows: Number of rows in the pass.
+        applied_to: Parameters that have perturbed values at the moment.
     """
 
     def __init__(self, directions: Directions) -> None:
@@ -54,13 +51,7 @@ class Slots:
         self.applied_to: set[nn.Parameter] = set()
 
     def write(self, points: Sequence[Point], epsilon: float, rows: int, device: torch.device) -> None:
-        """Fill a slot for each point.
-
-        Args:
-            epsilon: is the distance from theta.
-            rows: counts the rows of the pass, a multiple of the number of points.
-            device: says where the model computes.
-        """
+        """Fill a slot for each point. The number of `rows` in the pass is a multiple of theirs."""
         self.count = len(points)
         self.rows = rows
         size = self._directions.layout.total_bytes

@@ -21,9 +21,9 @@ class TokenRows(nn.Module):
     """Adds to the output of a layer that has a row of weights for each token. It is that layer's `token_rows`.
 
     Args:
-        tokens: are the rows that change, in ascending order.
-        change: is added to them, (tokens, features). Tied layers share it.
-        adapter: is a LoRA layer of the model. While `peft` disables it, the change is off too.
+        tokens: Rows that change, in ascending order.
+        change: Term that is added to them, (tokens, features). Tied layers share it.
+        adapter: Any LoRA layer of the model. While `peft` disables it, the change is off too.
     """
 
     ids: torch.Tensor

@@ -1,4 +1,7 @@
-"""Stands between a private run's data and its passes: all that a pass sends of them comes from `Curator.noised_mean`."""
+"""Stands between a private run's data and its passes, which send nothing of them but `Curator.noised_mean`.
+
+The Gaussian mechanism works on integers, so that no rounding lets one example change what the others add.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +26,17 @@ from zoray._core.replica import Replica
 from zoray._core.schema import RunConfig, fixed_keys
 
 Vectors = Callable[[list[Batch]], Iterable[torch.Tensor]]
-"""Gets the batches of single examples, and yields their vectors in any order, as matrices (examples, size)."""
+"""A function from batches of single examples to their vectors, in any order, as matrices (examples, size)."""
+
+RADIUS = 1 << 22
+"""The clip, in units of the public grid."""
+
+_MARGIN = 0.995
+"""Margin for float32's rounding: of the clip, and of the other examples that share a backward pass."""
 
 
 class Curator:
-    """Has the key and the budget of one data set."""
+    """Holds the key and the budget of one data set."""
 
     def __init__(self, config: RunConfig, task: Task) -> None:
         assert config.privacy is not None
@@ -121,16 +130,6 @@ def request_of(config: RunConfig, rows: PrivateRows) -> Request:
         columns=rows.columns,
         has_old_rules=config.data_rules < 4,
     )
-
-
-# The Gaussian mechanism, on integers: no rounding lets one example change what the others add.
-
-
-RADIUS = 1 << 22
-"""The clip is so many units of the public grid."""
-
-_MARGIN = 0.995
-"""It covers float32's rounding: of the clip, and of the other examples that share a backward pass."""
 
 
 def clipped_sum(vectors: Iterable[torch.Tensor], size: int, clip: float) -> torch.Tensor:

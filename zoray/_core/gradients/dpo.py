@@ -1,4 +1,4 @@
-"""`loss: dpo`: direct preference optimization (Rafailov et al. 2023), on a chosen and a rejected answer."""
+"""`loss: dpo`: direct preference optimization (Rafailov et al. 2023), on a chosen and a rejected completion."""
 
 from __future__ import annotations
 

@@ -6,11 +6,11 @@ activation of those blocks is kept. Every stage here is the pair of the two kind
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Generic, Self
 
-from zoray._core.codecs.base import Codec, GradientCodec
+from zoray._core.codecs.base import GradientCodec, WrappingCodec
 from zoray._core.codecs.scalars import ScalarCodec
 from zoray._core.gradients.backprop import Backprop
 from zoray._core.gradients.base import Data, Estimator
@@ -21,7 +21,7 @@ from zoray._core.methods.curvature import Curvature
 from zoray._core.methods.probes import ProbeResult, StepUpdate
 from zoray._core.optimizers.base import MethodOptimizer, Optimizer
 from zoray._core.plan import ExamplePlan
-from zoray._core.records import Decoder, Gradient, PassResult, Step, StepGradient, Values, Work
+from zoray._core.records import Gradient, PassResult, Step, StepGradient, Values, Work
 from zoray._core.rollouts.source import Samples, Source
 
 if TYPE_CHECKING:
@@ -41,6 +41,11 @@ class HybridPlan(ExamplePlan):
     def runs_alone(self, part: int) -> bool:
         """Return whether the pass measures the curvature."""
         return part == 0
+
+    @property
+    def first_rows(self) -> int:
+        """Return the size of `first_batch`."""
+        return self.rows
 
     def first_batch(self, task: Task) -> Batch:
         """Return a whole pass: the self-check of perturbed forwards compares rows."""
@@ -92,45 +97,25 @@ class Hybrid(Estimator[Samples, tuple[Gradient, Probes]]):
         return self.upper.plain_pass(replica, batches)
 
 
-@dataclass(frozen=True)
-class HybridCodec(Codec[tuple[Gradient, Probes], tuple[StepGradient[Values], Probes]]):
-    """Sends the sketches and the one slope in one message."""
-
-    upper: GradientCodec[Values]
-
-    def prepare(self, replica: Replica, unreached: Collection[str]) -> Prepared:
-        """Share the bytes among the top blocks."""
-        return self.upper.prepare(replica, unreached)
-
-    def for_ledger(self, header: Prepared) -> Self:
-        """Return the codec with the shapes that the run began with."""
-        return replace(self, upper=self.upper.for_ledger(header))
+class HybridCodec(WrappingCodec[tuple[Gradient, Probes], tuple[StepGradient[Values], Probes], GradientCodec[Values]]):
+    """Sends the sketches and the one slope in one message. The budget of the sketches leaves room for the slopes."""
 
     def encode(self, replica: Replica, step: int, measured: tuple[Gradient, Probes]) -> PassResult:
         """Round both parts. The loss is that of the backward pass."""
         gradient, probes = measured
-        upper = self.upper.encode(replica, step, gradient)
+        upper = self.inner.encode(replica, step, gradient)
         return replace(PassResult.of(probes), loss=upper.loss, sketches=upper.sketches)
 
     def defect(self, result: PassResult, members: range) -> str | None:
         """Check both parts."""
         lower = ScalarCodec(1).defect(replace(result, sketches=None), range(1))
-        return lower or self.upper.defect(replace(result, slopes=()), members)
+        return lower or self.inner.defect(replace(result, slopes=()), members)
 
     def combine(
         self, step: int, results: Sequence[PassResult], shares: Sequence[float] = ()
     ) -> tuple[StepGradient[Values], Probes]:
         """Combine each part by itself."""
-        return self.upper.combine(step, results, shares), ScalarCodec(len(results)).combine(step, results, shares)
-
-    def commit_bytes(self, weights: int) -> int:
-        """Return the bytes of the sketches, whose budget leaves room for the slopes."""
-        return self.upper.commit_bytes(weights)
-
-    @property
-    def decoder(self) -> Decoder | None:
-        """Return the upper codec's."""
-        return self.upper.decoder
+        return self.inner.combine(step, results, shares), ScalarCodec(len(results)).combine(step, results, shares)
 
 
 @dataclass(frozen=True)

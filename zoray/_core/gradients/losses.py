@@ -1,4 +1,4 @@
-"""What a backward pass minimizes: the interface of a loss, and the cross entropy. Each works with every optimizer."""
+"""What a backward pass minimizes: the interface of a loss, and the cross entropy."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ _Samples = TypeVar("_Samples", default="Batch")
 
 
 class PassLoss(NamedTuple):
-    """The loss of a pass.
+    """The loss of a pass, as `Loss.compute` returns it.
 
     Attributes:
-        total: The scalar that is backpropagated: a sum, not a mean.
+        total: Scalar that is backpropagated: a sum, not a mean.
         targets: Number of terms in that sum. A step divides by the targets of all its passes.
-        reported: The mean that the ledger and the metrics show. It may differ from what is backpropagated.
-        is_zero: Whether the pass has no gradient. It then sends no slopes, and has no vote in a robust mean.
-        spread: Standard deviation of the values whose mean is `reported`, for `Loss.step_scale`.
+        reported: Mean loss that the ledger and the metrics show. It may differ from what is backpropagated.
+        is_zero: Whether the pass has no gradient. It then sends none, and has no vote in a robust mean. Default: False.
+        spread: Standard deviation of the values behind `reported`, for `Loss.step_scale`. Default: NaN.
     """
 
     total: torch.Tensor
@@ -46,12 +46,15 @@ class PassLoss(NamedTuple):
 
 @dataclass(frozen=True)
 class Loss(ABC, Generic[_Samples]):
-    """Base class of losses. A subclass writes `compute`, and keeps nothing between passes.
+    """Base class of losses. A loss works with every optimizer.
+
+    A subclass writes `compute`, and may override the other methods. It must keep nothing between passes: any replica
+    may run any pass, also twice.
 
     Attributes:
-        keys: Keys of the run file that belong to this loss alone.
-        rate_factor: Factor of the optimizer's default learning rate.
-        shares_prompts: Whether rows of a batch have a shared prefix, which the model should read once.
+        keys: Keys of the run file that belong to this loss alone. Default: none.
+        rate_factor: Factor of the optimizer's default learning rate. Default: 1.
+        shares_prompts: Whether rows have a shared prefix, which the model should read once. Default: False.
     """
 
     keys: ClassVar[tuple[str, ...]] = ()
@@ -60,24 +63,24 @@ class Loss(ABC, Generic[_Samples]):
 
     @classmethod
     def from_config(cls, config: RunConfig) -> Self:
-        """Return the loss of a run."""
+        """Return the loss for a run's checked keys. By default, it takes no arguments."""
         return cls()
 
     @classmethod
     def check(cls, config: RunConfig) -> None:
-        """Raise `invalid` for a run that has no such loss. By default, that is one without labeled targets."""
-        advice = "Set estimator to spsa" + ("" if config.optimizer == "muon" else " and leave optimizer out")
+        """Raise `ValueError` for a run that has no such loss. By default, that is one without labeled targets."""
         if not config.task.has_targets:
             what = f"A {config.task.metric.name} has no targets, which loss {config.loss} needs."
             raise invalid("loss", what, "Leave loss out.")
         if config.objective != "loss":
             what = f"The objective {config.objective} has no gradient, so only spsa can train on it."
-            raise invalid(
-                "estimator", what, f"{advice}, use method mezo and give a learning_rate; or leave objective out."
-            )
+            is_default = config.optimizer == RunConfig.model_fields["optimizer"].default
+            advice = "Set estimator to spsa" + ("" if is_default else " and leave optimizer out")
+            advice += ", use method mezo and give a learning_rate; or leave objective out."
+            raise invalid("estimator", what, advice)
 
     def batch(self, replica: Replica, step: int, batch: Batch) -> Batch:
-        """Return the batch for `compute`. No gradient is recorded yet, so a loss may sample from the model here."""
+        """Return the batch for `compute`, by default unchanged. The model may run here, without gradients."""
         return batch
 
     def source(self) -> Source[_Samples]:
@@ -89,8 +92,8 @@ class Loss(ABC, Generic[_Samples]):
         """Return the loss of a pass.
 
         Args:
-            forward: A function that runs the model, and returns each example's negative log-likelihood.
-            batch: The samples of the pass.
+            forward: Function that runs the model on a batch. Its `RowLosses` are negative log-likelihoods.
+            batch: Tensors by name, as the method `batch` has returned them.
         """
 
     def objective(self) -> Objective | None:
@@ -107,7 +110,7 @@ class Loss(ABC, Generic[_Samples]):
         return type(self).evaluate is not Loss.evaluate
 
     def step_scale(self, passes: Sequence[PassResult], targets: Sequence[int], mean: float) -> float:
-        """Return a factor for a step's gradient, from its passes, their targets, and the mean that they report."""
+        """Return a factor for a step's gradient, from its passes' `loss` and `spread`, targets, and mean loss."""
         return 1.0
 
     def defect(self, result: PassResult) -> str | None:

@@ -28,10 +28,10 @@ if TYPE_CHECKING:
     from zoray._core.replica import Replica
 
 _LARGEST_RATIO = 2.0
-"""A token counts at most this often if another engine sampled it less often than torch would have."""
+"""Cap of the importance ratio, for a token that another engine sampled less often than torch would have."""
 
 _SMALLEST_DEVIATION = 1e-4
-"""Added to the standard deviation by which rewards are divided."""
+"""Term that is added to the standard deviation by which rewards are divided."""
 
 
 @dataclass(frozen=True)

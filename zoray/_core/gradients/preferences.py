@@ -13,7 +13,7 @@ from zoray._core.rollouts.source import without_adapter
 
 
 class Preferences(Objective):
-    """A pair is right if training has made its chosen answer gain more likelihood than the rejected one."""
+    """A pair is right if training has made its chosen completion gain more likelihood than the rejected one."""
 
     def __init__(self, beta: float) -> None:
         super().__init__()

@@ -10,12 +10,12 @@ import logging
 import math
 from abc import abstractmethod
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Generic, NamedTuple, Self, cast
 
-from zoray._core.codecs.base import Codec, Combined, is_size
+from zoray._core.codecs.base import Codec, Combined, WrappingCodec, is_size
 from zoray._core.gradients.backprop import Backprop
 from zoray._core.gradients.base import Data, Estimator, Measured
 from zoray._core.gradients.losses import Likelihood
@@ -23,7 +23,7 @@ from zoray._core.gradients.spsa import Spsa
 from zoray._core.ledger.header import Prepared
 from zoray._core.methods.probes import ProbeResult
 from zoray._core.plan import DirectionPlan, ExamplePlan
-from zoray._core.records import Decoder, Gradient, PassResult, PassSketches, Work
+from zoray._core.records import Gradient, PassResult, PassSketches, Work
 from zoray._core.rollouts.source import Samples, Source
 from zoray._core.schema import RunConfig
 
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from zoray._core.replica import Replica
 
 _ONE_PASS = "a private step has one pass, so further replicas are spares"
-
 _PROBE_ROWS = 128
 
 
@@ -138,7 +137,7 @@ class Private(Estimator[Samples, PrivateSum[Measured]]):
 
     @cached_property
     def curator(self) -> Curator:
-        """Return what has the key and the budget. It needs `prepare`."""
+        """Return the holder of the key and the budget. It needs `prepare`."""
         from zoray._core.gradients.curator import Curator
 
         return Curator(self._config, self._data.task)
@@ -266,19 +265,8 @@ class PrivateSpsa(Private["Batch", list[ProbeResult]]):
         return [ProbeResult(step, k, slope, 0.0) for k, slope in enumerate(slopes)]
 
 
-@dataclass(frozen=True)
-class PrivateCodec(Codec[PrivateSum[Measured], Combined]):
+class PrivateCodec(WrappingCodec[PrivateSum[Measured], Combined, Codec[Measured, Combined]]):
     """Records each message in the key's store before it is sent, so that a repeated step releases nothing new."""
-
-    inner: Codec[Measured, Combined]
-
-    def prepare(self, replica: Replica, unreached: Collection[str]) -> Prepared:
-        """Prepare the inner codec."""
-        return self.inner.prepare(replica, unreached)
-
-    def for_ledger(self, header: Prepared) -> Self:
-        """Return the codec with what was recorded when the run began."""
-        return replace(self, inner=self.inner.for_ledger(header))
 
     def encode(self, replica: Replica, step: int, measured: PrivateSum[Measured]) -> PassResult:
         """Return the message that the key has recorded, with the epsilon that is spent."""
@@ -295,15 +283,6 @@ class PrivateCodec(Codec[PrivateSum[Measured], Combined]):
     def combine(self, step: int, results: Sequence[PassResult], shares: Sequence[float] = ()) -> Combined:
         """Combine the messages, which are private already."""
         return self.inner.combine(step, results, shares)
-
-    def commit_bytes(self, weights: int) -> int:
-        """Return the bytes of the inner codec."""
-        return self.inner.commit_bytes(weights)
-
-    @property
-    def decoder(self) -> Decoder | None:
-        """Return the inner codec's."""
-        return self.inner.decoder
 
 
 def _as_bytes(result: PassResult) -> bytes:

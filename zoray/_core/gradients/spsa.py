@@ -42,7 +42,7 @@ class Spsa(Estimator["Batch", list[ProbeResult]]):
         return {}
 
     def measure(self, replica: Replica, work: Work, source: Source[Batch]) -> list[ProbeResult]:
-        """Return the slope along each direction. Completions are generated at the perturbed weights, by the objective."""
+        """Return the slope along each direction. The objective generates any completions, at the perturbed weights."""
         return self.probes(replica, work.step, work.members, work.batches)
 
     def probes(

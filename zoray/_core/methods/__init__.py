@@ -1,4 +1,4 @@
-"""Published recipes: how the slopes of a step become one coefficient per direction.
+"""Published methods: how the slopes of a step become one coefficient per direction.
 
 | method | paper | what a step does |
 |---|---|---|
@@ -8,10 +8,7 @@
 | `evolution` | Qiu et al. 2025 | steps of one length, whatever the scale of the losses |
 | `bold_driver` | Vogl et al. 1988 | steps grow while the loss falls |
 
-docs/methods.md compares them.
-
-A method is a class with one function, `coefficients`. To add one, write a module like `mezo` and add it to `METHODS`.
-These are for SPSA. The sketches of a backward pass become an update in `zoray._core.optimizers.muon`.
+docs/methods.md compares them. They are for SPSA. To add one, write a `Method` with `coefficients`, and add it here.
 """
 
 from __future__ import annotations

@@ -17,11 +17,11 @@ class Slopes:
     """The measurements of a step.
 
     Attributes:
-        values: has the slope of the loss along each direction. Directions without a finite loss are left out.
-        directions: is the number K of directions in the step, with those left out.
-        loss: is the mean loss of the step.
-        noise_share: is the share of the slopes' mean square that comes from the choice of examples, or NaN if unknown.
-        curvature: is z'Hz along the first direction z, where H is the loss's Hessian, or None if it was not measured.
+        values: Slope of the loss along each direction. Directions without a finite loss are left out.
+        directions: Number K of directions in the step, including those left out.
+        loss: Mean loss of the step.
+        noise_share: Share of the slopes' mean square that comes from the choice of examples, or NaN if unknown.
+        curvature: z'Hz along the first direction z, where H is the loss's Hessian, or None if it was not measured.
     """
 
     values: tuple[float, ...]
@@ -37,10 +37,9 @@ class Method(ABC):
     The update is theta <- theta - learning_rate / K * sum_k c_k z_k.
 
     Attributes:
-        estimator: is the one that the recipe goes with, by its name in `zoray._core.registry.ESTIMATOR_VARIANTS`.
-        repeats_batches: compares the losses of steps, which must all have the same examples.
-        min_directions: is the minimum number of directions in a step.
-        default_learning_rate: is None if the user must choose one.
+        estimator: Name of the variant of SPSA that measures its slopes, in `registry.ESTIMATOR_VARIANTS`.
+        repeats_batches: Whether it compares the losses of steps, which must then all have the same examples.
+        default_learning_rate: None if the user must choose one.
     """
 
     estimator: ClassVar[str] = "two_sided"

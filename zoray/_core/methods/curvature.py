@@ -6,8 +6,9 @@ is 1/z'Hz. One more forward pass per step measures z'Hz along the first directio
 curvature and the share are running means.
 
 The share falls as the model learns, and its running mean lags behind. So the eta^2 term, which is mostly noise, is
-capped at a fraction of the loss. That fraction falls as 1/t. If the loss still rises, steps are halved
-(`zoray._core.methods.curvature`).
+capped at a fraction of the loss. That fraction falls as 1/t. Still, where slopes are nearly all noise, steps can be
+ten times too long for a while, and longer steps make the slopes larger. Only the loss shows that, so steps are halved
+if it rises by more than chance. Of 60 simulated runs of 8,000 steps with a constant loss, none was slowed down.
 
 The method assumes a loss that cannot be negative. Any other loss may stall just above 0.
 """
@@ -25,17 +26,17 @@ _BETA = 0.9
 """Decay of the running means of the curvature."""
 
 _WARMUP_SAMPLES = 10
-"""After n samples the curvature is multiplied by 1 + 10/n, because the first steps change it most."""
+"""The 10 in the curvature's factor 1 + 10/n after n samples, because the first steps change it most."""
 
 _UNCLIPPED_SAMPLES = 4
 _CLIP_FACTOR = 4.0
-"""Later samples are clipped to this many times the root mean square of the earlier ones.
+"""Limit of later samples, in units of the earlier ones' RMS.
 
 One batch can have 100 times the usual curvature, which would stall the run for 40 steps.
 """
 
 _NOISE_BUDGET = 0.1
-"""At the default rate, step t may add `_NOISE_BUDGET * loss / (t + 10)`. This overrides `_MIN_SIGNAL`."""
+"""Share of loss / (t + 10) that step t may add at the default rate. It overrides `_MIN_SIGNAL`."""
 
 _TYPICAL_SIGNAL = 0.1
 """Share of signal in the slopes of small batches, until it has been measured."""
@@ -43,22 +44,38 @@ _TYPICAL_SIGNAL = 0.1
 _MIN_SIGNAL = 0.01
 
 _SIGNAL_DECAY = 0.998
-"""A long average. A short one would shrink the steps too early (short-horizon bias, Wu et al. 2018)."""
+"""Decay of the share of signal. A short average would shrink the steps too early (short-horizon bias, Wu et al. 2018)."""
 
 _SIGNAL_PRIOR_STEPS = 20
 """Steps that the initial guess of the share counts as. No single step counts more than 1/20 of the sums."""
 
 _MAX_SAMPLES = 1 << 20
-"""The count stops here, so that it stays exact as a float32."""
+"""Limit of all counts, so that they stay exact as float32 values."""
+
+_DECAY = 0.95
+"""Decay of the running mean of the loss, which covers about 40 steps."""
+
+_SPREAD_DECAY = 0.998
+
+_WARMUP_STEPS = 20
+"""Steps before a rise counts, at the start and after each halving."""
+
+_STANDARD_ERRORS = 7.0
+"""Standard errors that a rise must exceed. 4 would slow two thirds of healthy runs; 7 slowed none of 135."""
+
+_MIN_RISE = 1e-3
+"""Share of the loss that it must also exceed."""
+
+_MIN_FACTOR = 2.0**-10
 
 
 class _Averages(NamedTuple):
     """Running statistics, as float32 values. The method's state is these, followed by a `LossHistory`.
 
     Attributes:
-        curvature, squared_curvature: are the exponential moving averages, without bias correction.
-        samples: says how many curvatures they have seen.
-        power, signal: are the decaying sums of the slopes' mean square, and of the part of it that is not noise.
+        curvature, squared_curvature: Exponential moving averages, without bias correction.
+        samples: Number of curvatures that they have seen.
+        power, signal: Decaying sums of the slopes' mean square, and of the part of it that is not noise.
     """
 
     curvature: float = 0.0
@@ -166,44 +183,17 @@ def _add_signal(averages: _Averages, slopes: Slopes) -> _Averages:
     return averages._replace(signal=signal_sum, power=power_sum)
 
 
-# Halves the steps of a run whose loss rises by more than chance.
-#
-# Curvature and noise are measured on a few rows. Where slopes are nearly all noise, steps can be ten times too long for
-# a while, and longer steps make the slopes larger. Only the loss shows that. Of 60 simulated runs of 8,000 steps with a
-# constant loss, none was slowed down.
-
-
-_DECAY = 0.95
-"""Decay of the running mean of the loss, which covers about 40 steps."""
-
-_SPREAD_DECAY = 0.998
-
-_WARMUP_STEPS = 20
-"""Steps before a rise counts, at the start and after each halving."""
-
-_STANDARD_ERRORS = 7.0
-"""A rise must exceed so many standard errors. 4 would slow two thirds of healthy runs; 7 slowed none of 135."""
-
-_MIN_RISE = 1e-3
-"""It must also exceed this share of the loss."""
-
-_MIN_FACTOR = 2.0**-10
-
-_MAX_COUNT = 1 << 20
-"""Counts stop here, so that they stay exact as float32 values."""
-
-
 class LossHistory(NamedTuple):
     """What is known of the loss, float32 values.
 
     Attributes:
-        recent: is the running mean of the loss.
-        lowest: is the lowest running mean so far.
-        last: is the loss of the last step.
-        spread: is the running mean of half the squared change from step to step: the variance within a step.
-        steps: counts the steps since the start or the last halving.
-        changes: counts the changes counted in `spread`.
-        factor: is what steps are multiplied with.
+        recent: Running mean of the loss.
+        lowest: Lowest running mean so far.
+        last: Loss of the last step.
+        spread: Running mean of half the squared change from step to step: the variance within a step.
+        steps: Number of steps since the start or the last halving.
+        changes: Number of changes in `spread`.
+        factor: Factor of the steps.
     """
 
     recent: float = 0.0
@@ -224,10 +214,10 @@ def add_loss(history: LossHistory, loss: float) -> LossHistory:
     changes = history.changes
     if history.steps or changes:  # there is a last loss
         spread = float32(_SPREAD_DECAY * spread + (1 - _SPREAD_DECAY) * (loss - history.last) ** 2 / 2)
-        changes = min(changes + 1, _MAX_COUNT)
+        changes = min(changes + 1, _MAX_SAMPLES)
     weight = max(1 - _DECAY, 1 / (history.steps + 1))  # of this loss; a plain mean at first
     recent = float32((1 - weight) * history.recent + weight * loss)
-    steps = min(history.steps + 1, _MAX_COUNT)
+    steps = min(history.steps + 1, _MAX_SAMPLES)
     lowest = min(history.lowest, recent) if steps > _WARMUP_STEPS else recent
     # The variance of the difference between two independent running means.
     variance = spread / (1 - _SPREAD_DECAY**changes) * 2 * weight / (2 - weight) if changes else 0.0

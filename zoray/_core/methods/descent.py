@@ -1,4 +1,4 @@
-"""MeZO: plain SGD on slopes (Malladi et al. 2023, arXiv 2305.17333; the estimate is SPSA's, Spall 1992)."""
+"""The methods whose coefficients are the slopes times one factor."""
 
 from __future__ import annotations
 
@@ -7,23 +7,26 @@ import math
 from zoray._core.ledger.commits import float32
 from zoray._core.methods.base import Method, Slopes, State, mean, mean_square, total
 
+_FASTER = 1.1
+"""Growth of `BoldDriver`'s factor. Runs end alike from any first rate from 0.1 to 2. 1.5 is unstable on TREC."""
+
+_SLOWER = 0.5
+
 
 class Mezo(Method):
-    """c_k = g_k. The learning rate depends on the model: MeZO's own are 1e-7 to 1e-6."""
+    """c_k = g_k: plain SGD (Malladi et al. 2023, arXiv 2305.17333). The paper's rates are 1e-7 to 1e-6, by model."""
 
     def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
         """Return the slopes themselves."""
         return list(slopes.values), ()
 
 
-# FZOO: one-sided slopes on one batch, divided by their standard deviation (Dang et al. 2025, arXiv 2506.09034).
-#
-# K directions take K + 1 losses in place of 2 K. Steps are long where the losses of a step are alike, and short where
-# they differ much, which the paper shows to be close to normalized SGD.
-
-
 class Fzoo(Method):
-    """c_k = g_k / standard deviation of g. Measured best learning rates: 0.003 to 0.016."""
+    """c_k = g_k / standard deviation of g, with one-sided slopes on one batch (Dang et al. 2025, arXiv 2506.09034).
+
+    K directions take K + 1 losses in place of 2 K. Steps are long where the losses of a step are alike, and short where
+    they differ much, which is close to normalized SGD. The best measured learning rates are 0.003 to 0.016.
+    """
 
     estimator = "one_sided"
     min_directions = 2
@@ -36,14 +39,11 @@ class Fzoo(Method):
         return [slope / deviation if deviation else 0.0 for slope in slopes.values], ()
 
 
-# Evolution strategies as they tune language models on rewards (Qiu et al. 2025, arXiv 2509.24372).
-#
-# Rewards can have any scale, so the slopes are normalized: the length of a step does not depend on how much the rewards
-# differ.
-
-
 class Evolution(Method):
-    """c_k = g_k / root mean square of g."""
+    """c_k = g_k / RMS of g, as evolution strategies have it (Qiu et al. 2025, arXiv 2509.24372).
+
+    Rewards can have any scale, and the length of a step does not depend on it.
+    """
 
     default_learning_rate = 2e-3
 
@@ -53,20 +53,12 @@ class Evolution(Method):
         return [slope / size if size else 0.0 for slope in slopes.values], ()
 
 
-# The bold driver: descent whose steps grow while the loss falls (Vogl et al. 1988, Battiti 1989).
-#
-# It needs steps that all measure the loss on the same examples, as those of `trainable: head` do. `curvature`
-# does not suit a linear probe: along one direction, the curvature can be 1,000 times too small.
-
-
-_FASTER = 1.1
-"""Runs end alike from any first rate between 0.1 and 2. Growing by 1.5 is unstable on TREC."""
-
-_SLOWER = 0.5
-
-
 class BoldDriver(Method):
-    """c_k = factor * g_k. The factor starts at 1, and halves when the loss has risen."""
+    """c_k = factor * g_k. The factor grows from 1, and halves when the loss rises (Vogl et al. 1988, Battiti 1989).
+
+    All steps must measure the loss on the same examples, as those of `trainable: head` do. `curvature` does not suit
+    such a linear probe: along one direction, the curvature can be 1,000 times too small.
+    """
 
     repeats_batches = True
     default_learning_rate = 1.0

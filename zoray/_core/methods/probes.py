@@ -30,8 +30,7 @@ class MeanLoss(NamedTuple):
     """Mean loss of a batch, and its sampling noise.
 
     Attributes:
-        noise: is a random number with mean 0 and the variance of `loss` over batches, computed from the difference
-            between the two halves of the batch (`RowLosses.noise`); None for fewer than two rows.
+        noise: A sample with mean 0 and the variance of `loss` over batches (`RowLosses.noise`); None for one row.
     """
 
     loss: float
@@ -40,14 +39,15 @@ class MeanLoss(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ProbeResult:
-    """The result of one probe: the loss of a batch at two points along a direction z. Float32 values.
+    """What `Replica.probe` has measured along one direction z, as float32 values.
 
     Attributes:
-        step, direction: are the number of the step, and of the direction in it.
-        slope: is the derivative of the loss along z, estimated from the two losses.
-        loss: is the mean of the two losses; for one-sided probes, the loss at the weights themselves.
-        noise: is the same for the slope as `MeanLoss.noise` for a loss.
-        curvature: is the second derivative of the loss along z, or None if it was not measured.
+        step: Number of the step.
+        direction: Number of the direction in the step.
+        slope: Derivative of the loss along z, estimated from two losses.
+        loss: Mean of the two losses; for a one-sided probe, the loss at the weights themselves.
+        noise: A sample of the slope's error over batches, from the batch's halves. Default: None, as for a single row.
+        curvature: Second derivative of the loss along z. Default: None, if it was not measured.
     """
 
     step: int
@@ -83,12 +83,11 @@ class StepUpdate:
     """A commit, with the figures for logs and metrics.
 
     Attributes:
-        commit: is the record for the ledger.
-        slopes: has the slope of each direction, or NaN if a loss was not finite.
-        noise_share, step_factor: are explained in `Slopes` and `Method`.
-        share_left_out: is the share of backward passes whose loss or gradient was not finite.
-        outliers: are the backward passes that lie far from the others, if they are aggregated robustly.
-        directions: is their number if there are too many to list. `slopes` then has only their RMS.
+        slopes: Slope of each direction, or NaN if a loss was not finite.
+        noise_share, step_factor: As in `Slopes` and `Method`.
+        share_left_out: Share of backward passes whose loss or gradient was not finite.
+        outliers: Number of backward passes that lie far from a robust mean.
+        directions: Their number, if there are too many to list. `slopes` then has only their RMS.
     """
 
     commit: Commit
@@ -111,17 +110,15 @@ def decide_commit(
     method: Method = _MEZO,
     state: State = (),
 ) -> StepUpdate:
-    """Make the commit of `step`, from the results of all its probes in any order.
+    """Make the commit of `step`, from the results of all its probes in any order. `commit` describes the rest.
 
     Args:
-        previous: is the hash of the commit before (32 bytes).
-        weight_decay: multiplies the weights by 1 - learning_rate * weight_decay.
-        method: turns slopes into coefficients.
-        state: is the `method_state` of the commit before.
+        previous: Hash of the commit before (32 bytes).
+        state: The `method_state` of the commit before.
 
     Raises:
-        ZorayError: a result is missing, given twice, or belongs to another step.
-        NumericsError: the update is too large for float32.
+        ZorayError: A result is missing, given twice, or belongs to another step.
+        NumericsError: The update is too large for float32.
     """
     probes = _sorted(step, results, directions)
     slopes = [probe.slope if math.isfinite(probe.slope) and math.isfinite(probe.loss) else math.nan for probe in probes]
@@ -156,18 +153,18 @@ def commit(
     method: Method = _MEZO,
     after: Commit | None = None,
 ) -> Commit:
-    """Make the commit of `step` from the results of its probes, for scripts without a ledger.
+    """Return the commit of a step of SPSA. With K directions z_k, it subtracts learning_rate / K * sum_k c_k z_k.
 
     Args:
-        step: is the number of the step, from 0.
-        probes: has one result for each of the directions 0, 1, ..., in any order.
-        learning_rate: moves the weights by learning_rate / K * sum_k c_k z_k, for K directions.
-        weight_decay: multiplies the weights by 1 - learning_rate * weight_decay.
-        method: turns the slopes into the coefficients c_k. The default is MeZO's SGD.
-        after: is the last commit. Methods with a state, such as `curvature`, need it.
+        step: Number of the step, from 0.
+        probes: One result for each of the directions 0, 1, ..., in any order.
+        learning_rate: Learning rate of this step.
+        weight_decay: The weights are also multiplied by 1 - learning_rate * weight_decay. Default: 0.
+        method: Rule that turns the slopes into the coefficients c_k. Default: MeZO's SGD, whose c_k is the slope.
+        after: Commit of the step before, whose hash and state this one continues. Default: None.
 
     Raises:
-        ZorayError: there is no probe, or a direction is missing.
+        ZorayError: There is no probe, or a direction is missing.
     """
     results = list(probes)
     return decide_commit(

@@ -4,7 +4,7 @@
 |---|---|---|
 | `adamw.AdamW` | the step's gradient, rounded | two moments |
 | `muon.Muon` | the orthogonalized sum of the sketches | nothing |
-| `base.MethodOptimizer` | a coefficient for each direction, by a method of SPSA (`zoray._core.methods`) | nothing |
+| `base.MethodOptimizer` | a coefficient for each direction, by a method of SPSA (`methods`) | nothing |
 
 The coordinator imports these modules too, so they import torch only inside of what replicas call.
 """

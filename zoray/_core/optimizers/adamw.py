@@ -43,36 +43,27 @@ if TYPE_CHECKING:
 
 _LORA = {"r": 2, "lora_alpha": 16, "target_modules": "all-linear"}
 
-
 _RATE_TIMES_WIDTH = 1.73
-"""A step changes a layer's output in proportion to its inputs' number, so the default rate is this / hidden size."""
-
+"""Default rate times hidden size. A step changes a layer's output in proportion to its number of inputs."""
 
 _HIGHEST_DEFAULT_RATE = 4e-3
 
-
 _WITH_A_HEAD = 0.3
-"""A classifier gets this share of the rate. At the full one, RoBERTa collapses to a single class."""
-
+"""Share of the rate that a classifier gets. At the full one, RoBERTa collapses to a single class."""
 
 _STEPS_AT_FULL_RATE = 300
-"""Beyond this number of steps, the default rate falls with the fourth root of the run's length."""
-
+"""Number of steps beyond which the default rate falls with the fourth root of the run's length."""
 
 _LARGEST_COMMIT = 2**28
-
 
 _WORKING_COPIES = 7
 """Float32 values for each weight that a step holds at its peak, besides the moments."""
 
-
 _SMALLEST_MOMENT = 1e-28
-"""Moments stay away from denormal numbers, which are slow, and which some processes flush to zero."""
-
+"""Floor of the moments. Denormal numbers are slow, and some processes flush them to zero."""
 
 _SHARE_OF_BLOCK = 0.1
-"""A weight whose gradient has been tiny may get a usual one, which must not drown the rest of its block in noise."""
-
+"""Floor of v, relative to its block. A tiny gradient that grows must not drown the rest of the block in noise."""
 
 _SMALLEST_SIZE = 1e-9
 
@@ -81,13 +72,15 @@ _SMALLEST_SIZE = 1e-9
 class SlopeOptimizer(GradientOptimizer[MeanSlopes]):
     """Base class of elementwise optimizers for adapters. A subclass names its `moments`, and writes `direction`.
 
+    It runs on every replica, and gets a step's gradient after that was sent in a few bits a weight.
+
     Args:
-        bits: Size of a slope: 1, 2, 4 or 8.
-        max_grad_norm: Limit of the norm of a step's gradient, or 0 for none.
-        seed: Seed of the directions.
+        bits: Bits that are sent for each trained weight: 1, 2, 4 or 8. Default: 2.
+        max_grad_norm: Limit of the norm of a step's gradient, or 0 for none. Default: 1.0.
+        seed: Seed of the random rotation that comes before the rounding. Default: 0.
 
     Attributes:
-        moments: Names of the tensors that it keeps between steps. They start as zeros.
+        moments: Names of the tensors that it keeps between steps. They start as zeros. Default: none.
     """
 
     bits: int = 2
@@ -110,7 +103,7 @@ class SlopeOptimizer(GradientOptimizer[MeanSlopes]):
         """
 
     def usual_size(self, moments: dict[str, torch.Tensor]) -> torch.Tensor | None:
-        """Return how large each weight's gradient usually is, above 0; None if the moments do not tell."""
+        """Return each weight's usual gradient size (above 0), to which rounding noise is relative. Default: None."""
         return None
 
     @classmethod
@@ -188,11 +181,17 @@ class SlopeOptimizer(GradientOptimizer[MeanSlopes]):
 
 @dataclass(frozen=True)
 class AdamW(SlopeOptimizer):
-    """AdamW for adapters, on gradients of a few bits a weight.
+    """AdamW for adapters: the step of `torch.optim.AdamW`, on a gradient that is sent in a few bits a weight.
+
+    Biases and norms have no weight decay. The learning rate and the weight decay are arguments of `train_steps`.
 
     Args:
-        bits, max_grad_norm, seed: See `SlopeOptimizer`.
-        beta1, beta2, epsilon: As `betas` and `eps` of `torch.optim.AdamW`.
+        bits: Bits that are sent for each trained weight: 1, 2, 4 or 8. Default: 2.
+        max_grad_norm: Limit of the norm of a step's gradient, or 0 for none. Default: 1.0.
+        seed: Seed of the random rotation that comes before the rounding. Default: 0.
+        beta1: Decay of the running mean of the gradient. Default: 0.9.
+        beta2: Decay of the running mean of its square. Default: 0.999.
+        epsilon: Term that is added to the denominator. Default: 1e-8.
     """
 
     beta1: float = 0.9

@@ -30,29 +30,27 @@ from zoray.errors import NumericsError
 _RATE = 0.022
 """The default learning rate. With SmolLM2-135M, 0.014 learns less of E2E in 30 steps, and as much of TREC in 60."""
 
-
 _STEPS_AT_FULL_RATE = 60
-"""Most of a step is a random walk, which grows as rate * sqrt(steps). So longer runs get a lower rate."""
-
+"""Number of steps beyond which the rate falls. Most of a step is a random walk, which grows as rate * sqrt(steps)."""
 
 _FAR_BELOW = 10
-"""A rate that is this factor below the default was probably chosen for AdamW."""
-
+"""Factor below the default at which a rate was probably chosen for AdamW."""
 
 _ITERATIONS = 5
-
 
 _QUINTIC = (3.4445, -4.7750, 2.0315)
 """Muon's Newton-Schulz iteration. It takes singular values from 0.003 upward to between 0.7 and 1.2."""
 
-
 _ONE = 2.0**16
-"""Fixed point. Norms stay below 8, so products and their sums need at most 47 of float64's 53 bits."""
+"""Unit of the fixed point. Norms stay below 8, so products and their sums need at most 47 of float64's 53 bits."""
 
 
 @dataclass(frozen=True)
 class Muon(GradientOptimizer[SummedSketches]):
-    """Muon on sketches of the gradient. It can train all weights, and its learning rate is relative to their size."""
+    """Muon on a small random sketch of each matrix's gradient. It takes no arguments, and keeps no state.
+
+    It can train all weights. Its learning rate is relative: at 0.01, a step changes a matrix by 1 % of its magnitude.
+    """
 
     keys = ("bytes_per_step", "lower_blocks")
     fast_passes = False  # a run file must give the ledger that it gave in earlier releases

@@ -147,7 +147,7 @@ def advantages(rewards: Sequence[float], floor: float | None) -> list[float]:
     """Return each reward less the mean of its group. NaN stands for no reward, and gets 0.
 
     Args:
-        floor: Added to the group's standard deviation, which then divides them. None leaves them unscaled.
+        floor: Term that is added to the group's standard deviation, which then divides them. None: no division.
     """
     known = [reward for reward in rewards if not math.isnan(reward)]
     if len(set(known)) < 2:

@@ -37,11 +37,7 @@ class Source(ABC, Generic[Samples]):
 
 @dataclass(frozen=True)
 class Examples(Source["Batch"]):
-    """The examples themselves.
-
-    Attributes:
-        edit: A function that may change or add tensors.
-    """
+    """The examples themselves, after `edit`, which may change or add tensors."""
 
     edit: Callable[[Replica, int, Batch], Batch] | None = None
 

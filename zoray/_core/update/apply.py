@@ -1,8 +1,8 @@
 """The exact update: theta <- decay * theta - eta * sum_k c_k z_k, bit for bit the same everywhere.
 
-On a GPU, Triton kernels make it (`zoray._core.update.gpu`). Elsewhere torch's operations do: `zoray._core.update.reference` for
-directions, and `zoray._core.update.sketched` for the sketches of a backward pass. The result does not depend on the device,
-on how weights are split into blocks and shards, or on how commits are grouped.
+On a GPU, Triton kernels make it (`gpu`). Elsewhere torch's operations do: `reference` for directions, and `sketched`
+for the sketches of a backward pass. The result does not depend on the device, on how weights are split into blocks and
+shards, or on how commits are grouped.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ if TYPE_CHECKING:
     from zoray._core.update.gpu import CommitsOnGpu
 
 _GROUP_DIRECTIONS = 1024
-"""A group of commits has at most so many directions, unless a single commit has more."""
+"""Most directions in a group of commits, unless a single commit has more."""
 
 _GROUP_BYTES = 64 << 20
-"""The same for the bytes of its directions, bases and sketches."""
+"""Most bytes of its directions, bases and sketches."""
 
 
 def apply_commits(directions: Directions, shards: Iterable[Shard], commits: Sequence[Commit]) -> None:
     """Apply consecutive commits to the weights, in place.
 
     Args:
-        shards: are the weights this process holds. They are iterated once for each group of commits.
-        commits: begin with the commit of the step that the weights are at.
+        shards: Weights that this process holds. They are iterated once for each group of commits.
+        commits: Commits from the weights' step on.
     """
     with torch.no_grad():
         for group in commit_groups(commits, directions):
@@ -102,10 +102,7 @@ class CommitGroup:
 
 @lru_cache
 def has_kernel(device: torch.device, dtype: torch.dtype, sketched: bool = False) -> bool:
-    """Return whether the kernel for directions, or for sketches, works on this device and dtype.
-
-    If not, it warns once.
-    """
+    """Return whether the kernel for directions, or for sketches, works on this device and dtype. If not, warn once."""
     if device.type != "cuda":
         return False
     fault = kernel_fault(device, dtype, sketched)
@@ -118,7 +115,7 @@ def has_kernel(device: torch.device, dtype: torch.dtype, sketched: bool = False)
 def kernel_fault(device: torch.device, dtype: torch.dtype, sketched: bool) -> str | None:
     """Return why a kernel cannot be used on this GPU, or None if it gives the CPU's bits."""
     try:
-        from zoray._core.update.kernel_check import gives_the_same_bits
+        from zoray._core.update.gpu import gives_the_same_bits
 
         return None if gives_the_same_bits(device, dtype, sketched) else "it gives other bits than the CPU"
     except Exception as error:  # a C compiler that is missing, a driver that is too old, ...

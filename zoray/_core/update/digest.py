@@ -1,9 +1,7 @@
 """A digest of weights that adds up over shards and sees every bit.
 
-digest = sum over elements of bits(w_i) * r_i mod 2^64, where r_i is an *odd* hash of (parameter
-name, flat index). Flipping bit b of one element changes the sum by +-2^b r_i, which is never 0
-modulo 2^64 because r_i is odd and b < 32. Any split of the elements into shards gives parts whose
-sum is the digest of the whole.
+digest = sum of bits(w_i) * r_i mod 2^64, where r_i is an *odd* hash of (parameter name, flat index). Flipping bit b of
+one element changes the sum by +-2^b r_i, which is never 0 modulo 2^64 because r_i is odd and b < 32.
 """
 
 from __future__ import annotations
@@ -25,12 +23,7 @@ _INTEGER_VIEW = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 def tensor_digest(name: str, values: torch.Tensor, start: int = 0) -> int:
-    """Return the digest (0 <= d < 2^64) of the elements start, start+1, ... of the parameter `name`.
-
-    Args:
-        values: has any dtype and shape of elements of 1, 2, 4 or 8 bytes, taken in row-major order.
-        start: is the flat index of the first element within the whole parameter.
-    """
+    """Return the digest of a parameter's elements from flat index `start` on. They have 1, 2, 4 or 8 bytes each."""
     key = int.from_bytes(hashlib.blake2s(name.encode(), digest_size=8).digest(), "little")
     flat = values.detach().reshape(-1).view(_INTEGER_VIEW[values.element_size()])
     chunk = _CHUNK if flat.device.type == "cpu" else _CHUNK_ON_GPU

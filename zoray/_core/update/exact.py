@@ -39,7 +39,7 @@ def block_means(blocks: torch.Tensor) -> torch.Tensor:
 
 
 def norm(blocks: torch.Tensor) -> float:
-    """Return the Euclidean norm of all values of (blocks, 128)."""
+    """Return the Euclidean norm of all values of a tensor (blocks, 128)."""
     from torch.nn import functional
 
     squares = row_sums(blocks * blocks).double().view(1, -1)

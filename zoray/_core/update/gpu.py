@@ -1,36 +1,46 @@
-"""The exact update on a GPU: copies a group of commits there once, and launches `zoray._core.update.triton_kernel`.
+"""The exact update on a GPU: copies a group of commits there once, and launches the kernels of `triton_kernel`.
 
 Parameters of equal shape share a launch, so an update takes a handful of launches and copies, however many layers the
-model has. Importing this module takes Triton.
+model has. `gives_the_same_bits` tries a kernel before it touches a model. Importing this module takes Triton.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from ctypes import c_int32
+from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
 
-from zoray._core.directions import Directions, ParamSpec, vector_bytes
-from zoray._core.ledger.commits import COEFFICIENT_LIMIT, Commit
-from zoray._core.update.reference import Shard, Terms
+from zoray._core.directions import Directions, ParamSpec, make_layout, vector_bytes
+from zoray._core.ledger.commits import COEFFICIENT_LIMIT, Commit, SketchUpdate, float32, make_commit
+from zoray._core.update.reference import Shard, Terms, apply_with_torch
 from zoray._core.update.rounding import rounding_key
 from zoray._core.update.sketched import SketchedCommits
 from zoray._core.update.triton_kernel import update_tile, update_tile_by_sketches
 
 _TILE = 64
-"""Rows and columns of a tile. Larger ones need so many registers that a GPU computes too few at a time."""
+"""Rows and columns of a tile. Larger ones take more registers, and a GPU computes too few at a time."""
+
+_TRIAL_SHAPE = (96, 192)
+_TRIAL_ETAS = (float32(1.2345e-5), float32(1.7e-41))
+"""A normal and a subnormal float32."""
+
+_TRIAL_DECAY = float32(0.999)
+
+_TRIAL_RANKS = ((80, 16), (16, 40))
+"""With 80 rows of large entries, A C has integers above 2,048, which float16 does not hold. With 16 it has none."""
 
 
 class CommitsOnGpu(ABC):
     """Consecutive commits in a GPU's memory, ready to be applied to shards there.
 
     Args:
-        tables: are the kernel's tensor arguments besides the weights and the rounding keys, by name.
+        tables: The kernel's tensor arguments besides the weights and the rounding keys, by name.
     """
 
     def __init__(
@@ -166,3 +176,42 @@ class SketchesOnGpu(CommitsOnGpu):
 def has_int8_dot(device: torch.device) -> bool:
     """Return whether Triton compiles int8 products for this device: not for GPUs before Ampere, such as the T4."""
     return device.type != "cuda" or torch.cuda.get_device_capability(device) >= (8, 0)
+
+
+def gives_the_same_bits(device: torch.device, dtype: torch.dtype, sketched: bool = False) -> bool:
+    """Return whether the kernel for directions, or that for sketches, agrees with the CPU."""
+    directions = Directions(make_layout({"weight": torch.zeros(_TRIAL_SHAPE, dtype=dtype)}), 0)
+    (spec,) = directions.layout.specs
+    check = _sketches_agree if sketched else _directions_agree
+    return all(check(directions, spec, eta, device) for eta in _TRIAL_ETAS)
+
+
+def _directions_agree(directions: Directions, spec: ParamSpec, eta: float, device: torch.device) -> bool:
+    for coefficients in ([93], range(-20, 21)):
+        terms = Terms(directions, [make_commit(0, eta, _TRIAL_DECAY, 1.0, coefficients, bytes(32))])
+        if not _agree(spec, partial(apply_with_torch, terms), TermsOnGpu(terms, device), device):
+            return False
+    return True
+
+
+def _sketches_agree(directions: Directions, spec: ParamSpec, eta: float, device: torch.device) -> bool:
+    for left_rank, right_rank in _TRIAL_RANKS:
+        entries = (127 - np.arange(left_rank * right_rank) % 7).astype(np.int8)
+        update = SketchUpdate(((left_rank, right_rank),), (eta,), entries.tobytes())
+        commits = SketchedCommits(directions, [make_commit(0, 0.0, _TRIAL_DECAY, 1.0, (), bytes(32), sketches=update)])
+        if not _agree(spec, commits.apply, SketchesOnGpu(commits, device), device):
+            return False
+    return True
+
+
+def _agree(spec: ParamSpec, on_cpu: Callable[[Shard], None], on_gpu: CommitsOnGpu, device: torch.device) -> bool:
+    """Return whether the kernel agrees with the CPU.
+
+    The weights start as nearly eta * S, so a product that is not rounded by itself shows in the difference.
+    """
+    expected = torch.zeros(spec.numel, dtype=getattr(torch, spec.dtype))
+    on_cpu(Shard(spec, expected))
+    actual = expected.neg_().to(device, copy=True)
+    on_cpu(Shard(spec, expected))
+    on_gpu.apply([Shard(spec, actual)])
+    return torch.equal(actual.cpu().view(torch.uint8), expected.view(torch.uint8))

@@ -5,7 +5,7 @@ S = sum_k c_k a_k b_k^T is a product of small integers. Coefficients are at most
 int8 product is exact too if it does not saturate, and often faster. The faster one is used; the choice changes no bit.
 
 Then delta = round32(eta * S) and W = round(round(decay * W) - delta): separately rounded IEEE operations, never a fused
-multiply-add. bfloat16 and float16 weights are rounded stochastically (`zoray._core.update.rounding`).
+multiply-add. bfloat16 and float16 weights are rounded stochastically (`update.rounding`).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _CPU_BLOCK = 1 << 19
 _GPU_BLOCK = 1 << 24
 
 _SIGN_BYTES = 64 << 20
-"""The unpacked signs for a block of a vector take at most so many bytes."""
+"""Most bytes of the unpacked signs for a block of a vector."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,11 +48,11 @@ class Terms:
     """The terms c_k z_k of consecutive commits, in host memory.
 
     Attributes:
-        commits: are those that change weights; null commits are left out.
-        ranges: says which terms belong to each commit.
-        coefficients: is int8 (terms,); none is 0.
-        packed: holds the bits of the terms' directions, uint8 (terms, layout.total_bytes).
-        one_each: says whether every commit has exactly one term.
+        commits: Those that change weights; null commits are left out.
+        ranges: Terms of each commit.
+        coefficients: The c_k, int8 (terms,); none is 0.
+        packed: Bits of the terms' directions, uint8 (terms, layout.total_bytes).
+        one_each: Whether every commit has exactly one term.
     """
 
     def __init__(self, directions: Directions, commits: Sequence[Commit]) -> None:
@@ -119,7 +119,7 @@ def apply_with_torch(terms: Terms, shard: Shard) -> None:
 
 
 def block_size(device: torch.device) -> int:
-    """Return how many weights are updated at a time."""
+    """Return the number of weights that are updated at a time."""
     return _CPU_BLOCK if device.type == "cpu" else _GPU_BLOCK
 
 
@@ -148,15 +148,7 @@ def factor_dtype(device: torch.device) -> torch.dtype:
 
 
 def integer_product(left: torch.Tensor, right: torch.Tensor) -> torch.Tensor:
-    """Return left @ right without rounding.
-
-    Args:
-        left: has shape (rows, directions), and integers in [-127, 127], int8 or float32.
-        right: has shape (directions, cols), and entries +-1 of the same dtype.
-
-    Returns:
-        (rows, cols) of integers, int32 or float32.
-    """
+    """Return left @ right exactly, as int32 or float32. Both are int8 or both float32: left up to 127, right +-1."""
     # With a single row or column the strides are ambiguous, and torch's int8 kernel misreads them.
     if left.dtype == torch.int8 and left.shape[0] > 1 and right.shape[1] > 1:
         return torch._int_mm(left.contiguous(), right)

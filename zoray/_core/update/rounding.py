@@ -14,7 +14,7 @@ from ctypes import c_int32
 import torch
 
 MULTIPLIERS = (0x9E3779B1, 0x7FEB352D, 0x846CA68B)
-"""The three rounds of the hash multiply by these."""
+"""Factors of the hash's three rounds."""
 
 
 def rounding_key(run_seed: int, step: int, name: str) -> int:

@@ -1,7 +1,7 @@
 """The exact update of a backward pass's commit in torch's operations: W <- decay W - eta A C B^T.
 
 A and B are signs and C is int8, so S = A C B^T is a product of small integers. With at most `MAX_SKETCH` numbers in C,
-every partial sum is an integer that float32 holds, in any order. Rounding is that of `zoray._core.update.reference`.
+every partial sum is an integer that float32 holds, in any order. Rounding is that of `update.reference`.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from zoray._core.update.rounding import rounding_key, stochastic_round
 from zoray.errors import LedgerError
 
 _TF32_STEP = 2.0**11
-"""TensorFloat-32 keeps 11 bits of a factor."""
+"""Base of two digits, because TensorFloat-32 keeps 11 bits of a factor."""
 
 
 def sketch_layout(directions: Directions, commit: Commit) -> SketchLayout:
     """Return the layout of a commit's sketches, which is empty if it has none.
 
     Raises:
-        LedgerError: the commit belongs to another set of parameters.
+        LedgerError: The commit belongs to another set of parameters.
     """
     count = len(directions.layout.specs)
     ranks = commit.sketches.ranks if commit.sketches else ((0, 0),) * count
@@ -38,10 +38,10 @@ class SketchedCommits:
     """Consecutive commits whose sketches have the same ranks.
 
     Attributes:
-        updates: pairs each commit that has sketches with them.
+        updates: Each commit that has sketches, with them.
 
     Raises:
-        LedgerError: they belong to another set of parameters.
+        LedgerError: They belong to another set of parameters.
     """
 
     def __init__(self, directions: Directions, commits: Sequence[Commit]) -> None:

@@ -2,7 +2,7 @@
 """The Triton kernels of the exact update. Each reads and writes a weight once, for any number of commits.
 
 A program owns one tile of one matrix. Its sums are products of small integers on tensor cores, which are exact: in
-int8, or in float16 with float32 sums. `zoray._core.update.gpu` launches the kernels. Both have these arguments:
+int8, or in float16 with float32 sums. `update.gpu` launches the kernels. Both have these arguments:
 
     values    elements begin..end-1 of the first matrix, counted from the start of row `top`, a multiple of 8.
               bfloat16 is viewed as int16, because Triton's interpreter converts subnormal numbers wrongly.
@@ -23,10 +23,10 @@ from zoray._core.update.rounding import MULTIPLIERS
 _FIRST, _SECOND, _THIRD = (tl.constexpr(c_int32(multiplier).value) for multiplier in MULTIPLIERS)
 
 _DEPTH = tl.constexpr(32)
-"""A product takes so many terms at a time."""
+"""Number of terms that a product takes at a time."""
 
 _HALF_LIMIT = tl.constexpr(2048.0)
-"""float16 holds every integer up to here."""
+"""Limit up to which float16 holds every integer."""
 
 
 @triton.jit(do_not_specialize=["members", "top", "commits"])
@@ -52,12 +52,12 @@ def update_tile(
     """Update one tile: W <- decay W - eta sum_k c_k a_k b_k^T.
 
     Args:
-        signs: are the packed directions of the terms, `stride` bytes each.
-        row_bytes: is the length of the left factor, or 0 if all its signs are +1.
-        borders: says where the terms of each commit begin and end.
-        scales: are the eta and decay of each commit.
-        ONE_EACH: says whether every commit has one term, so the sum is an outer product of two vectors.
-        INT8: says whether to multiply in int8, and not in float16.
+        signs: Packed directions of the terms, `stride` bytes each.
+        row_bytes: Length of the left factor, or 0 if all its signs are +1.
+        borders: Where the terms of each commit begin and end.
+        scales: Eta and decay of each commit.
+        ONE_EACH: Whether every commit has one term, so the sum is an outer product of two vectors.
+        INT8: Whether to multiply in int8, and not in float16.
     """
     member = members + 4 * tl.program_id(1)
     keys += tl.load(member + 1)
@@ -120,12 +120,12 @@ def update_tile_by_sketches(
     """Update one tile: W <- decay W - eta A C B^T.
 
     Args:
-        bases: has the packed A^T and then B^T of each parameter, `bases_stride` bytes for each commit.
-        sketches: has the C of each parameter, int8, `sketches_stride` entries for each commit.
-        scales: are the eta and decay, (parameters, commits, 2).
-        left_bytes, right_bytes: are the sizes of one vector of A and of B.
-        LEFT_DEPTH, RIGHT_DEPTH: count the vectors of A and of B at a time.
-        ONE_DIGIT: says whether float16 holds every entry of A C.
+        bases: Packed A^T and then B^T of each parameter, `bases_stride` bytes for each commit.
+        sketches: C of each parameter, int8, `sketches_stride` entries for each commit.
+        scales: Eta and decay, (parameters, commits, 2).
+        left_bytes, right_bytes: Sizes of one vector of A and of B.
+        LEFT_DEPTH, RIGHT_DEPTH: Numbers of vectors of A and of B at a time.
+        ONE_DIGIT: Whether float16 holds every entry of A C.
     """
     member = members + 4 * tl.program_id(1)
     keys += tl.load(member + 1)
@@ -219,7 +219,7 @@ def narrowed(weights, stored):
 
 @triton.jit
 def rounded_like(stored, exact, indices, key):
-    """Round to the stored dtype as `zoray._core.update.rounding.stochastic_round` does, and return float32."""
+    """Round to the stored dtype as `update.rounding.stochastic_round` does, and return float32."""
     if stored.dtype != tl.float32:
         # The hash overflows on purpose. In 64 bits it does so in Triton's debug mode too.
         words = (indices.to(tl.int64) + key).to(tl.int32)

@@ -2,13 +2,13 @@
 
 Some things cannot be read off a model's code, so each is tried:
 
-| question | module |
+| question | trial |
 |---|---|
-| How does it compute its loss, and does it change the logits after its head? | `loss` |
-| Which modules use the parameters of others? | `indirect_uses` |
-| Does it keep the rows of a batch apart, so that all directions can share a forward? | `rows` |
-| Can its frozen blocks run once for both signs? | `frozen_blocks` |
-| Does compiled code give the same losses? | `compiler` |
+| How does it compute its loss, and does it change the logits after its head? | `find_loss` |
+| Which modules use the parameters of others? | `find_indirect_uses` |
+| Does it keep the rows of a batch apart, so that all directions can share a forward? | `why_not_by_row` |
+| Can its frozen blocks run once for both signs? | `shareable_blocks` |
+| Does compiled code give the same losses? | `compile_if_correct` |
 """
 
 from __future__ import annotations
@@ -29,14 +29,13 @@ from torch.utils._pytree import tree_leaves
 from zoray._core.directions import Directions
 from zoray._core.forward.batch import Batch, batch_device, count_rows, join_batches, resize_batch, split_batch
 from zoray._core.forward.compiled import CompiledForward
-from zoray._core.forward.frozen_blocks import selecting_forwards
 from zoray._core.forward.loss import LossFunction
 from zoray._core.forward.model_loss import ModelLoss
 from zoray._core.forward.modules import replaced_forwards
 from zoray._core.forward.objective import Objective
 from zoray._core.forward.perturbed_model import IndirectUses, PerturbedModel
 from zoray._core.forward.prober import Losses, Prober
-from zoray._core.forward.rows import FEW, MORE, Call, find_rows, recorded_calls
+from zoray._core.forward.rows import FEW, MORE, Call, find_rows, recorded_calls, selecting_forwards
 from zoray._core.forward.self_check.loss import find_loss
 from zoray._core.forward.self_check.rows import why_not_by_row
 from zoray._core.forward.self_check.trials import (
@@ -50,16 +49,24 @@ from zoray._core.forward.self_check.trials import (
 from zoray._core.memory.base import is_partitioned
 from zoray._core.memory.blocks import transformer_blocks
 
+_LOW_PRECISION_TOLERANCE = 0.25
+"""Share of a perturbation's effect. Code that ignores the perturbation, or its sign, is off by half or more."""
+
+_LARGE_EPSILON = 0.1
+"""Epsilon for weights whose effect at `EPSILON` is hidden by the rounding of 16 bits, as a new adapter's is."""
+
+_TRAINED = "a trained layer"
+
 
 @dataclass(frozen=True, slots=True)
 class SelfCheck:
     """How a replica runs its model. The ledger's header records it, without the reasons.
 
     Attributes:
-        by_row: says whether each row of a pass has a direction and a sign of its own.
-        chunked: says whether the head runs for labeled tokens only, a slice of the vocabulary at a time.
-        shifted: says whether the logits at t are compared with the label at t + 1.
-        reasons: says why a pass needs a forward for each direction and sign, for the user.
+        by_row: Whether each row of a pass has a direction and a sign of its own.
+        chunked: Whether the head runs for labeled tokens only, a slice of the vocabulary at a time.
+        shifted: Whether the logits at t are compared with the label at t + 1.
+        reasons: Why a pass needs a forward for each direction and sign, for the user.
     """
 
     by_row: bool
@@ -80,14 +87,12 @@ def run_self_check(
     """Find the fastest correct way to run a model.
 
     Args:
-        batch: is the run's first batch.
-        loss: is the user's loss, or None for that of the batch's labels.
-        compiled: compiles passes on GPUs (see `Replica.run_self_check`).
-        by_row: is what the run has recorded. It takes the place of comparing losses, whose last bits depend on the
-            device.
+        loss: The user's loss, or None for that of the batch's labels.
+        compiled: Whether to compile passes on GPUs.
+        by_row: What the run has recorded. It replaces a comparison of losses, whose last bits depend on the device.
 
     Raises:
-        ModelError: the model reports a loss that is none that Zoray knows.
+        ModelError: The model reports a loss that is none that Zoray knows.
     """
     losses = _losses(model, batch, loss, objective)
     # The trials compare losses, so the run's objective is set after them.
@@ -135,16 +140,6 @@ def _losses(model: nn.Module, batch: Batch, loss: LossFunction | None, objective
         return find_loss(model, batch, objective.needs_logits)
 
 
-# Whether passes run as compiled code.
-
-
-_LOW_PRECISION_TOLERANCE = 0.25
-"""Compiled code rounds in other places. Code that ignores a perturbation, or its sign, is off by half or more."""
-
-_LARGE_EPSILON = 0.1
-"""This serves weights whose effect at `EPSILON` is hidden by the rounding of 16 bits, as a new adapter's is."""
-
-
 def worth_compiling(model: nn.Module, batch: Batch) -> bool:
     """Return whether to compile: only resident weights on a GPU gain. A CPU would compile for minutes.
 
@@ -158,7 +153,7 @@ def compile_if_correct(prober: Prober, batch: Batch, count: int) -> None:
     """Run passes as compiled code from now on, if that gives the same losses on the first batch.
 
     Args:
-        count: counts the points of a pass. Each number of them is compiled by itself.
+        count: Number of points in a pass. Each number is compiled by itself.
     """
     model = prober.model.model
     count = max(2, count)
@@ -178,12 +173,6 @@ def compile_if_correct(prober: Prober, batch: Batch, count: int) -> None:
             return
     logging.getLogger(__name__).warning("passes run without torch.compile, whose losses differ by %.2g", max(errors))
     prober.model.compiled = None
-
-
-# Which blocks can run once for all points that share a batch (see `zoray._core.forward.frozen_blocks`).
-
-
-_TRAINED = "a trained layer"
 
 
 def shareable_blocks(prober: Prober, batch: Batch) -> list[nn.Module]:
@@ -217,9 +206,7 @@ def _calls_before_training(prober: Prober, blocks: dict[str, nn.Module], batch: 
 
 def _gives_the_same_losses(prober: Prober, blocks: list[nn.Module], batch: Batch) -> bool:
     model = prober.model.model
-    _, rest = split_batch(
-        batch, [1, MORE - 1]
-    )  # starts with another row, so that rows which are mixed up change the loss
+    _, rest = split_batch(batch, [1, MORE - 1])  # begins with another row, so that mixed-up rows change the loss
     batches = [batch, batch, rest, batch]
 
     def losses(shared: list[nn.Module]) -> torch.Tensor:
@@ -239,18 +226,14 @@ def _gives_the_same_losses(prober: Prober, blocks: list[nn.Module], batch: Batch
         return bool(((losses([]) - expected).abs() < allowed).all())
 
 
-# Finds the modules that use a trained parameter without calling the module that owns it.
-#
-# `nn.MultiheadAttention` does so with the weight of its output projection, and Mamba's mixer with that of its
-# convolution. A layer perturbs the call of its own module, so it would miss such a use. One watched forward finds them
-# all, and from then on the module that uses a parameter runs with a perturbed copy of it.
-
-
 def find_indirect_uses(model: PerturbedModel, forward: Callable[[], Any]) -> IndirectUses:
     """Return each use of a trained parameter that does not have perturbed values, by the innermost running module.
 
+    `nn.MultiheadAttention` uses the weight of its output projection without calling that module, and Mamba's mixer that
+    of its convolution. A layer perturbs only the call of its own module, so such users need perturbed copies.
+
     Args:
-        forward: runs the model perturbed, and the loss.
+        forward: Function that runs the model perturbed, and the loss.
     """
     running: list[nn.Module] = []
     uses: dict[nn.Module | None, list[nn.Parameter]] = {}

@@ -1,4 +1,4 @@
-"""Which loss a model computes, and whether its head can run a slice of the vocabulary at a time."""
+"""Which loss a model computes, whether its head can run in slices, and why a first loss is not finite."""
 
 from __future__ import annotations
 
@@ -18,13 +18,10 @@ from zoray.errors import ModelError, shorten
 
 
 def find_loss(model: nn.Module, batch: Batch, needs_logits: bool = False) -> ModelLoss:
-    """Return the loss that a model reports, with its head in slices if that is correct.
-
-    Args:
-        needs_logits: says whether all logits are wanted, and not only the loss.
+    """Return the loss that a model reports, with its head in slices if that is correct and no logits are needed.
 
     Raises:
-        ModelError: the model fails on the batch, or its loss is none that `ModelLoss` knows.
+        ModelError: The model fails on the batch, or its loss is none that `ModelLoss` knows.
     """
     if not isinstance(batch.get("labels"), torch.Tensor):
         raise ModelError("The batch has no tensor `labels`, from which a loss could be computed.", advice=OWN_LOSS)
@@ -62,7 +59,7 @@ def _is_shifted(plain: ModelLoss, logits: torch.Tensor, batch: Batch) -> bool:
     """Return whether the model compares the logits at t with the label at t + 1; not if it has no loss.
 
     Raises:
-        ModelError: it reports another loss than that of its logits.
+        ModelError: It reports another loss than that of its logits.
     """
     name = type(plain.model).__name__
     losses = {shifted: ModelLoss(plain.model, shifted).from_logits(logits, batch).mean() for shifted in (False, True)}
@@ -85,12 +82,6 @@ def _is_shifted(plain: ModelLoss, logits: torch.Tensor, batch: Batch) -> bool:
     return best
 
 
-# Finds out why a model's loss on the first batch is not finite.
-
-
-_WIDER_DTYPE = "Set dtype to bfloat16 or float32."
-
-
 def explain_loss(losses: ModelLoss, batch: Batch, loss: float) -> ModelError:
     """Return the error that names the likely cause: no labels, damaged weights, or an overflow."""
     model = losses.model
@@ -104,7 +95,7 @@ def explain_loss(losses: ModelLoss, batch: Batch, loss: float) -> ModelError:
         return ModelError(f"{what}: these weights are not finite: {shorten(damaged)}.", where="model", advice=advice)
     if in_float16:
         cause = f"{module} overflows float16, whose largest number is 65504"
-        return ModelError(f"{what}: {cause}.", where="dtype", advice=_WIDER_DTYPE)
+        return ModelError(f"{what}: {cause}.", where="dtype", advice="Set dtype to bfloat16 or float32.")
     advice = "Try dtype float32 without quantization. If that fails too, check the model's config.json and weights."
     return ModelError(f"{what}: {module} is the first value that is not finite.", where="model", advice=advice)
 

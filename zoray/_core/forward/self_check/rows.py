@@ -26,7 +26,7 @@ def why_not_by_row(prober: Prober, batch: Batch, compare: bool = True) -> str | 
     """Tell the prober's layers where their inputs have the rows. Return what rules out a shared forward, or None.
 
     Args:
-        compare: says whether to also compare the losses of a shared forward with those of separate ones.
+        compare: Whether to also compare the losses of a shared forward with those of separate ones.
     """
     if prober.model.shared_by_rows:
         return prober.model.shared_by_rows

@@ -39,30 +39,18 @@ def tolerance(model: nn.Module) -> float:
 
 
 def rounding_limit(model: nn.Module, loss: torch.Tensor) -> torch.Tensor:
-    """Return how far rounding alone may move the mean loss of a row.
-
-    That is half a nat and an eighth of the loss, and 0 in float32.
-
-    Logits of about 20 have a spacing of 1/8 in bfloat16.
-    """
+    """Return how far rounding alone may move a row's mean loss. Logits of 20 have a spacing of 1/8 in bfloat16."""
     return 0.5 + loss.abs() / 8 if is_low_precision(model) else torch.zeros_like(loss)
 
 
 def is_hardware_error(error: BaseException) -> bool:
-    """Return whether an error of a trial says nothing about the model.
-
-    Then it must not decide how the whole run computes.
-    """
+    """Return whether an error of a trial says nothing about the model, and so must not decide how a run computes."""
     return device_failed(error) or peer_failed(error)
 
 
 @contextmanager
 def first_forward(model: nn.Module, inputs: str) -> Iterator[None]:
-    """Turn what a model raises in its first, unperturbed forward pass into a ModelError.
-
-    Args:
-        inputs: The model's inputs, in words.
-    """
+    """Turn what a model raises in its first, unperturbed forward into a `ModelError`, which names the `inputs`."""
     try:
         yield
     except Exception as error:
