@@ -1,4 +1,6 @@
-"""Every public name in Zoray's modules as data: constants, functions, classes, their members and their parameters.
+"""Every public name as data: constants, functions, classes, their members and their parameters.
+
+A module is public unless its path has an underscore or `compat` in it. Earlier releases have their own records.
 
 `python -m tests.compatibility.names` prints it as the names.json of a new release.
 """
@@ -25,9 +27,9 @@ def record():
     for package in ("actors", "launch", "zoray"):
         for path in sorted((root / package).rglob("*.py")):
             name = ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
-            if "._" not in name and ".examples." not in name:
+            if "._" not in name and not {"compat", "examples"} & set(name.split(".")):
                 module = import_module(name)
-                names = {*_defined(ast.parse(path.read_text()).body), *vars(module).get("__all__", ())}
+                names = {*_defined(ast.parse(path.read_text()).body), *_exported(module)}
                 modules[name] = [_describe(module, dotted) for dotted in sorted(names)]
     return modules
 
@@ -43,6 +45,18 @@ def broken(recorded):
                     _check_any_form(parameters, value)
             except (ImportError, AttributeError, TypeError) as error:
                 yield f"{module}:{entry}: {error}"
+
+
+def _exported(module):
+    """Yield the names of `__all__`, and the members of its classes and modules, whose own modules may be private."""
+    for name in vars(module).get("__all__", ()):
+        yield name
+        value = getattr(module, name)
+        for owner in getattr(value, "__mro__", [value] if inspect.ismodule(value) else []):
+            if getattr(owner, "__module__", owner.__name__).startswith("zoray._core"):
+                tree = ast.parse(inspect.getsource(owner))
+                definition = tree if inspect.ismodule(owner) else tree.body[0]
+                yield from (f"{name}.{member}" for member in _defined(definition.body))
 
 
 def _defined(statements):

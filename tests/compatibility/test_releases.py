@@ -21,7 +21,7 @@ from launch.results.export import export
 from launch.results.stored import base_replica, open_run
 from launch.results.verify import verify
 from tests.compatibility.interface import gone, interface
-from tests.compatibility.names import broken
+from tests.compatibility.names import broken, record
 from zoray._core.step import LocalRun
 from zoray.data.load import load_task
 from zoray.identity import identify, ledger_header
@@ -161,6 +161,14 @@ def test_a_private_run_gets_the_sums_that_its_key_has_paid_for(runs, forked_work
 @pytest.mark.parametrize("release", RELEASES)
 def test_every_name_is_there_and_takes_its_arguments(release):
     assert list(broken(recorded(release, "names"))) == []
+
+
+def test_the_next_release_promises_only_what_is_public():
+    names = record()
+    assert {name for name in names if name.startswith("zoray")} == {"zoray", "zoray.errors", "zoray.rewards"}
+    assert not any("compat" in name for name in names)
+    assert {"Replica.probe", "AdamW.beta1", "exact.sqrt"} <= {entry.partition("(")[0] for entry in names["zoray"]}
+    assert list(broken(names)) == []
 
 
 @pytest.mark.parametrize(

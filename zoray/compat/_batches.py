@@ -1,4 +1,4 @@
-"""The class `zoray._core.data.load.Batches` of release 0.2.0."""
+"""The class `zoray.data.load.Batches` of release 0.2.0."""
 
 from __future__ import annotations
 

@@ -32,6 +32,7 @@ from zoray._core.recipe import (
     Recipe,
     Recipes,
     SpsaRecipes,
+    TwoSidedRecipes,
     loss_class,
     make_recipe,
     memory_share,
@@ -71,12 +72,21 @@ class EstimatorRules(Recipes, ABC, Generic[_Config]):
     @classmethod
     def plan(cls, config: RunConfig) -> Plan:
         """Return the shape of the run's estimator as a plan."""
-        return _ItsPlan(cls.from_config(config))
+        private = cls._private_recipes(config)
+        return private.plan(config) if private else _ItsPlan(cls.from_config(config))
 
     @classmethod
     def recipe(cls, config: RunConfig) -> Recipe:
         """Return stages that call the run's estimator."""
-        return as_recipe(cls.from_config(config))
+        private = cls._private_recipes(config)
+        return private.recipe(config) if private else as_recipe(cls.from_config(config))
+
+    @classmethod
+    def _private_recipes(cls, config: RunConfig) -> type[Recipes] | None:
+        """Return the private stages, which those releases ran in place of a subclass of `Backprop` or a variant."""
+        if not config.privacy:
+            return None
+        return BackpropRecipes if issubclass(cls, Backprop) else TwoSidedRecipes if config.estimator == "spsa" else None
 
     @property
     @abstractmethod
@@ -658,6 +668,16 @@ class _ItsPlan(Plan):
     distinct_examples = property(lambda self: self.estimator.distinct_examples)
     rows = property(lambda self: self.estimator.rows)
     pass_sizes = property(lambda self: self.estimator.pass_sizes)
+
+    @property
+    def perturbed_forwards(self) -> int:
+        if isinstance(self.estimator, _OfStages):
+            return self.estimator._stages.plan.perturbed_forwards
+        return 2 * len(self.passes[0]) + getattr(self.estimator, "curvature", 0)
+
+    @property
+    def first_rows(self) -> int:
+        return self.estimator._stages.plan.first_rows if isinstance(self.estimator, _OfStages) else self.rows
 
     def batches(self, task: Task, step: int, part: int) -> list[Batch]:
         return self.estimator.batches(task, step, part)

@@ -44,7 +44,7 @@ _TYPICAL_SIGNAL = 0.1
 _MIN_SIGNAL = 0.01
 
 _SIGNAL_DECAY = 0.998
-"""Decay of the share of signal. A short average would shrink the steps too early (short-horizon bias, Wu et al. 2018)."""
+"""Decay of the share of signal. A short average would shrink steps too early (short-horizon bias, Wu et al. 2018)."""
 
 _SIGNAL_PRIOR_STEPS = 20
 """Steps that the initial guess of the share counts as. No single step counts more than 1/20 of the sums."""

@@ -1,0 +1,178 @@
+"""Programs and parts that were written for release 0.3.0 make the commits that the core makes."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+
+import zoray
+from tests.compatibility import programs
+from zoray._core.config.load import load
+from zoray._core.loading import load_model
+from zoray._core.privacy.key import make_key
+from zoray._core.step import LocalRun
+from zoray.errors import ConfigError
+from zoray.optimizers import adamw, muon
+from zoray.registry import ESTIMATORS
+
+pytestmark = pytest.mark.slow
+
+HERE = Path(__file__).parent
+OLD = "tests.compatibility.programs"
+TEXTS = {"train": str(HERE / "0.2.0/data/text.jsonl"), "max_length": 16}
+PAIRS = {"train": str(HERE / "0.3.0/data/pairs.jsonl")}
+PROMPTS = {
+    "kind": "reward",
+    "train": str(HERE / "0.2.0/data/prompts.jsonl"),
+    "reward": "tests.unit.reward_functions:variety",
+    "max_new_tokens": 6,
+}
+BACKPROP = {"estimator": "backprop", "batch_size": 4, "per_pass_batch_size": 2}
+ADAMW = {**BACKPROP, "optimizer": "adamw"}
+MUON = {**BACKPROP, "bytes_per_step": 4000}
+SPSA = {"directions": 4, "directions_per_pass": 2, "per_direction_batch_size": 2}
+SITES = {
+    "task": {"max_length": 16},
+    "sites": {"north": {"train": TEXTS["train"]}, "south": {"train": str(HERE / "0.2.0/data/text-eval.jsonl")}},
+}
+
+
+class Lion(zoray.SlopeOptimizer):
+    moments = programs.Lion.moments
+    direction = programs.Lion.direction
+
+
+class PerExample(zoray.Loss):
+    compute = programs.PerExample.compute
+
+
+@pytest.fixture
+def configure(tmp_path):
+    def configure(keys):
+        usual = {"model": str(HERE.parent / "model"), "task": TEXTS, "max_steps": 2, "learning_rate": 0.003}
+        (tmp_path / "run.yaml").write_text(json.dumps(usual | keys))
+        return load(tmp_path / "run.yaml")
+
+    return configure
+
+
+def commits(config):
+    made = list(LocalRun(config).steps())
+    assert len(made) == 2 and all(commit.applied for commit in made)
+    return made
+
+
+@pytest.mark.parametrize(("old", "new"), [(adamw.AdamW(), zoray.AdamW()), (muon.Muon(), zoray.Muon())])
+def test_the_loop_of_the_manual(old, new, configure):
+    config = configure(ADAMW)
+
+    def batch(step, part):
+        ids = torch.arange(16).view(2, 8) + 20 * step + 7 * part + 10
+        return {"input_ids": ids, "labels": ids}
+
+    keys = {"learning_rate": 0.01, "max_steps": 2, "optimizer": new, "bytes_per_step": 4000}
+    expected = list(zoray.train_steps(load_model(config), batch, **keys))
+    assert programs.plain(load_model(config), old, batch, [0.01] * 2) == expected
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        SPSA,
+        {**SPSA, "method": "fzoo"},
+        ADAMW,
+        {**MUON, "backprop_blocks": 1, "lower_blocks": "spsa"},
+        {**ADAMW, "task": PAIRS},
+        {**ADAMW, "task": PROMPTS, "beta": 0.1},
+    ],
+    ids=["spsa", "fzoo", "adamw", "hybrid", "dpo", "policy gradient"],
+)
+def test_the_estimator_of_a_run_file(keys, configure):
+    assert programs.train(configure(keys)) == commits(configure(keys))
+
+
+PARTS = {
+    "Lion and PerExample": (
+        ADAMW,
+        {"optimizer": f"{OLD}:Lion", "loss": f"{OLD}:PerExample"},
+        {"optimizer": f"{__name__}:Lion", "loss": f"{__name__}:PerExample"},
+    ),
+    "policy gradient": ({**ADAMW, "task": PROMPTS, "scale_rewards": "batch"}, {"loss": f"{OLD}:OwnPolicyGradient"}, {}),
+    "dpo": ({**ADAMW, "task": PAIRS}, {"loss": f"{OLD}:OwnDpo"}, {}),
+    "optimizer": (MUON, {"optimizer": f"{OLD}:OwnMuon"}, {}),
+    "optimizer at sites": (MUON | SITES, {"optimizer": f"{OLD}:OwnMuon"}, {}),
+    "Lion at sites": (ADAMW | SITES, {"optimizer": f"{OLD}:Lion"}, {"optimizer": f"{__name__}:Lion"}),
+}
+
+
+@pytest.mark.parametrize(("keys", "old", "new"), PARTS.values(), ids=PARTS)
+def test_a_run_file_names_old_parts(keys, old, new, configure):
+    expected = commits(configure(keys | new))
+    assert commits(configure(keys | old)) == expected
+    if "sites" not in keys:
+        assert programs.train(configure(keys | old)) == expected
+
+
+@pytest.fixture
+def added_estimators():
+    ESTIMATORS.update(one_batch=f"{OLD}:OneBatch", own_backprop=f"{OLD}:OwnBackprop")
+    yield
+    del ESTIMATORS["one_batch"], ESTIMATORS["own_backprop"]
+
+
+@pytest.mark.usefixtures("added_estimators")
+def test_an_added_estimator(configure):
+    config = configure({**SPSA, "estimator": "one_batch"})
+    assert commits(config) == programs.train(config) != commits(configure(SPSA))
+    for keys in (ADAMW, ADAMW | SITES, MUON | SITES):
+        assert commits(configure(keys | {"estimator": "own_backprop"})) == commits(configure(keys))
+
+
+@pytest.fixture
+def private(tmp_path, monkeypatch):
+    """Return a function that gives the keys of a private run, each time with an unused copy of one key."""
+    monkeypatch.setattr("zoray._core.privacy.account.calibrated", lambda terms: replace(terms, multiplier=1.0))
+    monkeypatch.setattr("zoray._core.privacy.budget.spent", lambda terms, sums: terms.epsilon * sums / terms.steps)
+
+    def private():
+        key = tmp_path / f"key-{len(list(tmp_path.glob('key-*')))}"
+        make_key(str(key))
+        (key / "key.json").write_text(json.dumps({"key": "07" * 32, "address": str(key)}))
+        return {"task": {**TEXTS, "prompt": "a"}, "privacy": {"epsilon": 3, "key": str(key)}}
+
+    return private
+
+
+@pytest.mark.parametrize("keys", [ADAMW, SPSA], ids=["adamw", "spsa"])
+def test_a_private_run(keys, private, configure):
+    assert programs.train(configure(keys | private())) == commits(configure(keys | private()))
+
+
+@pytest.mark.usefixtures("added_estimators")
+def test_an_added_estimator_never_reads_private_data_without_noise(private, configure):
+    with pytest.raises(ConfigError, match="noise"):
+        LocalRun(configure(SPSA | private() | {"estimator": "one_batch", "method": "mezo"}))
+    made = commits(configure(ADAMW | private() | {"estimator": "own_backprop"}))
+    assert [commit.loss for commit in made] == [0, 0]
+
+
+def test_settings_take_another_estimator(configure):
+    from actors.settings import settings
+    from zoray.estimators.two_sided import TwoSided
+
+    usual = settings(configure(SPSA), 0, {})
+    assert (usual.estimator.directions, usual.tolerance.slope_bits) == (4, None)
+    changed = replace(usual, estimator=TwoSided(6, 3))
+    assert (changed.directions, changed.committer.passes) == (6, [range(3), range(3, 6)])
+
+
+def test_an_objective_may_bring_its_engine():
+    from zoray.forward.objective import Objective
+
+    made = []
+    objective = Objective()
+    objective.engine = lambda *arguments: made.append(arguments)
+    zoray.Replica(torch.nn.Linear(2, 2), objective=objective).prove({})
+    assert made[0][2] is objective
