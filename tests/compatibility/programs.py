@@ -16,11 +16,12 @@ from zoray.losses.base import Loss, PassLoss
 from zoray.losses.dpo import Dpo
 from zoray.losses.policy_gradient import PolicyGradient
 from zoray.methods.aggregation import aggregate
+from zoray.methods.muon import orthogonal_update
 from zoray.methods.passes import PassResult, PassSketches
 from zoray.methods.step import StepUpdate
 from zoray.models.source import load_tokenizer
 from zoray.optimizers.base import Optimizer, Plan
-from zoray.optimizers.muon import Muon, orthogonal_update
+from zoray.optimizers.muon import Muon
 from zoray.optimizers.sketch_plan import plan_sketches
 from zoray.optimizers.slopes import SlopeOptimizer
 

@@ -165,7 +165,12 @@ def test_every_name_is_there_and_takes_its_arguments(release):
 
 def test_the_next_release_promises_only_what_is_public():
     names = record()
-    assert {name for name in names if name.startswith("zoray")} == {"zoray", "zoray.errors", "zoray.rewards"}
+    assert {name for name in names if name.startswith("zoray")} == {
+        "zoray",
+        "zoray.errors",
+        "zoray.own_process",
+        "zoray.rewards",
+    }
     assert not any("compat" in name for name in names)
     assert {"Replica.probe", "AdamW.beta1", "exact.sqrt"} <= {entry.partition("(")[0] for entry in names["zoray"]}
     assert list(broken(names)) == []
