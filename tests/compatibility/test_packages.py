@@ -23,6 +23,11 @@ import zoray
 assert zoray.ledger.commits.Commit is zoray.Commit and zoray.replica.Replica is zoray.Replica
 assert not hasattr(zoray, "nothing") and not hasattr(zoray.ledger, "nothing")
 """,
+    "no Ray and no torch": """
+import sys
+import zoray.estimators.backprop, zoray.losses.dpo, zoray.optimizers.adamw, zoray.registry
+assert not {"actors", "ray", "torch"} & sys.modules.keys()
+""",
     "stars": """
 from zoray.config import *
 from zoray.schema import *

@@ -1,6 +1,8 @@
 """Programs and parts that were written for release 0.3.0 make the commits that the core makes."""
 
 import json
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,7 +15,6 @@ from zoray._core.config.load import load
 from zoray._core.loading import load_model
 from zoray._core.privacy.key import make_key
 from zoray._core.step import LocalRun
-from zoray.errors import ConfigError
 from zoray.optimizers import adamw, muon
 from zoray.registry import ESTIMATORS
 
@@ -21,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
 OLD = "tests.compatibility.programs"
-TEXTS = {"train": str(HERE / "0.2.0/data/text.jsonl"), "max_length": 16}
+TEXTS = {"kind": "causal_lm", "train": str(HERE / "0.2.0/data/text.jsonl"), "max_length": 16}
 PAIRS = {"train": str(HERE / "0.3.0/data/pairs.jsonl")}
 PROMPTS = {
     "kind": "reward",
@@ -34,7 +35,7 @@ ADAMW = {**BACKPROP, "optimizer": "adamw"}
 MUON = {**BACKPROP, "bytes_per_step": 4000}
 SPSA = {"directions": 4, "directions_per_pass": 2, "per_direction_batch_size": 2}
 SITES = {
-    "task": {"max_length": 16},
+    "task": {"kind": "causal_lm", "max_length": 16},
     "sites": {"north": {"train": TEXTS["train"]}, "south": {"train": str(HERE / "0.2.0/data/text-eval.jsonl")}},
 }
 
@@ -115,19 +116,11 @@ def test_a_run_file_names_old_parts(keys, old, new, configure):
         assert programs.train(configure(keys | old)) == expected
 
 
-@pytest.fixture
-def added_estimators():
-    ESTIMATORS.update(one_batch=f"{OLD}:OneBatch", own_backprop=f"{OLD}:OwnBackprop")
-    yield
-    del ESTIMATORS["one_batch"], ESTIMATORS["own_backprop"]
-
-
-@pytest.mark.usefixtures("added_estimators")
-def test_an_added_estimator(configure):
-    config = configure({**SPSA, "estimator": "one_batch"})
-    assert commits(config) == programs.train(config) != commits(configure(SPSA))
-    for keys in (ADAMW, ADAMW | SITES, MUON | SITES):
-        assert commits(configure(keys | {"estimator": "own_backprop"})) == commits(configure(keys))
+@pytest.mark.parametrize("keys", [ADAMW, ADAMW | SITES, MUON | SITES], ids=["adamw", "adamw at sites", "muon at sites"])
+def test_a_subclass_of_backprop_in_the_registry(keys, configure, monkeypatch):
+    expected = commits(configure(keys))
+    monkeypatch.setitem(ESTIMATORS.data, "backprop", programs.OwnBackprop)
+    assert commits(configure(keys)) == expected
 
 
 @pytest.fixture
@@ -150,12 +143,33 @@ def test_a_private_run(keys, private, configure):
     assert programs.train(configure(keys | private())) == commits(configure(keys | private()))
 
 
-@pytest.mark.usefixtures("added_estimators")
-def test_an_added_estimator_never_reads_private_data_without_noise(private, configure):
-    with pytest.raises(ConfigError, match="noise"):
-        LocalRun(configure(SPSA | private() | {"estimator": "one_batch", "method": "mezo"}))
-    made = commits(configure(ADAMW | private() | {"estimator": "own_backprop"}))
-    assert [commit.loss for commit in made] == [0, 0]
+@pytest.mark.parametrize(("keys", "name", "own"), [(ADAMW, "backprop", "OwnBackprop"), (SPSA, "spsa", "OneBatch")])
+def test_a_replaced_estimator_leaves_a_private_run_private(keys, name, own, private, configure, monkeypatch):
+    expected = commits(configure(keys | private()))
+    monkeypatch.setitem(ESTIMATORS.data, name, f"{OLD}:{own}")
+    assert commits(configure(keys | private())) == expected
+
+
+def test_an_added_estimator_trains_but_not_on_private_data(private, configure, tmp_path):
+    """The values of the key `estimator` are fixed when the schema is imported, so this takes a new process."""
+    configure({**SPSA, "task": private()["task"]})
+    program = f"""
+from zoray.registry import ESTIMATORS
+ESTIMATORS["one_batch"] = "{OLD}:OneBatch"
+
+import pytest
+from tests.compatibility.programs import train
+from zoray._core.step import LocalRun
+from zoray.config import load
+from zoray.errors import ConfigError
+
+path = {str(tmp_path / "run.yaml")!r}
+config = load(path, ["estimator=one_batch"])
+assert train(config) == list(LocalRun(config).steps()) != train(load(path))
+with pytest.raises(ConfigError, match="noise"):
+    LocalRun(load(path, ["estimator=one_batch", "method=mezo", "privacy.epsilon=3"]))
+"""
+    subprocess.run([sys.executable, "-c", program], cwd=HERE.parents[1], check=True)
 
 
 def test_settings_take_another_estimator(configure):

@@ -51,7 +51,7 @@ def settings_with_directions(current: Function) -> Function:
         compiles: bool = False,
     ) -> None:
         from zoray._core.methods.descent import Mezo
-        from zoray.compat._estimators import ESTIMATOR_VARIANTS
+        from zoray.compat._registries import ESTIMATOR_VARIANTS
 
         method = method or Mezo()
         current(
@@ -70,6 +70,11 @@ def settings_with_directions(current: Function) -> Function:
         )
 
     return either(earlier, current, when=lambda given: isinstance(given["directions"], int))
+
+
+def settings_without_header(current: Function) -> Function:
+    """Accept `settings(config, eval_batches)`: SPSA needs nothing from a ledger's header."""
+    return either(lambda config, eval_batches: current(config, eval_batches, {}), current)
 
 
 def with_engine_of_objective(current: Function) -> Function:

@@ -7,15 +7,14 @@ It works both ways. The built-in estimators are made of today's stages. And a pr
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
-from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self
 from weakref import WeakKeyDictionary
 
 from typing_extensions import TypeVar
 
-from zoray._core import coordination, registry
+from zoray._core import coordination
 from zoray._core.codecs.base import Aggregation, Codec, Shapes, Weighted, share_weights
 from zoray._core.codecs.scalars import ScalarCodec, mean_pass
 from zoray._core.gradients import backprop, base, hybrid, spsa
@@ -44,6 +43,7 @@ from zoray._core.schema import RunConfig
 from zoray._core.step import Committer, Worker
 from zoray.compat import _losses, _optimizers
 from zoray.compat._losses import as_core, as_released
+from zoray.compat._registries import ESTIMATOR_VARIANTS, ESTIMATORS, LOSSES, OPTIMIZERS
 from zoray.errors import RunError
 
 if TYPE_CHECKING:
@@ -770,35 +770,6 @@ def as_recipe(estimator: Estimator) -> Recipe:
     """Return stages that call the methods of an estimator."""
     stages = _ItsPasses(estimator), _ItsResults(estimator), _ItsCommits(estimator)
     return Recipe(_ItsPlan(estimator), Examples(), *stages, estimator.describe())
-
-
-class _Released(registry.Registry):
-    """One of today's registries. What a program adds reaches it, and its own entries come in their released form."""
-
-    def __init__(self, today: registry.Registry, released: Mapping[str, str]) -> None:
-        self.data = today.data
-        self._released = {today.data.get(name): f"zoray.compat.{path}" for name, path in released.items()}
-
-    def __getitem__(self, name: str) -> Any:
-        entry = self.data[name]
-        return resolve_name(self._released.get(entry, entry)) if isinstance(entry, str) else entry
-
-
-ESTIMATORS = _Released(registry.ESTIMATORS, {"spsa": "_estimators:Spsa", "backprop": "_estimators:Backprop"})
-registry.ESTIMATOR_VARIANTS.setdefault("hybrid", "zoray.compat._estimators:Hybrid")
-ESTIMATOR_VARIANTS = _Released(
-    registry.ESTIMATOR_VARIANTS,
-    {
-        "two_sided": "_estimators:TwoSided",
-        "two_sided_with_curvature": "_estimators:TwoSidedWithCurvature",
-        "one_sided": "_estimators:OneSided",
-    },
-)
-OPTIMIZERS = _Released(registry.OPTIMIZERS, {"adamw": "_optimizers:AdamW", "muon": "_optimizers:Muon"})
-LOSSES = _Released(
-    registry.LOSSES,
-    {"likelihood": "_losses:Likelihood", "policy_gradient": "_losses:PolicyGradient", "dpo": "_losses:Dpo"},
-)
 
 
 def make_estimator(config: RunConfig) -> Estimator:
