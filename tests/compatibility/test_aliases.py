@@ -3,7 +3,7 @@
 import pickle
 import subprocess
 import sys
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from importlib import import_module
 
 import pytest
@@ -31,6 +31,18 @@ def test_settings_take_the_keys_of_spsa():
     old = Settings(10, 6, float, 4, METHODS["fzoo"], snapshot_patience=5.0)
     assert old == Settings(10, OneSided(6, 4, METHODS["fzoo"]), float, snapshot_timeout=5.0)
     assert (old.directions, old.directions_per_pass, old.method) == (6, 4, METHODS["fzoo"])
+
+
+def test_an_estimator_with_its_own_decide_may_send_what_it_likes():
+    from zoray.estimators.two_sided import TwoSided
+    from zoray.methods.passes import PassResult
+
+    class Doubled(TwoSided):
+        def decide(self, step, results, **keys):
+            return super().decide(step, [replace(result, slopes=result.slopes[::2]) for result in results], **keys)
+
+    two_slopes = PassResult((5, -7), 0.01, 2.0)
+    assert Doubled(3).defect(0, two_slopes) is None and TwoSided(3).defect(0, two_slopes)
 
 
 @pytest.mark.slow

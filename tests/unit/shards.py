@@ -26,12 +26,12 @@ from zoray._core.gradients.hybrid import Hybrid, HybridCodec, HybridOptimizer, H
 from zoray._core.gradients.spsa import Spsa
 from zoray._core.memory.process_group import join_process_group, peer_failed
 from zoray._core.memory.zero3 import Zero3, partitioned_loading
-from zoray._core.models.token_layers import add_token_rows
 from zoray._core.optimizers.muon import Muon
 from zoray._core.recipe import Recipe, plain_recipe
 from zoray._core.replica import Replica
 from zoray._core.snapshot import load_newest, save
 from zoray._core.step import Committer, Worker
+from zoray._core.trainables.new_tokens import add_token_rows
 from zoray.errors import ModelError
 
 RANK, SIZE, DEVICE = int(sys.argv[1]), int(sys.argv[2]), sys.argv[5]

@@ -8,7 +8,6 @@ import pytest
 import torch
 from pydantic import ValidationError
 
-from actors.reporting.journal import _RewardWatch
 from tests.unit.test_prompts import TOKENIZER, opened
 from tests.unit.test_rewards import FUNCTIONS, ROWS, TASK
 from zoray._core.protocol.messages import Item, Kind, Reply
@@ -16,7 +15,6 @@ from zoray._core.protocol.wire import decode_reply, encode_reply
 from zoray._core.records import PassSketches
 from zoray._core.rollouts.groups import with_samples
 from zoray._core.rollouts.sampling import prompt_tokens, sample
-from zoray._core.rollouts.statistics import CompletionSums
 from zoray._core.schema import RunConfig
 from zoray._core.step import Committer, LocalRun
 
@@ -257,15 +255,3 @@ def test_the_defaults_and_trls_keys_in_either_place():
 def test_keys_that_do_not_fit_are_refused(keys, named):
     with pytest.raises(ValidationError, match=named):
         configure(**keys)
-
-
-@pytest.mark.parametrize(("answers", "has_collapsed"), [(["yes", "yes"], True), (["yes", "no"], False)])
-def test_one_answer_for_all_prompts_is_a_collapse(answers, has_collapsed):
-    watch = _RewardWatch(["f"])
-    for step in range(20, 30):
-        sums = CompletionSums(groups=1, silent_groups=1)
-        sums.count_texts([answers[step % 2]] * 8)
-        assert not watch.warnings()
-        watch.add(step, [sums.numbers()])
-    (warning,) = watch.warnings()
-    assert ("collapse" in warning) == has_collapsed

@@ -6,9 +6,9 @@ import warnings
 import pytest
 
 from actors.worker._data_facts import data_facts
+from launch._policy import policy_of
 from launch.preparing.plan import plan
 from launch.results.evaluate import evaluate
-from launch.results.export import _state_privacy
 from tests.unit.private_runs import configure, notes, run_file, write_rows
 from zoray._core.identity import identify, ledger_header
 from zoray._core.privacy.key import make_key
@@ -69,7 +69,7 @@ def test_the_plan_the_header_and_the_card_give_the_epsilon_and_eval_prints_priva
     assert 0.97 < reported <= 1 and record["sampling_rate"] == min(1, 8 / record["count"])
     assert all(before[name] == value for name, value in record.items() if name != "key")
 
-    _state_privacy(folder, config, 4, tmp_path)
+    policy_of(config).extend_model_card(folder, 4, tmp_path / "README.md")
     card = (tmp_path / "README.md").read_text("utf-8")
     multiplier, rate, sums, count, deviation = map(json.loads, card.splitlines()[-1].split("|")[2:-1])
     assert [multiplier, rate, sums, deviation] == values and count == record["count"] and r"\*id\*" in card
