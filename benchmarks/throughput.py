@@ -16,16 +16,16 @@ import ray
 
 from actors.cluster.pool import CALL_OPTIONS, ReplicaPool
 from actors.coordinator import Coordinator
-from actors.replica import HandshakeReply
 from benchmarks.common import Row, write_section
 from launch.runtime.cluster import connect
 from zoray import __version__
 from zoray._core.identity import Identity, _config_digest, code_digest
-from zoray._core.protocol.messages import DigestValue, Kind, Reply, StepRecord
-from zoray._core.protocol.wire import decode_request, encode_reply
+from zoray._core.protocol.messages import DigestValue, Item, Kind, Reply, StepRecord
+from zoray._core.protocol.wire import decode_request, encode_reply, encode_request
 from zoray._core.records import PassResult
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig
+from zoray._core.transport.records import HandshakeReply, Join, is_record, read_request, write_reply
 
 REPLICAS = 256
 PASSES = 512
@@ -39,21 +39,18 @@ class IdleReplicas:
 
     def __init__(self, introduction: HandshakeReply) -> None:
         self._replies: dict[str, Any] = {"handshake": introduction, "load": None, "report": ({}, None, ())}
-        self._replies |= {"missing_files": [], "make_trainable_file": b""}
+        self._replies |= {"claim": 0, "missing_files": [], "make_trainable_file": b""}
         self._pass = encode_reply(Reply("", None, PassResult((100,), 0.1, 2.0)))
         self._digest = encode_reply(Reply("", None, DigestValue(1)))
 
-    def claim(self, tenant: str, epoch: int) -> int:
-        """See `ClaimedReplicaActor`."""
-        return 0
-
-    def call(self, epoch: int, method: str, *arguments: Any) -> Any:
-        """See `ClaimedReplicaActor`."""
-        if method == "work":
-            return self._pass if decode_request(arguments[0])[0].kind is Kind.PASS else self._digest
-        if method == "join":
-            self._replies |= {"join": (0, ()), "position": (0, arguments[1]), "catch_up": 0}
-        return self._replies[method]
+    def serve(self, epoch: int, data: bytes) -> bytes:
+        """See `ReplicaServer`."""
+        if not is_record(data):
+            return self._pass if decode_request(data)[0].kind is Kind.PASS else self._digest
+        request = read_request(data)
+        if isinstance(request, Join):
+            self._replies |= {"join": (0, ()), "position": (0, request.genesis), "catch_up": 0}
+        return write_reply(self._replies[request.method])
 
 
 class SharedProcess(ReplicaPool):
@@ -85,12 +82,13 @@ class Timed(Coordinator):
 
 async def bare_calls(actor: Any) -> float:
     """The baseline: calls a second that Ray alone makes to the same actor, with as many under way."""
+    request = encode_request(Item(Kind.DIGEST, 0))
 
     async def call_often() -> None:
         for _ in range(_BARE_CALLS):
-            await actor.call.remote(0, "load", b"")
+            await actor.serve.remote(0, request)
 
-    await actor.claim.remote("", 0)
+    await actor.serve.remote(0, request)
     began = time.perf_counter()
     await asyncio.gather(*(call_often() for _ in range(REPLICAS)))
     return REPLICAS * _BARE_CALLS / (time.perf_counter() - began)
