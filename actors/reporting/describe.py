@@ -50,10 +50,9 @@ def describe_progress(progress: Progress, members: Membership, state: State | No
     if remaining is None and state is not None and not progress.hides_times:
         remaining = first_estimate(state, progress)
     activity = _activity(state, progress) if state is not None and state.members else joining
-    if state is not None and state.away:
-        progress = replace(progress, sites_away=tuple(sorted(state.away)))
+    away = tuple(sorted(state.away)) if state else ()
     replicas = len(members.staying()) - len(members.replaced())
-    return replace(progress, activity=activity, replicas=replicas, remaining=remaining)
+    return replace(progress, activity=activity, replicas=replicas, remaining=remaining, sites_away=away)
 
 
 def first_estimate(state: State, progress: Progress) -> float | None:

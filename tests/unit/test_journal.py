@@ -109,6 +109,14 @@ def test_evaluations_and_digests(journal: Journal) -> None:
     assert list(journal.folder.rows("digests")) == [{"step": 0, "digest": "00000000000000ab"}]
 
 
+def test_each_site_has_its_part_of_an_evaluation(journal: Journal) -> None:
+    journal.note_held_out("north", "abc")
+    journal.report(record(0, evaluation=EVALUATION, site_evaluations={"north": EVALUATION}))
+    (row,) = journal.folder.rows("evaluations")
+    assert (row["data"], row["sites"]["north"]["loss"]) == ("north:abc", 2.0)
+    assert journal.exporter.registry.get_sample_value("zoray_site_eval_loss", {"run": "r", "site": "north"}) == 2.0
+
+
 def test_a_direction_without_a_finite_slope_does_not_count(journal: Journal) -> None:
     journal.report(record(0, slopes=(3.0, math.nan)))
     (row,) = journal.folder.rows("steps")
