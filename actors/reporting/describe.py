@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from dataclasses import asdict, replace
 from statistics import median_low
 
-from actors.replica import HandshakeReply
 from actors.reporting.status import Progress, ReplicaStatus, RunStatus
 from zoray._core.protocol.membership import Membership
 from zoray._core.protocol.messages import Finish, Kind
 from zoray._core.protocol.state import Phase, State
 from zoray._core.sites import awaited_sites
+from zoray._core.transport.records import HandshakeReply
 from zoray.errors import shorten
 
 

@@ -69,7 +69,7 @@ class Journal:
         self._samples: dict[str, str] = {}
         self._is_takeover = False
         self._eval_digest = ""
-        self._site_digests: dict[str, str] = {}  # of their held-out data
+        self._held_out_digests: dict[str, str] = {}
         self._tokens = 0.0
         self._step_factor = 0.0
         self._sent = 0
@@ -144,7 +144,7 @@ class Journal:
 
     def note_held_out(self, owner: str, digest: str) -> None:
         """Keep the digest of an owner's held-out data, which tells whether two evaluations can be compared."""
-        self._site_digests[owner] = digest
+        self._held_out_digests[owner] = digest
 
     def count_processes(self, processes: int) -> None:
         """Note the number of replica processes from now on."""
@@ -215,7 +215,7 @@ class Journal:
         return {
             "sites": {site: _columns(evaluation) for site, evaluation in by_site.items()},
             # Totals over different sites are not compared, and sites are no random parts that give a standard error.
-            "data": " ".join(f"{site}:{self._site_digests[site]}" for site in by_site),
+            "data": " ".join(f"{site}:{self._held_out_digests[site]}" for site in by_site),
             "part_losses": (),
         }
 

@@ -17,14 +17,15 @@ import torch
 import yaml
 from prometheus_client import generate_latest
 
-from actors.replica import ReplicaActor, _unprotected
+from actors.replica import ReplicaActor
 from actors.reporting.describe import describe_progress
 from actors.reporting.exporter import Exporter
 from actors.reporting.journal import Journal
 from actors.reporting.status import Progress
 from actors.reporting.trackers import Trackers
 from actors.storage.run_log import LogReader
-from actors.worker import _pass_time
+from actors.worker import _redaction
+from actors.worker._redaction import redaction_for
 from launch.jobs.job_client import JobServer
 from launch.jobs.submit import resume, submit
 from launch.kubernetes.transfer import _files_to_upload
@@ -156,8 +157,8 @@ def test_a_remote_tracker_works_and_gets_a_warning(project, monkeypatch):
 @pytest.mark.parametrize(("took", "ends_after"), [(0.1, 30), (29.0, 30), (31.0, 60)])
 def test_a_pass_waits_for_a_multiple_of_its_fixed_time(took, ends_after, project, tmp_path, monkeypatch):
     waits = []
-    monkeypatch.setattr(_pass_time, "time", SimpleNamespace(perf_counter=lambda: 100.0, sleep=waits.append))
-    _pass_time.hide_duration(load(project / "run.yaml", ["privacy.pass_seconds=30"]).privacy, 5, took)
+    monkeypatch.setattr(_redaction, "time", SimpleNamespace(perf_counter=lambda: 100.0, sleep=waits.append))
+    redaction_for(load(project / "run.yaml", ["privacy.pass_seconds=30"])).pad_duration(5, took)
     assert took + sum(waits) == pytest.approx(ends_after)
     logged = (tmp_path / "cache/logs/replicas.log").read_text()
     assert f"{took:.3f} s" in logged and ("pass_seconds" in logged) == (took > 30)
@@ -276,9 +277,9 @@ def test_one_chat_among_plain_rows_does_not_show_in_the_header(project):
 
 
 def test_bases_from_a_file_get_a_warning(project):
-    assert _unprotected(load(project / "run.yaml")) == []
+    assert redaction_for(load(project / "run.yaml")).caveats() == []
     (project / "bases.safetensors").touch()
     spsa = ["optimizer=null", "batch_size=null", "learning_rate=0.01"]
     config = load(project / "run.yaml", [*spsa, "trainable={subspace: {file: bases.safetensors}}"])
-    (warning,) = _unprotected(config)
+    (warning,) = redaction_for(config).caveats()
     assert "bases.safetensors" in warning and "public" in warning

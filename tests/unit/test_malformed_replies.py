@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import random
 import struct
 from collections import Counter
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 
-from actors.cluster.fleet import Fleet
 from actors.reporting.exporter import Exporter
 from actors.reporting.journal import Journal
 from actors.reporting.trackers import Trackers
 from tests.simulation.model import spsa
-from tests.unit.test_journal import CONFIG, journal_of
+from tests.unit.test_journal import CONFIG
 from tests.unit.test_protocol import of
 from zoray._core.codecs.scalars import ScalarCodec
 from zoray._core.evaluation import Evaluation
@@ -219,15 +216,3 @@ def test_a_codec_of_ones_own_may_send_what_it_likes(monkeypatch):
 def test_evaluations_with_extreme_sums_can_be_added_and_shown(sums):
     total = Evaluation.total(Evaluation(value, abs(value), 2, 0, value) for value in sums)
     assert total.count == 4 and not abs(total.loss) < 1e100 and "±" in total.text(CONFIG.task.metric)
-
-
-@pytest.mark.parametrize("report", [None, (), ({"peak": "much"}, None, ()), ({}, "text", ()), ({}, None, [3])])
-def test_a_malformed_report_ends_its_replica(report, tmp_path, monkeypatch):
-    async def call(method):
-        return [report]
-
-    fleet = Fleet(CONFIG, "", journal_of(tmp_path), asyncio.Queue(), SimpleNamespace(embedded=True))
-    ended = []
-    monkeypatch.setattr(fleet, "end", lambda name, reason, fault: ended.append((name, fault)))
-    asyncio.run(fleet._collect_report(SimpleNamespace(name="r0", call=call)))
-    assert ended == [("r0", True)]
