@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from actors.worker._data_facts import data_facts
+from actors.worker._redaction import redaction_for
 from tests.conftest import SENTENCES
 from tests.unit.private_runs import alone, shares_passes, vectors
 from tests.unit.run_builder import write_config
@@ -169,7 +169,7 @@ def test_repeated_sums_are_free_and_all_others_are_charged(tmp_path, monkeypatch
 @pytest.mark.slow
 def test_the_handshake_has_no_exact_fact_of_the_data(tmp_path):
     run = LocalRun(configure(tmp_path))
-    facts = data_facts(run.config, run.task)
+    facts = redaction_for(run.config).data_facts(run.task)
     assert 0 < abs(facts.rows - 300) < 100 and facts.digest != run.task.digest and not facts.tokens_per_example
 
 
@@ -209,7 +209,7 @@ def test_a_key_that_is_missing_or_copied_and_a_large_delta_are_refused(tmp_path)
     cases = [({"key": None}, "keygen"), ({"key": "gone"}, "gone"), ({"key": "copy"}, "copy"), ({"delta": 0.01}, "0.01")]
     for privacy, named in cases:
         with pytest.raises(ConfigError, match=named):
-            data_facts(configure(tmp_path, privacy), task)
+            redaction_for(configure(tmp_path, privacy)).data_facts(task)
     with pytest.raises(ConfigError, match="not empty"):
         make_key(str(tmp_path / "key"))
     assert (tmp_path / "key").stat().st_mode & 0o77 == 0

@@ -5,7 +5,7 @@ import warnings
 
 import pytest
 
-from actors.worker._data_facts import data_facts
+from actors.worker._redaction import redaction_for
 from launch._policy import policy_of
 from launch.preparing.plan import plan
 from launch.results.evaluate import evaluate
@@ -27,7 +27,7 @@ def train(config):
     """Leave the folder of a finished run, and return it with the epsilon that its last pass has reported."""
     run = LocalRun(config)
     folder = RunFolder.create(config, "run")
-    facts = data_facts(config, run.task)
+    facts = redaction_for(config).data_facts(run.task)
     prepared = run.header | facts.header
     header = ledger_header(config, identify(run.replica, facts.digest, config), run.task, b"", prepared)
     with folder.store.create_ledger(header) as ledger:
