@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 from typing import Annotated
 
@@ -41,13 +42,28 @@ def submit(
 def logs(run: Run, address: Address = None, follow: Follow = False) -> None:
     """Show what a submitted run prints, or the log of a run in a bucket."""
     if "://" in run and address is None:
-        from launch.watching._logs import print_log
-
-        print_log(run, follow)
+        _print_log(run, follow)
         return
     import launch.jobs.remote
 
     launch.jobs.remote.logs(run, address, follow)
+
+
+def _print_log(run: str, follow: bool) -> None:
+    """Print a run's log, and with `follow` its further lines until the run ends."""
+    from zoray._core.runs import RunFolder
+    from zoray._core.store.base import LOG
+
+    store = RunFolder.find(run).store
+    position = 0
+    while True:
+        goes_on = follow and store.owner() is not None  # asked first, so that the last lines are not missed
+        for line in store.lines(LOG, position):
+            print(line.decode(), end="", flush=True)
+            position += len(line)
+        if not goes_on:
+            return
+        time.sleep(1.0)
 
 
 def render(
