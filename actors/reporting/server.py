@@ -26,11 +26,11 @@ import ray
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
-from zoray.compat.aliases import with_old_keys
 from zoray.errors import ConfigError, ResourceError
 
 if TYPE_CHECKING:
     from actors.reporting._controlled import Controlled
+    from actors.reporting.status import RunStatus
 
 _PORT_TIMEOUT = 15.0
 """Seconds that a successor waits for the port of the last coordinator."""
@@ -88,7 +88,7 @@ class Server:
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     async def _status(self, request: web.Request) -> web.Response:
-        return web.json_response(asdict(self._coordinator.status(), dict_factory=with_old_keys))
+        return web.json_response(_as_dict(self._coordinator.status()))
 
     async def _scale(self, request: web.Request) -> web.Response:
         self._require_token(request)
@@ -147,6 +147,10 @@ async def serve_in_place(coordinator: Controlled, port: int, wait: bool) -> Serv
         if time.monotonic() >= deadline:
             return serve(coordinator, 0)
         await asyncio.sleep(0.1)
+
+
+def _as_dict(status: RunStatus) -> dict[str, object]:
+    return asdict(status)
 
 
 def _interface() -> str:

@@ -49,7 +49,8 @@ def test_only_the_owner_of_a_run_can_change_it(tmp_path: Path) -> None:
         server = serve(coordinator, 0)
         port = server.server_port
         assert 'zoray_max_steps{run="r"} 9.0' in await ask(port, "/metrics", "")
-        assert json.loads(await ask(port, "/status", ""))["progress"]["step"] == 3
+        progress = json.loads(await ask(port, "/status", ""))["progress"]
+        assert progress["step"] == 3 and progress["rewards"] is False
         for path in ("/stop", "/scale?replicas=5"):
             with pytest.raises(urllib.error.HTTPError, match="403"):
                 await ask(port, path, "a guess")
