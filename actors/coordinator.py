@@ -21,6 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+from actors.cluster._ray_transport import RayTransport
 from actors.cluster.fleet import Events, Fleet
 from actors.cluster.pool import ReplicaPool
 from actors.reporting._frontend import Frontend
@@ -94,8 +95,8 @@ class Coordinator:
             config.task.functions,
             config.privacy is not None,
         )
-        pool = pool or ReplicaPool(keep=False, embedded=embedded)
-        self.fleet = Fleet(config, self.folder.snapshots_of(config), self.journal, self.events, pool)
+        transport = RayTransport(pool or ReplicaPool(keep=False, embedded=embedded), self.journal)
+        self.fleet = Fleet(config, self.folder.snapshots_of(config), self.journal, self.events, transport)
         self.ledger: Ledger | None = None
         self.state: State | None = None
         self.finish: Finish | None = None
@@ -223,7 +224,7 @@ class Coordinator:
                 self.ledger = await self._in_store(partial(self.folder.store.open_ledger, writable=True, quick=True))
                 self.fleet.trainable_file = await self._in_store(self.folder.read_trainable_file, self.ledger)
                 self.fleet.dtype = recorded_dtype(self.ledger.header)  # a takeover may be given `auto`
-                self.fleet._expect(self.ledger.header)
+                self.fleet.expect(self.ledger.header)
             self._frontend.start_relay()
             first = await self.fleet.start(self.term, handover)
             self.term.check()

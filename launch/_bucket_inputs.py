@@ -117,7 +117,7 @@ def _local(path: str) -> Path | None:
 
 
 def _model_files(folder: Path) -> list[Path]:
-    from zoray._core.models.folders import list_files
+    from zoray._core.models.source import list_files
 
     return [Path(file.path) for file in list_files(str(folder)) if not file.name.startswith(".")]
 

@@ -9,12 +9,12 @@ from urllib.parse import urlsplit
 
 import ray
 
-from actors.replica import HandshakeReply
 from actors.reporting._controlled import Controlled
 from actors.reporting.server import Server, serve, serve_in_place
 from zoray._core.ledger.header import shares_forwards
 from zoray._core.ledger.log import Ledger
 from zoray._core.store.base import Relay, Request
+from zoray._core.transport.records import HandshakeReply
 from zoray.errors import ConfigError
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from itertools import takewhile
 from typing import NamedTuple
 
-from actors.replica import HandshakeReply
 from zoray._core.identity import check_header
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig
+from zoray._core.transport.records import HandshakeReply
 
 
 class LedgerEnd(NamedTuple):

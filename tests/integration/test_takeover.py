@@ -8,7 +8,8 @@ import psutil
 import pytest
 import ray
 
-from actors.cluster.claims import ClaimedReplicaActor, Superseded
+from actors.cluster._server import Superseded
+from actors.cluster.claims import ClaimedReplicaActor
 from actors.cluster.remote import remote_class
 from launch.control import Run
 from launch.runtime import supervisor as supervising

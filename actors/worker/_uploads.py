@@ -1,3 +1,0 @@
-"""Forwards to the core."""
-
-from zoray._core.snapshot import Uploads as Uploads
