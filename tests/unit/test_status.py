@@ -15,7 +15,6 @@ from rich.console import Console
 
 from actors.reporting.status import Progress, ReplicaStatus, RunStatus
 from actors.reporting.step_times import Split
-from actors.storage.lock import RunLock
 from launch.control import Run
 from launch.summary import summarize
 from launch.terminal.display import Display
@@ -141,7 +140,7 @@ def test_a_falling_loss_falls() -> None:
 def test_watch_shows_a_run_until_it_ends(
     folder: RunFolder, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    lock = RunLock(folder.path).acquire()
+    lock = folder.store.lock().acquire()
     folder.write_state({"state": "running"})
     answers = iter([STATUS, ResourceError("no answer"), STATUS])
 
@@ -177,7 +176,7 @@ def test_a_signal_counts_once_while_the_coordinator_does_not_answer(
 
     monkeypatch.setattr(Run, "status", blocked)
     monkeypatch.setattr("time.sleep", lambda seconds: None)
-    with RunLock(folder.path), Display(folder) as display:
+    with folder.store.lock(), Display(folder) as display:
         commands.show_until_end(Run(str(folder.path)), display, [lambda: calls.append("stop")])
     assert calls == ["stop", "status", "status", "status"]
 
