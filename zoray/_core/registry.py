@@ -14,11 +14,6 @@ from typing import Any
 class Registry(UserDict[str, Any]):
     """Maps the names in a run file to parts. An entry `package.module:Class` is imported when it is looked up."""
 
-    @property
-    def paths(self) -> dict[str, Any]:
-        """Return the entries as they were registered. Reading them imports nothing."""
-        return self.data
-
     def __getitem__(self, name: str) -> Any:
         entry = self.data[name]
         return resolve_name(entry) if isinstance(entry, str) else entry

@@ -20,8 +20,8 @@ from zoray._core.config.validation_errors import config_error, error_keys, to_co
 from zoray._core.config.wrong_keys import wrong_keys
 from zoray._core.config.yaml12 import Document, Keys, dump_yaml, parse, read_document
 from zoray._core.files import exists
+from zoray._core.schema.defaults import other_names
 from zoray._core.schema.fixed import UNRECORDED, fixed_keys
-from zoray._core.schema.grpo_keys import other_names
 from zoray._core.schema.replica_keys import SourceKeys
 from zoray._core.schema.run import MAX_DEFAULT_STEPS, RunConfig
 from zoray._core.schema.tasks.chat import is_jinja

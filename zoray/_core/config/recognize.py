@@ -51,10 +51,6 @@ _NAMING_KEYS = {
 KINDS = ", ".join(repr(kind) for kind in TASKS if kind != "prompted")
 """The values of `task.kind`, for messages."""
 
-_NOT_HERE_ADVICE = (
-    "Check task.train. If only the cluster has the data, as may be with `zoray submit` and `zoray render`,"
-)
-
 Where = Callable[[Keys], str]
 
 
@@ -140,7 +136,7 @@ def _from_labels(data: dict[str, Any], was_read: bool) -> TaskKeys:
         if not isinstance(task, ClassificationTask) or task.multi_label is False or task.label_separator:
             return {}
         if was_read or _is_local(task.train):
-            from zoray._core.config.label_columns import multi_label_keys
+            from zoray._core.config.file_forms import multi_label_keys
 
             return multi_label_keys(config) or {}
     return {}
@@ -192,8 +188,9 @@ def _from_columns(task: TaskKeys, rules: int, where: Where) -> tuple[TaskKeys, l
     from zoray._core.config.file_forms import forms_of, joined
     from zoray._core.data.forms import fits
 
+    instead = f"max_steps, the columns, and task.kind: one of {KINDS}."
     try:
-        forms = forms_of(_files_for_kind(task, where), task, rules)
+        forms = forms_of(_training_files(task["train"], "task.kind", where(("task", "train")), instead), task, rules)
     except DataError:
         if kind is None:
             raise
@@ -215,15 +212,16 @@ def _from_columns(task: TaskKeys, rules: int, where: Where) -> tuple[TaskKeys, l
     return joined(forms, held_out), [form.cells for form in forms]
 
 
-def _files_for_kind(task: TaskKeys, where: Where) -> list[File]:
+def _training_files(paths: Paths, key: str, where: str, instead: str) -> list[File]:
+    """Return the files from which a key is inferred. If they may be on the cluster only, advise to give `instead`."""
     try:
-        return _files(task["train"])
+        return _files(paths)
     except DataError as error:
-        if _is_local(task["train"]):
+        if _is_local(paths):
             raise
-        what = f"The key task.kind is missing, and the data that would tell it cannot be opened here. {error.what}"
-        advice = f"{_NOT_HERE_ADVICE} give max_steps, the columns, and task.kind: one of {KINDS}."
-        raise ConfigError(what, where=where(("task", "train")), advice=advice) from error
+        what = f"The key {key} is missing, and the data that would tell it cannot be opened here. {error.what}"
+        advice = "Check task.train. If only the cluster has the data, as may be with `zoray submit` and `zoray render`,"
+        raise ConfigError(what, where=where, advice=f"{advice} give {instead}") from error
 
 
 def _are_paths(value: Any) -> bool:
@@ -256,16 +254,10 @@ def _fill_in_steps(data: dict[str, Any], where: Where) -> None:
     except ValidationError:
         data["max_steps"] = 1  # it is not missing
         return  # `load` reports all that is wrong
-    try:
-        files = _files(config.task.train)
-    except DataError as error:
-        if _is_local(config.task.train):
-            raise
-        what = f"The key max_steps is missing, and the data that would tell it cannot be opened here. {error.what}"
-        advice = f"{_NOT_HERE_ADVICE} give max_steps."
-        if isinstance(config.task, LabelWordsTask):
-            advice += " Or set trainable to head: it learns to choose between labels soonest, in 100 steps."
-        raise ConfigError(what, where=where(("max_steps",)), advice=advice) from error
+    instead = "max_steps."
+    if isinstance(config.task, LabelWordsTask):
+        instead += " Or set trainable to head: it learns to choose between labels soonest, in 100 steps."
+    files = _training_files(config.task.train, "max_steps", where(("max_steps",)), instead)
     from zoray._core.config.data_size import count_examples
 
     per_step = config.plan.distinct_examples

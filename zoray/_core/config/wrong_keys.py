@@ -14,7 +14,7 @@ from zoray._core.config.other_trainers.source import THEIR_SECTIONS, Advice, Sou
 from zoray._core.config.other_trainers.table import RULES, VALUE_RULES, advise, rule_for
 from zoray._core.config.yaml12 import Document, Keys
 from zoray._core.registry import OPTIMIZERS, TRAINABLES
-from zoray._core.schema.grpo_keys import GRPO_RUN_KEYS, GRPO_TASK_KEYS
+from zoray._core.schema.defaults import GRPO_RUN_KEYS, GRPO_TASK_KEYS
 from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
 from zoray._core.schema.names import meant
 from zoray._core.schema.privacy import PrivacyConfig

@@ -14,8 +14,7 @@ from pydantic import SerializerFunctionWrapHandler, model_serializer, model_vali
 from zoray._core.methods import METHODS
 from zoray._core.methods.base import Method, learning_rate
 from zoray._core.registry import ENGINES, ESTIMATORS, TRAINABLES
-from zoray._core.schema.defaults import unused_keys, with_defaults, without_unused
-from zoray._core.schema.grpo_keys import in_their_places
+from zoray._core.schema.defaults import in_their_places, unused_keys, with_defaults, without_unused
 from zoray._core.schema.keys import ONLY_IF_SET, TopLevelKeys, TrackerName
 from zoray._core.schema.paths import listed
 from zoray._core.schema.privacy import check_hidden_data, check_privacy, hiding_key

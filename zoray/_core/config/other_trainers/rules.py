@@ -33,6 +33,8 @@ ALL_WEIGHTS = (
     "model's own weights do. For labels, `optimizer: muon` trains all weights (docs/backprop.md)."
 )
 
+NO_CLIPPING = "Each sample is used once, at the weights that generated it, so there is nothing to clip."
+
 _DTYPES = {
     **dict.fromkeys(("bf16", "bfloat16"), "bfloat16"),
     **dict.fromkeys(("fp16", "half", "float16"), "float16"),
@@ -78,14 +80,9 @@ def _refused(what: str) -> Advice:
     return Advice({}, f"Zoray has no {what}. It trains on texts and chats, on pairs by DPO, and on rewards.", "refused")
 
 
-def model(value: Any, source: Source) -> Advice:
-    """Advise on the model."""
-    return Advice({"model": value} | _unnamed_optimizer(source))
-
-
-def beta(value: Any, source: Source) -> Advice:
-    """Advise on the weight of the reference model."""
-    return Advice({"beta": value} | _unnamed_optimizer(source))
+def with_optimizer(ours: str) -> Rule:
+    """Return the rule for a renamed key that also shows that the file takes an optimizer for granted."""
+    return lambda value, source: Advice({ours: value} | _unnamed_optimizer(source))
 
 
 def _unnamed_optimizer(source: Source) -> dict[str, Any]:
@@ -185,14 +182,9 @@ def eps(value: Any, source: Source) -> Advice:
     return Advice({"adam_epsilon" if source.optimizer else "epsilon": value})
 
 
-def clip_range(value: Any, source: Source) -> Advice:
-    """Advise on GRPO's limits of the probability ratio."""
-    return Advice(note="Each sample is used once, at the weights that generated it, so there is nothing to clip.")
-
-
 def epsilon(value: Any, source: Source) -> Advice:
     """Advise on `epsilon`, which is a clip range in GRPO, and the size of a perturbation in SPSA."""
-    return clip_range(value, source) if source.method == "GRPO" and source.optimizer else Advice({"epsilon": value})
+    return Advice(note=NO_CLIPPING) if source.method == "GRPO" and source.optimizer else Advice({"epsilon": value})
 
 
 def max_length(value: Any, source: Source) -> Advice:

@@ -25,7 +25,7 @@ def _earlier_adapter(value: Any, source: Source) -> Advice:
 
 
 _MODEL: _Table = {
-    "model_name_or_path base_model": rules.model,
+    "model_name_or_path base_model": rules.with_optimizer("model"),
     "model_revision revision_of_model revision": renamed("revision"),
     "trust_remote_code": renamed("trust_remote_code"),
     "torch_dtype dtype": rules.dtype,
@@ -166,7 +166,7 @@ _TRAINING: _Table = {
 }
 
 _PREFERENCES_AND_REWARDS: _Table = {
-    "beta rl_beta dpo_beta pref_beta": rules.beta,
+    "beta rl_beta dpo_beta pref_beta": rules.with_optimizer("beta"),
     "loss_type pref_loss dpo_loss_type": rules.loss_type,
     "rpo_alpha pref_ftx pref_bco_weight ld_alpha loss_weights use_weighting dpo_use_weighting f_divergence_type "
     "orpo_alpha simpo_gamma cpo_alpha reference_free dpo_norm_loss": lost(
@@ -184,7 +184,7 @@ _PREFERENCES_AND_REWARDS: _Table = {
     "use_vllm": rules.vllm,
     "num_iterations": lost("Each sample is used once.", 1),
     "steps_per_generation generation_batch_size": lost("Each step samples its own completions."),
-    "epsilon_low epsilon_high delta importance_sampling_level": rules.clip_range,
+    "epsilon_low epsilon_high delta importance_sampling_level": needless(rules.NO_CLIPPING),
     "top_p top_k min_p repetition_penalty generation_kwargs": lost(
         "Completions are sampled from all tokens, since anything else biases a policy gradient. Lower temperature.",
         1,
