@@ -134,6 +134,6 @@ def test_groups_and_pairs_stay_whole(tmp_path, loss):
     assert limited.batches.of_pass(0, 0)[0].max_tokens == 1
     split = measure(limited)
     whole = measure(run_with())
-    assert (split.loss, split.spread) == pytest.approx((whole.loss, whole.spread), rel=1e-5, nan_ok=True)
+    assert (split.loss, split.spread or 0) == pytest.approx((whole.loss, whole.spread or 0), rel=1e-5)
     equal = [one == other for one, other in zip(split.sketches.slopes, whole.sketches.slopes, strict=True)]
     assert split.sketches.targets == whole.sketches.targets and sum(equal) > 0.99 * len(equal)
