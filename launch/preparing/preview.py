@@ -7,7 +7,7 @@ import os
 import re
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -22,15 +22,14 @@ from launch.runtime._preflight import check_prompt
 from launch.terminal.console import plain_console
 from zoray._core.config.load import RunFile
 from zoray._core.data.class_labels.classes import Classes, read_classes
-from zoray._core.data.encoders import make_encoder
+from zoray._core.data.encoders import encoder_of_form, make_encoder
 from zoray._core.data.encoders.base import Encoder
-from zoray._core.data.encoders.classification import encode_texts
-from zoray._core.data.encoders.useless_rows import counting_faults
+from zoray._core.data.encoders.supervised import encode_texts
 from zoray._core.data.forms import files_by_form
-from zoray._core.data.one_each import encode_each_alone
-from zoray._core.data.parallel import row_chunks
-from zoray._core.data.private_rows import PrivateRows
-from zoray._core.data.source import CONTINUED, Row, find_files
+from zoray._core.data.parallel import Encode, row_chunks
+from zoray._core.data.private_rows import training_split
+from zoray._core.data.source import CONTINUED, Row
+from zoray._core.data.split import Split
 from zoray._core.data.tokens import Example, trained_mask
 from zoray._core.files import File
 from zoray._core.models.source import load_tokenizer
@@ -45,7 +44,7 @@ _IGNORED = -100
 """The label of tokens that are not trained."""
 
 _CHUNKS = 2
-"""Chunks of rows that are tokenized for the counts: up to 2,048 rows, or half a million characters."""
+"""Number of chunks of rows that are tokenized for the counts: up to 2,048 rows, or half a million characters."""
 
 _COUNTING_SECONDS = 3.0
 """CPU time for counting the rows after those."""
@@ -61,11 +60,11 @@ class _ModelInput:
     """An example as the model gets it.
 
     Attributes:
-        input_ids: holds what it reads.
-        labels: has one for each of those tokens, an encoder-decoder's target, the number of a class, or a 0 or 1
+        input_ids: Tokens that it reads.
+        labels: One for each of those tokens, an encoder-decoder's target, the number of a class, or a 0 or 1
             for each class.
-        target: is the text of the labels, unless they are among the tokens that it reads.
-        cut: says whether text did not fit into `max_length`.
+        target: Text of the labels, unless they are among the tokens that it reads.
+        cut: Whether text did not fit into `max_length`.
     """
 
     input_ids: list[int]
@@ -83,12 +82,12 @@ def preview(config_path: str, overrides: list[str], as_json: bool = False, count
     """Print the first examples of a run with their trained tokens, and counts of its data.
 
     Args:
-        config_path, overrides: mean what they do in `zoray train`.
-        as_json: says whether to print only an object for each example: `text`, `trained_text`, `input_ids`, `labels`.
-        count: limits the examples. Default: 3, and 10 as JSON.
+        config_path, overrides: As in `zoray train`.
+        as_json: Whether to print only an object for each example: `text`, `trained_text`, `input_ids`, `labels`.
+        count: Number of examples. Default: 3, and 10 as JSON.
 
     Raises:
-        ZorayError: the run would not start with these rows.
+        ZorayError: The run would not start with these rows.
     """
     config = RunFile(config_path, overrides).complete()
     check_prompt(getattr(config.task, "prompt", None) or "", isinstance(config.task, LabelWordsTask | GenerationTask))
@@ -124,7 +123,7 @@ class _Preview:
     """The examples of a run's files.
 
     Attributes:
-        warnings: holds what has been noticed so far.
+        warnings: What has been noticed so far.
     """
 
     def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
@@ -133,6 +132,7 @@ class _Preview:
         self._encoder = make_encoder(config, tokenizer)
         self._classes: Classes | None = None
         self.warnings: list[str] = []
+        self._training = training_split(config, self.warnings.append)
         if isinstance(config.task, ClassificationTask):
             self._classes = read_classes(config)
             self.warnings += self._classes.warnings
@@ -140,8 +140,8 @@ class _Preview:
     def print_json(self, count: int) -> None:
         """Print the first examples, one JSON object a line."""
         examples = chain.from_iterable(
-            self._examples(encoder, row_chunks(encoder.read(files, self.warnings.append)))
-            for encoder, files in self._encoders(self._config.task.train, held_out=False)
+            self._examples(self._training, encoder, row_chunks(encoder.read(files, self.warnings.append)))
+            for encoder, files in self._encoders(self._training, self._config.task.train)
         )
         for example in map(self._model_input, islice(examples, max(0, count))):
             trained = self._decode(example.trained) if example.target is None else example.target
@@ -151,14 +151,15 @@ class _Preview:
     def print_text(self, console: Console, count: int) -> None:
         """Print the first examples, and the counts of the training and the held-out data."""
         task = self._config.task
-        for key, path in {"train": task.train, "eval": task.eval}.items():
+        held_out = Split(self._config, self.warnings.append, held_out=True)
+        for key, split, path in (("train", self._training, task.train), ("eval", held_out, task.eval)):
             if path is None:
                 continue
-            parts = self._encoders(path, held_out=key == "eval")
+            parts = self._encoders(split, path)
             for encoder, files in parts:
-                rows = encoder.read(files, self.warnings.append, key == "eval")
+                rows = encoder.read(files, self.warnings.append, split.held_out)
                 chunks = list(islice(row_chunks(rows), _CHUNKS))
-                examples = list(self._examples(encoder, chunks, key == "eval"))
+                examples = list(self._examples(split, encoder, chunks))
                 for number, example in enumerate(examples[: max(0, count)] if key == "train" else (), start=1):
                     self._print_example(console, number, self._model_input(example), self._wrong_choices(example))
                 name = named(path if len(parts) == 1 else [file.path for file in files])
@@ -167,30 +168,24 @@ class _Preview:
                 counts = self._counts(examples, is_all_training=key == "train" and len(parts) == 1)
                 for line in (*_row_counts(read, rows, len(examples)), *counts):
                     console.print(f"  {_printable(line)}")
-        if self._config.privacy:
-            private = PrivateRows(self._config)
-            console.print(f"privacy: {_printable(private.summary)}")
-            self.warnings += private.warnings
-            private.check()
+        for line in self._training.review():
+            console.print(_printable(line))
 
-    def _encoders(self, path: Paths, held_out: bool) -> list[tuple[Encoder, list[File]]]:
+    def _encoders(self, split: Split, path: Paths) -> list[tuple[Encoder, list[File]]]:
         """Return an encoder for each form that the files have, with those files."""
-        files = find_files(path, rules=self._config.data_rules, held_out=held_out, warn=self.warnings.append)
+        files = split.files(path)
         return [(self._encoder_of(form), of_form) for form, of_form in files_by_form(self._config.task, files)]
 
     def _encoder_of(self, form: TaskSection) -> Encoder:
-        if form is self._config.task:
-            return self._encoder
-        return make_encoder(self._config.model_copy(update={"task": form}), self._tokenizer)
+        return self._encoder if form is self._config.task else encoder_of_form(self._config, form, self._tokenizer)
 
-    def _examples(self, encoder: Encoder, chunks: Iterable[list[Row]], held_out: bool = False) -> Iterable[Example]:
-        encode: Callable[[Iterator[Row]], Iterator[Example]] = encoder.encode
+    def _examples(self, split: Split, encoder: Encoder, chunks: Iterable[list[Row]]) -> Iterable[Example]:
+        encode: Encode = encoder.encode
         if self._classes is not None:
             encode = partial(encode_texts, encoder.task, self._tokenizer, self._classes)
-        if self._config.privacy and not held_out:
-            encode = partial(encode_each_alone, encode, encoder, self._config.privacy.unit)
+        encode = split.encoding(encoder, encode)
         examples = (example for chunk in chunks for example in encode(iter(chunk)))
-        return encoder.finish(counting_faults(examples, self.warnings.append, held_out, encoder.rules))
+        return split.finish(encoder, examples, self.warnings.append)
 
     def _model_input(self, example: Example) -> _ModelInput:
         """Return an example as it is in a training batch. Of several choices, it has the right one."""

@@ -17,7 +17,7 @@ from tests.unit.test_chats import EOS, MODEL
 from tests.unit.test_recognize import TEMPLATE
 from zoray._core.config import data_size as _data_size
 from zoray._core.config.load import dump, load
-from zoray._core.data.encoders.answers import choices_of
+from zoray._core.data.encoders.choices import choices_of
 from zoray._core.data.load import load_task
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import fixed_keys

@@ -18,7 +18,7 @@ import pyarrow.feather
 import pyarrow.parquet as pq
 import pytest
 
-from zoray._core.data.readers import json_rows, plain_text
+from zoray._core.data.readers import delimited, json_rows
 from zoray._core.data.source import CONTINUED, find_files, read_rows
 from zoray.errors import DataError
 
@@ -234,7 +234,7 @@ def test_one_chat_is_a_row_and_no_wrapper(tmp_path):
 
 @pytest.mark.parametrize("document", ["One line.\n\n  Another one.\n" * 9, "no line breaks " * 20, "x" * 101, "x" * 50])
 def test_a_text_is_one_document_in_pieces(tmp_path, monkeypatch, document):
-    monkeypatch.setattr(plain_text, "PIECE", 50)
+    monkeypatch.setattr(delimited, "PIECE", 50)
     path = write(tmp_path / "a.txt", "\ufeff" + document.replace("\n", "\r\n"))
     pieces = [cells for cells, _ in read_rows(find_files(str(path)), {"text": "document"})]
     assert "".join(piece["text"] for piece in pieces) == document

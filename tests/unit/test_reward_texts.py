@@ -7,6 +7,7 @@ from tests.unit.test_prompts import opened
 from tests.unit.test_rewards import FUNCTIONS, ROWS, TASK
 from zoray import rewards
 from zoray._core.evaluation import REWARD
+from zoray._core.functions import import_function
 from zoray._core.loading import load_model
 from zoray._core.rollouts.statistics import CompletionSums, by_function, step_columns
 
@@ -87,3 +88,11 @@ def test_a_function_that_fails_costs_its_sample_and_is_named(name, tmp_path):
     assert task.objective.score_completions(["a", "b", "c"], task.batch([0, 1, 2])).counts.tolist() == [1, 0, 1]
     (reason,) = task.objective.report().reasons
     assert name in reason
+
+
+@pytest.mark.parametrize(
+    ("module", "digest"), [("zoray.rewards", "438a0e8e5adb6a5b"), ("zoray.compat.rules_2._rewards", "5293deabd2a5fbf5")]
+)
+def test_the_built_in_rewards_keep_their_released_source(module: str, digest: str) -> None:
+    """Its digest names what evaluations measure. After any edit, a resumed run would discard its earlier ones."""
+    assert import_function(f"{module}:exact", "task.reward")[1].endswith(digest)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import threading
+import weakref
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -14,13 +15,13 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zoray._core.batches import batch_for
 from zoray._core.data import examples as sampling
 from zoray._core.data.base import Task
+from zoray._core.data.encoders.supervised import CausalEncoder
 from zoray._core.data.examples import open_examples
 from zoray._core.data.load import load_task
 from zoray._core.forward.batch import IGNORED
-from zoray._core.schema import RunConfig
+from zoray._core.schema import CausalLMTask, RunConfig
 from zoray.errors import DataError
 
 MODEL = Path(__file__).resolve().parents[1] / "model"
@@ -35,6 +36,11 @@ def jsonl(path: Path, rows: Rows) -> str:
 
 def config(task: dict[str, Any], **keys: Any) -> RunConfig:
     return RunConfig.model_validate({"model": str(MODEL), "max_steps": 1, "task": {"max_length": 16, **task}, **keys})
+
+
+def batch_for(task: Task, run: RunConfig, step: int, direction: int) -> Any:
+    part, index = divmod(direction, run.directions_per_pass)
+    return run.plan.batches(task, step, part)[index]
 
 
 def refused(call: Callable[[], Any]) -> str:
@@ -250,3 +256,32 @@ def test_long_texts_are_cut_and_counted(tmp_path: Path, tiny_tokenizer: Any) -> 
     task = classified(tiny_tokenizer("bert"), [0, 1, 0], tmp_path, max_length=5)
     assert task.batch([0])["input_ids"].shape == (1, 5)
     assert "2 of 3 examples were cut to task.max_length" in task.warnings[0]
+
+
+# ---- what a task is given, and keeps ----
+
+
+class ReadsAnyKey(CausalEncoder):
+    def __init__(self, config: RunConfig, tokenizer: Any) -> None:
+        super().__init__(config, tokenizer)
+        assert isinstance(config, RunConfig)
+
+
+def test_a_users_encoder_gets_the_whole_configuration_for_every_form(
+    tmp_path: Path, tiny_tokenizer: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = [jsonl(tmp_path / f"{name}.jsonl", [{"q": "the", name: "fox"}]) for name in ("text", "reply")]
+    run = config({"kind": "causal_lm", "train": files, "prompt": "{q}", "other_forms": [{"text_column": "reply"}]})
+    built_in = load_task(run, tiny_tokenizer("gpt2"))
+    monkeypatch.setattr(CausalLMTask, "encoder", f"{__name__}:ReadsAnyKey")
+    monkeypatch.setenv("ZORAY_CACHE", str(tmp_path / "cache"))
+    own = load_task(run, tiny_tokenizer("gpt2"))
+    assert isinstance(own.encoder, ReadsAnyKey)
+    assert own.digest == built_in.digest and own.train_size == 2
+
+
+def test_a_task_ends_with_its_last_user(tmp_path: Path, tiny_tokenizer: Any) -> None:
+    """The processes of its reward functions end with it, and must not wait for the garbage collector."""
+    run = config({"kind": "causal_lm", "train": jsonl(tmp_path / "a.jsonl", [{"text": text} for text in TEXTS])})
+    task = weakref.ref(load_task(run, tiny_tokenizer("gpt2")))
+    assert task() is None

@@ -13,8 +13,8 @@ class Metric:
     """What a task reports of the number that training minimizes. Inside Zoray, that number is always called the loss.
 
     Attributes:
-        name: appears in messages, and in the names of Prometheus gauges.
-        sign: is 1 if the metric is the loss itself; -1 if it is its negative, so that higher is better.
+        name: Name in messages, and in the names of Prometheus gauges.
+        sign: 1 if the metric is the loss itself; -1 if it is its negative, so that higher is better.
     """
 
     name: str
@@ -38,13 +38,11 @@ class Evaluation:
     """Sums over examples, so that the results of several parts can be added.
 
     Attributes:
-        loss_sum: is the sum of the losses.
-        square_sum: is the sum of the squared losses.
-        count: is the number of examples.
-        correct: is the number of examples whose prediction is right.
-        score_sum: is the sum of the scores (F1 of generated text, or the user's own function), or 0 if the task has no
-            score.
-        part_losses: has the mean loss of each part, in order, so that two evaluations can be compared part by part.
+        loss_sum, square_sum: Sums of the losses, and of their squares.
+        count: Number of examples.
+        correct: Number of examples whose prediction is right.
+        score_sum: Sum of the scores (F1 of generated text, or the user's own function), or 0 without a score.
+        part_losses: Mean loss of each part, in order, so that two evaluations can be compared part by part.
     """
 
     loss_sum: float
@@ -123,15 +121,15 @@ def comparable_rows(rows: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
 
 @dataclass(slots=True)
 class CompletionReport:
-    """Statistics of a reward task's completions since the last report.
+    """What the user is told of a reward task's completions since the last report, those of evaluations too.
 
     Attributes:
-        answers: is the number of completions.
-        tokens: is the number of their tokens.
-        failed: is the number of completions without a reward.
-        spread: is the standard deviation of the last pass's rewards.
-        reasons: says why completions have no reward.
-        best, worst: hold the mean reward of the last pass's best and worst direction, with its first completion.
+        answers: Number of completions.
+        tokens: Number of their tokens.
+        failed: Number of completions without a reward.
+        spread: Standard deviation of the last pass's rewards.
+        reasons: Why completions have no reward.
+        best, worst: Mean reward of the last pass's best and worst direction, with its first completion.
             With a policy gradient, they are its best and worst completion.
     """
 

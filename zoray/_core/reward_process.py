@@ -24,8 +24,11 @@ from typing import Any
 from zoray._core.functions import import_function, import_module_of
 from zoray.errors import ConfigError, RunError, reason
 
-Arguments = Mapping[str, Sequence[Any]]
+Arguments = Mapping[str, Sequence[object]]
 """`prompts`, `answers`, their names in TRL, and the columns of the data, with an element for each completion."""
+
+Result = float | str
+"""A reward, or the reason why there is none."""
 
 _GRACE_SECONDS = 5.0
 """Seconds that a process has beyond the timeout of its function, before it is killed."""
@@ -37,10 +40,10 @@ NO_REWARD = "it returned None"
 """The result for a completion to which a function does not apply."""
 
 _QUOTED_BYTES = 500
-"""The end of the output that a failure quotes."""
+"""Length of the end of the output that a failure quotes."""
 
 _MAX_OUTPUT_BYTES = 16 << 20
-"""Output beyond which its file is emptied during a call."""
+"""Size of the output beyond which its file is emptied during a call."""
 
 _runner = asyncio.Runner()
 """One event loop for all calls: a client that a module keeps cannot go on in another loop."""
@@ -50,15 +53,15 @@ class RewardProcess:
     """Scores completions with a reward function.
 
     Args:
-        name: is `package.module:function`.
-        seconds: is the timeout of one call.
-        folder: is `task.functions_dir`.
+        name: The function, as `package.module:function`.
+        seconds: Timeout of one call.
+        folder: The key `task.functions_dir`.
 
     Attributes:
-        identity: is the function, with a digest of its source.
+        identity: Name of the function, with a digest of its source.
 
     Raises:
-        ConfigError: the function cannot be imported, or its module takes too long to load.
+        ConfigError: The function cannot be imported, or its module takes too long to load.
     """
 
     def __init__(self, name: str, seconds: float, folder: str | None = None) -> None:
@@ -71,14 +74,14 @@ class RewardProcess:
             self._start()  # before the import in this process, which nothing could end if it hangs
         self.identity = self._identity()
 
-    def __call__(self, arguments: Arguments) -> list[float | str]:
+    def __call__(self, arguments: Arguments) -> list[Result]:
         """Return a reward for each completion, or the reason why it has none.
 
         A reason quotes the end of the call's error output, and of all that the function's own processes have printed.
 
         Raises:
-            ConfigError: the function does not return one number for each completion.
-            RunError: it has to be loaded, and its source is not that of the other replicas any more.
+            ConfigError: The function does not return one number for each completion.
+            RunError: It has to be loaded, and its source is not that of the other replicas any more.
         """
         results = self._call(arguments)
         output = self._take_output()
@@ -89,7 +92,7 @@ class RewardProcess:
             for result in results
         ]
 
-    def _call(self, arguments: Arguments) -> list[float | str]:
+    def _call(self, arguments: Arguments) -> list[Result]:
         try:
             if self._process is None:
                 self._require_same_source()
@@ -130,6 +133,7 @@ class RewardProcess:
         return " ".join("".join(character if character.isprintable() else " " for character in text).split())
 
     def is_alive(self) -> bool:
+        """Return whether the process runs. One that was lost is started again by the next call."""
         return self._process is not None
 
     def _identity(self) -> str:
@@ -166,13 +170,13 @@ class RewardProcess:
         _empty(self._output.fileno())
 
 
-def rate(function: Callable[..., Any], arguments: Arguments, seconds: float) -> list[float | str]:
+def rate(function: Callable[..., Any], arguments: Arguments, seconds: float) -> list[Result]:
     """Return a reward for each completion, or the reason why it has none.
 
     If a function fails for several completions together, it is called again for each of them alone.
 
     Raises:
-        TypeError: the function does not return one number for each completion.
+        TypeError: The function does not return one number for each completion.
     """
     accepted = inspect.signature(function).parameters
     count = len(arguments["answers"])
@@ -188,7 +192,7 @@ def rate(function: Callable[..., Any], arguments: Arguments, seconds: float) -> 
     return _checked(function, result, count)
 
 
-def _rate_one(function: Callable[..., Any], arguments: Arguments) -> float | str:
+def _rate_one(function: Callable[..., Any], arguments: Arguments) -> Result:
     try:
         result = function(**arguments)
     except Exception as error:
@@ -196,10 +200,8 @@ def _rate_one(function: Callable[..., Any], arguments: Arguments) -> float | str
     return _checked(function, result, 1)[0]
 
 
-async def _rate_concurrently(
-    function: Callable[..., Any], calls: Sequence[Arguments], seconds: float
-) -> list[float | str]:
-    async def rate_one(arguments: Arguments) -> float | str:
+async def _rate_concurrently(function: Callable[..., Any], calls: Sequence[Arguments], seconds: float) -> list[Result]:
+    async def rate_one(arguments: Arguments) -> Result:
         limit = asyncio.timeout(seconds)
         try:
             async with limit:
@@ -211,13 +213,13 @@ async def _rate_concurrently(
     return list(await asyncio.gather(*map(rate_one, calls)))
 
 
-def _checked(function: Callable[..., Any], result: Any, count: int) -> list[float | str]:
+def _checked(function: Callable[..., Any], result: Any, count: int) -> list[Result]:
     name = getattr(function, "__name__", "the reward function")
     if isinstance(result, str) or not hasattr(result, "__len__") or getattr(result, "shape", None) == ():
         raise TypeError(f"{name} returns {result!r:.60}, not a list of numbers.")
     if len(result) != count:
         raise TypeError(f"{name} returns {len(result)} numbers for {count} completions.")
-    checked: list[float | str] = []
+    checked: list[Result] = []
     for value in result:
         if isinstance(value, str) or not (value is None or hasattr(value, "__float__")):
             raise TypeError(f"{name} returns {value!r:.60} for a completion, not a number.")

@@ -1,7 +1,13 @@
 """Turns data files into batches.
 
 1. `source` and `readers` read the rows of files.
-2. `encoders` tokenize rows into examples. Chats go through `chat` first.
-3. `examples` caches them in one memory-mapped file per machine.
-4. `tasks` collate examples into batches, in the order of `sampling`. `load` opens the task of a run.
+2. `encoders` tokenize rows into examples, a `split` at a time. Chats go through `chat` first.
+3. `examples` caches them in one memory-mapped file per machine, and shuffles them.
+4. `tasks` collate examples into batches. `load` opens the task of a run.
 """
+
+from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import DataKeys
+
+DataConfig = DataKeys | RunConfig
+"""The keys that these modules read. Commands and users' classes pass a whole configuration."""

@@ -14,37 +14,33 @@ from typing import TYPE_CHECKING, Any, Generic, Self
 import numpy as np
 import numpy.typing as npt
 import torch
+from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 from typing_extensions import TypeVar
 
-from zoray._core.data.encoders import make_encoder
+from zoray._core.data import DataConfig
+from zoray._core.data.encoders import encoder_of_form, make_encoder
 from zoray._core.data.encoders.base import Encoder
-from zoray._core.data.encoders.useless_rows import counting_faults
 from zoray._core.data.examples import Examples, fingerprint, fixed_sample, open_examples, permutation, sample_ids
 from zoray._core.data.forms import files_by_form
-from zoray._core.data.one_each import encode_each_alone
 from zoray._core.data.parallel import encode_all
-from zoray._core.data.private_rows import PrivateRows, whole_rows
+from zoray._core.data.private_rows import PrivateRows, PrivateSplit, training_split
 from zoray._core.data.prompting import template_inputs
-from zoray._core.data.seq2seq import split_batch
-from zoray._core.data.source import Row, find_files
+from zoray._core.data.source import Row
+from zoray._core.data.split import Split
 from zoray._core.data.tokens import Example
-from zoray._core.files import File
 from zoray._core.forward.batch import IGNORED, Batch, Divisible
 from zoray._core.forward.objective import Objective
 from zoray._core.forward.score import ACCURACY, F1, Score
 from zoray._core.functions import import_function, source_digests
 from zoray._core.ledger.header import Prompting
 from zoray._core.models.source import padding_id
-from zoray._core.schema.epochs import size_warnings
 from zoray._core.schema.paths import Paths, named
 from zoray._core.schema.tasks import TaskSection
-from zoray.errors import DataError, ModelError
+from zoray.errors import DataError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
-
-    from zoray._core.schema import RunConfig
 
 WeightedBatch = tuple[Batch, torch.Tensor]
 """A batch, and the weight of each example's loss in the gradient."""
@@ -58,19 +54,18 @@ class Task(ABC, Generic[_Section]):
     A kind of task says how a row becomes an example (`encode`) and how examples become a batch (`collate`).
 
     Attributes:
-        encoder: turns rows into examples.
-        settings: is the section `task` of the configuration.
-        objective: is what training minimizes and evaluations measure.
-        num_labels, id2label: are the classes of a classification with a head, and their names if the data have names.
-        prefix_length: counts the tokens of the few-shot prefix that all prompts share. Truncation keeps it.
-        warnings: holds what the user should know about the data.
-        eval_size: is the number of held-out examples that are evaluated, or 0 without held-out data.
+        settings: The section `task` of the configuration.
+        objective: What training minimizes and evaluations measure.
+        num_labels, id2label: Number of classes of a classification head, and their names if the data have names.
+        prefix_length: Number of tokens in the few-shot prefix that all prompts share. Truncation keeps it.
+        warnings: What the user should know about the data.
+        eval_size: Number of held-out examples that are evaluated, or 0 without held-out data.
     """
 
     num_labels: int | None = None
     id2label: dict[int, str] | None = None
 
-    def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
+    def __init__(self, config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> None:
         self.encoder: Encoder[_Section] = make_encoder(config, tokenizer)
         self.settings = self.encoder.task
         self._config = config
@@ -79,13 +74,14 @@ class Task(ABC, Generic[_Section]):
         self.pad_id = padding_id(tokenizer)
         self.objective = Objective(score_of(config.objective, config.task.functions_dir))
         self.warnings: list[str] = []
-        train_limit = eval_limit = None
-        if config.trainable_rule.is_linear_probe and config.privacy is None:
-            # It reads few examples, and each only once. So the others are not tokenized.
-            train_limit = len(config.passes) * config.per_direction_batch_size
-            eval_limit = config.max_eval_samples
-        self._train = self._open(config.task.train, train_limit, config.seed)
-        self._held_out = None if config.task.eval is None else self._open(config.task.eval, eval_limit, held_out=True)
+        # No bound method: a cycle would keep the processes of reward functions alive after the task.
+        self._warn = partial(_append_once, self.warnings)
+        self.train_split = training_split(config, self._warn)
+        train_limit, eval_limit = self.train_split.row_limits()
+        self._train = self._open(self.train_split, config.task.train, train_limit, config.seed)
+        self._held_out: Examples | None = None
+        if config.task.eval is not None:
+            self._held_out = self._open(Split(config, self._warn, held_out=True), config.task.eval, eval_limit)
         self._eval_ids = fixed_sample(len(self._held_out or ()), config.max_eval_samples)
         if self._held_out is not None:
             # Batches of equal length need little padding.
@@ -94,14 +90,13 @@ class Task(ABC, Generic[_Section]):
         self._eval_batch_size = config.rows_read
         self.train_size = len(self._train)
         self.eval_size = len(self._eval_ids)
-        self.warnings += size_warnings(config, self.train_size)
+        self.warnings += config.size_warnings(self.train_size)
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
         """Turn rows into examples with the columns that `collate` needs.
 
-        `cut` is [1] where text did not fit into max_length.
-
-        It is called for each chunk of rows, perhaps in another process, and must keep nothing between calls.
+        It is called for each chunk of rows, perhaps in another process, and must keep nothing between calls. The
+        column `cut` is [1] where text did not fit into `max_length`.
         """
         return self.encoder.encode(rows)
 
@@ -122,21 +117,7 @@ class Task(ABC, Generic[_Section]):
     @property
     def prompting(self) -> Prompting | None:
         """Return how the training data went through the chat template, if they did."""
-        variables = self._train._variables
-        if self._config.privacy and hasattr(self.settings, "chat_template_kwargs") and self.encoder.has_template:
-            # Whether any row is a chat is a fact of the data, so the header is the same in both cases.
-            try:
-                return {
-                    "stop_tokens": self.encoder.template.stop_tokens,
-                    "chat_template_kwargs": getattr(self.settings, "chat_template_kwargs", None) or {},
-                }
-            except (DataError, ModelError):  # no chat can go through this template
-                return None
-        if variables is None:
-            return None
-        if self._config.hides_data:
-            variables = getattr(self.settings, "chat_template_kwargs", None) or {}
-        return {"stop_tokens": self.encoder.template.stop_tokens, "chat_template_kwargs": variables}
+        return self.train_split.prompting(self.encoder, self._train.variables)
 
     @property
     def eval_digest(self) -> str:
@@ -146,12 +127,11 @@ class Task(ABC, Generic[_Section]):
         measured = f"{self._held_out.digest} {self.eval_size} {self.objective.identity}"
         return hashlib.sha256(measured.encode()).hexdigest()[:16]
 
-    @cached_property
+    @property
     def private_rows(self) -> PrivateRows:
-        """Return what a private run's key must know of the rows, and add its warnings to the task's."""
-        rows = PrivateRows(self._config)
-        self.warnings += rows.warnings
-        return rows
+        """Return what a private run's key must know of the rows."""
+        assert isinstance(self.train_split, PrivateSplit)
+        return self.train_split.audit
 
     @cached_property
     def units(self) -> list[npt.NDArray[np.int64]]:
@@ -173,7 +153,7 @@ class Task(ABC, Generic[_Section]):
         return float(self.batch(sample)["attention_mask"].sum()) / len(sample)
 
     def tokens_among(self, candidates: Sequence[int]) -> list[int]:
-        """Return those of some tokens that the training data have."""
+        """Return the candidate tokens that occur in the training data."""
         tokens = self._train.column("tokens")
         unseen = np.array(candidates)
         for part in np.array_split(tokens, 1 + len(tokens) // 2**22):
@@ -200,7 +180,7 @@ class Task(ABC, Generic[_Section]):
         """Return `batch`, in a form that a replica can split if it does not fit into memory."""
         return Divisible(lambda part: self.batch(part, step), ids)
 
-    def gradient_batches(self, model: Any, ids: npt.NDArray[np.int64], rows: int) -> list[WeightedBatch]:
+    def gradient_batches(self, model: nn.Module, ids: npt.NDArray[np.int64], rows: int) -> list[WeightedBatch]:
         """Return the batches of `rows` examples whose weighted losses have the task's gradient.
 
         `rows` divides `len(ids)`.
@@ -213,10 +193,7 @@ class Task(ABC, Generic[_Section]):
         return DataError(what, where="task.train", advice="Check the data. With float16, try dtype: bfloat16.")
 
     def eval_batch(self, shard: int) -> Batch:
-        """Return batch number `shard` of the evaluation, 0 <= shard < eval_batches.
-
-        They are equally large, or nearly so.
-        """
+        """Return batch number `shard` of the evaluation, 0 <= shard < eval_batches. All have nearly one size."""
         if self._held_out is None or not 0 <= shard < self.eval_batches:
             raise IndexError(f"evaluation batch {shard} of {self.eval_batches}")
         start = self.eval_size * shard // self.eval_batches
@@ -227,7 +204,11 @@ class Task(ABC, Generic[_Section]):
     def padded(self, rows: Sequence[torch.Tensor], starts: torch.Tensor) -> Batch:
         """Make a batch of rows of tokens, padded on the right. Labels are the tokens from `starts` (rows,) on."""
         if self.encoder.seq2seq:
-            return split_batch(rows, starts, self.pad_id)
+            sources = [row[:start] for row, start in zip(rows, starts.tolist(), strict=True)]
+            targets = [row[start:] for row, start in zip(rows, starts.tolist(), strict=True)]
+            mask = self.pad([torch.ones_like(source) for source in sources], 0)
+            labels = self.pad(targets, IGNORED)  # with a width of their own
+            return {"input_ids": self.pad(sources, self.pad_id), "attention_mask": mask, "labels": labels}
         ids = self.pad(rows, self.pad_id)
         lengths = torch.tensor([len(row) for row in rows])
         positions = torch.arange(ids.shape[1])
@@ -247,48 +228,32 @@ class Task(ABC, Generic[_Section]):
         """Pad rows on the right to the length of the longest."""
         return pad_sequence(list(rows), batch_first=True, padding_value=value).long()
 
-    def _open(self, path: Paths, count: int | None, seed: int = 0, held_out: bool = False) -> Examples:
+    def _open(self, split: Split, path: Paths, count: int | None, seed: int = 0) -> Examples:
         """Return the examples of all rows, or of at most `count`, taken at random because files are often sorted."""
-        encoder = self.encoder
-        files = find_files(path, rules=encoder.rules, held_out=held_out, warn=self._warn)
-        privacy = None if held_out else self._config.privacy
-        is_private = privacy is not None
-        unit = privacy.unit if privacy else None
+        files = split.files(path)
         warnings: list[str] = []
-
-        def rows(reader: Self, files: list[File]) -> Iterator[Row]:
-            read = reader.encoder.read(files, warnings.append, held_out)
-            has_prompt = getattr(reader.settings, "prompt", None) is not None  # or else text is packed, and refused
-            return whole_rows(read) if is_private and has_prompt and encoder.rules >= 4 else read
 
         def make() -> Iterator[Example]:
             parts = [(self._for_form(form), of_form) for form, of_form in files_by_form(self.settings, files)]
             ids = None
             if count is not None:
-                total = sum(1 for part in parts for _ in rows(*part))
+                total = sum(1 for task, of_form in parts for _ in split.rows(task.encoder, of_form, warnings.append))
                 ids = set(permutation(seed, total, 0)[:count].tolist())
             numbers = itertools.count()
-            for reader, of_form in parts:
-                chosen = (row for row in rows(reader, of_form) if ids is None or next(numbers) in ids)
-                encode = (
-                    partial(encode_each_alone, reader.encode, reader.encoder, unit) if is_private else reader.encode
-                )
-                examples = encode_all(encode, chosen, named(path))
-                yield from reader.encoder.finish(counting_faults(examples, warnings.append, held_out, encoder.rules))
+            for task, of_form in parts:
+                rows = split.rows(task.encoder, of_form, warnings.append)
+                chosen = (row for row in rows if ids is None or next(numbers) in ids)
+                examples = encode_all(split.encoding(task.encoder, task.encode), chosen, named(path))
+                yield from split.finish(task.encoder, examples, warnings.append)
 
         settings = self.settings.model_dump(exclude={"template", "train", "eval", "functions_dir"})
         settings |= {"beginning": self.prefix_length, "classes": self.id2label, "count": self.num_labels}
         settings |= {"rows": count, "seed": seed if count else None}
-        settings |= {"data_rules": encoder.rules, "seq2seq": encoder.seq2seq, "private": is_private}
-        settings["held_out"] = held_out
-        if unit:
-            settings["unit"] = unit
-        settings["eos_tokens"] = template_inputs(encoder._config, self.tokenizer)
+        settings |= {"data_rules": self.encoder.rules, "seq2seq": self.encoder.seq2seq, **split.cache_keys}
+        settings["eos_tokens"] = template_inputs(self._config, self.tokenizer)
         for source in source_digests({"task.kind": self.settings.kind}, self.settings.functions_dir):
             settings["kind"] = source  # an edit of the user's task makes its cached tokens stale
-        examples = open_examples(
-            fingerprint(files, self.tokenizer, settings), make, warnings, private=self._config.hides_data
-        )
+        examples = open_examples(fingerprint(files, self.tokenizer, settings), make, warnings, self._config.hides_data)
         for warning in examples.warnings:
             self._warn(warning)
         if cut := int(examples.column("cut").sum()):
@@ -300,20 +265,21 @@ class Task(ABC, Generic[_Section]):
         if form is self.settings:
             return self
         task = copy(self)
-        task.encoder = make_encoder(self._config.model_copy(update={"task": form}), self.tokenizer)
+        task.encoder = encoder_of_form(self._config, form, self.tokenizer)
         task.settings = task.encoder.task
         return task
 
-    def _warn(self, text: str) -> None:
-        if text not in self.warnings:
-            self.warnings.append(text)
+
+def _append_once(warnings: list[str], text: str) -> None:
+    if text not in warnings:
+        warnings.append(text)
 
 
 def score_of(objective: str, folder: str | None = None) -> Score | None:
     """Return the score that a configuration names, or None for the loss. `folder` is `task.functions_dir`.
 
     Raises:
-        ConfigError: a function that cannot be imported.
+        ConfigError: A function that cannot be imported.
     """
     if ":" in objective:
         function, identity = import_function(objective, "objective", folder)

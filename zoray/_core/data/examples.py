@@ -1,4 +1,10 @@
-"""The cache of tokenized examples: one memory-mapped file, made once and shared by all replicas of a machine."""
+"""The cache of tokenized examples, and the order in which runs read them.
+
+The cache is one memory-mapped file, made once and shared by all replicas of a machine.
+
+Every epoch has a permutation of its own, so every example is seen once per epoch, whichever machine runs a batch.
+Ledgers depend on that order, so it must never change.
+"""
 
 from __future__ import annotations
 
@@ -30,10 +36,13 @@ if TYPE_CHECKING:
 
 
 _CACHE_VERSION = 11
-"""Increase it whenever the same data give other examples, so that machines do not reuse cached ones."""
+"""Version of the cached examples. Increase it whenever the same data give other examples."""
 
 _BUFFER = 1 << 18
-"""Integers of a column that are kept in memory while examples are written."""
+"""Number of a column's integers that are kept in memory while examples are written."""
+
+_KEY = 0x5A6F_7261_7902
+"""Second half of the shuffle's Philox key, which separates its bits from those of the directions."""
 
 
 class Examples:
@@ -42,8 +51,9 @@ class Examples:
     A column is ragged: the tensor `NAME` has the integers of all examples, and `/NAME` the offset of each example.
 
     Attributes:
-        digest: is the SHA-256 (hex) of all examples.
-        warnings: holds what was noticed while they were made.
+        digest: SHA-256 (hex) of all examples.
+        warnings: What was noticed while they were made.
+        variables: Usual variables of the chat template, or None if no example is a chat.
     """
 
     def __init__(self, path: Path) -> None:
@@ -51,7 +61,7 @@ class Examples:
             tensors: dict[str, torch.Tensor] = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
             self.digest: str = file.metadata()["digest"]
             self.warnings: list[str] = json.loads(file.metadata()["warnings"])
-            self._variables: dict[str, Any] | None = json.loads(file.metadata().get(VARIABLES, "null"))
+            self.variables: dict[str, Any] | None = json.loads(file.metadata().get(VARIABLES, "null"))
         self._offsets = {name[1:]: tensor for name, tensor in tensors.items() if name[0] == "/"}
         self._values = {name: tensors[name] for name in self._offsets}
 
@@ -87,16 +97,16 @@ def open_examples(
     `warnings` may grow while they are made, and is stored with them. With `private`, no other user can read them.
 
     Raises:
-        DataError: the cache folder cannot be written, or whatever `make` raises.
+        DataError: The cache folder cannot be written, or whatever `make` raises.
     """
     # Each user has a private folder, because several may share the cache.
-    folder = cache_root() / (f"tokenized-{os.getuid()}" if private else "tokenized")
-    path = folder / f"{fingerprint}.safetensors"
+    name, mode = (f"tokenized-{os.getuid()}", 0o700) if private else ("tokenized", 0o777)
+    path = cache_root() / name / f"{fingerprint}.safetensors"
     try:
-        folder.mkdir(mode=0o700 if private else 0o777, parents=True, exist_ok=True)
+        path.parent.mkdir(mode=mode, parents=True, exist_ok=True)
         with FileLock(path.with_suffix(".lock")):
             if not path.exists():
-                _write(path, make(), warnings, 0o600 if private else 0o666)
+                _write(path, make(), warnings, mode & 0o666)
             return Examples(path)
     except OSError as error:
         raise DataError(
@@ -190,15 +200,6 @@ def _write(path: Path, examples: Iterable[Example], warnings: Sequence[str], mod
     os.replace(temporary, path)
 
 
-# The order in which examples are read. Ledgers depend on it, so it must never change.
-#
-# Every epoch is a permutation of its own, so every example is seen once per epoch, whichever machine runs a batch.
-
-
-_KEY = 0x5A6F_7261_7902
-"""Second half of the Philox key. It separates these bits from those of the directions."""
-
-
 def sample_ids(run_seed: int, n_examples: int, batch: int, batch_size: int) -> npt.NDArray[np.int64]:
     """Return the indices (batch_size,) of the examples in the run's batch number `batch`, each below `n_examples`.
 
@@ -210,10 +211,7 @@ def sample_ids(run_seed: int, n_examples: int, batch: int, batch_size: int) -> n
 
 
 def fixed_sample(n_examples: int, limit: int | None) -> npt.NDArray[np.int64]:
-    """Return the indices of at most `limit` examples.
-
-    They are random, because files are often sorted, but the same in every run.
-    """
+    """Return the indices of at most `limit` examples: random, because files are often sorted, but alike in all runs."""
     return np.sort(permutation(0, n_examples, 0)[:limit])
 
 

@@ -19,7 +19,7 @@ MISSING = frozenset({"", "na", "n/a", "n.a.", "nan", "null", "<na>", "<null>", "
 
 _SPREADSHEET_ERROR = re.compile(r"#(n/a|na|nv|(div/0|value|ref|num|null|spill|calc)!|name\?)")
 _NUMBER = re.compile(r"[-+]?(\d{1,30}(\.\d{0,30})?|\.\d{1,30})(e[-+]\d{1,2})?", re.ASCII)
-"""The exponent needs its sign, as programs write it: `1E1` may be a code."""
+"""Pattern of a number. The exponent needs its sign, as programs write it: `1E1` may be a code."""
 
 _DECIMAL_COMMA = re.compile(r"[-+]?(\d+,\d{1,2}|\d+,\d{4,}|0,\d+)", re.ASCII)
 _INVISIBLE = dict.fromkeys(map(ord, "\ufeff\u200b\u200e\u200f\u2060\xad"))
@@ -82,7 +82,7 @@ def number_of_label(task: LabelWordsTask, cells: dict[str, Any], place: str, rul
     """Return the index of a row's label among the labels that have a word.
 
     Raises:
-        DataError: it has none.
+        DataError: It has none.
     """
     cell = cells[task.label_column]
     known = tuple(task.label_words)

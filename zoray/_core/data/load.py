@@ -20,10 +20,13 @@ def load_task(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> Task:
     """Open the task of a configuration. Its data are tokenized once per machine.
 
     Raises:
-        DataError: data are missing, empty or malformed, or do not fit the task.
-        ConfigError: a function in `objective` cannot be imported.
+        DataError: Data are missing, empty or malformed, or do not fit the task.
+        ConfigError: A function in `objective` cannot be imported.
     """
-    task: Task = resolve_name(config.task.implementation)(config, tokenizer)
+    section = config.task
+    # A user's task or encoder may read any key.
+    is_built_in = all(name.startswith("zoray._core.") for name in (section.implementation, section.encoder))
+    task: Task = resolve_name(section.implementation)(config.data_keys if is_built_in else config, tokenizer)
     return task
 
 

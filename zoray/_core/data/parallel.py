@@ -20,12 +20,12 @@ from itertools import chain, islice
 from pathlib import Path
 
 from zoray._core.data.source import CONTINUED, Row
-from zoray._core.data.tokens import Example
+from zoray._core.data.tokens import Example, sized_chunks
 from zoray._core.devices import free_host_bytes
 from zoray.errors import ResourceError
 
 progress = logging.getLogger("zoray.progress")
-"""Gets a line every few seconds while a large file is tokenized."""
+"""Logger that gets a line every few seconds while a large file is tokenized."""
 progress.setLevel(logging.INFO)
 
 _PROGRESS_SECONDS = 5.0
@@ -33,33 +33,32 @@ _PROGRESS_SECONDS = 5.0
 _CHUNK_ROWS = 1024
 
 _CHUNK_CHARACTERS = 1 << 18
-"""Ends a chunk of long rows early. A tokenizer takes about 120 bytes of memory per character."""
+"""Size at which a chunk of long rows ends early. A tokenizer takes about 120 bytes of memory per character."""
 
 _SERIAL_CHUNKS = 8
-"""Up to so many chunks, processes are not worth starting."""
+"""Number of chunks up to which processes are not worth starting."""
 
 _WORKER_BYTES = 256 << 20
 """Memory that must be free for each worker."""
 
 _MAX_WORKERS = 32
-"""One process reads the rows, and cannot keep more of them busy."""
+"""Most workers that the one process that reads the rows can keep busy."""
 
 Encode = Callable[[Iterator[Row]], Iterable[Example]]
 
 _encode: Encode
-"""Set in each worker. It is inherited by the fork, and so never pickled."""
+"""A worker's function. It is inherited by the fork, and so never pickled."""
 
 
 def encode_all(encode: Encode, rows: Iterator[Row], name: str) -> Iterator[Example]:
-    """Yield the examples of all rows, in their order, whatever the number of CPUs.
+    """Yield the examples of all rows in their order, whatever the number of CPUs. Rows are read as needed.
 
     Args:
-        encode: is called for each chunk, perhaps in a forked process. It must keep nothing between calls.
-        rows: are read as they are needed.
-        name: names the data in progress lines.
+        encode: Function that gets each chunk, perhaps in a forked process. It must keep nothing between calls.
+        name: Name of the data in progress lines.
 
     Raises:
-        ResourceError: a process was killed. Or whatever `encode` and `rows` raise.
+        ResourceError: A process was killed. Or whatever `encode` and `rows` raise.
     """
     remaining = row_chunks(rows)
     workers = usable_cpus()
@@ -82,17 +81,11 @@ def encode_all(encode: Encode, rows: Iterator[Row], name: str) -> Iterator[Examp
 
 def row_chunks(rows: Iterator[Row]) -> Iterator[list[Row]]:
     """Yield the rows in lists that are small enough for one call of a tokenizer."""
-    chunk: list[Row] = []
-    size = 0
-    for row in rows:
-        chunk.append(row)
-        size += sum(len(cell if isinstance(cell, str) else repr(cell)) for cell in row[0].values())
-        if len(chunk) == _CHUNK_ROWS or size >= _CHUNK_CHARACTERS:
-            yield chunk
-            chunk = []
-            size = 0
-    if chunk:
-        yield chunk
+    return sized_chunks(rows, _characters, _CHUNK_CHARACTERS, _CHUNK_ROWS)
+
+
+def _characters(row: Row) -> int:
+    return sum(len(cell if isinstance(cell, str) else repr(cell)) for cell in row[0].values())
 
 
 def usable_cpus() -> int:

@@ -1,34 +1,121 @@
-"""The rows of a private run as they are in the files: their number, their units, and whether any is read twice.
+"""The training rows of a private run: how each becomes one example, and the checks without which epsilon fails.
 
-Rows are compared by their cells, because rows that differ may have equal tokens once they are cut. It needs no torch.
+It needs no torch.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-import os
 import re
 import struct
 from collections import defaultdict
 from collections.abc import Iterator
+from copy import deepcopy
+from functools import cached_property, partial
 from itertools import combinations
+from typing import Any
 
+from zoray._core.data import DataConfig
+from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.forms import files_by_form
-from zoray._core.data.readers.columns import short
+from zoray._core.data.parallel import Encode
+from zoray._core.data.readers.columns import Warn, short
 from zoray._core.data.readers.streams import suffix
 from zoray._core.data.source import CONTINUED, Cells, Row, find_column, find_files, read_rows
-from zoray._core.files import File, is_uri, shown
+from zoray._core.data.split import Split
+from zoray._core.data.tokens import Example
+from zoray._core.files import File, resolved, shown
+from zoray._core.ledger.header import Prompting
 from zoray._core.privacy.rows import HASH_BYTES, RowHashes
-from zoray._core.schema import RunConfig
 from zoray._core.schema.paths import Paths
-from zoray.errors import DataError, shorten
+from zoray.errors import DataError, ModelError, shorten
 
 _WHOLE_FLOAT = re.compile(r"(-?\d+)\.0+")
 
 
+def training_split(config: DataConfig, warn: Warn) -> Split:
+    """Return the split of a run's training rows."""
+    return PrivateSplit(config, warn, config.privacy.unit) if config.privacy else Split(config, warn)
+
+
+class PrivateSplit(Split):
+    """A clip bounds one example. So each row is exactly one, and no row changes how another is encoded.
+
+    Args:
+        unit: The column of `privacy.unit`. Examples then have the column `unit`.
+    """
+
+    def __init__(self, config: DataConfig, warn: Warn, unit: str | None) -> None:
+        super().__init__(config, warn)
+        self._unit = unit
+
+    @cached_property
+    def audit(self) -> PrivateRows:
+        """Return what the run's key must know of the rows, and pass on its warnings."""
+        rows = PrivateRows(self._config)
+        for warning in rows.warnings:
+            self._warn(warning)
+        return rows
+
+    @property
+    def cache_keys(self) -> dict[str, object]:
+        """Keep these examples apart from those of other runs."""
+        return {**super().cache_keys, "private": True, **({"unit": self._unit} if self._unit else {})}
+
+    def row_limits(self) -> tuple[None, None]:
+        """Tokenize all rows, because a Poisson sample may have any."""
+        return None, None
+
+    def rows(self, encoder: Encoder, files: list[File], warn: Warn) -> Iterator[Row]:
+        """Yield the rows, and a long `.txt` file as one."""
+        rows = super().rows(encoder, files, warn)
+        has_prompt = getattr(encoder.task, "prompt", None) is not None  # or else text is packed, and refused
+        return whole_rows(rows) if has_prompt and encoder.rules >= 4 else rows
+
+    def encoding(self, encoder: Encoder, encode: Encode) -> Encode:
+        """Encode each row by itself."""
+        return partial(self._encode_each_alone, encoder, encode)
+
+    def check_label_words(self, distinct: int, total: int) -> None:
+        """Refuse a mix, in which one row decides the form of all batches."""
+        if 0 < distinct < total:
+            what = "Label words that only some prompts tell apart by one token cannot be private."
+            raise DataError(what, where="task.prompt", advice="End it with a fixed text.").free_of_data()
+
+    def prompting(self, encoder: Encoder, variables: dict[str, Any] | None) -> Prompting | None:
+        """Return the same whether or not any row is a chat, which is a fact of the data."""
+        if not (hasattr(encoder.task, "chat_template_kwargs") and encoder.has_template):
+            return super().prompting(encoder, variables)
+        try:
+            return super().prompting(encoder, {})
+        except (DataError, ModelError):  # no chat can go through this template
+            return None
+
+    def review(self) -> Iterator[str]:
+        """Yield the exact counts, and then raise the first fault."""
+        yield f"privacy: {self.audit.summary}"
+        self.audit.check()
+
+    def _encode_each_alone(self, encoder: Encoder, encode: Encode, rows: Iterator[Row]) -> Iterator[Example]:
+        for row in rows:
+            examples = list(encode(iter([row])))
+            if len(examples) > 1:
+                what = "A chat that gives several examples cannot be private, because each would get a clip of its own."
+                advice = "Give earlier turns a weight of 0, or name a task.chat_template that does not rewrite them."
+                raise DataError(what, where="privacy", advice=advice).free_of_data()
+            if examples and list(encoder.finish(iter(deepcopy(examples)))) != examples:
+                what = "Packed text cannot be private, because one row would shift all the sequences after it."
+                advice = "Give a task.prompt, such as 'Text:', so that each row is an example."
+                raise DataError(what, where="privacy", advice=advice).free_of_data()
+            for example in examples:
+                yield {**example, "unit": _unit_of(row, self._unit)} if self._unit else example
+
+
 class PrivateRows:
-    """Reads all training and held-out rows of a private run once.
+    """Reads all training and held-out rows of a private run once, as they are in the files.
+
+    Rows are compared by their cells, because rows that differ may have equal tokens once they are cut.
 
     Attributes:
         hashes: The training rows, by the columns that the task reads.
@@ -43,7 +130,7 @@ class PrivateRows:
         DataError: The data cannot be read, or a row has no unit.
     """
 
-    def __init__(self, config: RunConfig) -> None:
+    def __init__(self, config: DataConfig) -> None:
         assert config.privacy is not None
         self._config = config
         self._unit = config.privacy.unit
@@ -101,7 +188,7 @@ class PrivateRows:
         """Find the files that are read twice, under any name and in any format."""
         alike: dict[tuple[str, str], list[str]] = defaultdict(list)
         for file in files:
-            alike["place", _resolved(file.path)].append(file.path)
+            alike["place", resolved(file.path)].append(file.path)
         for path, rows in by_file.items():
             if len(rows) > 1:
                 alike["rows", rows.digest].append(path)
@@ -123,11 +210,9 @@ class PrivateRows:
 
     def _compare_held_out(self, held_out: dict[str, RowHashes], training: dict[str, RowHashes]) -> None:
         rows = RowHashes.joined(held_out.values())
-        places = set(map(_resolved, training))
+        places = set(map(resolved, training))
         digests = {of_file.digest for of_file in training.values()}
-        has_same_file = any(
-            _resolved(path) in places or of_file.digest in digests for path, of_file in held_out.items()
-        )
+        has_same_file = any(resolved(path) in places or of_file.digest in digests for path, of_file in held_out.items())
         if has_same_file or rows.overlaps(self.hashes):
             what = "The held-out data have rows of the training data, whose exact loss is not private."
             self._refuse(what, "eval", "Name other held-out data, or none.")
@@ -151,7 +236,7 @@ def whole_rows(rows: Iterator[Row]) -> Iterator[Row]:
             pieces = []
 
 
-def unit_of(row: Row, column: str) -> tuple[int, int]:
+def _unit_of(row: Row, column: str) -> tuple[int, int]:
     """Return a hash of a row's unit, as the two int32 that an example can hold."""
     cells, place = row
     high, low = struct.unpack("<ii", _hash_of_unit(cells, column, place))
@@ -181,7 +266,3 @@ def _spelled(cell: object) -> str:
 
 def _hash(*texts: str) -> bytes:
     return hashlib.blake2b(json.dumps(texts).encode(), digest_size=HASH_BYTES).digest()
-
-
-def _resolved(path: str) -> str:
-    return path if is_uri(path) else os.path.realpath(path)

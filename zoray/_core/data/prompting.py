@@ -12,11 +12,11 @@ from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from zoray._core.data import DataConfig
 from zoray._core.data.chat.renderer import Renderer, Source
 from zoray._core.data.chat.template import ChatTemplate
 from zoray._core.ledger.header import Prompting
 from zoray._core.models.source import find, model_file, read_config
-from zoray._core.schema import RunConfig
 from zoray._core.versions import versioned
 from zoray.errors import ModelError, reason
 
@@ -27,7 +27,7 @@ VARIABLES = "chat_template_kwargs"
 """A key of the examples of chats: their template's variables, as the bytes of JSON. It is counted, and not stored."""
 
 _MAX_VALUES = 4096
-"""Different values that are counted. A variable may have another one in each row."""
+"""Maximum number of different values that are counted. A variable may have another one in each row."""
 
 _SWITCHES = ("enable_thinking", "thinking")
 
@@ -63,19 +63,19 @@ def _items(note: bytes) -> list[tuple[str, str]]:
 
 
 @versioned("config.data_rules", rules_2="_template:template_of")
-def template_of(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> ChatTemplate:
+def template_of(config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> ChatTemplate:
     """Return a run's chat template, or raise ModelError if it has none."""
     variables = getattr(config.task, "chat_template_kwargs", None)
     return ChatTemplate(tokenizer, config.model, own_template(config), variables, _eos_tokens(_generation(config)))
 
 
-def template_inputs(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> list[int]:
+def template_inputs(config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> list[int]:
     """Return what the examples of chats depend on besides the tokenizer and the task: the model's EOS tokens."""
     has_template = own_template(config) or getattr(tokenizer, "chat_template", None)
     return _eos_tokens(_generation(config)) if has_template else []
 
 
-def own_template(config: RunConfig) -> str | None:
+def own_template(config: DataConfig) -> str | None:
     """Return the template that a run has in place of its model's."""
     return getattr(config.task, "chat_template", None)
 
@@ -91,7 +91,7 @@ def with_stops(eos_token_id: int | list[int] | None, prompting: Prompting) -> li
     return list(dict.fromkeys([*_eos_tokens({"eos_token_id": eos_token_id}), *prompting["stop_tokens"]]))
 
 
-def save_prompting(config: RunConfig, prompting: Prompting | None, tokenizer: Any, folder: Path) -> list[str]:
+def save_prompting(config: DataConfig, prompting: Prompting | None, tokenizer: Any, folder: Path) -> list[str]:
     """Give an export the run's stop tokens, and the tokenizer its template. Return a line about each change."""
     if prompting is None:  # the data were plain text
         tokenizer.chat_template = own_template(config) or tokenizer.chat_template
@@ -128,15 +128,15 @@ def _effective(source: Source, variables: Mapping[str, Any]) -> dict[str, Any]:
     return {} if read.keys() <= set(_SWITCHES) and with_them == without else read
 
 
-def _generation(config: RunConfig) -> dict[str, Any]:
+def _generation(config: DataConfig) -> dict[str, Any]:
     """Return the base model's settings for generation. Without their own file, config.json has the special tokens."""
     try:
-        source = find(config, weights=False)
+        source = find(config.model_keys, weights=False)
     except ModelError:  # a program may open a task with a tokenizer alone; a run reports it when it loads the model
         return {}
     path = model_file(source, _GENERATION_CONFIG)
     if path is None:
-        described = read_config(config)
+        described = read_config(config.model_keys)
         described = {**(described.get("text_config") or {}), **described}
         return {name: described.get(name) for name in ("bos_token_id", "eos_token_id", "pad_token_id")}
     try:

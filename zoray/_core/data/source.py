@@ -1,6 +1,6 @@
 """The rows of a data set: a file, the files of a folder in the order of their names, or a data set of the hub.
 
-A path may be local or on an object store (`zoray._core.files`), and have a pattern: `data/train-*`. Text may be compressed
+A path may be local or on an object store, and have a pattern: `data/train-*`. Text may be compressed
 (`.gz`, `.bz2`, `.zst`). `rules` is a run's `data_rules`. docs/data.md describes the formats.
 """
 
@@ -18,7 +18,7 @@ from typing import Any
 from zoray._core import files as stores
 from zoray._core.data.cells import as_text, is_blank, sole_item
 from zoray._core.data.labels import number_of_label
-from zoray._core.data.readers import columnar, hub
+from zoray._core.data.readers import columnar
 from zoray._core.data.readers.columns import (
     COMMON_COLUMNS,
     HEADER_ROWS,
@@ -29,10 +29,16 @@ from zoray._core.data.readers.columns import (
     normalized_name,
     short,
 )
-from zoray._core.data.readers.delimited import DELIMITERS, SEPARATOR_LINE, lines_near_header, read_delimited
-from zoray._core.data.readers.folders import data_files
+from zoray._core.data.readers.delimited import (
+    CONTINUED,
+    DELIMITERS,
+    SEPARATOR_LINE,
+    lines_near_header,
+    read_delimited,
+    read_text,
+)
+from zoray._core.data.readers.folders import data_files, download, is_hub_name
 from zoray._core.data.readers.json_rows import read_json
-from zoray._core.data.readers.plain_text import CONTINUED, read_text
 from zoray._core.data.readers.spreadsheet import open_sheets, read_workbook
 from zoray._core.data.readers.streams import open_text, suffix
 from zoray._core.files import File
@@ -42,16 +48,7 @@ from zoray._core.schema.tasks import CellKind
 from zoray._core.versions import versioned
 from zoray.errors import ConfigError, DataError, reason, shorten
 
-__all__ = [
-    "CONTINUED",
-    "Cells",
-    "Row",
-    "class_names",
-    "find_column",
-    "find_files",
-    "number_of_label",
-    "read_rows",
-]
+__all__ = ["CONTINUED", "Cells", "Row", "class_names", "find_column", "find_files", "number_of_label", "read_rows"]
 
 Row = tuple[Cells, str]
 """A row's cells by column, and its place for messages."""
@@ -71,7 +68,7 @@ READERS: dict[str, Callable[[str, Sequence[str], Warn], Iterator[Cells]]] = {
 }
 _COLUMNAR = (".parquet", ".arrow", ".feather")
 _DOUBTFUL_STARTS = " \t\n\v\f\r\x1c\x1d\x1e\x1f[({"
-"""A cell that begins so may be blank, or a list that was written as text."""
+"""First characters of a cell that may be blank, or a list that was written as text."""
 
 _ACCEPTED: dict[CellKind, tuple[tuple[type, ...], str]] = {
     "text": ((str,), "text"),
@@ -79,6 +76,13 @@ _ACCEPTED: dict[CellKind, tuple[tuple[type, ...], str]] = {
     "value": ((str, int, float, bool, list, dict, type(None)), "text, a number, a list or a mapping"),
     "document": ((str, list), "text, or a list of messages"),
 }
+
+_OF_CHATS = ("messages", "conversations", "system", "input", "context", "response", "rejected", "target")
+_OF_TEXTS = ("article", "document", "summary", "content", "review", "premise", "hypothesis", "sentence1", "sentence2")
+_OF_LABELS = ("labels", "class", "category", "sentiment", "intent", "tags")
+_USUAL_NAMES = frozenset(("id", *COMMON_COLUMNS, *_OF_CHATS, *_OF_TEXTS, *_OF_LABELS))
+
+_Rows = list[list[str]]
 
 
 def _ignore(warning: str) -> None:
@@ -92,7 +96,7 @@ def find_files(path: Paths, *, rules: int = 3, held_out: bool = False, warn: War
     If it has splits, they are those of `train`, or with `held_out` of `validation` or `test`.
 
     Raises:
-        DataError: the path does not exist, is of no known format, or is a folder without such files.
+        DataError: The path does not exist, is of no known format, or is a folder without such files.
     """
     if path == AT_SITES:
         what = "This command reads data, and only the run's sites have them."
@@ -104,8 +108,8 @@ def find_files(path: Paths, *, rules: int = 3, held_out: bool = False, warn: War
 
 
 def _files_of(path: str, held_out: bool, warn: Warn) -> list[File]:
-    if hub.is_hub_name(path) and suffix(path) not in READERS:
-        return list(hub.download(path, held_out))
+    if is_hub_name(path) and suffix(path) not in READERS:
+        return list(download(path, held_out))
     try:
         return data_files(path, READERS, held_out, warn)
     except stores.StoreError as error:
@@ -124,7 +128,7 @@ def read_rows(
     With `others`, the rows have their other columns too, unchecked.
 
     Raises:
-        DataError: there is no row, a file cannot be parsed, a column is missing, or a cell is null or of another type.
+        DataError: There is no row, a file cannot be parsed, a column is missing, or a cell is null or of another type.
     """
     empty = True
     blank = Counter[str]()
@@ -207,7 +211,7 @@ def class_names(files: list[File], column: str) -> list[str] | None:
     """Return the names that the files give to the numbers in a column (a ClassLabel of `datasets`), if they do.
 
     Raises:
-        DataError: two files declare different names.
+        DataError: Two files declare different names.
     """
     names = None
     for file in files:
@@ -236,7 +240,7 @@ def _checked(row: Cells, column: str, kind: CellKind, where: str, rules: int) ->
     """Return the cell of a column.
 
     Raises:
-        DataError: the column is missing, or the cell is null or of another type.
+        DataError: The column is missing, or the cell is null or of another type.
     """
     name = column if column in row else find_column(row, column)
     if name is None:
@@ -291,19 +295,11 @@ def _describe(cell: Any) -> str:
     return "empty" if cell == "" else f"{short(cell)} ({type(cell).__name__})"
 
 
-# Finds the header of a table whose columns are not known, below titles and behind cover sheets.
-
-
-_OF_CHATS = ("messages", "conversations", "system", "input", "context", "response", "rejected", "target")
-_OF_TEXTS = ("article", "document", "summary", "content", "review", "premise", "hypothesis", "sentence1", "sentence2")
-_OF_LABELS = ("labels", "class", "category", "sentiment", "intent", "tags")
-_USUAL_NAMES = frozenset(("id", *COMMON_COLUMNS, *_OF_CHATS, *_OF_TEXTS, *_OF_LABELS))
-
-_Rows = list[list[str]]
-
-
 def guess_columns(path: str) -> list[str]:
-    """Return the names by which a reader finds the likeliest header, or none if the file is no table."""
+    """Return the names by which a reader finds the likeliest header, or none if the file is no table.
+
+    The header may be below titles, or behind cover sheets.
+    """
     headers = [_header(rows) for rows in _readings(path) if rows]
     _, header = max(headers, key=lambda ranked: ranked[0], default=((), []))
     if suffix(path) == ".txt" and _usual(header) < 2:

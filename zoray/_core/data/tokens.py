@@ -1,37 +1,69 @@
-"""Tokenizes and truncates prompts, completions and chats. Memory does not grow with the length of a text."""
+"""Tokenizes and truncates prompts, completions, chats, and the sources and targets of encoder-decoder models.
+
+Memory does not grow with the length of a text.
+"""
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Iterator, Mapping, Sequence
-from itertools import islice, takewhile
-from typing import TYPE_CHECKING, Any
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, islice, pairwise, takewhile
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from zoray._core.data.chat.template import Rendered
+from zoray._core.data.chat.turns import Span
 from zoray._core.versions import versioned
 from zoray.errors import DataError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
+
 Example = Mapping[str, Sequence[int]]
 """A list of integers (int32) for each column, such as `tokens`. All examples of a file have the same columns."""
 
 _CHARACTERS_PER_TOKEN = 32
-"""An upper bound: no text has so many on average."""
+"""Upper bound on the mean number of characters per token in any text."""
+
+_LEAD = "\ue000"
+"""A private-use character, which merges with no other. It takes the space that SentencePiece puts before a text."""
+
+_BATCH_CHARACTERS = 1 << 16
+"""Limit on one call of the tokenizer. The texts of a chat's turns may repeat its history many times."""
+
+_START = itemgetter(0)
+_END = itemgetter(1)
+
+_Tokens = tuple[list[int], list[int]]
+"""Tokens, and the positions where the loss starts, ends, starts again, and so on."""
+
+_T = TypeVar("_T")
 
 
-def chunks(rows: Iterator[Any]) -> Iterator[list[Any]]:
+def chunks(rows: Iterator[_T]) -> Iterator[list[_T]]:
     """Yield the rows in lists: tokenizers are faster with many texts at a time."""
     while chunk := list(islice(rows, 1024)):
         yield chunk
 
 
-def clipped(text: str, max_length: int) -> str:
-    """Return the beginning of a text, with far more than `max_length` tokens.
+def sized_chunks(items: Iterable[_T], size_of: Callable[[_T], int], size: int, count: int = 0) -> Iterator[list[_T]]:
+    """Yield the items in lists. A list ends once their sizes reach `size`, or once it has `count`, unless that is 0."""
+    chunk = []
+    total = 0
+    for item in items:
+        chunk.append(item)
+        total += size_of(item)
+        if total >= size or len(chunk) == count:
+            yield chunk
+            chunk = []
+            total = 0
+    if chunk:
+        yield chunk
 
-    Tokenizing all of it may exhaust the memory.
-    """
+
+def clipped(text: str, max_length: int) -> str:
+    """Return the beginning of a text, with far more than `max_length` tokens. All of it may exhaust the memory."""
     return text[: _max_characters(max_length)]
 
 
@@ -131,18 +163,17 @@ def encode_answers(
     BOS token; a long answer loses its end, and leaves the prompt half of the tokens.
 
     Args:
-        texts: has the prompt, answer, and the place of the row for messages.
-        max_length: is the most tokens of an example.
-        reserved: counts the tokens that must remain free behind the prompt.
-        beginning: is the length of the few-shot prefix, which is never cut.
-        templated: says whether texts come from a chat template, which has put in all spaces and special tokens.
-        whole_words: says whether no token has parts of two words. So an answer is tokenized once for all prompts that
+        texts: Prompt, answer, and the place of the row for messages.
+        reserved: Number of tokens that must remain free behind the prompt.
+        beginning: Length of the few-shot prefix, which is never cut.
+        templated: Whether texts come from a chat template, which has put in all spaces and special tokens.
+        whole_words: Whether no token has parts of two words. So an answer is tokenized once for all prompts that
             end in the same word.
-        one_bos: means that a prompt that spells out the BOS token does not get a second one.
+        one_bos: Whether to leave out the tokenizer's BOS token where a prompt spells one out.
         spaced: Whether a space comes between a prompt and its answer where they have none.
 
     Raises:
-        DataError: an answer has no token that could be predicted.
+        DataError: An answer has no token that could be predicted.
     """
     prompts = list(dict.fromkeys(prompt for prompt, _, _ in texts))  # every label word has the same prompt
     # What the tokens of an answer may depend on. One prompt stands for all with the same context.
@@ -183,6 +214,48 @@ def _last_word(text: str) -> str:
     return text[len(parts[0]) :] if len(parts) == 2 else text
 
 
+def encode_pairs(
+    tokenizer: PreTrainedTokenizerBase, texts: Sequence[tuple[str, str, str]], max_length: int
+) -> list[Example]:
+    """Return an encoder-decoder's examples: `tokens` of source and target, the target's `start`, and `cut`.
+
+    Source and target are tokenized apart, each with the tokenizer's special tokens, and each is cut to `max_length`.
+
+    Args:
+        texts: Source, target, and the place of the row for messages.
+
+    Raises:
+        DataError: A source or a target has no token.
+    """
+    sources = _tokenize(tokenizer, "text", [source for source, _, _ in texts], max_length)
+    targets = _tokenize(tokenizer, "text_target", [target.strip() for _, target, _ in texts], max_length)
+    examples: list[Example] = []
+    for (source, source_cut), (target, target_cut), (_, _, place) in zip(sources, targets, texts, strict=True):
+        if not source or not target:
+            what = f"The {'target' if source else 'prompt'} has no token."
+            raise DataError(what, where=place, advice="Remove the row, or complete it.")
+        examples.append({"tokens": source + target, "start": [len(source)], "cut": [int(source_cut or target_cut)]})
+    return examples
+
+
+def _tokenize(
+    tokenizer: PreTrainedTokenizerBase, argument: str, texts: list[str], max_length: int
+) -> list[tuple[list[int], bool]]:
+    """Return each text's tokens, and whether it was cut. Translation models tokenize a `text_target` differently."""
+
+    def tokens(given: list[str], **limits: Any) -> list[list[int]]:
+        ids: list[list[int]] = tokenizer(**{argument: given}, verbose=False, **limits)["input_ids"]
+        return ids
+
+    results = []
+    for text, ids in zip(texts, tokens(texts), strict=True):
+        is_cut = len(ids) > max_length
+        if is_cut:  # by the tokenizer, which keeps the special tokens at the end
+            ids = tokens([text], truncation=True, max_length=max_length)[0]
+        results.append((ids, is_cut))
+    return results
+
+
 def require_unicode(text: str, place: str) -> None:
     """Raise DataError if a text has an unpaired surrogate."""
     try:
@@ -193,6 +266,7 @@ def require_unicode(text: str, place: str) -> None:
 
 
 def clipped_chat(chat: Rendered, max_length: int) -> Rendered:
+    """Return a chat with `clipped_prompt` before its first trained span, and `clipped` text from there on."""
     start = chat.spans[0][0]
     prompt = clipped_prompt(chat.text[:start], max_length)
     text = prompt + clipped(chat.text[start:], max_length)
@@ -243,3 +317,97 @@ def cut_to(example: Example, place: str, bos: int | None, max_length: int, reser
 def trained_mask(length: int, boundaries: Sequence[int]) -> list[bool]:
     """Return which tokens of an example are trained, from its `start`."""
     return [bisect_right(boundaries, position) % 2 == 1 for position in range(length)]
+
+
+class _Piece(NamedTuple):
+    """A part of a chat that is tokenized by itself. One that `continues` another begins with a trained span."""
+
+    text: str
+    spans: Sequence[Span]
+    continues: bool
+
+
+class ChatTokenizer:
+    """Tokenizes a chat as a whole, unless a prompt would then end with other tokens than when the model generates."""
+
+    def __init__(self, tokenizer: PreTrainedTokenizerBase) -> None:
+        self._tokenizer = tokenizer
+        lead, word, both = token_ids(tokenizer, [_LEAD, "a", _LEAD + "a"])
+        adds_space = both[: len(lead)] == lead and both[len(lead) :] not in (word, [])
+        self._lead = _LEAD if adds_space else ""
+        self._lead_tokens = len(lead) if adds_space else 0
+
+    def examples(self, texts: Sequence[tuple[Rendered, str]], max_length: int) -> Iterator[Example]:
+        """Yield the examples of chats, each given with its row's place. Only text far beyond `max_length` is cut.
+
+        Raises:
+            DataError: A chat has a character that no tokenizer takes.
+        """
+        chats = [clipped_chat(rendered, max_length) for rendered, _ in texts]
+        pieces = []
+        for chat, (_, place) in zip(chats, texts, strict=True):
+            require_unicode(chat.text, place)
+            cuts = [start for start, _ in chat.spans if _follows_loose_space(chat.text, start)]
+            pieces.append(_split(_Piece(chat.text, chat.spans, False), cuts))
+        batches = sized_chunks(chain.from_iterable(pieces), lambda piece: len(piece.text), _BATCH_CHARACTERS)
+        encoded = chain.from_iterable(map(self._encode, batches))
+        for chat, of_chat, (whole, _) in zip(chats, pieces, texts, strict=True):
+            tokens, boundaries = next(encoded) if len(of_chat) == 1 else _joined(islice(encoded, len(of_chat)))
+            yield {"tokens": tokens, "start": boundaries, "cut": [int(chat is not whole)]}
+
+    def _encode(self, pieces: list[_Piece]) -> Iterator[_Tokens]:
+        texts = [self._lead + piece.text if piece.continues else piece.text for piece in pieces]
+        encoded = self._tokenizer(texts, add_special_tokens=False, return_attention_mask=False, verbose=False)
+        encodings = encoded.encodings or [None] * len(pieces)  # a tokenizer written in Python has no offsets
+        for piece, text, tokens, encoding in zip(pieces, texts, encoded["input_ids"], encodings, strict=True):
+            offsets = None if encoding is None else encoding.offsets
+            shift = len(text) - len(piece.text)
+            skipped = self._lead_tokens if shift else 0
+            boundaries = []
+            merged = []
+            for start, end in piece.spans:
+                first = self._first_token(text, start + shift, tokens, offsets) if start else skipped
+                if first is None:
+                    merged.append(start)
+                else:
+                    boundaries += [first - skipped, self._tokens_up_to(text, end + shift, offsets) - skipped]
+            yield _joined(self._encode(_split(piece, merged))) if merged else (tokens[skipped:], boundaries)
+
+    def _first_token(self, text: str, start: int, tokens: list[int], offsets: list[Span] | None) -> int | None:
+        """Return the index of the token that begins at a character, or None if a token has text on both sides."""
+        if offsets is None:
+            (before,) = token_ids(self._tokenizer, [text[:start]])
+            return len(before) if tokens[: len(before)] == before else None
+        first = bisect_right(offsets, start, key=_END)
+        return None if first < len(offsets) and offsets[first][0] < start else first
+
+    def _tokens_up_to(self, text: str, end: int, offsets: list[Span] | None) -> int:
+        """Count the tokens before a character. The last of them may take white space after it."""
+        if offsets is None:
+            return len(token_ids(self._tokenizer, [text[:end]])[0])
+        count = bisect_left(offsets, end, key=_START)
+        return count - 1 if count and text[end : offsets[count - 1][1]].strip() else count
+
+
+def _follows_loose_space(text: str, position: int) -> bool:
+    """Return whether the white space before a position may be other tokens once a word follows it."""
+    return position > 1 and (text[position - 1] == " " or text[position - 2 : position].isspace())
+
+
+def _split(piece: _Piece, cuts: list[int]) -> list[_Piece]:
+    """Cut a piece at the starts of some of its spans."""
+    if not cuts:
+        return [piece]
+    pieces = []
+    for first, last in pairwise([0, *cuts, len(piece.text)]):
+        spans = [(start - first, end - first) for start, end in piece.spans if first <= start < last]
+        pieces.append(_Piece(piece.text[first:last], spans, piece.continues or first > 0))
+    return pieces
+
+
+def _joined(pieces: Iterable[_Tokens]) -> _Tokens:
+    (tokens, boundaries), *others = pieces
+    for more_tokens, more_boundaries in others:
+        boundaries += [len(tokens) + boundary for boundary in more_boundaries]
+        tokens += more_tokens
+    return tokens, boundaries

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol, cast
 
 import numpy as np
 import torch
@@ -13,7 +13,7 @@ from zoray._core.forward.batch import Batch
 from zoray._core.models.seq2seq import generate
 
 if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
+    from transformers import GenerationConfig, PreTrainedTokenizerBase
 
 
 _FIXED_POINT = 2.0**52
@@ -24,10 +24,10 @@ class Completion(NamedTuple):
     """A completion as it was generated.
 
     Attributes:
-        text: goes up to the first stop, without special tokens.
-        tokens: include those that ended it.
-        logprobs: are the log-probabilities with which they were sampled; 0 for greedy decoding.
-        is_cut: says whether `max_new_tokens` ended it.
+        text: Text up to the first stop, without special tokens.
+        tokens: Token ids, with those that ended it.
+        logprobs: Log-probabilities with which they were sampled; 0 for greedy decoding.
+        is_cut: Whether `max_new_tokens` ended it.
     """
 
     text: str
@@ -40,16 +40,14 @@ class Generator:
     """Generates a completion for each row of a batch's `prompt_ids`.
 
     Args:
-        tokenizer: is the model's tokenizer.
-        padding: is the id of the pad token.
-        max_new_tokens: limits the length of a completion.
-        stops: are strings that end a completion.
-        temperature: 0 is greedy decoding. Otherwise tokens are sampled with the seeds in the batch's `draws` (rows,).
-            Both signs of a perturbation then get the same random numbers, and differ only by their weights.
-        end_tokens: are the ids that end a turn in the chat template, at which a base model does not stop by itself.
+        padding: Id of the pad token.
+        stops: Strings that end a completion.
+        temperature: Sampling temperature, or 0 for greedy decoding. The seeds are the batch's `draws` (rows,), so both
+            signs of a perturbation get the same random numbers, and differ only by their weights.
+        end_tokens: Ids that end a turn in the chat template, at which a base model does not stop by itself.
 
     Attributes:
-        tokens: counts the tokens generated so far.
+        tokens: Number of tokens generated so far.
     """
 
     def __init__(
@@ -68,7 +66,7 @@ class Generator:
         self.tokens = 0
         self.max_new_tokens = max_new_tokens
         self._stop_tokens = {ids[0] for ids in self.token_ids(self.stops) if len(ids) == 1}
-        self._settings: dict[str, Any] = {
+        self._settings: dict[str, object] = {
             "max_new_tokens": max_new_tokens,
             "do_sample": False,  # `complete` leaves one token to choose
             "num_beams": 1,
@@ -95,6 +93,7 @@ class Generator:
         return [each.text.strip() for each in completions], [each.tokens for each in completions]
 
     def complete(self, model: nn.Module, batch: Batch, temperature: float) -> list[Completion]:
+        """Return the completion of each prompt at some temperature."""
         prompts = batch["prompt_ids"]
         end_tokens = self.end_tokens_of(model)
         logprobs = torch.zeros(len(prompts), self.max_new_tokens, device=prompts.device)
@@ -131,9 +130,9 @@ class Generator:
     def _decode(self, tokens: list[int]) -> str:
         return str(self.tokenizer.decode(tokens, skip_special_tokens=True, clean_up_tokenization_spaces=False))
 
-    def end_tokens_of(self, model: Any) -> list[int]:
+    def end_tokens_of(self, model: nn.Module) -> list[int]:
         """Return the EOS tokens of the model and the tokenizer, and the stops that are one token."""
-        of_model = model.generation_config.eos_token_id
+        of_model = cast("GenerationConfig", model.generation_config).eos_token_id
         if not isinstance(of_model, list):
             of_model = [of_model]
         return sorted({*self._stop_tokens, *self.end_tokens, *of_model, self.tokenizer.eos_token_id} - {None})

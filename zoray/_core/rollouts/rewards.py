@@ -1,12 +1,13 @@
-"""The objective of a reward task: the loss of a completion is its negative reward."""
+"""The objective of a reward task: the loss of a completion is the negative weighted sum of its rewards."""
 
 from __future__ import annotations
 
+import inspect
 import logging
 import math
 from collections.abc import Sequence
 from statistics import pstdev
-from typing import Any
+from typing import cast
 
 import torch
 from torch import nn
@@ -15,19 +16,101 @@ from zoray._core.evaluation import CompletionReport
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.objective import Losses, Objective, references
-from zoray._core.functions import SOURCE, implementation_of
-from zoray._core.reward_process import Arguments
+from zoray._core.functions import SOURCE, implementation_of, import_function
+from zoray._core.reward_process import NO_REWARD, Arguments, Result, RewardProcess
 from zoray._core.rollouts.generator import Completion, Generator, Sampler
-from zoray._core.rollouts.reward_functions import ARGUMENTS, Result, RewardFunction, weighted_sum
 from zoray._core.rollouts.statistics import CompletionSums
 from zoray._core.versions import versioned
+from zoray.errors import ConfigError
 
 _log = logging.getLogger(__name__)
 
-__all__ = ["ARGUMENTS", "Rewarded"]
+ARGUMENTS = ("prompts", "answers", "completions", "completion_ids")
+"""What a reward function gets besides the columns of the data."""
+
+Prompt = str | list[dict[str, object]]
+"""A text, or the messages of a chat."""
+
+_LOST_IN_A_ROW = 3
+"""Number of successive completions that may each kill the function's process before the rest of a call is skipped."""
 
 _MAX_REASONS = 20
-"""One report lists at most so many different failures of the reward function."""
+"""Maximum number of different failures in one report."""
+
+
+class RewardFunction:
+    """One function, in its process. The arguments are those of `RewardProcess`, and the function's weight.
+
+    Attributes:
+        from_data: Names in `ARGUMENTS` under which the function gets the column of that name instead.
+    """
+
+    def __init__(self, name: str, seconds: float, folder: str | None, weight: float) -> None:
+        self.name = name
+        self.weight = weight
+        self.from_data: set[str] = set()
+        self.process = RewardProcess(name, seconds, folder)
+        self._folder = folder
+
+    def __call__(self, arguments: Arguments, columns: Arguments) -> list[Result]:
+        """Return the result for each completion. One that hangs the function, or ends it, costs only itself."""
+        given = {**columns, **arguments} | {name: columns[name] for name in self.from_data & columns.keys()}
+        results = self.process(given)
+        if self.process.is_alive() or len(results) == 1:
+            return results
+        _log.warning("%s, so it is called for each completion alone", results[0])
+        lost = 0
+        for row in range(len(results)):
+            (results[row],) = self.process({name: [values[row]] for name, values in given.items()})
+            lost = 0 if self.process.is_alive() else lost + 1
+            if lost == _LOST_IN_A_ROW:
+                break
+        return results
+
+    def match_arguments(self, columns: Sequence[str]) -> list[str]:
+        """Decide which of the function's arguments are columns, and return warnings.
+
+        Raises:
+            ConfigError: An argument cannot be given.
+        """
+        function, _ = import_function(self.name, "task.reward", self._folder)
+        parameters = inspect.signature(function).parameters
+        takes_kwargs = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
+        if not takes_kwargs and parameters.keys().isdisjoint(("answers", "completions", "completion_ids")):
+            what = f"{self.name} does not take the completions; its arguments are ({', '.join(parameters)})."
+            raise ConfigError(what, where="task.reward", advice="Let it take `completions` or `answers`.")
+        for name, parameter in parameters.items():
+            is_variadic = parameter.kind in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL)
+            if name not in (*columns, *ARGUMENTS) and parameter.default is parameter.empty and not is_variadic:
+                available = f"{', '.join(ARGUMENTS)}, and the columns {', '.join(columns)}"
+                what = f"{self.name} needs {name!r}; there are {available}."
+                advice = f"Give the training and held-out data a column {name!r}, or rename the argument."
+                raise ConfigError(what, where="task.reward", advice=advice)
+
+        # A function takes the generated text as `answers` or, like TRL's, as `completions`. The other name is then
+        # free for a column.
+        takes_answers = "answers" in parameters and "completions" in columns
+        follows_trl = "completions" in parameters and not takes_answers
+        free_names = {"answers"} if follows_trl else {"completions", "completion_ids"}
+        self.from_data.update(free_names.intersection(columns))
+        hidden = sorted(set(ARGUMENTS).intersection(columns) - free_names)
+        return [f"{self.name} gets the model's {name}, and not the column {name!r} of the data." for name in hidden]
+
+
+def prompts_and_cells(batch: Batch) -> list[tuple[Prompt, dict[str, object]]]:
+    """Return the prompt of each row of a reward task's batch, and the row's cells by column."""
+    return cast("list[tuple[Prompt, dict[str, object]]]", references(batch))
+
+
+def weighted_sum(functions: Sequence[RewardFunction], results: Sequence[Result]) -> Result:
+    """Return a completion's reward. A function that returned None does not apply; any other fault costs the reward."""
+    terms = []
+    for function, result in zip(functions, results, strict=True):
+        if not isinstance(result, str):
+            terms.append(function.weight * result)
+        elif result != NO_REWARD:
+            return result if result.startswith(function.name) else f"{function.name}: {result}"
+    return math.fsum(terms) if terms else f"{', '.join(function.name for function in functions)} returned None"
 
 
 class Rewarded(Objective):
@@ -37,20 +120,19 @@ class Rewarded(Objective):
     So the failure counts neither for nor against a direction.
 
     Args:
-        generator: generates a completion for each row.
-        name: names the reward function, or several.
-        seconds: is the timeout of one call of it.
-        folder: is `task.functions_dir`.
-        weights: multiply what the functions return; default: 1 each.
-        rules: is the run's `data_rules`.
+        name: Name of the reward function, or of several.
+        seconds: Timeout of one call of a function.
+        folder: The key `task.functions_dir`.
+        weights: Weight of each function. Default: 1.
+        rules: The run's `data_rules`.
 
     Attributes:
         sampler: Another engine that samples for a policy gradient, or None if the model does.
-        completions: holds the completions of the latest batch.
-        from_data: holds those of `ARGUMENTS` under which the first function gets the column of that name instead.
+        completions: Texts of the latest batch.
+        from_data: The first function's `RewardFunction.from_data`.
 
     Raises:
-        ConfigError: the function cannot be imported.
+        ConfigError: The function cannot be imported.
     """
 
     needs_logits = False
@@ -96,8 +178,8 @@ class Rewarded(Objective):
         A row without a reward has the count 0; `outputs` are the row indices.
 
         Args:
-            answers: holds the completion of each of the batch's prompts.
-            tokens: are their token ids. By default the texts are tokenized.
+            answers: The completion of each of the batch's prompts.
+            tokens: Their token ids. By default the texts are tokenized.
         """
         answers = self._as_scored(answers)
         if tokens is None:
@@ -110,10 +192,7 @@ class Rewarded(Objective):
         return RowLosses(-rewards.nan_to_num(), has_reward.long(), outputs=torch.arange(len(answers)))
 
     def minimized(self, losses: RowLosses, batch: Batch) -> RowLosses:
-        """Return the losses of one point of a pass, unchanged.
-
-        The best and the worst point are noted for the report.
-        """
+        """Return the losses of one point of a pass unchanged, and note the best and the worst point for the report."""
         assert losses.outputs is not None
         first_row = int(losses.outputs[0])
         report = self._report
@@ -130,7 +209,7 @@ class Rewarded(Objective):
         return self.forward(model, batch, losses)
 
     def report(self) -> CompletionReport:
-        """Return the statistics of the completions since the last call."""
+        """Return what the user is told of the completions since the last call, those of evaluations too."""
         report = self._report
         report.tokens = self.generator.tokens
         self._report = CompletionReport(spread=report.spread)
@@ -138,6 +217,7 @@ class Rewarded(Objective):
         return report
 
     def take_statistics(self) -> tuple[float, ...]:
+        """Return the `CompletionSums` since the last call, as the numbers that a pass sends."""
         sums = self._sums
         self._sums = CompletionSums()
         return sums.numbers()
@@ -147,6 +227,7 @@ class Rewarded(Objective):
         return texts
 
     def losses_of(self, completions: Sequence[Completion], batch: Batch) -> RowLosses:
+        """Return `score_completions` of generated completions."""
         return self.score_completions([each.text for each in completions], batch, [each.tokens for each in completions])
 
     def score_groups(self, completions: Sequence[Completion], batch: Batch, size: int) -> list[float]:
@@ -168,7 +249,7 @@ class Rewarded(Objective):
         """Return the reward of each completion, or NaN."""
         self.completions = texts
         results = self._rewards(*self._arguments(texts, tokens, batch))
-        self._record(results)
+        self._add_to_report(results)
         self._sums.count_texts(texts)
         self._sums.tokens += sum(map(len, tokens))
         return [math.nan if isinstance(result, str) else result for result in results]
@@ -176,14 +257,14 @@ class Rewarded(Objective):
     def _rewards(self, arguments: Arguments, columns: Arguments) -> list[Result]:
         by_function = [function(arguments, columns) for function in self.functions]
         for number, results in enumerate(by_function):
-            self._sums.count_rewards(number, [result for result in results if not isinstance(result, str)])
+            self._sums.count_rewards(number, _numbers(results))
         return [weighted_sum(self.functions, results) for results in zip(*by_function, strict=True)]
 
     def _arguments(self, texts: list[str], tokens: list[list[int]], batch: Batch) -> tuple[Arguments, Arguments]:
         """Return `ARGUMENTS` and the columns of the data, each a list with an element per completion."""
-        rows: list[Any] = references(batch)
+        rows = prompts_and_cells(batch)
         names = dict.fromkeys(name for _, cells in rows for name in cells)
-        columns: dict[str, Sequence[Any]] = {name: [cells.get(name) for _, cells in rows] for name in names}
+        columns = {name: [cells.get(name) for _, cells in rows] for name in names}
         prompts = [prompt for prompt, _ in rows]
         # As in TRL, the completion of a chat is a list of messages.
         completions = [
@@ -192,10 +273,9 @@ class Rewarded(Objective):
         ]
         return {"prompts": prompts, "answers": texts, "completions": completions, "completion_ids": tokens}, columns
 
-    def _record(self, results: Sequence[float | str]) -> None:
-        """Add to the report what the function returned: rewards, and the reasons for missing ones."""
+    def _add_to_report(self, results: Sequence[Result]) -> None:
         reasons = [result for result in results if isinstance(result, str)]
-        rewards = [float(result) for result in results if not isinstance(result, str)]
+        rewards = _numbers(results)
         report = self._report
         report.answers += len(results)
         report.failed += len(reasons)
@@ -204,3 +284,7 @@ class Rewarded(Objective):
             if reason not in report.reasons and len(report.reasons) < _MAX_REASONS:
                 report.reasons.append(reason)
                 _log.info("a completion has no reward: %s", reason)
+
+
+def _numbers(results: Sequence[Result]) -> list[float]:
+    return [result for result in results if not isinstance(result, str)]

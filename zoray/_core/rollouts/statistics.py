@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass, field, fields
 
 OF_FUNCTION = "reward/"
-"""The column of a reward function's mean is this and the function's name."""
+"""Prefix of the column with a reward function's mean. The function's name follows."""
 
 
 @dataclass(slots=True)
@@ -16,11 +16,11 @@ class CompletionSums:
     """Sums over the completions of a pass.
 
     Attributes:
-        cut: counts those that reached `max_new_tokens`.
-        surprise: adds up -log p of all sampled tokens. Its mean estimates the entropy.
-        groups, silent_groups: count the prompts, and those whose completions all have one reward.
-        commonest, repeats: are a hash of the most frequent completion, and how often it came.
-        rewards: holds a sum and a count for each reward function.
+        cut: Number of completions that reached `max_new_tokens`.
+        surprise: Sum of -log p over all sampled tokens. Its mean estimates the entropy.
+        groups, silent_groups: Number of prompts, and of those whose completions all have one reward.
+        commonest, repeats: Hash of the most frequent completion, and its count.
+        rewards: A sum and a count for each reward function.
     """
 
     completions: float = 0

@@ -9,10 +9,10 @@ import numpy as np
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from zoray._core.identity import has_base
 from zoray._core.ledger.log import Ledger
 from zoray._core.replica import Replica
 from zoray._core.schema import RunConfig
+from zoray.compat._loading import has_base
 
 
 def as_recorded(load: Callable[[], Replica], config: RunConfig, ledger: Ledger) -> Replica:
@@ -33,7 +33,7 @@ class UniformKernel(TorchDispatchMode):
     Runs with `model_rules: 1` initialize their adapters with `uniform_`, so a replay must round as their CPU did.
 
     Args:
-        fused: says whether low + u (high - low) is one multiply-add, as with AVX2 and AVX-512. Otherwise it is rounded
+        fused: Whether low + u (high - low) is one multiply-add, as with AVX2 and AVX-512. Otherwise it is rounded
             twice.
     """
 

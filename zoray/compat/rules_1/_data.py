@@ -6,12 +6,13 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 from typing import Any
 
+from zoray._core.data import DataConfig
 from zoray._core.data.class_labels.class_numbering import Numbering, class_positions, not_a_class_number, numerals
 from zoray._core.data.class_labels.classes import Classes, with_rows
 from zoray._core.data.class_labels.label_counts import MAX_CLASSES, LabelCount, count_labels
 from zoray._core.data.source import Row
 from zoray._core.files import File
-from zoray._core.schema import ClassificationTask, RunConfig
+from zoray._core.schema import ClassificationTask
 from zoray._core.schema.paths import Paths, listed, named
 from zoray._core.schema.prompt import ENVIRONMENT, fill_template, label_text
 from zoray._core.schema.tasks import CellKind
@@ -60,7 +61,7 @@ def too_many_labels(labels: int, rules: int) -> bool:
     return False
 
 
-def read_classes(config: RunConfig) -> Classes:
+def read_classes(config: DataConfig) -> Classes:
     """Return the classes of the training data, whatever the files or the checkpoint declare."""
     task = config.task
     assert isinstance(task, ClassificationTask)

@@ -11,13 +11,12 @@ from typing import Any
 from zoray._core.data.chat.messages import Chat, completed
 from zoray._core.data.class_labels.classes import Classes
 from zoray._core.data.encoders.base import Encoder, Pair
-from zoray._core.data.encoders.causal import CausalEncoder
 from zoray._core.data.encoders.choices import ChoicesEncoder
 from zoray._core.data.encoders.documents import Documents
 from zoray._core.data.encoders.reward import RewardEncoder
-from zoray._core.data.seq2seq import encode_pairs
+from zoray._core.data.encoders.supervised import CausalEncoder
 from zoray._core.data.source import Cells, Row
-from zoray._core.data.tokens import Example, chunks, encode_answers, token_ids
+from zoray._core.data.tokens import Example, chunks, encode_answers, encode_pairs, token_ids
 from zoray._core.files import File
 from zoray._core.schema.prompt import label_text
 from zoray._core.schema.tasks import CellKind

@@ -5,14 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 from zoray._core.ledger.header import Header
-from zoray._core.schema import RunConfig, trainables
+from zoray._core.schema import trainables
+from zoray._core.schema.replica_keys import ModelKeys
 
 
 def leave_to_library(*_: object) -> None:
     """Keep heads, adapters and quantized weights as `transformers` and `peft` made them."""
 
 
-def is_seq2seq(config: RunConfig) -> bool:
+def is_seq2seq(config: ModelKeys) -> bool:
     """Return False: of an encoder-decoder model, only the decoder is loaded."""
     return False
 
@@ -22,7 +23,7 @@ def trainable_name(value: Any, *, classifies: bool, model_rules: Any) -> str:
     return "full" if value == "head" else trainables.trainable_name(value, classifies=classifies)
 
 
-def unquantized_modules(config: RunConfig) -> list[str] | None:
+def unquantized_modules(config: ModelKeys) -> list[str] | None:
     """Name the head under a classifier's linear probe, and otherwise leave the choice to `transformers`."""
     from zoray._core.models.bnb import PLAIN_HEADS
 

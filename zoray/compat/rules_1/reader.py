@@ -45,7 +45,7 @@ def find_files(path: str) -> list[File]:
     """Return the files of a data set.
 
     Raises:
-        DataError: the path does not exist, is of no known format, or is a folder without such files.
+        DataError: The path does not exist, is of no known format, or is a folder without such files.
     """
     try:
         files = [file for file in stores.list_files(path) if file.name[0] not in "._"]
@@ -80,7 +80,7 @@ def read_rows(files: list[File], columns: Mapping[str, CellKind], others: bool =
     With `others`, the rows have their other columns too, unchecked.
 
     Raises:
-        DataError: there is no row, a file cannot be parsed, a column is missing, or a cell is null or of another type.
+        DataError: There is no row, a file cannot be parsed, a column is missing, or a cell is null or of another type.
     """
     empty = True
     for file in files:
@@ -104,7 +104,7 @@ def _checked(row: Cells, column: str, kind: CellKind, where: str) -> Any:
     """Return the cell of a column. In prompts, `_` stands for spaces and hyphens of its name.
 
     Raises:
-        DataError: the column is missing, or the cell is null or of another type.
+        DataError: The column is missing, or the cell is null or of another type.
     """
     name = column if column in row else next((key for key in row if re.sub(r"\W", "_", key) == column), None)
     if name is None:

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
+from zoray._core.data import DataConfig
 from zoray._core.data.chat.messages import HAS_ROLE
 from zoray._core.data.chat.template import Rendered
 from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.encoders.documents import Documents
 from zoray._core.data.tokens import Example, clipped_chat, common_tokens, require_unicode, token_ids, truncate_pair
-from zoray._core.schema import RunConfig
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -27,7 +27,7 @@ def keep_range_flags(messages: object, rules: int) -> None:
     """Do nothing: any text counts as true."""
 
 
-def shares_prompt(config: RunConfig) -> bool:
+def shares_prompt(config: DataConfig) -> bool:
     """Return False: each choice is cut by itself, and gets no EOS token."""
     return False
 
@@ -51,7 +51,7 @@ def encode_chats(
     characters is.
 
     Raises:
-        DataError: a chat has no token that could be predicted, or a character that no tokenizer takes.
+        DataError: A chat has no token that could be predicted, or a character that no tokenizer takes.
     """
     if not texts:
         return []

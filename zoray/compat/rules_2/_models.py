@@ -9,11 +9,11 @@ from typing import Any
 from torch import nn
 
 from zoray._core.memory.blocks import listed_modules
-from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import ModelKeys, TrainableKeys
 from zoray._core.schema.trainables import BIAS_AND_NORM
 
 
-def no_multimodal_class(config: RunConfig, settings: Any) -> None:
+def no_multimodal_class(config: ModelKeys, settings: Any) -> None:
     """Leave the class to `AutoModelForCausalLM`, which may load the language model alone."""
 
 
@@ -43,6 +43,6 @@ def below(model: nn.Module, top: list[nn.Module], rules: int) -> set[nn.Paramete
     return set(takewhile(lambda parameter: parameter not in upper, model.parameters()))
 
 
-def no_untrained_tokens(config: RunConfig, model: Any, task: Any) -> list[int]:
+def no_untrained_tokens(config: TrainableKeys, model: Any, task: Any) -> list[int]:
     """Treat added tokens as all others."""
     return []

@@ -13,10 +13,10 @@ from functools import lru_cache
 from itertools import chain, product
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from zoray._core.data import DataConfig
 from zoray._core.data.chat.messages import Chat
 from zoray._core.data.chat.template import Rendered
 from zoray._core.data.chat.turns import Turn
-from zoray._core.schema import RunConfig
 from zoray.compat.rules_2._template_checks import check_turns
 from zoray.compat.rules_2._template_renderer import Renderer, apply_template
 from zoray.compat.rules_2._template_spans import SpecialTokens, trained_spans
@@ -26,14 +26,14 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 _SLOT = "\ue001{}\ue002"
-"""Stands for the content of the message of that index, between two private-use characters."""
+"""Placeholder for the content of the message of that index, between two private-use characters."""
 
 _SLOT_PATTERN = re.compile(_SLOT.format(r"(\d+)"))
 
 _T = TypeVar("_T")
 
 
-def template_of(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> ChatTemplate:
+def template_of(config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> ChatTemplate:
     """Return the model's own template."""
     for key in ("chat_template", "chat_template_kwargs"):
         if getattr(config.task, key, None):
@@ -54,11 +54,10 @@ class ChatTemplate:
     """Renders chats, and refuses those of which the template would drop a part.
 
     Args:
-        tokenizer: has the template.
-        model: is its name, for errors.
+        model: Name of the model, for errors.
 
     Raises:
-        ModelError: the model has no chat template.
+        ModelError: The model has no chat template.
     """
 
     def __init__(self, tokenizer: PreTrainedTokenizerBase, model: str) -> None:
@@ -88,7 +87,7 @@ class ChatTemplate:
         """Return the text after which the model generates its next message, or continues its last one.
 
         Raises:
-            DataError: the template refuses the chat, or drops a part of it.
+            DataError: The template refuses the chat, or drops a part of it.
         """
         continued = chat.turns[-1].message["role"] == "assistant"
         ending = {"continue_final_message" if continued else "add_generation_prompt": True}
@@ -106,7 +105,7 @@ class ChatTemplate:
         reasoning. Such a turn is then the last of a text of its own.
 
         Raises:
-            DataError: no turn is trained, or the template refuses the chat, or drops a part of it.
+            DataError: No turn is trained, or the template refuses the chat, or drops a part of it.
         """
         if not any(turn.trained for turn in chat.turns):
             what = "The chat has no message of the assistant to learn."

@@ -40,7 +40,7 @@ def check_turns(renderer: Renderer, turns: Sequence[Turn], options: dict[str, An
         The indices of hidden turns: trained ones that lose a part, usually their reasoning, and are not the last turn.
 
     Raises:
-        DataError: the template drops anything else but untrained reasoning, or writes Python's notation.
+        DataError: The template drops anything else but untrained reasoning, or writes Python's notation.
     """
     markers = _Markers()
     messages = [_mark_message(turn.message, index, markers) for index, turn in enumerate(turns)]

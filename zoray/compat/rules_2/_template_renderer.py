@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 _FIXED_DATE = "{% macro strftime_now(format) %}26 Jul 2024{% endmacro %}"
-"""Some chat templates print the date, and all replicas need the same prompts. Llama 3 has this date."""
+"""The date for templates that print one, so that all replicas have the same prompts. Llama 3 has this date."""
 
 
 def apply_template(tokenizer: PreTrainedTokenizerBase, messages: list[Any], options: dict[str, Any]) -> str:
@@ -35,10 +35,10 @@ class Renderer:
     """Renders a chat, its prefixes and its variants, always with that chat's options.
 
     Attributes:
-        knows_developer: says whether the template has the role `developer`. Otherwise such messages get the role
+        knows_developer: Whether the template has the role `developer`. Otherwise such messages get the role
             `system`.
-        arguments_as_text: says whether the arguments of tool calls are passed as JSON text, not as objects.
-        empty_content: is the content of a message that has nothing but tool calls.
+        arguments_as_text: Whether the arguments of tool calls are passed as JSON text, not as objects.
+        empty_content: Content of a message that has nothing but tool calls.
     """
 
     tokenizer: PreTrainedTokenizerBase

@@ -20,7 +20,7 @@ _ANCHOR = "\ue000"
 """A private-use character: it differs from whatever a template writes after a message."""
 
 _WINDOW = 200
-"""Characters in which a special token is looked for. No special token is longer."""
+"""Number of characters in which a special token is looked for. No special token is longer."""
 
 
 class SpecialTokens:
@@ -57,7 +57,7 @@ def trained_spans(
     """Return the trained parts of the turn of that index, in the `text` of all turns.
 
     Raises:
-        DataError: the turn has excluded parts, and the template changes its content.
+        DataError: The turn has excluded parts, and the template changes its content.
     """
     start, end = _locate(renderer, special, [turn.message for turn in turns], index, text)
     if not special.close_span(text, start, end):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from zoray._core.schema import RunConfig
+    from zoray._core.schema.replica_keys import TrainableKeys
 
 
 def no_defaults(given: dict[str, Any], rules: Any, allows_probe: bool = False) -> dict[str, Any]:
@@ -13,5 +13,5 @@ def no_defaults(given: dict[str, Any], rules: Any, allows_probe: bool = False) -
     return given
 
 
-def train_whole_head(model: Any, output: tuple[str, ...], config: RunConfig) -> None:
+def train_whole_head(model: Any, output: tuple[str, ...], config: TrainableKeys) -> None:
     """Freeze nothing of a classifier's head."""

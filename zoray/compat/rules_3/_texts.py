@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 from zoray._core.data.chat.messages import Chat, prompt_chat
 from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.encoders.documents import Documents
-from zoray._core.data.encoders.generation import GenerationEncoder
 from zoray._core.data.encoders.reward import RewardEncoder
+from zoray._core.data.encoders.supervised import GenerationEncoder
 from zoray._core.data.source import Cells
 from zoray.errors import DataError
 

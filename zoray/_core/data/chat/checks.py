@@ -37,8 +37,8 @@ class _Marked:
     """A copy of a chat with markers.
 
     Attributes:
-        parts: has the part that each marker stands in.
-        renderer: has the marked tools and documents.
+        parts: The part that each marker stands in.
+        renderer: A renderer with the marked tools and documents.
     """
 
     def __init__(self, renderer: Renderer, messages: Sequence[Message]) -> None:

@@ -31,7 +31,7 @@ def prompt_and_completion(renderer: Renderer, messages: Sequence[Message]) -> tu
     """Return the prompt of the last message, and all that follows it, also beyond the token that ends the turn.
 
     Raises:
-        DataError: the template has no prompt from which the message could be generated.
+        DataError: The template has no prompt from which the message could be generated.
     """
     prompt = _prompt(renderer, messages)
     whole = renderer.text(messages)

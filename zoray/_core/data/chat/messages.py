@@ -27,9 +27,8 @@ class Chat:
     """A conversation.
 
     Attributes:
-        turns: lists the chat's turns in order.
-        place: locates the row, for errors.
-        options: are the template's other arguments: `tools`, `documents`, and those in `chat_template_kwargs`.
+        place: Place of the row, for errors.
+        options: The template's other arguments: `tools`, `documents`, and those in `chat_template_kwargs`.
     """
 
     turns: tuple[Turn, ...]
@@ -65,7 +64,7 @@ def conversation(cell: Any, cells: Mapping[str, Any], place: str) -> Chat:
     """Return the chat in a cell, with what the row's other columns add. All messages of the assistant are trained.
 
     Raises:
-        DataError: it is of no known form, or has something other than text.
+        DataError: It is of no known form, or has something other than text.
     """
     return _make_chat(_parse_turns(cell, "user", place), _row_columns(cell, cells), place)
 

@@ -23,12 +23,12 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 MARKER = "zq0qz"
-"""Shows where a template puts a text. It has only letters and digits, which no template escapes."""
+"""Marker that shows where a template puts a text. It has only letters and digits, which no template escapes."""
 
 OTHER_TEMPLATE = "name another template in task.chat_template"
 
 _DATE = datetime(2024, 7, 26)
-"""Some templates print the date, and all replicas need the same prompts. Llama 3 has this date."""
+"""The date for templates that print one, so that all replicas have the same prompts. Llama 3 has this date."""
 
 _THOUGHT = f"<think>{MARKER}</think>b"
 
@@ -55,9 +55,9 @@ class Source:
     """A tokenizer's chat template, or another one in its place.
 
     Attributes:
-        text: is its Jinja source; of several named templates, that of all.
-        needs_parts: says whether it takes a content only as a list of parts, as some of multimodal models do.
-        needs_reasoning_key: says whether it has a place for reasoning, and does not move `<think>` there by itself.
+        text: Its Jinja source; of several named templates, that of all.
+        needs_parts: Whether it takes a content only as a list of parts, as some of multimodal models do.
+        needs_reasoning_key: Whether it has a place for reasoning, and does not move `<think>` there by itself.
     """
 
     def __init__(self, tokenizer: PreTrainedTokenizerBase, replacement: str | None = None) -> None:
@@ -83,7 +83,7 @@ class Source:
         """Return the template's variables. `thinks` is the default of the switch for reasoning.
 
         Raises:
-            DataError: one of them is an argument of `apply_chat_template`, or is malformed.
+            DataError: One of them is an argument of `apply_chat_template`, or is malformed.
         """
         if reserved := given.keys() & self._reserved:
             what = f"chat_template_kwargs has {min(reserved)!r}, which is no variable of a template."
@@ -124,10 +124,10 @@ class Renderer:
     """Renders the prefixes and variants of one chat.
 
     Attributes:
-        options: are the template's variables.
-        place: locates the chat's row, for errors.
-        arguments_as_text: says whether the arguments of tool calls are passed as JSON text, not as objects.
-        empty_content: is the content of a message that has nothing but tool calls.
+        options: The template's variables.
+        place: Place of the chat's row, for errors.
+        arguments_as_text: Whether the arguments of tool calls are passed as JSON text, not as objects.
+        empty_content: Content of a message that has nothing but tool calls.
     """
 
     source: Source

@@ -38,11 +38,11 @@ class Stops:
     """Finds a template's stop tokens by rendering sample turns. So they do not depend on the data.
 
     Args:
-        of_model: are the ids in the model's `eos_token_id`.
+        of_model: Ids in the model's `eos_token_id`.
 
     Attributes:
-        ids: has the id of each stop token, by its text.
-        pattern: finds them in a text.
+        ids: Id of each stop token, by its text.
+        pattern: Pattern that finds them in a text.
     """
 
     def __init__(self, renderer: Renderer, of_model: Sequence[int]) -> None:
@@ -70,7 +70,7 @@ class Stops:
         """Return the prompt of the last message, and its completion up to the first stop token, which it always has.
 
         Raises:
-            DataError: the template has no such prompt, or there is no stop token at all.
+            DataError: The template has no such prompt, or there is no stop token at all.
         """
         prompt, completion = prompt_and_completion(renderer, messages)
         if stop := self.pattern.search(completion):

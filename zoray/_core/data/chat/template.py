@@ -32,11 +32,8 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 
-# The shape of a chat: what a template looks at, with a slot for all other text. Most rows of a file share a few.
-
-
 Shape = tuple[tuple[bool, tuple[tuple[str, str], ...]], ...]
-"""For each turn, whether it is trained, and the items of its message."""
+"""What a template looks at in a chat, with slots for all other text: each turn's `trained` and message."""
 
 _TEXT_KEYS = ("content", "reasoning_content")
 _PLAIN_KEYS = {"role", *_TEXT_KEYS}
@@ -50,9 +47,24 @@ _LITERAL = r"""["']([^"'\n]+)["']"""
 _SEARCHED = re.compile(rf"{_LITERAL}\s+(?:not\s+)?in\s+(\S+)")
 _COMPARED = re.compile(rf"(?:(?:with|split|partition|find|count|replace)\(|content\W{{0,3}}[=!]=)[\s(]*{_LITERAL}")
 
+_KEPT_SHAPES = 1024
+
+_REST = "zqrestqz"
+"""Marker of the end of a content."""
+
+_ROW_DATA = ("tools", "documents")
+
+_CONTENT = "zqslotqz"
+"""Content of the sample messages from which `Markers` learns."""
+
+_THOUGHT = re.compile("|".join(map(re.escape, TAGS)))
+
+_BEGINNING = 256
+"""Number of characters that show how a text opens. Most texts need no further look."""
+
 
 class Shapes:
-    """Makes the shapes of chats for one template.
+    """Makes the shapes of chats for one template. Most rows of a file share a few.
 
     A shape keeps the white space around a text, which templates trim, and keywords: stop tokens, the tags of
     reasoning, and what the template's source looks for in a text, such as `/no_think`.
@@ -103,22 +115,14 @@ def as_format(text: str) -> str:
     return _SLOT_PATTERN.sub(r"{\1}", text.replace("{", "{{").replace("}", "}}"))
 
 
-_KEPT_SHAPES = 1024
-
-_REST = "zqrestqz"
-"""Marks the end of a content."""
-
-_ROW_DATA = ("tools", "documents")
-
-
 @dataclass(frozen=True, slots=True)
 class Rendered:
     """The text of a chat.
 
     Attributes:
-        text: includes all special tokens.
-        spans: are its trained parts, in order.
-        variables: is the JSON of the template's variables for its last prompt, without tools and documents.
+        text: The text, with all special tokens.
+        spans: Its trained parts, in order.
+        variables: JSON of the template's variables for its last prompt, without tools and documents.
     """
 
     text: str
@@ -130,8 +134,8 @@ class _Skeleton(NamedTuple):
     """The result for all chats of one shape, as format strings.
 
     Attributes:
-        whole: is the text that `renderer` must make of such a chat.
-        texts: has the untrained and trained parts of each text in turn, and its variables.
+        whole: The text that `renderer` must make of such a chat.
+        texts: The untrained and trained parts of each text in turn, and its variables.
     """
 
     renderer: Renderer
@@ -143,14 +147,13 @@ class ChatTemplate:
     """Renders chats, and refuses those that cannot be trained as they will be generated.
 
     Args:
-        tokenizer: has the template.
-        model: is its name, for errors.
-        source: is a template to use in place of the tokenizer's.
-        variables: are passed to the template, unless a chat has its own.
-        eos_tokens: are the ids at which the model stops, besides the tokenizer's EOS token.
+        model: Name of the model, for errors.
+        source: A template to use in place of the tokenizer's.
+        variables: The template's variables, unless a chat has its own.
+        eos_tokens: Ids at which the model stops, besides the tokenizer's EOS token.
 
     Raises:
-        ModelError: there is no chat template.
+        ModelError: There is no chat template.
     """
 
     def __init__(
@@ -187,7 +190,7 @@ class ChatTemplate:
         """Return the text after which the model generates its next message, or continues its last one.
 
         Raises:
-            DataError: the template refuses the chat, or drops a part of it.
+            DataError: The template refuses the chat, or drops a part of it.
         """
         messages = chat.messages
 
@@ -206,7 +209,7 @@ class ChatTemplate:
         """Return the texts of a chat. Each trained turn is in one of them, from its prompt's end through a stop token.
 
         Raises:
-            DataError: no turn is trained, or one cannot be trained as it will be generated.
+            DataError: No turn is trained, or one cannot be trained as it will be generated.
         """
         if not any(turn.trained for turn in chat.turns):
             roles = [message["role"] for message in chat.messages]
@@ -368,19 +371,8 @@ def _spans(
     return tuple((first, last) for first, last in spans if first < last)
 
 
-# Tells the texts that a chat template has made from those that it has yet to get.
-
-
-_SHAPE_SLOT = "zqslotqz"
-
-_THOUGHT = re.compile("|".join(map(re.escape, TAGS)))
-
-_BEGINNING = 256
-"""Characters that show how a text opens. Most texts need no further look."""
-
-
 class Markers:
-    """What a template writes around a user's message. White space and the BOS token do not count."""
+    """Recognizes a template's output by what it writes around a user's message, apart from white space and BOS."""
 
     def __init__(self, renderer: Renderer) -> None:
         self._renderer = renderer
@@ -418,10 +410,10 @@ class Markers:
     def _around(self, *roles: str, **ending: bool) -> list[str]:
         """Return the texts before, between and after some messages. They are empty if the template refuses these."""
         try:
-            text = self._renderer.text_if_valid([{"role": role, "content": _SHAPE_SLOT} for role in roles], **ending)
+            text = self._renderer.text_if_valid([{"role": role, "content": _CONTENT} for role in roles], **ending)
         except ModelError:  # a row that needs the template reports it
             text = ""
-        parts = text.split(_SHAPE_SLOT)
+        parts = text.split(_CONTENT)
         return parts if len(parts) == len(roles) + 1 else [""] * (len(roles) + 1)
 
     def _squeezed(self, text: str) -> str:

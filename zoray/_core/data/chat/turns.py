@@ -46,7 +46,7 @@ _TRAIN_FLAGS = ("weight", "train", "training", "loss", "loss_mask")
 """Keys that exclude a message or a part of it from the loss when they are 0 or false."""
 
 _FLAG_TEXTS = {"0": False, "0.0": False, "false": False, "1": True, "1.0": True, "true": True, "": None}
-"""A spreadsheet or a JSON writer may turn flags into texts."""
+"""Flags that a spreadsheet or a JSON writer has turned into texts."""
 
 MESSAGES = 'Write [{"role": "user", "content": "..."}, {"role": "assistant", "content": "..."}].'
 
@@ -58,7 +58,7 @@ _TEXT_TYPES = ("text", "input_text", "output_text")
 
 _MESSAGE_KEYS = ("role", "from", "content", "value", "tool_calls", "function_call", "refusal")
 _PARSED_KEYS = {*_MESSAGE_KEYS, *_TRAIN_FLAGS, *_RANGE_KEYS, "masked"}
-"""All other keys are passed on to the template."""
+"""Keys that are read here. All others are passed on to the template."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,9 +66,9 @@ class Turn:
     """A message with its loss mask.
 
     Attributes:
-        message: has the form that a chat template takes.
-        trained: says whether the loss is on it. Only the assistant's messages can be.
-        excluded: holds the character ranges of its content that are not trained.
+        message: The message, in the form that a chat template takes.
+        trained: Whether the loss is on it. Only the assistant's messages can be.
+        excluded: Character ranges of its content that are not trained.
     """
 
     message: Message
@@ -80,7 +80,7 @@ def parse_turn(raw: Any, place: str) -> Turn:
     """Return the turn of a message as a data set has it.
 
     Raises:
-        DataError: it is malformed, or has something other than text.
+        DataError: It is malformed, or has something other than text.
     """
     if not isinstance(raw, dict):
         raise chat_error(f"The message is {excerpt(raw)}; it must be an object with role and content.", place, MESSAGES)

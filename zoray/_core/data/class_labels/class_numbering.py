@@ -35,13 +35,13 @@ def by_rules_2(
     """Number the labels by the checkpoint's classes if they fit, else by the declared ones, else each by itself.
 
     Args:
-        labels: are the labels of the training data.
-        declared: holds the names of a `ClassLabel` in the data files.
-        trained: holds the classes of the checkpoint's head.
-        warnings: is appended to.
+        labels: Labels of the training data.
+        declared: Names of a `ClassLabel` in the data files.
+        trained: Classes of the checkpoint's head.
+        warnings: List to which warnings are appended.
 
     Raises:
-        DataError: a label is missing, is a score, or is no number of a declared class.
+        DataError: A label is missing, is a score, or is no number of a declared class.
     """
     if trained:
         numbering = _from_checkpoint_names(labels, declared, trained)
@@ -189,11 +189,13 @@ def _most_common_spelling(key: str, group: list[LabelCount]) -> str:
 
 
 def not_a_class_number(label: LabelCount) -> DataError:
+    """Return the error for an integer label that can be no class."""
     advice = "Number the classes from 0 or give them names, and remove rows without a label."
     return DataError(f"The label {label.text} is not the number of a class.", where=label.place, advice=advice)
 
 
 def class_positions(names: list[str]) -> dict[str, int]:
+    """Return the index of each name."""
     return {name: number for number, name in enumerate(names)}
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from zoray._core import files as stores
+from zoray._core.data import DataConfig
 from zoray._core.data.class_labels import class_numbering
 from zoray._core.data.class_labels.label_counts import LabelCount, count_labels, label_set_of, vector_width
 from zoray._core.data.class_labels.label_sets import several_labels
@@ -14,7 +15,7 @@ from zoray._core.data.forms import files_by_form
 from zoray._core.data.labels import integer, is_missing, label_key, no_label, spelling
 from zoray._core.data.source import class_names, find_files
 from zoray._core.models.heads import checkpoint_classes
-from zoray._core.schema import ClassificationTask, RunConfig
+from zoray._core.schema import ClassificationTask
 from zoray._core.schema.paths import named
 from zoray._core.schema.prompt import label_text
 from zoray._core.versions import follow_rules, versioned
@@ -26,12 +27,12 @@ class Classes:
     """The outputs of a head.
 
     Attributes:
-        names: has the name of each class, in the order of the outputs.
-        numbers: holds the class of each spelling in the training data, and of other labels that held-out data may have.
-        rows: counts the training rows of each class.
-        warnings: holds what the user should know about the labels.
-        rules: is the run's `data_rules`.
-        vectors: says whether each cell has a 0 or 1 for every class.
+        names: Name of each class, in the order of the outputs.
+        numbers: Class of each spelling in the training data, and of other labels that held-out data may have.
+        rows: Number of training rows of each class.
+        warnings: What the user should know about the labels.
+        rules: The run's `data_rules`.
+        vectors: Whether each cell has a 0 or 1 for every class.
     """
 
     names: list[str]
@@ -58,7 +59,7 @@ class Classes:
         """Return the class of a label.
 
         Raises:
-            DataError: there is no such class.
+            DataError: There is no such class.
         """
         text = label_text(cell)
         if text in self.numbers:
@@ -87,11 +88,11 @@ class Classes:
 
 
 @versioned("config.data_rules", rules_1="_data:read_classes")
-def read_classes(config: RunConfig) -> Classes:
+def read_classes(config: DataConfig) -> Classes:
     """Return `task.labels`, the classes of the training data, or those of a trained classifier that has their labels.
 
     Raises:
-        DataError: labels are missing, are scores, or are all the same.
+        DataError: Labels are missing, are scores, or are all the same.
     """
     task = config.task
     assert isinstance(task, ClassificationTask)
@@ -109,7 +110,7 @@ def read_classes(config: RunConfig) -> Classes:
         classes = _counted(numbering, labels, config.data_rules)
         classes.vectors = bool(task.multi_label and vector_width(files, task))
         return classes
-    trained = checkpoint_classes(config)
+    trained = checkpoint_classes(config.model_keys)
     width = None
     if task.multi_label:
         labels = _without_empty(labels, where, warnings)
@@ -150,7 +151,7 @@ def _without_empty(labels: list[LabelCount], where: str, warnings: list[str]) ->
 
 
 @versioned("config.data_rules", rules_2="_tables:unchecked")
-def _check_single_labels(config: RunConfig, labels: list[LabelCount], trained: list[str], warnings: list[str]) -> None:
+def _check_single_labels(config: DataConfig, labels: list[LabelCount], trained: list[str], warnings: list[str]) -> None:
     """Refuse a class that is clearly several labels, and warn of one that may be."""
     task = config.task
     assert isinstance(task, ClassificationTask)

@@ -23,7 +23,7 @@ from zoray.errors import DataError
 MAX_CLASSES = 1 << 16
 
 _CACHE_VERSION = 2
-"""Increase it whenever the same files give other counts, so that machines do not reuse cached ones."""
+"""Version of the cached counts. Increase it whenever the same files give other counts."""
 
 
 @dataclass
@@ -41,7 +41,7 @@ def count_labels(files: list[stores.File], task: ClassificationTask, rules: int)
     With `task.multi_label`, the rows without a label are counted under the empty text.
 
     Raises:
-        DataError: the files cannot be read or have too many labels, or the cache cannot be written.
+        DataError: The files cannot be read or have too many labels, or the cache cannot be written.
     """
     forms = [(form.columns, form.label_separator) for form in task.forms]
     key = hashlib.sha256(json.dumps([_CACHE_VERSION, files, forms, rules]).encode()).hexdigest()[:32]

@@ -13,7 +13,7 @@ from zoray.errors import DataError
 
 SEPARATORS = "#|;,\n\t\uff0c\uff1b\u3001"
 _ALSO_IN_NAMES = "+/& "
-"""These join labels less often than they are part of one: `HIV/AIDS`."""
+"""Characters that join labels less often than they are part of one: `HIV/AIDS`."""
 
 _CHOICES = re.compile(r"""\{["']choices["']:\s*(\[.*\])\}""")
 """How Label Studio writes several labels."""
@@ -39,7 +39,7 @@ def split_labels(cell: Any, separator: str | None, place: str) -> list[str]:
     """Return the labels of a cell, of which an empty one has none.
 
     Raises:
-        DataError: it is null, or has something other than names and numbers.
+        DataError: It is null, or has something other than names and numbers.
     """
     items = _as_list(cell)
     if isinstance(items, str):
@@ -93,8 +93,6 @@ def _as_list(cell: Any) -> Any:
 
 def _parts(cell: str, separator: str) -> list[str]:
     cell = cell.strip()
-    if (
-        cell[:1] + cell[-1:] in ("[]", "{}") and cell.count(cell[0]) == 1
-    ):  # a list without quotes, as databases write it
-        cell = cell[1:-1]
+    if cell[:1] + cell[-1:] in ("[]", "{}") and cell.count(cell[0]) == 1:
+        cell = cell[1:-1]  # a list without quotes, as databases write it
     return [part for part in cell.split(separator) if part.strip()]

@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING
 
+from zoray._core.data import DataConfig
 from zoray._core.data.encoders.base import Encoder
 from zoray._core.schema import RunConfig
+from zoray._core.schema.tasks import TaskSection
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 
-def make_encoder(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> Encoder:
+def make_encoder(config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> Encoder:
     """Return the encoder of a run's task. That of a classification with a head only reads rows."""
     encoder: Encoder = resolve_name(config.task.encoder)(config, tokenizer)
     return encoder
+
+
+def encoder_of_form(config: DataConfig, form: TaskSection, tokenizer: PreTrainedTokenizerBase) -> Encoder:
+    """Return the encoder of one of `task.forms`."""
+    changed = config.model_copy(update={"task": form}) if isinstance(config, RunConfig) else replace(config, task=form)
+    return make_encoder(changed, tokenizer)

@@ -10,20 +10,28 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, cast
 
 from typing_extensions import TypeVar
 
+from zoray._core.data import DataConfig
 from zoray._core.data.chat.json_cells import excerpt
 from zoray._core.data.chat.messages import SYSTEM_COLUMNS, Chat, is_chat, parsed_chat, plain_texts
 from zoray._core.data.chat.template import ChatTemplate, Rendered
-from zoray._core.data.chat_tokens import ChatTokenizer
 from zoray._core.data.encoders.useless_rows import counting_blank
 from zoray._core.data.prompting import VARIABLES, own_template, template_of
-from zoray._core.data.seq2seq import encode_pairs
 from zoray._core.data.source import Cells, Row, find_column, read_rows
-from zoray._core.data.tokens import Example, clipped, clipped_prompt, cut_to, encode_answers, join, without_frame
+from zoray._core.data.tokens import (
+    ChatTokenizer,
+    Example,
+    clipped,
+    clipped_prompt,
+    cut_to,
+    encode_answers,
+    encode_pairs,
+    join,
+    without_frame,
+)
 from zoray._core.files import File
 from zoray._core.models.seq2seq import is_seq2seq
-from zoray._core.schema import RunConfig
 from zoray._core.schema.prompt import columns, evaluate, render, sole_expression
-from zoray._core.schema.tasks import PromptTask, TaskSection
+from zoray._core.schema.tasks import TaskSection
 from zoray._core.versions import follow_rules, versioned
 from zoray.errors import DataError
 
@@ -48,21 +56,20 @@ class Encoder(Generic[_Section]):
     """Turns rows into examples: `finish(encode(read(files)))`, where `encode` may get the rows chunk by chunk.
 
     Attributes:
-        task: is the section `task` of the configuration.
-        rules: is the run's `data_rules`.
-        seq2seq: says whether the model is an encoder-decoder. An example's tokens are then its source, and from `start`
-            its target.
-        prefix_length: counts the tokens of the few-shot prefix that all prompts share. Truncation keeps it.
+        task: The section `task` of the configuration.
+        rules: The run's `data_rules`.
+        seq2seq: Whether the model is an encoder-decoder. An example is then its source, and from `start` its target.
+        prefix_length: Number of tokens in the few-shot prefix that all prompts share. Truncation keeps it.
     """
 
     prefix_length = 0
 
-    def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
+    def __init__(self, config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> None:
         self.task = cast(_Section, config.task)
         self.tokenizer = tokenizer
         self.rules = config.data_rules
         self.model = config.model
-        self.seq2seq = is_seq2seq(config)
+        self.seq2seq = is_seq2seq(config.model_keys)
         self._config = config
         follow_rules(self, self.rules)
 
@@ -75,10 +82,10 @@ class Encoder(Generic[_Section]):
         """Yield the rows of some files.
 
         Raises:
-            DataError: they cannot be read, or no training row has a column that the prompt asks for.
+            DataError: They cannot be read, or no training row has a column that the prompt asks for.
         """
         rows = self._rows(files, warn, held_out)
-        names = sorted(columns(getattr(self.task, "prompt", None) or "") - getattr(self.task, "given", set()))
+        names = sorted(columns(self._prompt_template) - getattr(self.task, "given", set()))
         return counting_blank(rows, names, warn) if names else rows
 
     def _rows(self, files: list[File], warn: Callable[[str], None], held_out: bool) -> Iterator[Row]:
@@ -139,8 +146,8 @@ class Encoder(Generic[_Section]):
 
     @property
     def _prompt_template(self) -> str:
-        """Return `task.prompt`, for the encoders of tasks that have one."""
-        return cast(PromptTask, self.task).prompt
+        """Return `task.prompt`, or an empty text if the task has none."""
+        return getattr(self.task, "prompt", None) or ""
 
     def other_cells(self, cells: Cells) -> Cells:
         """Return the cells that the task does not name. A chat finds its system prompt and its tools there."""
@@ -154,7 +161,7 @@ class Encoder(Generic[_Section]):
         system = cells[name]
         if not isinstance(system, str) or not system.strip():
             return False
-        texts = [cells.get(column) for column in columns(getattr(self.task, "prompt", None) or "")]
+        texts = [cells.get(column) for column in columns(self._prompt_template)]
         return any(isinstance(text, str) and text.lstrip().startswith(f"{system.strip()}\n") for text in texts)
 
     @versioned("self.rules", rules_3="_texts:never")
@@ -165,15 +172,14 @@ class Encoder(Generic[_Section]):
     @versioned("self.rules", rules_3="_texts:never")
     def _is_continued(self, text: str) -> bool:
         """Return whether the answer follows a prompt directly: TRL's column `prompt`, or a cell that is formatted."""
-        column = sole_expression(getattr(self.task, "prompt", None) or "")
+        column = sole_expression(self._prompt_template)
         return column is not None and (column.lower() == "prompt" or self._is_formatted(text))
 
     def without_template(self, chat: Chat, required: bool) -> Pair | None:
         """Return the prompt and completion of a chat as plain texts, or None if the chat goes through the template.
 
         Args:
-            chat: is the chat of one row.
-            required: says whether the row has messages, which a decoder takes only with a template.
+            required: Whether the row has messages, which a decoder takes only with a template.
         """
         if formatted := self._as_formatted(chat):
             return formatted

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 _PIECE = 1 << 16
-"""A document is cut into pieces of one to two times so many characters."""
+"""Minimum number of characters in a piece that is cut off a document. The maximum is twice that."""
 
 _CONTEXT = "\0context"
 """A cell in the row of a piece: the characters before it, on which its first token may depend."""
@@ -46,7 +46,7 @@ class Documents:
         """Cut documents into pieces whose tokens are those of the whole. A reader's own pieces are joined first.
 
         Raises:
-            DataError: some rows are chats, and others documents.
+            DataError: Some rows are chats, and others documents.
         """
         column = self._column
         has_documents = None

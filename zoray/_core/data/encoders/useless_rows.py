@@ -12,12 +12,11 @@ from typing import Any
 from zoray._core.data.cells import is_blank
 from zoray._core.data.chat.messages import completed, conversation, is_chat
 from zoray._core.data.chat.turns import Message
+from zoray._core.data.readers.columns import Warn
 from zoray._core.data.source import CONTINUED, Cells, Row
 from zoray._core.data.tokens import Example
 from zoray._core.versions import versioned
 from zoray.errors import DataError
-
-Warn = Callable[[str], None]
 
 FAULT = "\0fault"
 """A key of the examples that have one: see `fault_note`. It is counted, and not stored."""
@@ -39,7 +38,7 @@ _ADVICE = {
 }
 
 _BLANK_VALUE = re.compile(r""":\s*(["'](\s|\\[nrt])*["']|None|null|\[\])""")
-"""A chat without such a value need not be parsed here, before the rows are spread over processes."""
+"""Pattern of an empty value. Only chats with one are parsed here, before the rows are spread over processes."""
 
 
 def fault_note(fault: str, cause: str, place: str) -> tuple[int, ...]:

@@ -15,10 +15,10 @@ Cells = dict[str, Any]
 """A row's cells by column."""
 
 Warn = Callable[[str], None]
-"""Gets what the user should know about a file that is read all the same."""
+"""Receiver of warnings about a file that is read all the same."""
 
 HEADER_ROWS = 20
-"""Rows at the top of a table among which the header is looked for."""
+"""Number of rows at the top of a table among which the header is looked for."""
 
 REMOVE_FENCES = "Remove the lines with ``` around the data."
 
@@ -40,9 +40,8 @@ COMMON_COLUMNS = (
 def find_column(names: Collection[str], wanted: str) -> str | None:
     """Return the name under which a file has a column.
 
-    Letter case does not count, and `_` stands for spaces and hyphens.
-
-    None if there is no such column, or if several differ only in letter case.
+    Letter case does not count, and `_` stands for spaces and hyphens. None if there is no such column, or if several
+    differ only in letter case.
     """
     return wanted if wanted in names else _find_alike(tuple(names), wanted)
 
@@ -55,6 +54,7 @@ def _find_alike(names: tuple[str, ...], wanted: str) -> str | None:
 
 
 def normalized_name(name: str) -> str:
+    """Return what all spellings of a column's name have in common."""
     return re.sub(r"\W", "_", unicodedata.normalize("NFC", clean_name(name))).casefold()
 
 
@@ -98,13 +98,11 @@ def table_rows(
     """Yield the rows under a header, without blank ones and repetitions of the header.
 
     Args:
-        header, rows: are cells as text.
-        columns: are those that will be read; all if empty.
-        place: says where the row is that was read last.
-        warn: is told of repeated headers.
+        columns: Columns that will be read; all if empty.
+        place: Function that returns the place of the row that was read last.
 
     Raises:
-        DataError: a column is there twice, or a row has more cells than the header.
+        DataError: A column is there twice, or a row has more cells than the header.
     """
     names = [clean_name(name) for name in header]
     if repeated := [name for name in columns or names if name and names.count(name) > 1]:

@@ -1,4 +1,4 @@
-"""CSV and TSV, as spreadsheets and people write them."""
+"""CSV and TSV, as spreadsheets and people write them, and `.txt`: one document in the column `text`, or a table."""
 
 from __future__ import annotations
 
@@ -10,7 +10,16 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, NamedTuple
 
-from zoray._core.data.readers.columns import HEADER_ROWS, Cells, Warn, find_header, short, table_rows, warn_of_title
+from zoray._core.data.readers.columns import (
+    HEADER_ROWS,
+    Cells,
+    Warn,
+    find_header,
+    is_header,
+    short,
+    table_rows,
+    warn_of_title,
+)
 from zoray._core.data.readers.limits import MAX_ROW, row_too_long
 from zoray._core.data.readers.streams import open_text, suffix
 from zoray.errors import DataError
@@ -22,6 +31,15 @@ SEPARATOR_LINE = re.compile(r'"?sep=(.)"?[,;\t]*\r?\n?', re.IGNORECASE)
 
 _QUOTED = re.compile(r'"(?:[^"]|"")*+"')
 _QUOTING_ADVICE = 'Put a cell that has quotation marks in quotation marks, and double its own: """Jaws"" is fine".'
+
+CONTINUED = "<continued>"
+"""A cell that is True in all pieces of a long document but the last."""
+
+PIECE = 1_000_000
+"""Maximum number of characters in a piece of a document."""
+
+_BOUNDARIES = (re.compile(r".*\S\n(?=\S)", re.DOTALL), re.compile(r".*\S(?=\s)", re.DOTALL))
+"""Where a piece ends, so that no token is split: after its last line, or else after its last word."""
 
 
 class _Layout(NamedTuple):
@@ -64,10 +82,10 @@ class _Lines:
     """The lines of a file, which refuse a row that is too long.
 
     Attributes:
-        count: counts the lines that were read.
-        done: counts the lines that belong to earlier rows.
-        length: is the characters of the current row.
-        first: is the first line of the current row.
+        count: Number of lines that were read.
+        done: Number of lines that belong to earlier rows.
+        length: Number of characters in the current row.
+        first: First line of the current row.
     """
 
     def __init__(self, text: io.TextIOWrapper, path: str) -> None:
@@ -180,3 +198,40 @@ def _has_a_row_per_line(path: str, skipped: int) -> bool:
 def _unquoted(cell: str) -> str:
     """Return the text of a cell that is quoted by CSV's rules. Any other cell stays as it is."""
     return cell[1:-1].replace('""', '"') if _QUOTED.fullmatch(cell) else cell
+
+
+def read_text(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]:
+    """Yield a document in pieces or, if other columns are wanted, the rows of a table that Excel saved as `.txt`."""
+    if set(columns) - {"text"}:
+        _require_header(path, columns)
+        yield from read_delimited(path, columns, warn)
+        return
+    with open_text(path, newline=None) as text:
+        piece = text.read(PIECE + 1)
+        while len(piece) > PIECE:
+            end = _end_of_piece(piece)
+            yield {"text": piece[:end], CONTINUED: True}
+            piece = piece[end:] + text.read(end)
+            if len(piece) <= PIECE:
+                yield {"text": piece}
+                return
+        if piece.strip():
+            yield {"text": piece}
+
+
+def _end_of_piece(text: str) -> int:
+    for pattern in _BOUNDARIES:
+        if match := pattern.match(text, PIECE // 2):
+            return match.end()
+    return PIECE
+
+
+def _require_header(path: str, columns: Sequence[str]) -> None:
+    with open_text(path, newline=None) as text:
+        lines = islice(iter(lambda: text.readline(PIECE), ""), HEADER_ROWS)
+        if not any(is_header(re.split("[\t,;|]", line.replace('"', "")), columns) for line in lines):
+            raise DataError(
+                f"A .txt file is one document in the column 'text'; the task reads {', '.join(map(repr, columns))}.",
+                where=path,
+                advice="For a table, put the names of the columns into the first line.",
+            )

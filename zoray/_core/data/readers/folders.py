@@ -1,18 +1,19 @@
-"""Which files of a folder are the data set."""
+"""Which files are the data set: those of a folder, or the Arrow files that `datasets` downloads from the hub."""
 
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import Collection
+from functools import cache
 from typing import Any
 
 from zoray._core import files as stores
 from zoray._core.data.readers.columns import Warn
-from zoray._core.data.readers.hub import choose_split
 from zoray._core.data.readers.streams import CODECS, suffix
 from zoray._core.files import File
-from zoray.errors import DataError, shorten
+from zoray.errors import DataError, reason, shorten
 
 _METADATA_FILES = ("dataset_info.json", "dataset_infos.json", "state.json")
 """Files that the library `datasets` writes beside the data."""
@@ -21,13 +22,17 @@ _DOCUMENTATION = re.compile(r"(readme|license|licence|notice|citation)\b", re.IG
 _SPLIT = re.compile(r"(?<![a-z])(train|test|val|dev|eval)(?:idation|id|elopment|ing|uation)?(?![a-z])")
 _CONVERTIBLE = (".xls", ".ods", ".numbers")
 
+_HUB_NAME = re.compile(r"(?P<name>\w[\w.-]*/\w[\w.-]*)(?::(?:(?P<subset>[\w.+-]+):)?(?P<split>[\w.]*))?")
+_HUB_FORM = "owner/name, owner/name:split or owner/name:subset:split"
+_HELD_OUT = ("validation", "valid", "val", "dev", "eval", "test")
+
 
 def data_files(path: str, formats: Collection[str], held_out: bool, warn: Warn) -> list[File]:
     """Return the files to read of a path, which is a file, a folder or a pattern; `formats` are the known suffixes.
 
     Raises:
-        DataError: there are none, or they are of several splits.
-        StoreError: the path cannot be listed.
+        DataError: There are none, or they are of several splits.
+        StoreError: The path cannot be listed.
     """
     listed = stores.list_files(path)
     is_folder = "*" not in path and [file.name for file in listed] != [path.rpartition("/")[2]]
@@ -57,10 +62,7 @@ def data_files(path: str, formats: Collection[str], held_out: bool, warn: Warn) 
 
 
 def _choose(listed: list[File], formats: Collection[str]) -> list[File]:
-    """Return the tables, or the texts if there is none.
-
-    A workbook or Arrow file yields to its export of the same name.
-    """
+    """Return the tables, or else the texts. A workbook or Arrow file yields to its export of the same name."""
     visible = [file for file in listed if not _is_hidden(file.name) and file.name not in _METADATA_FILES]
     known = [file for file in visible if suffix(file.path) in formats]
     tables = [file for file in known if suffix(file.path) != ".txt"]
@@ -115,3 +117,53 @@ def _read_json(file: File, key: str) -> Any:
     except (ValueError, KeyError, TypeError) as error:
         advice = "Write the folder again with save_to_disk."
         raise DataError(f"The file does not say {key!r}.", where=file.path, advice=advice) from error
+
+
+def is_hub_name(path: str) -> bool:
+    """Return whether a path can only be meant as a name on the hub: it has that form, and its folder is not here."""
+    return bool(_HUB_NAME.fullmatch(path)) and not os.path.exists(path.partition("/")[0])
+
+
+def choose_split(splits: Collection[str], held_out: bool, where: str, advice: str) -> str:
+    """Return the split of a data set that task.train, or with `held_out` task.eval, means.
+
+    Raises:
+        DataError: No split has a name that tells.
+    """
+    for name in _HELD_OUT if held_out else ("train",):
+        if name in splits:
+            return name
+    use = "held-out" if held_out else "training"
+    raise DataError(f"There is no {use} split; there are: {', '.join(splits)}.", where=where, advice=advice)
+
+
+@cache
+def download(path: str, held_out: bool) -> tuple[File, ...]:
+    """Return the files of a split in the cache of `datasets`.
+
+    Raises:
+        DataError: The library is not installed, or the hub has no such data set or split.
+    """
+    parts = _HUB_NAME.fullmatch(path)
+    assert parts is not None
+    try:
+        import datasets
+    except ImportError as error:
+        raise DataError(
+            f"There is no file or folder {path}, and data sets of the hub need the library `datasets`.",
+            where=path,
+            advice="Check the path, or install the library: pip install datasets.",
+        ) from error
+    try:
+        splits = datasets.load_dataset(parts["name"], parts["subset"])
+    except Exception as error:
+        raise DataError(
+            f"{path} is neither a file or folder nor a data set on the Hugging Face hub: {reason(error)}.",
+            where=path,
+            advice=f"Check the path; or the network, HF_TOKEN and the name, whose form is {_HUB_FORM}.",
+        ) from error
+    advice = f"Name one of them: {_HUB_FORM}."
+    split = parts["split"] or choose_split(list(splits), held_out, path, advice)
+    if split not in splits:
+        raise DataError(f"There is no split {split!r}; there are: {', '.join(splits)}.", where=path, advice=advice)
+    return tuple(file for cached in splits[split].cache_files for file in stores.list_files(cached["filename"]))

@@ -1,6 +1,7 @@
 """JSON and JSONL: objects one after the other, an array of them, or such an array under a key like `data`.
 
-All three are read row by row, so memory does not grow with the file.
+All three are read row by row, so memory does not grow with the file. Streaming parsers such as `ijson` refuse NaN and
+stray commas, and name no line in their errors.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ _WRAPPERS = ("data", "rows", "records", "items", "examples", "instances", "sampl
 _WRAPPED = re.compile(rf'"(?:{"|".join(_WRAPPERS)})"\s*:\s*\[\s*\{{')
 _BEFORE_OBJECT = re.compile(r"[ \t\r\n]*,[ \t\r\n]*(?=\{)")
 _BLOCK = 1 << 18
-"""Characters that are read at a time."""
+"""Number of characters that are read at a time."""
 
 _LONGEST_LITERAL = 16
-"""An error so near the end of the buffer may be a cut number, or a cut word like -Infinity."""
+"""Distance from the buffer's end within which an error may be a cut number, or a cut word like -Infinity."""
 
 _NOT_SPACE = re.compile(r"[^ \t\r\n\ufeff]")
-"""Files that were joined have byte-order marks between their rows."""
+"""Pattern that skips white space, and the byte-order marks between the rows of files that were joined."""
 
 _CAUSES = {
     "'": "JSON has double quotes: write the file with json.dumps, not with str or print.",

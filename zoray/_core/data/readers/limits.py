@@ -8,16 +8,16 @@ from typing import Any
 from zoray.errors import DataError
 
 MAX_ROW = 8_000_000
-"""A row has at most so many characters. A tokenizer needs about 120 bytes for each."""
+"""Maximum number of characters in a row. A tokenizer needs about 120 bytes for each."""
 
 MAX_DEPTH = 100
-"""Lists and objects in a row nest at most so deep."""
+"""Maximum nesting depth of the lists and objects in a row."""
 
 MAX_RATIO = 200
 """Bytes that one compressed byte may expand to, on average. Text has 3 to 10."""
 
 RATIO_FREE_BYTES = 64_000_000
-"""Up to this many bytes, a file may expand by any ratio."""
+"""Size in bytes up to which a file may expand by any ratio."""
 
 
 def row_too_long(where: str) -> DataError:

@@ -69,10 +69,7 @@ class _Sheet:
         self.top = list(islice(self.rows(), HEADER_ROWS))
 
     def rows(self) -> Iterator[list[str]]:
-        """Yield the rows that are not blank, at least as wide as all before them.
-
-        A file leaves out empty cells at the end.
-        """
+        """Yield the rows that are not blank, padded to the widest so far: a file leaves out trailing empty cells."""
         width = 0
         for number, values in enumerate(self._sheet.iter_rows(values_only=True), start=1):
             self._number = number

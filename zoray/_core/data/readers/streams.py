@@ -42,7 +42,7 @@ def open_text(path: str, newline: str | None) -> Iterator[io.TextIOWrapper]:
     """Open a file as text; `newline` as for `open`.
 
     Raises:
-        DataError: it is no text, has another encoding, or is a decompression bomb.
+        DataError: It is no text, has another encoding, or is a decompression bomb.
     """
     with _open_bytes(path) as stream:
         encoding = _encoding(stream.peek(64), path)

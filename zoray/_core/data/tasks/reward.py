@@ -3,25 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 import numpy.typing as npt
 import torch
-from torch.nn.utils.rnn import pad_sequence
+from torch import nn
 
+from zoray._core.data import DataConfig
 from zoray._core.data.base import Task, WeightedBatch
-from zoray._core.data.chat.turns import Message
 from zoray._core.data.examples import Examples
 from zoray._core.data.source import Cells
 from zoray._core.forward.batch import Batch
-from zoray._core.forward.objective import references
 from zoray._core.rollouts.generator import Generator
-from zoray._core.rollouts.rewards import Rewarded
-from zoray._core.schema import (
-    RewardTask,
-    RunConfig,
-)
+from zoray._core.rollouts.rewards import Prompt, Rewarded, prompts_and_cells
+from zoray._core.rollouts.sampling import prompt_tokens
+from zoray._core.schema import RewardTask
 from zoray.errors import DataError
 
 if TYPE_CHECKING:
@@ -31,7 +28,7 @@ COMPLETIONS_PER_PROMPT = 4
 """The size of the group that advantages are computed in, for the bases of subspace adapters."""
 
 _SEED_STRIDE = 1_000_003
-"""Seeds per example and step, so that those of two steps do not overlap."""
+"""Number of seeds per example and step, so that those of two steps do not overlap."""
 
 
 class Reward(Task[RewardTask]):
@@ -48,7 +45,7 @@ class Reward(Task[RewardTask]):
 
     objective: Rewarded
 
-    def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
+    def __init__(self, config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> None:
         super().__init__(config, tokenizer)
         self._seed = config.seed
         self._rows_per_pass = 2 * config.directions_per_pass * config.per_direction_batch_size
@@ -79,41 +76,39 @@ class Reward(Task[RewardTask]):
         return {
             **self.padded(checked, examples.integers("start", ids).clamp(min=1)),
             **self.prompts(tokens),
-            "references": pad_sequence(examples.lists("references", ids), batch_first=True).long(),
+            "references": self.pad(examples.lists("references", ids), 0),
             "examples": indices,
             "draws": (indices * self._samples + sample) + self._seed % (1 << 32),
         }
 
-    def sample_completions(self, model: Any, ids: Sequence[int], rows: int) -> Iterator[WeightedBatch]:
+    def sample_completions(self, model: nn.Module, ids: Sequence[int], rows: int) -> Iterator[WeightedBatch]:
         """Sample a group of completions for each of some prompts, at temperature 1.
 
         Yields:
             Batches of `rows` completions as labels, and their advantages: the reward minus the group's mean, scaled to
-            [-1, 1]. Losses weighted by them give the policy gradient (REINFORCE).
+            [-1, 1]. Losses weighted by them give the policy gradient (REINFORCE). Unlike in `rollouts.groups`, every
+            completion keeps a row of its own.
         """
         ids = [index for index in ids for _ in range(COMPLETIONS_PER_PROMPT)]
         batch = super().batch(ids)
         batch = {**batch, "draws": batch["draws"] * len(ids) + torch.arange(len(ids))}
+        device = cast("torch.device", model.device)
         completions = []
         for first in range(0, len(ids), self._rows_per_pass):
-            part = {name: value[first : first + self._rows_per_pass].to(model.device) for name, value in batch.items()}
+            part = {name: value[first : first + self._rows_per_pass].to(device) for name, value in batch.items()}
             completions += self.objective.generator.complete(model, part, 1.0)
 
         rewards = -self.objective.losses_of(completions, batch).sums.view(-1, COMPLETIONS_PER_PROMPT)
         advantages = (rewards - rewards.mean(1, keepdim=True)).flatten()
         advantages /= advantages.abs().max().clamp(1e-9)
-        sequences = [
-            torch.cat([prompt[mask], torch.tensor(completion.tokens)])
-            for prompt, mask, completion in zip(
-                batch["prompt_ids"], batch["prompt_mask"].bool(), completions, strict=True
-            )
-        ]
+        pairs = zip(prompt_tokens(batch), completions, strict=True)
+        sequences = [torch.tensor(prompt + completion.tokens) for prompt, completion in pairs]
         prompt_lengths = batch["prompt_mask"].sum(1)
         for first in range(0, len(ids), rows):
             chosen = slice(first, first + rows)
             yield self.padded(sequences[chosen], prompt_lengths[chosen]), advantages[chosen]
 
-    def gradient_batches(self, model: Any, ids: npt.NDArray[np.int64], rows: int) -> list[WeightedBatch]:
+    def gradient_batches(self, model: nn.Module, ids: npt.NDArray[np.int64], rows: int) -> list[WeightedBatch]:
         """Return as many of the model's own completions as there are `ids`, weighted by their advantages."""
         return list(self.sample_completions(model, ids[: len(ids) // COMPLETIONS_PER_PROMPT].tolist(), rows))
 
@@ -134,9 +129,8 @@ class Reward(Task[RewardTask]):
 
 def rows_of(batch: Batch) -> list[tuple[str, Cells]]:
     """Return the prompt and the columns of each row. A chat has one message per line."""
-    rows: list[Any] = references(batch)
-    return [(prompt if isinstance(prompt, str) else _as_lines(prompt), cells) for prompt, cells in rows]
+    return [(_as_text(prompt), cells) for prompt, cells in prompts_and_cells(batch)]
 
 
-def _as_lines(messages: list[Message]) -> str:
-    return "\n".join(f"{message['role']}: {message['content']}" for message in messages)
+def _as_text(prompt: Prompt) -> str:
+    return prompt if isinstance(prompt, str) else "\n".join(f"{turn['role']}: {turn['content']}" for turn in prompt)

@@ -1,4 +1,4 @@
-"""The section `task`: one module for each kind, and the choice between them."""
+"""The section `task`: a class for each kind, and the choice between them."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from zoray._core.registry import TASKS
 from zoray._core.schema.names import find_part, meant
 from zoray._core.schema.section import invalid
 from zoray._core.schema.tasks.base import FUNCTION, CellKind, PromptTask, TaskSection
-from zoray._core.schema.tasks.causal import CausalLMTask
-from zoray._core.schema.tasks.classification import ClassificationTask, LabelWordsTask
-from zoray._core.schema.tasks.generation import GenerationTask
-from zoray._core.schema.tasks.multiple_choice import MultipleChoiceTask
 from zoray._core.schema.tasks.reward import RewardTask
+from zoray._core.schema.tasks.supervised import (
+    CausalLMTask,
+    ClassificationTask,
+    GenerationTask,
+    LabelWordsTask,
+    MultipleChoiceTask,
+)
 from zoray._core.schema.templates import TEMPLATES
 
 __all__ = [

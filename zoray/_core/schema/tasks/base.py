@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, ClassVar, Literal, Self
+from typing import Any, ClassVar, Literal, Protocol, Self
 
-from pydantic import ValidationError, field_validator, model_validator
+from pydantic import ValidationError, ValidationInfo, field_validator, model_validator
 
 from zoray._core.evaluation import LOSS, Metric
+from zoray._core.methods.base import Method
 from zoray._core.schema.paths import check_paths
 from zoray._core.schema.prompt import columns, optional_columns, syntax_error
 from zoray._core.schema.section import Section, invalid, key
-from zoray._core.schema.tasks.run_keys import RunKeys
 from zoray._core.schema.templates import TEMPLATES
 
 FUNCTION = r"[A-Za-z_][\w.]*:[A-Za-z_]\w*"
-"""Matches `package.module:function`."""
+"""Pattern of `package.module:function`."""
 
 
 CellKind = Literal["text", "label", "value", "document"]
@@ -37,28 +37,44 @@ FORM_KEYS = (
 """The keys in which the files of one data set may differ."""
 
 
+class RunKeys(Protocol):
+    """A `RunConfig` as tasks see it. It contains a task, so their modules cannot import it."""
+
+    @property
+    def objective(self) -> str:
+        """Return the name of what the run minimizes."""
+
+    @property
+    def method(self) -> str:
+        """Return the name of the run's SPSA method."""
+
+    @property
+    def method_rule(self) -> Method:
+        """Return the method that `method` names."""
+
+
 class TaskSection(Section):
     """The keys of every task."""
 
     encoder: ClassVar[str] = "zoray._core.data.encoders.base:Encoder"
     """The class that turns rows into tokens. It must not import torch, so that `zoray preview` starts quickly."""
 
-    implementation: ClassVar[str] = "zoray._core.data.tasks.causal:CausalLM"
-    """The `zoray._core.data.base.Task` that makes batches and has the objective."""
+    implementation: ClassVar[str] = "zoray._core.data.tasks.supervised:CausalLM"
+    """The `zoray.Task` that makes batches and has the objective."""
 
     metric: ClassVar[Metric] = LOSS
 
     has_targets: ClassVar[bool] = True
-    """Examples have tokens or labels to learn. Without them there is no gradient, only a score of what is generated."""
+    """Whether examples have tokens or labels to learn. Without them there is only a score of what is generated."""
 
     classifies: ClassVar[bool] = False
-    """All examples choose between the same labels, so a linear probe can learn the task."""
+    """Whether all examples choose between the same labels, so that a linear probe can learn the task."""
 
     generates: ClassVar[bool] = False
-    """Evaluations generate text."""
+    """Whether evaluations generate text."""
 
     reads_all_columns: ClassVar[bool] = False
-    """Examples keep all columns of their rows, for a function of the user's."""
+    """Whether examples keep all columns of their rows, for a function of the user's."""
 
     kind: str = key(..., "What kind of task. Default: what the columns of the data say (docs/chats.md).", fixed=True)
     train: str | list[str] = key(
@@ -135,6 +151,7 @@ class TaskSection(Section):
 
     @classmethod
     def default_loss(cls, given: Mapping[str, Any]) -> str:
+        """Return the default of `loss`, given a run's unchecked keys."""
         return "likelihood"
 
     def check(self, config: RunKeys) -> None:
@@ -148,7 +165,7 @@ class TaskSection(Section):
 
     @field_validator("train", "eval", mode="before")
     @classmethod
-    def _are_paths(cls, value: Any, info: Any) -> Any:
+    def _are_paths(cls, value: Any, info: ValidationInfo) -> Any:
         name = f"task.{info.field_name}"
         if value is None and name == "task.eval":
             return None
@@ -171,7 +188,7 @@ class TaskSection(Section):
 
     @field_validator("prompt", "choice_text", check_fields=False)
     @classmethod
-    def _is_a_prompt(cls, value: str | None, info: Any) -> str | None:
+    def _is_a_prompt(cls, value: str | None, info: ValidationInfo) -> str | None:
         if value is not None and (problem := syntax_error(value)):
             advice = "Write columns in braces, with _ for spaces and hyphens: '{Review_Text} Answer:'."
             raise invalid(f"task.{info.field_name}", f"{value!r} is not a valid prompt: {problem}.", advice)
@@ -179,7 +196,7 @@ class TaskSection(Section):
 
     @field_validator("choices", "answer", check_fields=False)
     @classmethod
-    def _is_an_expression(cls, value: str | list[str], info: Any) -> str | list[str]:
+    def _is_an_expression(cls, value: str | list[str], info: ValidationInfo) -> str | list[str]:
         for expression in [value] if isinstance(value, str) else value:
             if problem := syntax_error(f"{{ {expression} }}"):
                 advice = "Write the name of a column, or an expression such as answers.text."

@@ -9,7 +9,7 @@ from pydantic import AfterValidator, JsonValue
 from zoray._core.schema.section import invalid, key
 
 CHAT_KEYS = ("task.chat_template", "task.chat_template_kwargs")
-"""A ledger records these keys only if they are set."""
+"""Keys that a ledger records only if they are set."""
 
 
 def is_jinja(text: str) -> bool:

@@ -12,25 +12,24 @@ from zoray._core.evaluation import REWARD
 from zoray._core.reward_process import RewardProcess
 from zoray._core.schema.rules import EngineName
 from zoray._core.schema.section import invalid, key
-from zoray._core.schema.tasks.base import CHAT_DESCRIPTION, FUNCTION, PromptTask, require_room
+from zoray._core.schema.tasks.base import CHAT_DESCRIPTION, FUNCTION, PromptTask, RunKeys, require_room
 from zoray._core.schema.tasks.chat import Template, Variables, template_key, variables_key
-from zoray._core.schema.tasks.run_keys import RunKeys
 
 _DEFAULTS = {"method": "evolution", "directions": 32, "directions_per_pass": 8}
-"""Generation costs little more for many rows than for few, so a pass has many directions."""
+"""SPSA's defaults. Generation costs little more for many rows than for few, so a pass has many directions."""
 
 _GROUPS = {"samples": 8, "temperature": 1.0}
 _BATCHES = {"batch_size": 4, "per_pass_batch_size": 2}
-"""These and `_GROUPS` are the defaults of a policy gradient."""
+"""The defaults of a policy gradient, with `_GROUPS`."""
 
 _ADAMW = {"adam_beta1": 0.5}
-"""The policy changes its own gradient, so a long momentum overshoots toward the answer that was rewarded first."""
+"""A short momentum: the policy changes its own gradient, and a long one overshoots toward the first rewards."""
 
 _DEFAULTS_BY_TRAINABLE = {
     "lora": {"epsilon": 2e-2, "learning_rate": 4e-2},
     "subspace": {"epsilon": 1e-2, "learning_rate": 2e-2},
 }
-"""A perturbation must change some completions, or all slopes are 0. Three times LoRA's value breaks them all."""
+"""Sizes that change some completions, or all slopes would be 0. Three times LoRA's epsilon breaks them all."""
 
 
 class RewardTask(PromptTask):
@@ -105,6 +104,7 @@ class RewardTask(PromptTask):
 
     @classmethod
     def for_backprop(cls, given: dict[str, Any]) -> dict[str, Any]:
+        """Return a run's unchecked keys, with the defaults of a policy gradient."""
         defaults = _BATCHES | _ADAMW if given.get("optimizer") == "adamw" else _BATCHES
         missing = {name: value for name, value in defaults.items() if given.get(name) is None}
         task = given["task"]
@@ -112,6 +112,7 @@ class RewardTask(PromptTask):
 
     @classmethod
     def default_loss(cls, given: Mapping[str, Any]) -> str:
+        """Return `policy_gradient`."""
         return "policy_gradient"
 
     @classmethod

@@ -1,0 +1,183 @@
+"""The encoders of rows with one target: causal language modeling, generation, and classification with a head."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING
+
+from zoray._core.data import DataConfig
+from zoray._core.data.cells import as_text, as_texts
+from zoray._core.data.chat.messages import Chat, completed, conversation, is_chat, parsed_chat
+from zoray._core.data.chat.turns import read_range_flags
+from zoray._core.data.class_labels.classes import Classes
+from zoray._core.data.encoders.base import Encoder, Pair, Verbatim, with_end
+from zoray._core.data.encoders.documents import Documents
+from zoray._core.data.encoders.useless_rows import counting_blank, counting_empty
+from zoray._core.data.source import Cells, Row
+from zoray._core.data.tokens import Example, chunks, clipped, without_frame
+from zoray._core.files import File
+from zoray._core.schema import CausalLMTask, ClassificationTask, GenerationTask
+from zoray._core.schema.prompt import evaluate
+from zoray._core.versions import versioned
+from zoray.errors import DataError
+
+if TYPE_CHECKING:
+    from transformers import BatchEncoding, PreTrainedTokenizerBase
+
+
+class CausalEncoder(Encoder[CausalLMTask]):
+    """Without a prompt, documents are joined by the EOS token and packed into sequences of `max_length` tokens.
+
+    With one, an example is a row: prompt, completion, EOS. The loss is on the last two. A chat is an example
+    too, with the loss on the assistant's turns.
+    """
+
+    def __init__(self, config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> None:
+        super().__init__(config, tokenizer)
+        self._documents = Documents(tokenizer, self.task.text_column, self.rules)
+        self._eos = "" if self.seq2seq else str(tokenizer.eos_token or "")
+
+    @property
+    def reads_all_columns(self) -> bool:
+        """Return True, because a chat takes its system prompt and its tools from other columns."""
+        return True
+
+    def read(self, files: list[File], warn: Callable[[str], None], held_out: bool = False) -> Iterator[Row]:
+        """Yield the rows, and long documents in pieces."""
+        rows = super().read(files, warn, held_out)
+        rows = counting_empty(rows, self.task.text_column, self.task.prompt is not None, warn)
+        if self.task.prompt is not None:
+            return rows
+        return self._documents.split(counting_blank(rows, [self.task.text_column], warn))
+
+    def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
+        """Encode completions, chats or documents. Documents have no `start` until `finish` packs them."""
+        for chunk in chunks(rows):
+            first_cells, first_place = chunk[0]
+            if self.task.prompt is None and self._documents.is_document(first_cells[self.task.text_column]):
+                if self.seq2seq:
+                    raise self.needs_pairs(first_place)
+                yield from ({"tokens": tokens} for tokens in self._documents.tokenize(chunk))
+            else:
+                for examples in self.encode_mixed([self._pair_or_chat(*row) for row in chunk]):
+                    yield from examples
+
+    def finish(self, examples: Iterable[Example]) -> Iterator[Example]:
+        """Pack documents."""
+        return self._documents.pack(examples, self.task.max_length)
+
+    def _pair_or_chat(self, cells: Cells, place: str) -> Pair | Chat:
+        """Return what a row is: a prompt with its completion, or a chat."""
+        cell = cells[self.task.text_column]
+        if is_chat(cell, self.rules):
+            cell = parsed_chat(cell, place)
+            read_range_flags(cell, self.rules)
+        if self.task.prompt is None:
+            chat = conversation(cell, self.other_cells(cells), place)
+            pair = self.without_template(chat, required=True)
+            return chat if pair is None else with_end(pair, self._eos)
+        prompt = self.prompt(cells, place)
+        cell = as_text(cell)
+        has_messages = not isinstance(prompt, str) or is_chat(cell, self.rules)
+        if not has_messages and not isinstance(cell, str):
+            kind = "null" if cell is None else f"a {type(cell).__name__}, {cell!r:.60}"
+            what = f"The completion is {kind}; it must be a text."
+            advice = "Write a text into the cell (json.dumps makes one of a list or an object), or remove the row."
+            raise DataError(what, where=f"{place}, column {self.task.text_column}", advice=advice)
+        if has_messages or self.task.chat:
+            chat = completed(prompt, cell, self.other_cells(cells), place)
+            pair = self.without_template(chat, required=has_messages)
+            return chat if pair is None else with_end(pair, self._eos)
+        if self._is_continued(prompt):
+            return with_end(Verbatim(prompt, cell, place), self._eos)
+        return with_end((prompt, cell, place), self._eos)
+
+
+class GenerationEncoder(Encoder[GenerationTask]):
+    """An example is prompt, first reference answer and `stop`. `references` has all of them, as JSON in UTF-8."""
+
+    @property
+    def stops(self) -> list[str]:
+        """Return the texts that end a completion.
+
+        An encoder-decoder's ends with its end token, and may have several lines.
+        """
+        return [] if self.seq2seq and self.task.stop == "\n" else [self.task.stop]
+
+    def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
+        """Yield the prompts with their first answers, and all answers for the comparison."""
+        task = self.task
+        stop = "" if self.seq2seq else task.stop
+        for chunk in chunks(rows):
+            references = [self._references(cells, place) for cells, place in chunk]
+            pairs = [
+                (self.text(task.prompt, cells, place), answers[0] + stop, place)
+                for (cells, place), answers in zip(chunk, references, strict=True)
+            ]
+            for example, answers in zip(self.encode_pairs(pairs, task.max_new_tokens), references, strict=True):
+                yield {**example, "references": list(json.dumps(answers, ensure_ascii=False).encode(errors="replace"))}
+
+    def _references(self, cells: Cells, place: str) -> list[str]:
+        """Return the reference answers of a row, without white space around them."""
+        value = evaluate(self.task.answer, cells, place)
+        texts = as_texts(value if isinstance(value, list) else [value])
+        answers = [self._without_ending(text.strip()) if isinstance(text, str) else "" for text in texts]
+        if not answers or not all(answers):
+            raise DataError(
+                f"task.answer gives {value!r:.200}, not a text or a list of texts.",
+                where=place,
+                advice="Remove rows without an answer from the data, or correct task.answer.",
+            )
+        if cut := [answer for answer in answers if any(stop in answer for stop in self.stops)]:
+            what = f"The answer {cut[0]!r:.80} contains task.stop, {self.task.stop!r}, at which generation ends."
+            raise DataError(what, where=place, advice="Set task.stop to a text that no answer contains.")
+        return answers
+
+    @versioned("self.rules", rules_3="_texts:with_ending")
+    def _without_ending(self, answer: str) -> str:
+        """Remove the EOS token and the stop that an answer spells out at its end. No generated text has them."""
+        for ending in (str(self.tokenizer.eos_token or ""), *self.stops):
+            answer = answer.removesuffix(ending.rstrip()).rstrip()
+        return answer
+
+
+def encode_texts(
+    task: ClassificationTask, tokenizer: PreTrainedTokenizerBase, classes: Classes, rows: Iterator[Row]
+) -> Iterator[Example]:
+    """Yield the `tokens` of each row, their `types` for a pair of texts, its `label`, and whether it was `cut`."""
+    for chunk in chunks(rows):
+        texts = [cells[task.text_column] for cells, _ in chunk]
+        pairs = [cells[task.text_pair_column] for cells, _ in chunk] if task.text_pair_column else None
+        encoded = tokenize_texts(tokenizer, texts, pairs, task.max_length, classes.rules)
+        types = encoded.get("token_type_ids") if pairs else None
+        for index, (cells, place) in enumerate(chunk):
+            tokens = encoded["input_ids"][index]
+            if not tokens:
+                what = f"The text {texts[index]!r:.40} has no tokens."
+                raise DataError(
+                    what, where=f"{place}, column {task.text_column}", advice="Fill it in, or remove the row."
+                )
+            yield {
+                "tokens": tokens,
+                "types": types[index] if types else [],
+                "label": classes.of_cell(cells[task.label_column], task, place),
+                "cut": [int(bool(encoded.encodings and encoded.encodings[index].overflowing))],
+            }
+
+
+def tokenize_texts(
+    tokenizer: PreTrainedTokenizerBase, texts: list[str], pairs: list[str] | None, max_length: int, rules: int
+) -> BatchEncoding:
+    """Return a classifier's inputs for texts or pairs of texts, cut to `max_length`."""
+    texts = [_clip(text, max_length, rules) for text in without_frame(tokenizer, texts, rules)]
+    if pairs:
+        between = "" if tokenizer.num_special_tokens_to_add(pair=True) else "\n"  # or nothing would separate them
+        pairs = [between + _clip(text, max_length, rules) for text in without_frame(tokenizer, pairs, rules)]
+    encoded: BatchEncoding = tokenizer(texts, pairs, truncation=True, max_length=max_length, verbose=False)
+    return encoded
+
+
+@versioned("rules", rules_1="_data:whole_text")
+def _clip(text: str, max_length: int, rules: int) -> str:
+    return clipped(text, max_length)

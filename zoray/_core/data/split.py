@@ -1,0 +1,73 @@
+"""The way from the files of a split to its examples, which tasks and `zoray preview` share. It needs no torch."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from zoray._core.data import DataConfig
+from zoray._core.data.encoders.base import Encoder
+from zoray._core.data.encoders.useless_rows import counting_faults
+from zoray._core.data.parallel import Encode
+from zoray._core.data.readers.columns import Warn
+from zoray._core.data.source import Row, find_files
+from zoray._core.data.tokens import Example
+from zoray._core.files import File
+from zoray._core.ledger.header import Prompting
+from zoray._core.schema.paths import Paths
+
+
+class Split:
+    """Reads and encodes the training rows, or the held-out ones. `PrivateSplit` adds what privacy demands.
+
+    Args:
+        warn: Receiver of the warnings that are not cached with the examples.
+    """
+
+    def __init__(self, config: DataConfig, warn: Warn, held_out: bool = False) -> None:
+        self.held_out = held_out
+        self._config = config
+        self._warn = warn
+
+    @property
+    def cache_keys(self) -> dict[str, object]:
+        """Return this split's part of the token cache's fingerprint."""
+        return {"private": False, "held_out": self.held_out}
+
+    def row_limits(self) -> tuple[int | None, int | None]:
+        """Return how many training and held-out rows to tokenize; None is all. A linear probe reads few, each once."""
+        config = self._config
+        if not config.trainable_rule.is_linear_probe:
+            return None, None
+        return len(config.plan.passes) * config.per_direction_batch_size, config.max_eval_samples
+
+    def files(self, path: Paths) -> list[File]:
+        """Return the files of this split of a data set."""
+        return find_files(path, rules=self._config.data_rules, held_out=self.held_out, warn=self._warn)
+
+    def rows(self, encoder: Encoder, files: list[File], warn: Warn) -> Iterator[Row]:
+        """Yield the rows of files that have the encoder's form."""
+        return encoder.read(files, warn, self.held_out)
+
+    def encoding(self, encoder: Encoder, encode: Encode) -> Encode:
+        """Return the function that encodes a chunk of rows, given that of the task."""
+        return encode
+
+    def finish(self, encoder: Encoder, examples: Iterable[Example], warn: Warn) -> Iterable[Example]:
+        """Warn of useless rows, and make the encoder's last pass over the examples."""
+        return encoder.finish(counting_faults(examples, warn, self.held_out, encoder.rules))
+
+    def check_label_words(self, distinct: int, total: int) -> None:
+        """Accept that only `distinct` of the `total` choices of all rows are told apart by a single token."""
+
+    def prompting(self, encoder: Encoder, variables: dict[str, Any] | None) -> Prompting | None:
+        """Return what the ledger's header says of the chat template. `variables` are those of `Examples`."""
+        if variables is None:
+            return None
+        if self._config.hides_data:
+            variables = getattr(encoder.task, "chat_template_kwargs", None) or {}
+        return {"stop_tokens": encoder.template.stop_tokens, "chat_template_kwargs": variables}
+
+    def review(self) -> Iterator[str]:
+        """Yield the lines of a preview that need all rows to be read, and then raise the DataError that a run would."""
+        return iter(())
