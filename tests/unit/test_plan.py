@@ -158,7 +158,7 @@ def test_a_gpu_that_cannot_hold_the_weights_twice_is_refused(monkeypatch: pytest
 
     def check(run: RunConfig, gpu_bytes: float) -> None:
         monkeypatch.setattr("torch.cuda.mem_get_info", lambda: (gpu_bytes, gpu_bytes))
-        planning._check_vllm_share(run)
+        planning.check_vllm_share(run.engine_keys)
 
     weights = WEIGHTS // 2
     for run, factor in ((beside_torch(1), 2.2), (beside_torch(1, "--gpu-memory-utilization=0.9"), 9)):

@@ -76,7 +76,7 @@ def test_old_adapters_of_either_kernel_are_found(tmp_path: Path, fused: bool, ca
     with UniformKernel(fused):
         model = load_model(config(make_model("gpt2", tmp_path), trainable=LORA, model_rules=1))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("tests.unit.run_builder.load_model", lambda *_, **__: model)
+        patch.setattr("zoray._core.loading.load_model", lambda *_, **__: model)
         run = build_run(tmp_path, trainable=LORA, model_rules=1, max_steps=1)
     verify("tiny", run.output_dir)
     assert f"{run.digests[1]:016x} as on the replicas" in capsys.readouterr().out
