@@ -22,7 +22,7 @@ from torch import nn
 from torch.nn import functional
 
 from zoray._core.data.base import Task
-from zoray._core.data.tasks.choices import alike
+from zoray._core.data.tasks.supervised import alike
 from zoray._core.forward.batch import IGNORED, Batch
 from zoray._core.forward.model_loss import ModelLoss, has_multiple_labels
 from zoray._core.forward.modules import replaced_forwards
