@@ -28,7 +28,7 @@ def head(
     secret: bool = False,
 ) -> None:
     """Start Ray's head, and run a command on it."""
-    from launch.kubernetes.head import run_head
+    from launch.kubernetes._pods import run_head
 
     raise SystemExit(run_head(name, config, command, ray, pods_per_replica, secret))
 
@@ -36,7 +36,7 @@ def head(
 @app.command()
 def worker(name: str, ray: RayOptions, secret: bool = False) -> None:
     """Join each head of a run, until the run ends."""
-    from launch.kubernetes.worker import run_worker
+    from launch.kubernetes._pods import run_worker
 
     run_worker(name, ray, secret)
 

@@ -1,4 +1,8 @@
-"""`zoray render`: a run as Kubernetes objects, filled into `k8s/base/run/rayjob.yaml`, which explains its fields."""
+"""`zoray render`: a run as Kubernetes objects, filled into `k8s/base/run/rayjob.yaml`, which explains its fields.
+
+With `--plain`, the pods of that RayJob go into a Job and a Deployment, and `launch/plain.yaml` has the rest. What
+KubeRay's operator would do for the pods, `launch.kubernetes._pods` then does in them.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +15,8 @@ from typing import NamedTuple
 
 from launch._bucket_inputs import with_inputs_in_bucket
 from launch._policy import policy_of
-from launch.kubernetes._credentials import give_credentials
-from launch.kubernetes.options import check_options
-from launch.kubernetes.plain import plain_objects
-from launch.kubernetes.sizing import pods_for, replicas_on, size_workers, worker_memory
-from launch.kubernetes.spot import avoid_spot, prefer_spot
+from launch.kubernetes._options import check_options, give_credentials
+from launch.kubernetes.sizing import avoid_spot, pods_for, prefer_spot, replicas_on, size_workers, worker_memory
 from launch.kubernetes.templates import (
     METRICS_PORT,
     VOLUME,
@@ -28,12 +29,16 @@ from launch.kubernetes.templates import (
     worker_group,
 )
 from launch.local_files import local_files, with_cluster_paths
+from launch.runtime._scheduled import JOB_VARIABLE
 from zoray._core.config.load import RunFile, dump
 from zoray._core.files import exists, is_uri
 from zoray._core.runs import new_name
 from zoray._core.schema import RunConfig
 from zoray._core.schema.paths import listed
 from zoray.errors import ConfigError
+
+_UNUSED_PORTS = ("dashboard", "client")
+"""Ports of a RayJob's head that a plain head lacks. It needs no job server, because its pod runs the command itself."""
 
 
 class _Storage(NamedTuple):
@@ -226,3 +231,78 @@ def _print_notes(config: RunConfig, storage: _Storage, config_path: str, overrid
         notes.append(f"{storage.title} must have {', '.join(files)}; `{upload}` copies them")
     for note in notes:
         print(f"note: {note}", file=sys.stderr)
+
+
+def plain_objects(ray_job: Object, *, auth: bool, retries: int, ttl: int | None, pods_per_replica: int) -> list[Object]:
+    """Return the objects that run what a RayJob would. They take its pod templates over, and change them."""
+    name = ray_job["metadata"]["name"]
+    objects = read_template("plain.yaml", name)
+    if account := head_group(ray_job)["template"]["spec"].get("serviceAccountName"):
+        objects = _with_account(objects, account)
+    if not _has_volume(head_group(ray_job)["template"]):
+        objects = _with_secret(objects, f"{name}-pods")
+    spec_of = {described["kind"]: described["spec"] for described in objects if "spec" in described}
+
+    train = shlex.split(ray_job["spec"]["entrypoint"])
+    head = _pod(head_group(ray_job), name, "head", auth)
+    container(head)["command"] += [f"--config={train[-1]}", f"--pods-per-replica={pods_per_replica}", "--", *train]
+    container(head)["ports"] = [port for port in container(head)["ports"] if port["name"] not in _UNUSED_PORTS]
+    container(head)["env"] += [
+        {"name": "RAY_ADDRESS", "value": "auto"},
+        _field("ZORAY_JOB_UID", "metadata.labels['batch.kubernetes.io/controller-uid']"),
+    ]
+    # The run's lock names its host. So a new head need not wait for the lock of a killed one to grow stale.
+    head["spec"]["hostname"] = f"{name}-head"
+    spec_of["Job"].update(backoffLimit=retries, template=head)
+    if ttl is not None:
+        spec_of["Job"]["ttlSecondsAfterFinished"] = ttl
+
+    worker = _pod(worker_group(ray_job), name, "worker", auth)
+    worker["spec"]["restartPolicy"] = "Always"
+    # A worker has no Ray while it waits for a head. It watches its raylet itself.
+    del container(worker)["startupProbe"], container(worker)["livenessProbe"]
+    spec_of["Deployment"]["template"] = worker
+    return objects
+
+
+def _with_account(objects: list[Object], account: str) -> list[Object]:
+    """Bind the run's Role to the user's account. That is not among the objects, which are deleted with the run."""
+    (binding,) = (described for described in objects if described["kind"] == "RoleBinding")
+    binding["subjects"][0]["name"] = account
+    return [described for described in objects if described["kind"] != "ServiceAccount"]
+
+
+def _has_volume(pod: Object) -> bool:
+    return any("persistentVolumeClaim" in volume for volume in pod["spec"]["volumes"])
+
+
+def _with_secret(objects: list[Object], name: str) -> list[Object]:
+    """Add the Secret of `launch.kubernetes._pods.PodFiles`. It names no data, so applying it again removes none."""
+    (role,) = (described for described in objects if described["kind"] == "Role")
+    rule = {"apiGroups": [""], "resources": ["secrets"], "resourceNames": [name], "verbs": ["get", "patch"]}
+    role["rules"].append(rule)
+    return [{"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}}, *objects]
+
+
+def _pod(group: Object, name: str, role: str, auth: bool) -> Object:
+    """Return a group's pod template, which runs `zoray pod ROLE` with the group's options of `ray start`."""
+    pod: Object = group["template"]
+    pod["metadata"]["labels"]["app.kubernetes.io/component"] = role
+    pod["spec"].setdefault("serviceAccountName", f"{name}-pods")
+    pod["spec"]["automountServiceAccountToken"] = True
+    options = {**group["rayStartParams"], "node-ip-address": "$(POD_IP)"}
+    container(pod)["command"] = ["zoray", "pod", role, name, *(f"--ray=--{key}={options[key]}" for key in options)]
+    if not _has_volume(pod):
+        container(pod)["command"].append("--secret")
+    environment = container(pod)["env"]
+    next(variable for variable in environment if variable["name"] == JOB_VARIABLE)["value"] = f"job/{name}"
+    environment.append(_field("POD_IP", "status.podIP"))
+    environment.append({"name": "RAY_AUTH_MODE", "value": "token" if auth else "disabled"})
+    if auth:
+        # The head makes the token, so no manifest contains it. Whoever mounts the volume can change the run anyway.
+        environment.append({"name": "RAY_AUTH_TOKEN_PATH", "value": str(VOLUME / ".pods" / name / "token")})
+    return pod
+
+
+def _field(variable: str, path: str) -> Object:
+    return {"name": variable, "valueFrom": {"fieldRef": {"fieldPath": path}}}

@@ -1,11 +1,10 @@
-"""How many worker pods a run has, and the CPUs, GPUs and memory of each."""
+"""How many worker pods a run has, the CPUs, GPUs and memory of each, and which pods may run on spot machines."""
 
 from __future__ import annotations
 
 import math
 import sys
 
-from launch.kubernetes.spot import tolerate
 from launch.kubernetes.templates import Object, container
 from zoray._core.schema import RunConfig
 from zoray.errors import ModelError
@@ -16,6 +15,13 @@ UNKNOWN_MEMORY = "8Gi"
 
 _UNKNOWN_GIB_PER_PROCESS = 16
 """GiB in that case for each process with CUDA or vLLM, whose libraries alone take up to 10 GiB."""
+
+SPOT_LABELS = {
+    "cloud.google.com/gke-spot": "true",
+    "eks.amazonaws.com/capacityType": "SPOT",
+    "karpenter.sh/capacity-type": "spot",
+    "kubernetes.azure.com/scalesetpriority": "spot",
+}
 
 
 def replicas_per_pod(config: RunConfig) -> int:
@@ -69,3 +75,28 @@ def size_workers(group: Object, config: RunConfig, memory: str, pods_per_replica
 def _sharing(config: RunConfig, pods_per_replica: int) -> int:
     """Return the number of replicas that have processes in one pod."""
     return replicas_per_pod(config) if pods_per_replica == 1 else 1
+
+
+def prefer_spot(pod: Object) -> None:
+    """Let a pod run on the spot machines of GKE, EKS, Karpenter and AKS, and prefer them."""
+    pod["tolerations"] = [*pod.get("tolerations", []), *map(tolerate, SPOT_LABELS)]
+    pod["affinity"] = {
+        "nodeAffinity": {
+            "preferredDuringSchedulingIgnoredDuringExecution": [
+                {"weight": 100, "preference": {"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]}}
+                for key, value in SPOT_LABELS.items()
+            ]
+        }
+    }
+
+
+def avoid_spot(pod: Object) -> None:
+    """Keep a pod off the spot machines."""
+    others = [{"key": key, "operator": "NotIn", "values": [value]} for key, value in SPOT_LABELS.items()]
+    needed = {"nodeSelectorTerms": [{"matchExpressions": others}]}
+    pod["affinity"] = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": needed}}
+
+
+def tolerate(taint: str) -> dict[str, str]:
+    """Return the toleration that lets a pod run on machines with this taint."""
+    return {"key": taint, "operator": "Exists", "effect": "NoSchedule"}

@@ -10,8 +10,7 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from launch.kubernetes._credentials import give_credentials
-from launch.kubernetes.options import check_options
+from launch.kubernetes._options import check_options, give_credentials
 from launch.kubernetes.templates import Object, container, read_ray_job, worker_group
 from zoray.errors import ResourceError
 

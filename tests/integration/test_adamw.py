@@ -8,8 +8,7 @@ from rich.console import Console
 
 from benchmarks.liar import negate_slopes
 from launch.control import Run
-from launch.training.halving import Trial, halve
-from launch.training.trials import Search
+from launch.training.tune import Search, Trial, halve
 from tests.integration.conftest import after, assert_same_result, kill, until_active
 from tests.integration.test_takeover import supervised
 

@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from launch.training.halving import Trial, compare, halve
-from launch.training.trials import Search
+from launch.training.tune import Search, Trial, compare, halve
 from tests.integration.conftest import Inputs, Launch
 from zoray._core.runs import RunFolder
 from zoray.errors import RunError

@@ -9,8 +9,7 @@ from random import Random
 
 import pytest
 
-from launch.training.halving import Losses, Result, Trial, compare, halve
-from launch.training.tune import _load
+from launch.training.tune import Losses, Result, Trial, _load, compare, halve
 
 
 def losses(trial: Trial, steps: int) -> Losses:

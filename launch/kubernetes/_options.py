@@ -1,9 +1,10 @@
-"""Checks of the options that name Kubernetes objects and amounts."""
+"""The options that name Kubernetes objects and amounts: their formats, and the credentials that they give a pod."""
 
 from __future__ import annotations
 
 import re
 
+from launch.kubernetes.templates import Object
 from zoray.errors import ConfigError
 
 _OBJECT_NAME = r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?"
@@ -25,3 +26,11 @@ def check_options(given: dict[str, str | None]) -> None:
         pattern, advice = OPTION_FORMATS[option]
         if value is not None and not re.fullmatch(pattern, value):
             raise ConfigError(f"{value!r} has the wrong format.", where=option, advice=advice)
+
+
+def give_credentials(pod: Object, service_account: str | None, image_pull_secret: str | None) -> None:
+    """Let a pod reach a bucket, and pull its image. Without an account, KubeRay gives each head a random new one."""
+    if service_account:
+        pod["spec"]["serviceAccountName"] = service_account
+    if image_pull_secret:
+        pod["spec"]["imagePullSecrets"] = [{"name": image_pull_secret}]
