@@ -16,7 +16,7 @@ from launch.results.stored import place_of
 from launch.serving._app import new_application
 from launch.serving.request import RequestError
 from launch.serving.served import Served
-from zoray._core.data.encoders.classification import tokenize_texts
+from zoray._core.data.encoders.supervised import tokenize_texts
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import ClassificationTask, RunConfig
 from zoray._core.trainables import make_trainable
