@@ -8,7 +8,7 @@ import pytest
 from tokenizers.processors import TemplateProcessing
 from transformers import AutoTokenizer
 
-from zoray._core.data.encoders.causal import CausalEncoder
+from zoray._core.data.encoders.supervised import CausalEncoder
 from zoray._core.data.load import load_task
 from zoray._core.schema import RunConfig
 from zoray.errors import DataError

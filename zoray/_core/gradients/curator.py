@@ -14,7 +14,7 @@ import torch
 
 from zoray._core.batches import Batches
 from zoray._core.data.base import Task
-from zoray._core.data.private_rows import PrivateRows
+from zoray._core.data.private_rows import PrivateRows, PrivateSplit
 from zoray._core.forward.batch import Batch
 from zoray._core.ledger.header import RecordedPrivacy
 from zoray._core.privacy.account import Account, Request
@@ -79,7 +79,9 @@ class Curator:
 
     @property
     def _rows(self) -> PrivateRows:
-        return self._task.private_rows
+        split = self._task.train_split
+        assert isinstance(split, PrivateSplit)
+        return split.audit
 
     def secret_of(self, replica: Replica, base_digest: int) -> Secret:
         """Return the source of a step's sample and noise. Other weights, as after a rollback, get another one."""
