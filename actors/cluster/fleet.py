@@ -109,8 +109,6 @@ class Fleet:
         """Let only replicas join that have the data with which the run began."""
         self.comparison = comparison_for(self._config, header)
 
-    _expect = expect
-
     def inherit(self, handover: Handover, config: RunConfig) -> None:
         """Go on with the replicas of an earlier coordinator, and start new ones with this configuration."""
         self._config = config

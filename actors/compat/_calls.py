@@ -19,11 +19,6 @@ _NO_HEADER: dict[str, Any] = {"identity": {"proof": {}}}
 """SPSA needs nothing from a ledger's header. With this one, a replica follows its own self-check."""
 
 
-def settings_without_header(current: Function) -> Function:
-    """Accept `settings(config, eval_batches)`."""
-    return either(lambda config, eval_batches: current(config, eval_batches, _NO_HEADER), current)
-
-
 def join_without_header(current: Function) -> Function:
     """Accept `ReplicaActor.join(genesis, agreed)`."""
     return either(lambda self, genesis, agreed: current(self, _NO_HEADER, genesis, agreed), current)

@@ -241,8 +241,8 @@ def redaction_for(config: RunConfig) -> Redaction:
     """Return the redaction of a replica with this configuration."""
     if not config.hides_data:
         return Redaction()
-    away, at_site = (_Private, _PrivateAtSite) if config.privacy else (_HiddenData, _AtSite)
-    return (away if config.site is None else at_site)(config)
+    without_site, at_site = (_Private, _PrivateAtSite) if config.privacy else (_HiddenData, _AtSite)
+    return (without_site if config.site is None else at_site)(config)
 
 
 def redacted_unless_terminal(config: RunConfig) -> AbstractContextManager[None]:

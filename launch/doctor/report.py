@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 
-from zoray.errors import ZorayError, _as_sentence, reason
+from zoray.errors import ZorayError, reason
 
 _SECRET_NAME = re.compile("TOKEN|SECRET|PASSW|CREDENTIAL|KEY", re.IGNORECASE)
 """Pattern of the names of environment variables whose values are secrets."""
@@ -52,7 +52,8 @@ class Result:
     def __str__(self) -> str:
         text = f"{self.status:<8} {self.check:<13} {self.machine}: {self.detail}"
         if self.advice:
-            text += f"\n{'':<8} to do: {_as_sentence(self.advice)}"
+            to_do = str(ZorayError("", advice=self.advice)).lstrip()  # worded as in any error
+            text += f"\n{'':<8} {to_do}"
         return without_secrets(text)
 
 
