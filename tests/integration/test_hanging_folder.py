@@ -19,7 +19,7 @@ def test_the_only_replica_goes_on_to_the_end(inputs: Inputs, launch: Launch, tmp
 
     async def lose_the_mount(coordinator) -> None:
         (replica,) = coordinator.fleet._replicas.values()
-        await replica.call("__ray_call__", hang)
+        await replica.actors[0].__ray_call__.remote(hang)
 
     config = inputs.config(replicas=1, max_steps=8, save_steps=2, snapshot_dir=str(tmp_path))
     ran = launch(config, at=after({3: lose_the_mount}))

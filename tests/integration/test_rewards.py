@@ -72,7 +72,7 @@ def test_endless_requests_pause_a_run_and_change_nothing(inputs: Inputs, launch:
 
     async def note(coordinator: Any) -> None:
         (replica,) = coordinator.fleet._replicas.values()
-        paused.extend(await replica.call("__ray_call__", lambda actor: actor._yielding._paused))
+        paused.append(await replica.actors[0].__ray_call__.remote(lambda actor: actor._yielding._paused))
 
     with ExitStack() as requests:
         actions = {1: note, 2: lambda run: requests.enter_context(serving_request(run.ledger.genesis)), 4: note}
@@ -152,14 +152,14 @@ def test_vllm_samples_for_a_policy_gradient_with_the_current_adapter(inputs, lau
 
     def compare(actor):
         """Return how far vLLM's log-probabilities are from torch's, with the adapter and without."""
-        batch = actor._estimator.loss.batch(actor.replica, 0, actor.task.batch([0, 1]))
-        with actor.replica.sketcher(batch).inference() as losses_of:
-            both = losses_of(batch).by_token, batch["_reference"]
-        return [float((costs + batch["_sampled"]).abs().max()) for costs in both]
+        rows = actor.worker.recipe.source.samples(actor.replica, 0, actor.task.batch([0, 1])).rows
+        with actor.replica.prepared_sketcher.inference() as losses_of:
+            both = losses_of(rows.batch).by_token, rows.reference
+        return [float((costs + rows.sampled).abs().max()) for costs in both]
 
     async def ask(coordinator):
         (replica,) = coordinator.fleet._replicas.values()
-        gaps.extend(await replica.call("__ray_call__", compare))
+        gaps.append(await replica.actors[0].__ray_call__.remote(compare))
 
     config = inputs.config(model=str(make_model("llama", tmp_path, **sizes)), task=rewarded, replicas=1, **keys)
     ran = launch(config, at=after({12: ask}))
