@@ -34,7 +34,7 @@ from zoray._core.codecs.base import (
     robust_mean,
     wrong_sizes,
 )
-from zoray._core.ledger.commits import SLOPE_BLOCK, RoundedSlopes, float32
+from zoray._core.ledger.commits import SLOPE_BLOCK, Commit, RoundedSlopes, float32
 from zoray._core.methods.base import mean
 from zoray._core.records import NOT_FINITE, PassResult, PassSketches
 from zoray._core.update.exact import row_sums
@@ -170,6 +170,15 @@ def committed_gradient(slopes: RoundedSlopes, seed: int, step: int, device: torc
     # float32 holds these integers too, but a global setting of torch can lower the precision of its products.
     gradient: torch.Tensor = (levels.double() @ arrays.put(both.matrix.T).double()).float()
     return gradient.mul_(factors * (1 / both.length))
+
+
+def commit_integers(commit: Commit) -> npt.NDArray[np.integer[Any]]:
+    """Return the integers of a commit, in the order of its record: levels of slopes, or sketches and coefficients."""
+    if commit.slopes:
+        levels, _ = Rounding(commit.slopes.bits).decode(commit.slopes.scales, commit.slopes.packed)
+        return np.asarray(levels, np.int16).reshape(-1)
+    sketched = np.frombuffer(commit.sketches.coefficients if commit.sketches else b"", np.int8)
+    return np.concatenate([sketched, np.array(commit.coefficients, np.int8)])
 
 
 class _Grid(NamedTuple):
