@@ -1,17 +1,26 @@
-"""The figures that a run records of each step besides those of its commit: its speed, and its completions."""
+"""The figures that a run records from step to step besides those of its commits: its curve, speed and completions."""
 
 from __future__ import annotations
 
+import math
 import time
 from abc import ABC, abstractmethod
 from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import fields, replace
+from statistics import fmean, median_low
 
-from actors.reporting.status import Progress
-from actors.reporting.step_times import Split, StepTimes
+import numpy as np
+
+from actors.reporting.status import Points, Progress, Split
 from zoray._core.protocol.messages import StepRecord
 from zoray._core.rollouts.statistics import CompletionSums, step_columns
+
+RECENT = 50
+"""Number of steps over which times are averaged."""
+
+_STALL_FACTOR = 5.0
+"""Multiple of the median time above which a step has waited for something, such as a new replica."""
 
 _WINDOW = 10
 """Number of steps that a warning about completions rests on."""
@@ -20,6 +29,68 @@ _FIRST_STEPS = 3
 """Number of steps after which a run that has had no signal at all is warned."""
 
 _COLLAPSED_SHARE = 0.95
+
+
+class Curve:
+    """Means of a noisy quantity over groups of `width` steps, for the live view of a run of any length.
+
+    The width doubles when there are more than `limit` groups. That number must be even.
+    """
+
+    def __init__(self, limit: int = 128) -> None:
+        self.limit = limit
+        self.width = 1
+        self._sums = np.zeros((limit, 3))  # of each group's steps, values and ones
+
+    @classmethod
+    def of(cls, values: Iterable[tuple[int, float]], limit: int = 128) -> Curve:
+        """Return the curve of (step, value) pairs."""
+        curve = cls(limit)
+        for step, value in values:
+            curve.add(step, value)
+        return curve
+
+    @property
+    def points(self) -> Points:
+        """Return the (mean step, mean value) of each group that has a finite value."""
+        return tuple((steps / count, values / count) for steps, values, count in self._sums.tolist() if count)
+
+    def add(self, step: int, value: float) -> None:
+        """Add the value of a step; values that are not finite are ignored."""
+        while step // self.width >= self.limit:
+            merged = self._sums[::2] + self._sums[1::2]
+            self._sums = np.concatenate([merged, np.zeros_like(merged)])
+            self.width *= 2
+        if math.isfinite(value):
+            self._sums[step // self.width] += (step, value, 1)
+
+
+class StepTimes:
+    """The times of a run's recent steps."""
+
+    def __init__(self) -> None:
+        self._recent: deque[Split] = deque(maxlen=RECENT)
+        self._processes: int | None = None
+        self._outdated = False
+
+    def add(self, split: Split, processes: int) -> None:
+        """Note a step, and the number of replica processes at its end.
+
+        When that number changes, the times so far are dropped, but only after a whole step with the new number. So is
+        the time of the first step, which warms the replicas up.
+        """
+        changed = processes != self._processes
+        if self._outdated and not changed:
+            self._recent.clear()
+        self._outdated = changed
+        self._processes = processes
+        self._recent.append(split)
+
+    def usual(self) -> Split:
+        """Return the mean of the recent steps, without those that have stalled."""
+        limit = _STALL_FACTOR * median_low(split.total for split in self._recent)
+        splits = [split for split in self._recent if split.total <= limit]
+        return Split(*(fmean(getattr(split, part.name) for split in splits) for part in fields(Split)))
 
 
 class Figures(ABC):

@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from actors.reporting._figures import Figures
-from actors.reporting.status import Progress
-from actors.reporting.step_times import Split
+from actors.reporting.status import Progress, Split
 from zoray._core.protocol.messages import StepRecord
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig

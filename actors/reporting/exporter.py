@@ -11,7 +11,7 @@ from typing import Any
 import psutil
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics
 
-from actors.reporting.step_times import Split
+from actors.reporting.status import Split
 from zoray._core import __version__
 from zoray._core.evaluation import LOSS, CompletionReport, Evaluation, Metric
 from zoray._core.protocol.membership import Membership, ReplicaPhase

@@ -10,12 +10,10 @@ from typing import Any
 
 import numpy as np
 
-from actors.reporting._figures import Completions, Figures, Speed
+from actors.reporting._figures import Completions, Curve, Figures, Speed
 from actors.reporting._privacy import Budget
-from actors.reporting.curve import Curve
 from actors.reporting.exporter import Exporter
-from actors.reporting.status import Progress
-from actors.reporting.step_times import Split
+from actors.reporting.status import Progress, Split
 from actors.reporting.trackers import Trackers
 from actors.storage.run_log import file_logger
 from zoray._core.evaluation import LOSS, CompletionReport, Evaluation, Metric
@@ -33,8 +31,6 @@ _MOST_WARNINGS = 10
 
 _SAMPLE_LENGTH = 1000
 """Number of characters of a completion that the table of steps keeps."""
-
-_EVALUATION_KEYS = tuple(field.name for field in fields(Evaluation))
 
 
 class Journal:
@@ -108,7 +104,7 @@ class Journal:
         for row in self.folder.rows("evaluations"):
             is_comparable = row.get("data", eval_digest) == eval_digest
             if is_comparable:
-                self._evaluated(Evaluation(*(row[key] for key in _EVALUATION_KEYS)))
+                self._evaluated(Evaluation(*(row[field.name] for field in fields(Evaluation))))
         if eval_digest and not is_comparable:
             self.warn(
                 "the held-out data (task.eval, max_eval_samples) or the function that scores them have changed: "
@@ -117,9 +113,9 @@ class Journal:
 
     def rewind(self, step: int) -> None:
         """Forget what was recorded of `step` and later steps: their commits are gone, and will be computed again."""
-        for table in ("steps", "evaluations", "digests"):
-            # An evaluation and a digest at `step` are of weights that stay.
-            self.folder.forget(table, step - 1 if table == "steps" else step)
+        self.folder.forget("steps", step - 1)
+        for table in ("evaluations", "digests"):  # those at `step` are of weights that stay
+            self.folder.forget(table, step)
         self._curve = Curve.of((int(row["step"]), row["loss"]) for row in self.folder.scan("steps"))
         self.progress = replace(self.progress, step=step, curve=self._curve.points)
         self._speed.rewind(self.folder.last("steps") or {})
@@ -259,9 +255,8 @@ class Journal:
 
     def _warn_of_update(self, step: int, update: StepUpdate) -> None:
         if update.step_factor < self._step_factor:
-            self.warn(
-                f"step {step}: the loss has risen, so steps are {update.step_factor:g} times as long from here on"
-            )
+            factor = f"{update.step_factor:g}"
+            self.warn(f"step {step}: the loss has risen, so steps are {factor} times as long from here on")
         self._step_factor = update.step_factor
         if update.share_left_out and update.commit.applied:
             share = f"{update.share_left_out:.0%}"

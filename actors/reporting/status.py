@@ -4,9 +4,19 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from actors.reporting.curve import Points
-from actors.reporting.step_times import Split
 from zoray._core.evaluation import LOSS, Evaluation, Metric
+
+Points = tuple[tuple[float, float], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Split:
+    """Mean seconds of a recent step, and what they went to (per replica). Evaluations are not part of a step."""
+
+    total: float = 0.0
+    probe: float = 0.0
+    commit: float = 0.0
+    wait: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +104,6 @@ class RunStatus:
     """A run in progress.
 
     Attributes:
-        run: Name of the run.
         state: "starting", "running", "stopping", or the reason of its end.
         target, replicas: Number of replicas that it should have, and those that are starting, active or leaving.
         faults: Counters by kind.

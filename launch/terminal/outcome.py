@@ -44,10 +44,8 @@ def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
         lines.append(f"the best evaluated step is the last one, {max(evaluations)}")
     if others := [row["step"] for row in rows if row["step"] not in evaluations]:
         again = f"`zoray eval {folder.reference} --step {others[0]}` evaluates that step anew"
-        changed = (
-            "the sites that took part, or their data," if "sites" in rows[-1] else "the held-out data or their scoring"
-        )
-        lines.append(f"earlier evaluations are left out, because {changed} changed: {again}")
+        cause = "sites that took part, or their data," if "sites" in rows[-1] else "held-out data or their scoring"
+        lines.append(f"earlier evaluations are left out, because the {cause} changed: {again}")
     if max(evaluations) < step:
         lines.append(f"not evaluated after {step} steps: `zoray eval {folder.reference}` does it")
     return lines

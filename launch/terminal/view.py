@@ -48,11 +48,10 @@ def view(status: RunStatus, width: int) -> RenderableType:
     doing = status.state if status.state == "stopping" else progress.activity
     grid = Table.grid(padding=(0, 2))
     grid.add_row(Text("progress", "dim"), ProgressBar(total=progress.max_steps, completed=progress.step, width=60))
-    replicas = describe_replicas(
-        status.target, status.count("active"), status.count("starting"), bool(progress.refusal)
-    )
+    active = status.count("active")
+    replicas = describe_replicas(status.target, active, status.count("starting"), bool(progress.refusal))
     grid.add_row(Text("cluster", "dim"), Text(replicas))
-    if progress.refusal and status.count("active") < status.target:
+    if progress.refusal and active < status.target:
         grid.add_row(Text("refused", "dim"), Text(progress.refusal, overflow="fold", no_wrap=False))
     for label, value in facts(progress):
         grid.add_row(Text(label, "dim"), Text(value))

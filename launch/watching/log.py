@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
-from functools import partial
+from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -16,10 +15,10 @@ from rich.table import Table
 from launch.summary import in_progress, to_json
 from launch.terminal.console import plain_console
 from zoray._core.codecs.slopes import Rounding
-from zoray._core.ledger.attendance import attendance
 from zoray._core.ledger.commits import Commit
 from zoray._core.ledger.log import Ledger
 from zoray._core.runs import RunFolder
+from zoray._core.sites import site_columns
 from zoray.errors import RunError
 
 _SHOWN = ("step", "loss", "learning_rate", "gradient_rms", "norm", "seconds")
@@ -40,15 +39,14 @@ def log(run: str, as_json: bool, parquet: Path | None, last: int | None, output_
     folder = RunFolder.find(run, output_dir)
     console = plain_console()
     ledger = open_ledger(folder)
-    sites = sorted(ledger.header.get("sites", ()))
-    lists = {"sites": partial(attendance, sites=sites)} if sites else {}
-    rows = _rows(ledger, max(0, ledger.next_step - last) if last else 0, folder, lists)
+    rows = _rows(ledger, max(0, ledger.next_step - last) if last else 0, folder)
     if parquet is not None:
         console.print(f"{_write_parquet(rows, parquet)} commits: {parquet}")
     elif as_json:
         for row in rows:
             print(to_json({**row, "coefficients": row["coefficients"].tolist()}))
     else:
+        lists = site_columns(ledger.header)
         table = Table(*_SHOWN, "hash", *lists, box=None, pad_edge=False)
         for row in rows:
             numbers = (_cell(row[name]) for name in _SHOWN)
@@ -72,10 +70,9 @@ def open_ledger(folder: RunFolder, quick: bool = True) -> Ledger:
     return ledger
 
 
-def _rows(
-    ledger: Ledger, start: int, folder: RunFolder, lists: Mapping[str, Callable[[Commit], list[str]]]
-) -> Iterator[dict[str, Any]]:
-    """Yield the row of each commit from `start` on. `lists` makes further columns, each a list of names."""
+def _rows(ledger: Ledger, start: int, folder: RunFolder) -> Iterator[dict[str, Any]]:
+    """Yield the row of each commit from `start` on."""
+    lists = site_columns(ledger.header)
     metrics = {int(row["step"]): row for row in folder.rows("steps")}
     is_private = "privacy.epsilon" in ledger.header.get("mathematics", {})
     for commit in ledger.commits(start):

@@ -13,11 +13,7 @@ from zoray._core.rollouts.statistics import OF_FUNCTION, by_function
 from zoray._core.runs import RunFolder
 from zoray.errors import ConfigError, RunError
 
-_PHASES = (
-    ("probe_seconds", "probe", "#4c78a8"),
-    ("commit_seconds", "commit", "#e45756"),
-    ("wait_seconds", "wait", "#bbbbbb"),
-)
+_PHASE_COLORS = {"probe": "#4c78a8", "commit": "#e45756", "wait": "#bbbbbb"}
 
 
 def plot(run: str, to: Path | None, output_dir: str) -> None:
@@ -124,12 +120,12 @@ def _draw_epsilon(axis: Any, rows: list[dict[str, Any]]) -> None:
 
 def _draw_time(axis: Any, rows: list[dict[str, Any]]) -> None:
     x = [row["step"] for row in rows]
-    parts = [[row[key] for row in rows] for key, *_ in _PHASES]
+    parts = [[row[f"{phase}_seconds"] for row in rows] for phase in _PHASE_COLORS]
     if len(rows) == 1:
         # A stack over one point has no area.
         x = [x[0] - 0.5, x[0] + 0.5]
         parts = [part * 2 for part in parts]
-    axis.stackplot(x, *parts, labels=[label for _, label, _ in _PHASES], colors=[color for *_, color in _PHASES])
+    axis.stackplot(x, *parts, labels=list(_PHASE_COLORS), colors=list(_PHASE_COLORS.values()))
     typical = sorted(row["seconds"] for row in rows)[int(0.98 * (len(rows) - 1))]
     axis.set(title="seconds per step", ylim=(0, 1.3 * typical or 1))
     axis.legend(loc="upper right", fontsize=8)

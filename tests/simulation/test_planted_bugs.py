@@ -12,7 +12,7 @@ from actors.coordinator import Coordinator
 from actors.storage.run_ledger import read_end
 from tests.simulation import simulator
 from tests.simulation.simulator import InvariantError, Simulation, with_a_liar
-from zoray._core.protocol import checks, decide, state_machine
+from zoray._core.protocol import assign, checks, decide, state_machine
 from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.messages import AppendCommit, CommitDurable
 from zoray._core.protocol.tolerance import Tolerance
@@ -75,7 +75,7 @@ def blame_the_majority(state, item, wrong, right, actions):
         (state_machine, "_accept", let_results_depend_on_the_replica),
         (state_machine, "_defect", lambda state, reply: None),
         (state_machine, "_tick", lambda *_: None),
-        (state_machine, "remove", lambda state, name: state.members.pop(name, None)),
+        (assign, "remove", lambda state, name: state.members.pop(name, None)),
         (simulator, "read_end", forget_the_method_on_resume),
         (Coordinator, "_carry_out", append_without_checking_the_term),
         (simulator.Replica, "_apply", apply_twice),

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from actors.reporting.exporter import Exporter
-from actors.reporting.step_times import Split
+from actors.reporting.status import Split
 from tests.simulation.model import spsa
 from tests.unit.test_journal import record
 from zoray._core.evaluation import REWARD, Evaluation

@@ -13,8 +13,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from actors.reporting.status import Progress, ReplicaStatus, RunStatus
-from actors.reporting.step_times import Split
+from actors.reporting.status import Progress, ReplicaStatus, RunStatus, Split
 from launch.control import Run
 from launch.summary import summarize
 from launch.terminal.display import Display

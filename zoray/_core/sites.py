@@ -7,12 +7,13 @@ the ledger depends on which sites took part, and on nothing else.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Protocol
 
-from zoray._core.ledger.attendance import own_state, with_attendance
+from zoray._core.ledger.attendance import attendance, own_state, with_attendance
+from zoray._core.ledger.commits import Commit
 from zoray._core.ledger.header import Header
 from zoray._core.methods.base import total
 from zoray._core.methods.probes import StepUpdate
@@ -91,6 +92,12 @@ def site_weights(config: RunConfig, rows: Sequence[int]) -> dict[str, float]:
     if not config.sites or config.site:
         return {}
     return {name: site.weight or max(1, size) for (name, site), size in zip(config.sites.items(), rows, strict=True)}
+
+
+def site_columns(header: Header) -> dict[str, Callable[[Commit], list[str]]]:
+    """Return the columns that sites add to `zoray log`, each with the function that reads it from a commit."""
+    sites = sorted(header.get("sites", ()))
+    return {"sites": partial(attendance, sites=sites)} if sites else {}
 
 
 def with_sites(settings: Settings, committer: _OneSite, config: RunConfig, header: Header) -> Settings:

@@ -221,9 +221,5 @@ def _must_give_digest(state: State, name: str) -> bool:
         return False
     if state.comparing_all or not state.members[name].proven:
         return True
-    witnesses = [
-        other
-        for other, member in state.members.items()
-        if member.proven and (other in state.digests or member.kind is Kind.DIGEST)
-    ]
-    return len(witnesses) < _WITNESSES
+    asked = (member for other, member in state.members.items() if other in state.digests or member.kind is Kind.DIGEST)
+    return sum(member.proven for member in asked) < _WITNESSES

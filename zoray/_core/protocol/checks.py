@@ -177,17 +177,13 @@ def _ask_another(state: State, item: Item, now: float, actions: list[Action]) ->
     """Ask for a further result, first on a machine that has not voted. Return whether one can be expected."""
     voters = _voters(state.votes[item])
     asked = {*voters, *state.asked[item]}
-    others = [
-        name
-        for name, member in state.members.items()
-        if name not in asked and not member.draining and not member.misses
-    ]
+    able = (name for name, member in state.members.items() if not member.draining and not member.misses)
     independent = _independence(state)
-    independence = {name: sum(independent(name, voter) for voter in voters) for name in others}
+    independence = {name: sum(independent(name, voter) for voter in voters) for name in able if name not in asked}
     best = max(independence.values(), default=0)
     if best == 0 or len(asked) >= _MAX_ASKED:
         return False
-    if idle := [name for name in others if independence[name] == best and name in state.idle]:
+    if idle := [name for name, count in independence.items() if count == best and name in state.idle]:
         _ask(state, idle[0], item, now, actions)
     return True
 

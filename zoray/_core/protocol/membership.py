@@ -276,9 +276,7 @@ def check_target(target: int) -> None:
 def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Membership, tuple[MembershipAction, ...]]:
     """Decide which replicas to start and to end after an event. Names of unknown replicas are ignored.
 
-    Args:
-        state: State before the event. It is not changed.
-        now: The coordinator's clock in seconds. It must not go backwards.
+    The given state is not changed. `now` is the coordinator's clock in seconds, and must not go backwards.
     """
     if state.over:
         return state, ()
@@ -290,9 +288,7 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
             state.seen = at
             in_use = {node: state.host(node) for place in state.replicas.values() for node in place.nodes}
             state.hosts = in_use | {view.node: view.host for view in nodes}
-            state.failing = {
-                node: machine for node, machine in state.failing.items() if _is_still_failing(state, node, now)
-            }
+            state.failing = {node: entry for node, entry in state.failing.items() if _is_failing(state, node, now)}
             for view in nodes:
                 if view.draining:
                     _leave(state, view.node, now, actions)
@@ -329,7 +325,7 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
     return state, tuple(actions)
 
 
-def _is_still_failing(state: Membership, node: str, now: float) -> bool:
+def _is_failing(state: Membership, node: str, now: float) -> bool:
     """Return whether no replica that was started on a machine after its last failure has worked for a while."""
     worked = any(
         place.started >= state.failing[node].retry_at and now - place.since >= _HEALTHY_AFTER

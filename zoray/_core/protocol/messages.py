@@ -119,9 +119,8 @@ class Failed:
         if not isinstance(error, ZorayError):
             return Failed(replica, item, f"{type(error).__name__}: {error}")
         reason = f"{error.what.rstrip('.')} ({error.where})" if error.where else error.what
-        return Failed(
-            replica, item, reason, error.advice, isinstance(error, ConfigError), isinstance(error, ResourceError)
-        )
+        fatal = isinstance(error, ConfigError)
+        return Failed(replica, item, reason, error.advice, fatal, lacks_resources=isinstance(error, ResourceError))
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,18 +166,8 @@ class Computed:
     error: Exception | None = None
 
 
-Event = (
-    Reply
-    | Tick
-    | CommitDurable
-    | ReplicaReady
-    | ReplicaLost
-    | Failed
-    | StopRequested
-    | RemoveReplica
-    | Rewound
-    | Computed
-)
+ReplicaEvent = ReplicaReady | ReplicaLost | Reply | Failed
+Event = ReplicaEvent | Tick | CommitDurable | Rewound | Computed | StopRequested | RemoveReplica
 
 
 # Actions

@@ -11,18 +11,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from zoray._core.evaluation import LOSS, Metric
 from zoray._core.methods.probes import StepUpdate
-from zoray._core.protocol.messages import (
-    Action,
-    Compute,
-    Computed,
-    Counters,
-    Failed,
-    Finish,
-    Item,
-    Kind,
-    Payload,
-    StopRequested,
-)
+from zoray._core.protocol.messages import Action, Compute, Computed, Counters, Event, Finish, Item, Kind, Payload
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.records import PassResult
 
@@ -256,7 +245,7 @@ class State:
     left_out: frozenset[Item] = frozenset()
     computing: Compute | None = None
     computed: Computed | None = None
-    postponed: tuple[StopRequested | Failed, ...] = ()
+    postponed: tuple[Event, ...] = ()
 
     @property
     def is_writing(self) -> bool:

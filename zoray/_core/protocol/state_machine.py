@@ -11,40 +11,11 @@ import math
 from dataclasses import replace
 
 from zoray._core.evaluation import Evaluation
-from zoray._core.protocol.assign import (
-    assign_late_items,
-    assign_work,
-    end_items,
-    is_open,
-    note_duration,
-    note_reader,
-    release,
-    remove,
-    timeout,
-)
+from zoray._core.protocol import assign, messages
 from zoray._core.protocol.checks import take_vote
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS, close, committed, decide, give_up
 from zoray._core.protocol.digests import compare_late_digests
-from zoray._core.protocol.messages import (
-    Action,
-    CommitDurable,
-    Computed,
-    DigestValue,
-    Event,
-    Failed,
-    Finish,
-    Kind,
-    Release,
-    RemoveReplica,
-    ReplicaLost,
-    ReplicaReady,
-    Reply,
-    Rewound,
-    StopRequested,
-    Tick,
-    Warn,
-    replica_owner,
-)
+from zoray._core.protocol.messages import Action, DigestValue, Event, Finish, Kind, Release, Warn, replica_owner
 from zoray._core.protocol.state import Member, Phase, Result, State, has_newcomers, open_step
 from zoray._core.records import PassResult
 
@@ -76,9 +47,7 @@ _MAX_FAILURES = 3
 def transition(state: State, event: Event, now: float) -> tuple[State, tuple[Action, ...]]:
     """Decide what the coordinator does about one event. After `Finish`, events have no effect.
 
-    Args:
-        state: State before the event. It is not changed.
-        now: The coordinator's clock in seconds. It must not go backwards.
+    The given state is not changed. `now` is the coordinator's clock in seconds, and must not go backwards.
     """
     if state.phase is Phase.FINISHED:
         return state, ()
@@ -95,32 +64,32 @@ def transition(state: State, event: Event, now: float) -> tuple[State, tuple[Act
 
 def _handle(state: State, event: Event, now: float, actions: list[Action]) -> None:
     match event:
-        case StopRequested() | Failed() if state.is_writing:
+        case messages.StopRequested() | messages.Failed() if state.is_writing:
             # A run that ended now would name a step at which its ledger does not end, and lose the step's record.
             state.postponed += (event,)
-        case Reply():
+        case messages.Reply():
             _reply(state, event, now, actions)
-        case Tick():
+        case messages.Tick():
             _tick(state, now, actions)
-        case CommitDurable():
+        case messages.CommitDurable():
             committed(state, event.step, now, actions)
-        case ReplicaReady():
+        case messages.ReplicaReady():
             _ready(state, event, actions)
-        case ReplicaLost():
+        case messages.ReplicaLost():
             state.expected -= {event.replica}
-            if remove(state, event.replica):
+            if assign.remove(state, event.replica):
                 state.count("lost")
                 actions.append(Warn(f"replica {event.replica} is lost: {event.reason}"))
-        case Failed():
+        case messages.Failed():
             _failed(state, event, actions)
-        case StopRequested():
+        case messages.StopRequested():
             _stop(state, now, actions)
-        case RemoveReplica(name) if name in state.members:
+        case messages.RemoveReplica(name) if name in state.members:
             state.members[name] = replace(state.members[name], draining=True)
-            end_items(state, name, (), actions)
-        case Rewound():
+            assign.end_items(state, name, (), actions)
+        case messages.Rewound():
             _rewound(state, event, now)
-        case Computed() if event.request is state.computing:  # any other is obsolete
+        case messages.Computed() if event.request is state.computing:  # any other is obsolete
             state.computed = event
 
 
@@ -136,10 +105,10 @@ def _proceed(state: State, now: float, actions: list[Action]) -> None:
     elif state.missing == 0:
         decide(state, now, actions)
     if state.takes_results:
-        assign_work(state, now, actions)
+        assign.assign_work(state, now, actions)
 
 
-def _reply(state: State, event: Reply, now: float, actions: list[Action]) -> None:
+def _reply(state: State, event: messages.Reply, now: float, actions: list[Action]) -> None:
     """Take a result, and note what it tells of its replica."""
     name = event.replica
     item = event.item
@@ -149,10 +118,10 @@ def _reply(state: State, event: Reply, now: float, actions: list[Action]) -> Non
         return
     if defect := _defect(state, event):
         state.count("failed")
-        release(state, name, f"its reply to the {item} is malformed, with {defect}", actions, fault=True)
+        assign.release(state, name, f"its reply to the {item} is malformed, with {defect}", actions, fault=True)
         return
     _accept(state, event, now)
-    note_reader(state, name, item)
+    assign.note_reader(state, name, item)
     if item.kind is Kind.DIGEST and item.step in state.late_digests and state.takes_results:
         compare_late_digests(state, item.step, actions)
         if name not in state.members:
@@ -163,12 +132,12 @@ def _reply(state: State, event: Reply, now: float, actions: list[Action]) -> Non
     pass_seconds = seconds if last and item.kind is Kind.PASS else member.pass_seconds
     state.members[name] = replace(member, held=max(member.held, item.step), misses=0, pass_seconds=pass_seconds)
     if last:
-        note_duration(state, item.kind, seconds, member.owner)
+        assign.note_duration(state, item.kind, seconds, member.owner)
     if item in member.items:
-        end_items(state, name, (item,), actions)
+        assign.end_items(state, name, (item,), actions)
 
 
-def _defect(state: State, reply: Reply) -> str | None:
+def _defect(state: State, reply: messages.Reply) -> str | None:
     """Describe what is malformed in a reply, or return None. All that reads results later relies on this check.
 
     A plausible result with wrong numbers is a matter for `checks` and `digests`.
@@ -188,7 +157,7 @@ def _defect(state: State, reply: Reply) -> str | None:
     return "the result of another kind of item"
 
 
-def _accept(state: State, event: Reply, now: float) -> None:
+def _accept(state: State, event: messages.Reply, now: float) -> None:
     """Count a result if it is the first one for an item of this step. Others change nothing."""
     name = event.replica
     item = event.item
@@ -200,7 +169,7 @@ def _accept(state: State, event: Reply, now: float) -> None:
             state.count("stale")
     elif item.kind is Kind.DIGEST and isinstance(payload, DigestValue):
         state.digests[name] = payload.digest
-    elif not is_open(state, item):
+    elif not assign.is_open(state, item):
         if not take_vote(state, event):
             state.count("duplicates")
     else:
@@ -211,7 +180,7 @@ def _accept(state: State, event: Reply, now: float) -> None:
             state.opened = now
 
 
-def _ready(state: State, event: ReplicaReady, actions: list[Action]) -> None:
+def _ready(state: State, event: messages.ReplicaReady, actions: list[Action]) -> None:
     name = event.replica
     state.expected -= {name}
     if state.phase is Phase.REWINDING:
@@ -223,10 +192,10 @@ def _ready(state: State, event: ReplicaReady, actions: list[Action]) -> None:
     state.comparing = state.comparing or (state.phase is Phase.PROBING and has_newcomers(state))
 
 
-def _failed(state: State, event: Failed, actions: list[Action]) -> None:
+def _failed(state: State, event: messages.Failed, actions: list[Action]) -> None:
     name = event.replica
     item = event.item
-    member = state.members.get(event.replica)
+    member = state.members.get(name)
     if member is None or item not in member.items:
         return
     state.count("failed")
@@ -237,7 +206,7 @@ def _failed(state: State, event: Failed, actions: list[Action]) -> None:
         return
     remedy = f" ({event.advice})" if event.advice else ""
     actions.append(Warn(f"replica {name} failed in the {item}: {event.reason}{remedy}"))
-    if item.kind is Kind.SNAPSHOT and is_open(state, item):
+    if item.kind is Kind.SNAPSHOT and assign.is_open(state, item):
         # A snapshot only shortens replay: the next one will do.
         state.results[item] = Result(name, None)
     elif item.step == state.step and item not in state.results:
@@ -253,9 +222,9 @@ def _failed(state: State, event: Failed, actions: list[Action]) -> None:
     state.members[name] = replace(member, misses=member.misses + 1)
     if member.misses + 1 >= _MAX_MISSES:
         what = f"it failed {member.misses + 1} times in a row, last in the {item}: {event.reason}"
-        release(state, name, what, actions, fault=True)
+        assign.release(state, name, what, actions, fault=True)
     else:
-        end_items(state, name, (item,), actions)
+        assign.end_items(state, name, (item,), actions)
 
 
 def _tick(state: State, now: float, actions: list[Action]) -> None:
@@ -264,7 +233,7 @@ def _tick(state: State, now: float, actions: list[Action]) -> None:
     for name, member in tuple(state.members.items()):
         if ending and state.stopping and member.kind is Kind.SNAPSHOT and now - state.opened > _STOP_TIMEOUT:
             actions.append(Warn(f"the {member.items[0]} is given up, and the weights of {name} are not compared"))
-            release(state, name, "the run stops", actions)
+            assign.release(state, name, "the run stops", actions)
             continue
         if member.kind is None or now - member.since <= _overdue_after(state, member, ending):
             continue
@@ -272,17 +241,17 @@ def _tick(state: State, now: float, actions: list[Action]) -> None:
         state.members[name] = replace(member, misses=member.misses + 1)
         if member.misses + 1 >= (_FINAL_MISSES if ending else _MAX_MISSES):
             what = f"no reply to {member.misses + 1} assignments, the last one the {member.items[0]}"
-            release(state, name, what, actions, fault=True)
+            assign.release(state, name, what, actions, fault=True)
         else:
-            end_items(state, name, member.items, actions)
+            assign.end_items(state, name, member.items, actions)
     if state.takes_results:
-        assign_work(state, now, actions)
-        assign_late_items(state, now, actions)
+        assign.assign_work(state, now, actions)
+        assign.assign_late_items(state, now, actions)
 
 
 def _overdue_after(state: State, member: Member, ending: bool) -> float:
     """Return the seconds after which a busy replica's request or reply counts as lost."""
-    seconds = _OVERDUE_FACTOR * timeout(state, member)
+    seconds = _OVERDUE_FACTOR * assign.timeout(state, member)
     is_known = member.kind in state.durations_of(member.owner)
     if ending and is_known and member.kind is not Kind.SNAPSHOT:
         return max(seconds, _FINAL_TIMEOUT)
@@ -304,7 +273,7 @@ def _stop(state: State, now: float, actions: list[Action]) -> None:
     open_step(state, now)
 
 
-def _rewound(state: State, event: Rewound, now: float) -> None:
+def _rewound(state: State, event: messages.Rewound, now: float) -> None:
     state.step = event.step
     state.previous = event.previous
     state.skipped = event.skipped
