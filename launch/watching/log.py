@@ -9,13 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 from rich.table import Table
 
 from launch.summary import in_progress, to_json
 from launch.terminal.console import plain_console
-from zoray._core.codecs.slopes import Rounding
-from zoray._core.ledger.commits import Commit
+from zoray._core.codecs.slopes import commit_integers
 from zoray._core.ledger.log import Ledger
 from zoray._core.runs import RunFolder
 from zoray._core.sites import site_columns
@@ -76,7 +74,7 @@ def _rows(ledger: Ledger, start: int, folder: RunFolder) -> Iterator[dict[str, A
     metrics = {int(row["step"]): row for row in folder.rows("steps")}
     is_private = "privacy.epsilon" in ledger.header.get("mathematics", {})
     for commit in ledger.commits(start):
-        coefficients = _coefficients(commit)
+        coefficients = commit_integers(commit)
         yield {
             "step": commit.step,
             "loss": math.nan if is_private else commit.loss,
@@ -91,15 +89,6 @@ def _rows(ledger: Ledger, start: int, folder: RunFolder) -> Iterator[dict[str, A
             "coefficients": coefficients,
             "hash": commit.hash.hex(),
         }
-
-
-def _coefficients(commit: Commit) -> npt.NDArray[np.integer[Any]]:
-    """Return the integers of a commit, in the order of its record: levels of slopes, or sketches and coefficients."""
-    if commit.slopes:
-        levels, _ = Rounding(commit.slopes.bits).decode(commit.slopes.scales, commit.slopes.packed)
-        return np.asarray(levels, np.int16).reshape(-1)
-    sketched = np.frombuffer(commit.sketches.coefficients if commit.sketches else b"", np.int8)
-    return np.concatenate([sketched, np.array(commit.coefficients, np.int8)])
 
 
 def _write_parquet(rows: Iterator[dict[str, Any]], path: Path) -> int:
