@@ -24,7 +24,7 @@ from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.examples import Examples, fingerprint, fixed_sample, open_examples, permutation, sample_ids
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.parallel import encode_all
-from zoray._core.data.private_rows import PrivateRows, PrivateSplit, training_split
+from zoray._core.data.private_rows import training_split
 from zoray._core.data.prompting import template_inputs
 from zoray._core.data.source import Row
 from zoray._core.data.split import Split
@@ -59,6 +59,7 @@ class Task(ABC, Generic[_Section]):
         num_labels, id2label: Number of classes of a classification head, and their names if the data have names.
         prefix_length: Number of tokens in the few-shot prefix that all prompts share. Truncation keeps it.
         warnings: What the user should know about the data.
+        train_split: Reader and encoder of the training rows.
         eval_size: Number of held-out examples that are evaluated, or 0 without held-out data.
     """
 
@@ -126,12 +127,6 @@ class Task(ABC, Generic[_Section]):
             return ""
         measured = f"{self._held_out.digest} {self.eval_size} {self.objective.identity}"
         return hashlib.sha256(measured.encode()).hexdigest()[:16]
-
-    @property
-    def private_rows(self) -> PrivateRows:
-        """Return what a private run's key must know of the rows."""
-        assert isinstance(self.train_split, PrivateSplit)
-        return self.train_split.audit
 
     @cached_property
     def units(self) -> list[npt.NDArray[np.int64]]:
