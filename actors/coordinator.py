@@ -19,7 +19,7 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from actors.cluster._ray_transport import RayTransport
 from actors.cluster.fleet import Events, Fleet
@@ -37,33 +37,17 @@ from zoray._core.config.load import with_memory
 from zoray._core.coordination import protocol_settings
 from zoray._core.ledger.header import recorded_dtype
 from zoray._core.ledger.log import Ledger
+from zoray._core.protocol import messages
 from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.membership import check_target
-from zoray._core.protocol.messages import (
-    Action,
-    AppendCommit,
-    Assign,
-    Avoid,
-    CommitDurable,
-    Compute,
-    Finish,
-    Release,
-    Report,
-    Rewind,
-    Rewound,
-    StepRecord,
-    StopRequested,
-    Tick,
-    Warn,
-)
+from zoray._core.protocol.messages import Finish
 from zoray._core.protocol.state import State, initial_state
 from zoray._core.protocol.state_machine import transition
 from zoray._core.runs import RunFolder, storage_error
 from zoray._core.schema import RunConfig
+from zoray._core.store.base import R
 from zoray._core.store.lock import Term
 from zoray.errors import LedgerError, ResourceError, StoppedAtStart, ZorayError
-
-_Result = TypeVar("_Result")
 
 _GC_THRESHOLD = 100_000
 """Allocations between two garbage collections. At Python's 700 they slow a coordinator of many replicas."""
@@ -141,34 +125,34 @@ class Coordinator:
             self.finish = self._failure(error)
         return self.finish
 
-    async def _carry_out(self, action: Action) -> None:
+    async def _carry_out(self, action: messages.Action) -> None:
         """Do one thing that the state machine has decided."""
         assert self.ledger is not None
         match action:
-            case Assign(replica, items, first):  # hand out passes, and tell the commits before them
+            case messages.Assign(replica, items, first):  # hand out passes, and tell the commits before them
                 step = items[0].step
                 commits = await self._in_store(self.ledger.records, first, step) if first < step else b""
                 self.fleet.assign(replica, items, commits)
-            case Compute():  # sum the slopes, or compare them
+            case messages.Compute():  # sum the slopes, or compare them
                 self._compute(action)
-            case AppendCommit(commit):  # write
+            case messages.AppendCommit(commit):  # write
                 self.term.check()
                 await self._in_store(self.ledger.append, commit)
-                self.events.put_nowait(CommitDurable(commit.step))
-            case Report(record):
+                self.events.put_nowait(messages.CommitDurable(commit.step))
+            case messages.Report(record):
                 await self.report(record)
-            case Rewind(step):
+            case messages.Rewind(step):
                 await self._rewind(step)
-            case Release(replica, reason, fault):
+            case messages.Release(replica, reason, fault):
                 self.fleet.end(replica, reason, fault=fault)
-            case Avoid():
+            case messages.Avoid():
                 self.fleet.avoid(action)
-            case Warn(text):
+            case messages.Warn(text):
                 self.journal.warn(text)
             case Finish():
                 self.finish = action
 
-    def _compute(self, request: Compute) -> None:
+    def _compute(self, request: messages.Compute) -> None:
         """Start a computation in a thread. A coordinator that did not reply meanwhile would be replaced as frozen."""
 
         async def run() -> None:
@@ -182,7 +166,7 @@ class Coordinator:
         if self._computing is not None:
             self._computing.cancel()
 
-    async def _in_store(self, function: Callable[..., _Result], *arguments: Any) -> _Result:
+    async def _in_store(self, function: Callable[..., R], *arguments: Any) -> R:
         """Call a function that uses the run's store. Replicas and users are served meanwhile."""
         self._waits_for_store = True
         try:
@@ -250,7 +234,7 @@ class Coordinator:
 
     def stop(self) -> None:
         """End the run at the next step boundary, or before its first one; asked twice, at once."""
-        self.events.put_nowait(StopRequested())
+        self.events.put_nowait(messages.StopRequested())
         self._hand_over(stopping=True)
         self.fleet.stop_start()
 
@@ -293,12 +277,12 @@ class Coordinator:
             time.monotonic(),
         )
 
-    async def report(self, record: StepRecord) -> None:
+    async def report(self, record: messages.StepRecord) -> None:
         """Log and export a step that is committed. Nothing else happens before this returns."""
         self.term.check()
         self.journal.report(record)
         self.fleet.step_committed()
-        self._frontend.relay.note_status()
+        self.folder.store.note_status(self.status)
         if record.evaluation is not None:  # no successor would repeat it
             await self._in_store(self.folder.store.flush)
         if record.update is not None and not record.update.commit.applied:
@@ -350,7 +334,7 @@ class Coordinator:
         while True:
             await asyncio.sleep(0.1)
             if not self._waits_for_store:  # or replies that wait behind the tick would seem overdue
-                self.events.put_nowait(Tick())
+                self.events.put_nowait(messages.Tick())
 
     async def _rewind(self, step: int) -> None:
         """Remove the commits from `step` on, and whatever was made of them: a faulty replica took part."""
@@ -360,7 +344,7 @@ class Coordinator:
         await self._in_store(self.journal.rewind, step)
         self.fleet.restart_joining()
         end = await self._in_store(read_end, self.ledger)
-        self.events.put_nowait(Rewound(step, self.ledger.head, end.skipped, end.method_state))
+        self.events.put_nowait(messages.Rewound(step, self.ledger.head, end.skipped, end.method_state))
 
     def _failure(self, error: OSError | ZorayError) -> Finish:
         step = self.state.step if self.state is not None else 0
@@ -374,7 +358,7 @@ class Coordinator:
     async def _close(self) -> None:
         """End the replicas, write down how the run ended, and release its lock."""
         holds = self.term.holds()
-        self._frontend.relay.close()
+        self._frontend.stop_relay()
         async with AsyncExitStack() as cleanup:  # all of these are done, in reverse order, even if one fails
             cleanup.push_async_callback(self._in_store, self.folder.store.end_writing, self.lock)
             cleanup.push_async_callback(self._frontend.close_server)

@@ -15,11 +15,8 @@ from launch.terminal.console import plain_console
 from zoray._core import files as stores
 from zoray._core.ledger.log import Ledger
 from zoray._core.runs import RunFolder, Table, table_name
-from zoray._core.store.base import LOG, STATE, StorageError
+from zoray._core.store.base import LOG, StorageError
 from zoray.errors import RunError
-
-_NOT_AS_FILES = {"config.yaml", "ledger", "metrics", "snapshots", LOG, STATE}
-_OF_A_JOB = {"lock", "token", "handover.json"}
 
 _LINES_AT_ONCE = 10_000
 
@@ -43,10 +40,13 @@ def copy(run: str, to: str, output_dir: str, overrides: Sequence[str] = ()) -> N
     with ledger, target.store.lock():
         try:
             target.write_config(with_inputs_in_bucket(config, target.output_dir))
-            _copy_files(source.address, target.address, _NOT_AS_FILES | _OF_A_JOB | source.store.own_names)
+            _copy_files(source.address, target.address, source.store.own_names)
             _copy_files(snapshots, target.snapshots_of(config))
             _copy_texts(source, target, ledger)
-            target.store.copy_ledger(ledger)
+            # Not `create_ledger`: the numbers of classes have become text in the header, and would be sorted otherwise.
+            target.store.write(target.store.ledger_file, ledger.stored_header)
+            with target.store.open_ledger(writable=True) as copied:
+                copied.fill_from(ledger)
             target.write_state(source.read_state())
             target.store.flush()
         except BaseException as error:

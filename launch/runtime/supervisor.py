@@ -14,13 +14,13 @@ from typing import Any, Literal
 
 import ray
 from ray.exceptions import ActorUnavailableError, OutOfMemoryError, RayError, RayTaskError
+from ray.experimental import internal_kv
 
 from actors.cluster.autoscaler import request_machines
 from actors.cluster.failures import as_zoray_error
 from actors.cluster.pool import ReplicaPool
 from actors.cluster.processes import ReplicaProcesses
 from actors.reporting.status import Progress, RunStatus
-from actors.storage._head_notes import HeadNotes
 from actors.storage.handover import read_handover, remove_handover
 from actors.storage.run_log import file_logger
 from launch.runtime._scheduled import how_it_goes_on, how_to_continue
@@ -28,7 +28,7 @@ from launch.runtime.candidates import Candidate, Candidates, is_ready
 from zoray._core.protocol.messages import Finish
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig
-from zoray._core.store.lock import Lock
+from zoray._core.store.lock import JobNotes, Lock
 from zoray.errors import LedgerError, ResourceError, StoppedAtStart, ZorayError
 
 REPLY_TIMEOUT = 10.0
@@ -44,6 +44,7 @@ _STATUS_INTERVAL = 0.25
 """Seconds between two requests for the coordinator's status."""
 
 _POLL_SECONDS = 0.05
+_NOTE_TIMEOUT = 5.0
 
 
 class _TermEnded(Exception):
@@ -75,7 +76,7 @@ class Supervisor:
         self._lock = lock
         self._embedded = embedded
         self._show = show
-        self._term = lock.supervise(HeadNotes())
+        self._term = lock.supervise(_HeadNotes())
         self._log = file_logger(folder, "supervisor", private=config.privacy is not None)
         self._candidates = Candidates(folder, config, embedded, self._log)
         self._active: Candidate | None = None
@@ -212,8 +213,12 @@ class Supervisor:
 
     def _poll(self, actor: Any, timeout: float) -> RunStatus:
         """Return the coordinator's status. Take in what it has written: the log to show, and the lock's renewal."""
+        call = actor.poll.remote(self._folder.store.version())
+        # Time without a reply is counted in polls, because this process may have been suspended too.
+        if not any(is_ready(call, _POLL_SECONDS) for _ in range(int(timeout / _POLL_SECONDS))):
+            raise _TermEnded(f"has not replied for {timeout:g} s")
         status: RunStatus
-        status, changes = _reply(actor.poll.remote(self._folder.store.version()), timeout)
+        status, changes = ray.get(call)
         self._folder.store.adopt(changes)
         return status
 
@@ -256,12 +261,26 @@ class Supervisor:
         return Finish(how, step, text)
 
 
-def _reply(call: Any, timeout: float) -> Any:
-    """Wait for the result of a call to the coordinator.
+class _HeadNotes(JobNotes):
+    """The notes of a job in Ray's head, for processes that share no folder.
 
-    Time without a reply is counted in polls, because this process may have been suspended too.
+    It drops notes and finds none while the head does not reply. A job does not outlive its head anyway.
     """
-    for _ in range(int(timeout / _POLL_SECONDS)):
-        if is_ready(call, _POLL_SECONDS):
-            return ray.get(call)
-    raise _TermEnded(f"has not replied for {timeout:g} s")
+
+    def get(self, key: str) -> bytes | None:
+        note: bytes | None = _ask_head("internal_kv_get", key)
+        return note
+
+    def put(self, key: str, note: bytes) -> None:
+        _ask_head("internal_kv_put", key, note, True)
+
+    def delete(self, key: str) -> None:
+        _ask_head("internal_kv_del", key, False)
+
+
+def _ask_head(method: str, key: str, *arguments: object) -> Any:
+    head = internal_kv.internal_kv_get_gcs_client()  # type: ignore[no-untyped-call]
+    with suppress(RayError):
+        if head is not None:
+            return getattr(head, method)(f"zoray/{key}".encode(), *arguments, namespace=None, timeout=_NOTE_TIMEOUT)
+    return None

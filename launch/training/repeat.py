@@ -13,25 +13,12 @@ from launch.training._resuming import length_advice, lengthened
 from launch.training.train import Stopped, continue_run, train
 from launch.watching._start_error import write_start_error
 from zoray._core.config.load import RunFile
-from zoray._core.runs import RunFolder, StorageError
+from zoray._core.runs import TRAINABLE_FILE, RunFolder, StorageError
 from zoray._core.schema import RunConfig, changed, with_rules_of
 from zoray.errors import ConfigError, RunError, ZorayError
 
 LOCK_TIMEOUT = 180.0
 """Seconds to wait for another process that still has the run, as a pod that is being ended."""
-
-_MADE_BEFORE_FIRST_STEP = {
-    "config.yaml",
-    "core.safetensors",
-    "handover.json",
-    "ledger",
-    "lock",
-    "log.txt",
-    "metrics",
-    "snapshots",
-    "state.json",
-    "token",
-}
 
 
 def train_or_resume(config_path: str, overrides: list[str]) -> None:
@@ -115,7 +102,7 @@ def _delete(folder: RunFolder) -> None:
 def _is_abandoned(folder: RunFolder) -> bool:
     """Return whether a folder is what a run leaves that is killed before its first step, and contains nothing else."""
     names = {name for name in folder.store.names() if not name.startswith(".") and not name.endswith(".tmp")}
-    return folder.store.exists() and names - folder.store.own_names <= _MADE_BEFORE_FIRST_STEP
+    return folder.store.exists() and names - folder.store.own_names <= {TRAINABLE_FILE}
 
 
 def _wait_for_other(folder: RunFolder) -> None:

@@ -161,7 +161,7 @@ def test_a_killed_run_goes_on_where_only_its_address_is_known(runs, pool, tmp_pa
     resumed = zoray(tmp_path, "resume", address, f"max_steps={steps}")
     assert resumed.returncode == 0, resumed.stdout + resumed.stderr
     assert head_of(address) == expected and "verified" in command("verify", address)
-    assert not any("secret" in name for name in Objects(runs).all_names())
+    assert not any("secret" in name for name in Objects(runs).sizes())
     assert sorted(os.listdir(tmp_path)) == ["another", "cache"]
 
 
@@ -202,7 +202,7 @@ def test_a_start_that_was_killed_or_has_failed_leaves_its_name_free(runs, tmp_pa
     for options in (["--or-resume"], [], ["--or-resume"]):
         with pytest.raises(RunError, match="no Ray"):
             command("train", path, *options)
-        assert Objects(f"{runs}/tiny").all_names() == []
+        assert Objects(f"{runs}/tiny").sizes() == {}
 
 
 def test_folders_patterns_and_lists_are_uploaded_once_and_read_the_same(runs, proxy, tmp_path):
@@ -217,7 +217,7 @@ def test_folders_patterns_and_lists_are_uploaded_once_and_read_the_same(runs, pr
     )
     assert here == there and len(here) == 4 and all(path.startswith(runs) for path in moved.files)
     assert Path(local_copy(*moved.trainable_rule.files)).read_bytes() == (tmp_path / "bases").read_bytes()
-    assert not [name for name in Objects(runs).all_names() if name.endswith(("key.pem", "other.jsonl"))]
+    assert not [name for name in Objects(runs).sizes() if name.endswith(("key.pem", "other.jsonl"))]
     proxy.requests.clear()
     assert with_inputs_in_bucket(config, runs) == moved and not any("PUT" in request for request in proxy.requests)
 

@@ -1,5 +1,7 @@
 """The ledger, the lock and the tables in a bucket, under races and failing requests."""
 
+import asyncio
+import json
 import random
 import threading
 import time
@@ -12,6 +14,7 @@ from functools import partial
 import pytest
 import s3fs
 
+from actors.reporting.status import Progress
 from launch.watching.status import show
 from tests.bucket import seaweed
 from tests.bucket.proxy import Request, error
@@ -136,6 +139,27 @@ def test_the_terms_of_a_job_share_notes_without_ray(runs):
             first.write_note("handover", b"late")
 
 
+def test_a_request_reaches_the_coordinator_once_and_gets_its_status(runs):
+    folder = new_run(runs)
+    status = partial(Progress, 3, 9)
+
+    async def ask():
+        requests = asyncio.Queue()
+        folder.store.note_status(status)
+        relay = asyncio.create_task(folder.store.relay(status, requests.put_nowait))
+        folder.write_state({"state": "running"})
+        folder.store.flush()
+        assert json.loads(elsewhere(folder).store.ask({"path": "/stop"}, 1.0))["step"] == 3
+        folder.write_state({"state": "running"})  # the next write finds the request
+        assert (await requests.get())["path"] == "/stop"
+        relay.cancel()
+
+    with folder.store.lock():
+        asyncio.run(ask())
+        folder.store.flush()
+        assert elsewhere(folder).store.manifests.current().requests == ()
+
+
 def test_another_machine_keeps_the_run_until_it_is_silent_or_its_pod_is_replaced(runs, monkeypatch):
     folder = new_run(runs)
     owner = {"host": "far", "pid": 1, "kubernetes_job": "one"}
@@ -233,7 +257,7 @@ def test_a_store_without_working_conditions_is_refused(runs, proxy, fault):
     proxy.rule = rule
     with pytest.raises(StorageError, match="conditional writes"):
         new_run(runs)
-    assert RunFolder(runs).store.objects.all_names() == []
+    assert RunFolder(runs).store.objects.sizes() == {}
 
 
 def test_a_reader_sees_a_run_and_cannot_take_it(runs, proxy, monkeypatch):

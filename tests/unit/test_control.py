@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
+from actors.reporting._frontend import serve
 from actors.reporting.exporter import Exporter
-from actors.reporting.server import serve
 from actors.reporting.status import Progress, RunStatus
 from zoray._core.runs import RunFolder
 

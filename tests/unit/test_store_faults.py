@@ -75,7 +75,7 @@ def test_every_request_of_a_run_to_a_silent_store_ends(silent: str, tmp_path: Pa
     calls = [
         lambda store: store.get("a"),
         lambda store: store.names(),
-        lambda store: store.all_names(),
+        lambda store: store.sizes(),
         lambda store: store.remove(["a"]),
         lambda store: store.put("a", b""),
         lambda store: store.create("a", b"commit"),

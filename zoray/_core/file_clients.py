@@ -47,6 +47,7 @@ class Client:
     def __init__(self, filesystem: Any, path: str) -> None:
         self.path = path
         self._filesystem = filesystem
+        self._is_s3 = hasattr(filesystem, "call_s3")
 
     def children(self, folder: str) -> set[str]:
         """Return the paths of the files and folders in a folder, or none if it does not exist."""
@@ -112,10 +113,6 @@ class Client:
     def forget_credentials(self) -> None:
         """Make the next `connect` read the credentials again: they may have expired."""
         self._filesystem.clear_instance_cache()
-
-    @property
-    def _is_s3(self) -> bool:
-        return hasattr(self._filesystem, "call_s3")
 
     def _delete_from_s3(self, paths: list[str]) -> None:
         bucket = self.path.partition("/")[0]

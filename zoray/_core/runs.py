@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     # Importing it takes longer than `zoray status` does otherwise.
     from zoray._core.schema import RunConfig
 
-_TRAINABLE_FILE = "core.safetensors"
+TRAINABLE_FILE = "core.safetensors"
 _TAIL = 1 << 20
 """Bytes at the end of a table that are read for its latest rows: it may have a million."""
 
@@ -168,7 +168,7 @@ class RunFolder:
     def write_trainable_file(self, file: bytes) -> None:
         """Write core.safetensors, if the run's trainable has one."""
         if file:
-            self.store.write(_TRAINABLE_FILE, file)
+            self.store.write(TRAINABLE_FILE, file)
 
     def read_trainable_file(self, ledger: Ledger) -> bytes:
         """Return the bytes of core.safetensors, or empty if the run has none.
@@ -178,10 +178,10 @@ class RunFolder:
         """
         if "scale" not in ledger.header:
             return b""
-        file = self.store.read(_TRAINABLE_FILE) or b""
+        file = self.store.read(TRAINABLE_FILE) or b""
         if sha256(file).hexdigest() != ledger.header.get("scale"):
             advice = "copy the file from where the run was made"
-            where = self.store.locate(_TRAINABLE_FILE)
+            where = self.store.locate(TRAINABLE_FILE)
             raise RunError("The run's core.safetensors is missing, or was changed.", where=where, advice=advice)
         return file
 
@@ -224,10 +224,6 @@ class RunFolder:
     def forget(self, table: Table, after: int) -> None:
         """Remove the rows of steps later than `after`, whose commits were removed, and a row that a crash cut short."""
         self.store.forget(table_name(table), after)
-
-    def set_aside(self) -> Path:
-        """Rename the folder before it is deleted: on NFS, a folder with an open file can only be renamed."""
-        return FolderStore(self.path).set_aside()
 
     def scan(self, table: Table, tail: int | None = None) -> Iterator[dict[str, Any]]:
         """Yield the rows as they were written, one at a time: all, or those in the last `tail` bytes."""

@@ -59,11 +59,10 @@ Agreed = Mapping[int, tuple[str, bytes]]
 
 
 def save(folder: str, replica: Replica, keep: int | None = None) -> int:
-    """Write the weights to folder/step-N and return their digest. Each process of the replica writes its own part.
+    """Write a replica's weights to folder/step-N and return their digest. Each of its processes writes its own part.
 
     Args:
         folder: Path or URI of the run's snapshots.
-        replica: A replica at step N.
         keep: Number of the newest snapshots to keep, or None to keep all.
 
     Raises:

@@ -184,7 +184,14 @@ class Commit:
     def encode(self) -> bytes:
         """Return the commit as a record. `previous` is left out: the position in the ledger implies it."""
         part = self.sketches or self.slopes
-        return _body(self.step, self.eta, self.decay, self.loss, self.coefficients, self.method_state, part) + self.hash
+        packed = struct.pack(f"<{len(self.method_state)}f", *self.method_state) + (part.encode() if part else b"")
+        packed += struct.pack(f"<{len(self.coefficients)}b", *self.coefficients)
+        length = _MIN_RECORD_SIZE + len(packed)
+        if part is not None:
+            length |= _HAS_SKETCHES if isinstance(part, SketchUpdate) else _HAS_SLOPES
+        header = _HEADER.pack(length, _header_crc(length, self.step), self.step)
+        fields = _FIELDS.pack(self.eta, self.decay, float32(self.loss), len(self.method_state))
+        return header + fields + packed + self.hash
 
     @staticmethod
     def decode(data: bytes, previous: bytes) -> Commit:
@@ -252,13 +259,13 @@ def make_commit(
         raise LedgerError(f"step {step}, a previous hash of {len(previous)} bytes: this cannot be a commit")
     if slopes and (sketches or values):
         raise LedgerError(f"step {step} has both a gradient and an update")
-    part = sketches or slopes
-    if part is not None:
+    if part := sketches or slopes:
         part.check(step)
     # The values stay the same, but become Python floats, and all NaNs get the same bits.
     eta, decay, loss = map(float32, (eta, decay, loss))
     state = tuple(map(float32, state))
-    digest = hashlib.sha256(previous + _body(step, eta, decay, loss, values, state, part)).digest()
+    without_hash = Commit(step, eta, decay, loss, values, previous, b"", state, sketches, slopes)
+    digest = hashlib.sha256(previous + without_hash.encode()).digest()
     return Commit(step, eta, decay, loss, values, previous, digest, state, sketches, slopes)
 
 
@@ -313,24 +320,6 @@ def check_hash(data: bytes, previous: bytes) -> bytes:
         what = f"the record of step {read_header(data)[1]} has a wrong hash"
         raise LedgerError(what, advice="`zoray verify RUN` says whether the ledger is damaged, and what to do")
     return digest
-
-
-def _body(
-    step: int,
-    eta: float,
-    decay: float,
-    loss: float,
-    coefficients: tuple[int, ...],
-    state: tuple[float, ...],
-    part: SketchUpdate | RoundedSlopes | None,
-) -> bytes:
-    packed = struct.pack(f"<{len(state)}f", *state) + (part.encode() if part else b"")
-    packed += struct.pack(f"<{len(coefficients)}b", *coefficients)
-    length = _MIN_RECORD_SIZE + len(packed)
-    if part is not None:
-        length |= _HAS_SKETCHES if isinstance(part, SketchUpdate) else _HAS_SLOPES
-    header = _HEADER.pack(length, _header_crc(length, step), step)
-    return header + _FIELDS.pack(eta, decay, float32(loss), len(state)) + packed
 
 
 def _header_crc(length: int, step: int) -> int:

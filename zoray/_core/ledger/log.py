@@ -152,6 +152,15 @@ class Ledger(AbstractContextManager["Ledger"]):
         self._offsets.append(end + len(record))
         self.head = commit.hash
 
+    def fill_from(self, source: Ledger) -> None:
+        """Copy all commits of a ledger with the same header into this empty one, and check them on the way."""
+        with self._writing("the ledger is not copied"), self.path.open("ab") as file:
+            for commit in source.commits():
+                self._offsets.append(self._offsets[-1] + file.write(commit.encode()))
+            file.flush()
+            os.fsync(file.fileno())
+        self.head = source.head
+
     def cut(self, step: int) -> None:
         """Remove the commits of `step` and later for good."""
         end, _ = self._span(step, self.next_step)
@@ -165,13 +174,14 @@ class Ledger(AbstractContextManager["Ledger"]):
     def commits(self, start: int = 0, stop: int | None = None) -> Iterator[Commit]:
         """Read and check the commits of steps `start` to `stop - 1`. Without `stop`, read to the end."""
         stop = self.next_step if stop is None else stop
-        self._span(start, stop)
-        for step in range(start, stop):
+        self._require_steps(start, stop)
+        previous = self.hash_before(start)
+        for step, record in enumerate(self._records(start, stop), start):
             try:
-                commit = Commit.decode(self.records(step, step + 1), self.hash_before(step))
+                commit = Commit.decode(record, previous)
             except LedgerError as error:
-                where = f"{self.path}, byte {self._offsets[step]}"
-                raise LedgerError(error.what, where=where, advice=_REPAIR) from error
+                raise self._damage(error.what, step) from error
+            previous = commit.hash
             yield commit
 
     def chunks(self, start: int = 0, stop: int | None = None) -> Iterator[list[Commit]]:
@@ -216,6 +226,12 @@ class Ledger(AbstractContextManager["Ledger"]):
                 raise LedgerError(what, where=str(self.path), advice="open the ledger again")
             yield
 
+    def _records(self, start: int, stop: int) -> Iterator[bytes]:
+        return (self.records(step, step + 1) for step in range(start, stop))
+
+    def _damage(self, what: str, step: int) -> LedgerError:
+        return LedgerError(what, where=f"{self.path}, byte {self._offsets[step]}", advice=_REPAIR)
+
     def _span(self, start: int, stop: int) -> tuple[int, int]:
         """Return the byte range of the records of steps `start` to `stop - 1`."""
         self._require_steps(start, stop)
@@ -224,15 +240,6 @@ class Ledger(AbstractContextManager["Ledger"]):
     def _require_steps(self, start: int, stop: int) -> None:
         if not 0 <= start <= stop <= self.next_step:
             raise LedgerError(f"no commits {start} to {stop}: there are {self.next_step}", where=str(self.path))
-
-    def fill_from(self, source: Ledger) -> None:
-        """Copy all commits of a ledger with the same header into this empty one, and check them on the way."""
-        with self._writing("the ledger is not copied"), self.path.open("ab") as file:
-            for commit in source.commits():
-                self._offsets.append(self._offsets[-1] + file.write(commit.encode()))
-            file.flush()
-            os.fsync(file.fileno())
-        self.head = source.head
 
     def _read(self, start: int, stop: int) -> bytes:
         data = self._files.read(self._fd, stop - start, start)
@@ -281,7 +288,7 @@ class Ledger(AbstractContextManager["Ledger"]):
                     copy = shutil.copyfile(self.path, self.path.with_name(f"damaged-at-{offset}.bin"))
                     self.warnings.append(f"{error.what}: only the commits before it are kept; all are still in {copy}")
                 else:
-                    raise LedgerError(error.what, where=f"{self.path}, byte {offset}", advice=_REPAIR) from error
+                    raise self._damage(error.what, self.next_step) from error
                 return
             self._offsets.append(end)
 

@@ -41,16 +41,6 @@ class NoReply(Exception):
         self.retry = retry
 
 
-class Relay:
-    """Carries a coordinator's status and its users' requests through a store. This base leaves both to HTTP."""
-
-    def note_status(self) -> None:
-        """Take the coordinator's status, to publish it with the next change."""
-
-    def close(self) -> None:
-        """Pass on no more requests."""
-
-
 class RunStore(ABC):
     """A run's files, texts, state, ledger and lock. Names are relative, as `metrics/steps.jsonl`.
 
@@ -65,7 +55,7 @@ class RunStore(ABC):
         log_place: Where a user finds the log.
         is_remote: Whether calls may wait for a network.
         ledger_file: Name of the file that begins with the ledger's header.
-        own_names: Folders in which the store keeps what is no file, other than the ledger.
+        own_names: Files and folders that every run may have from its start on, and that cannot be copied as they are.
         out_of_reach: Why a machine may fail to reach the store, as the predicate of a sentence.
     """
 
@@ -73,7 +63,7 @@ class RunStore(ABC):
     log_place: str
     is_remote: ClassVar[bool]
     ledger_file: ClassVar[str]
-    own_names: ClassVar[frozenset[str]] = frozenset()
+    own_names = frozenset({CONFIG, LOG, STATE, TOKEN, "handover.json", "ledger", "lock", "metrics", "snapshots"})
     out_of_reach: ClassVar[str]
 
     def locate(self, name: str) -> str:
@@ -115,9 +105,9 @@ class RunStore(ABC):
     def read(self, name: str) -> bytes | None:
         """Return the content of a file, or None if there is none."""
 
-    @abstractmethod
     def has(self, name: str) -> bool:
         """Return whether a file exists."""
+        return self.read(name) is not None
 
     @abstractmethod
     def write(self, name: str, content: bytes) -> None:
@@ -197,13 +187,6 @@ class RunStore(ABC):
     def create_ledger(self, header: Mapping[str, Any]) -> Ledger:
         """Make an empty ledger, and open it for writing."""
 
-    def copy_ledger(self, source: Ledger) -> None:
-        """Give a new run the ledger of another."""
-        # Not `create_ledger`: the numbers of classes have become text in the header, and would be sorted otherwise.
-        self.write(self.ledger_file, source.stored_header)
-        with self.open_ledger(writable=True) as ledger:
-            ledger.fill_from(source)
-
     @abstractmethod
     def open_ledger(self, *, writable: bool = False, repair: bool = False, quick: bool = False) -> Ledger:
         """Open the ledger, as `Ledger.open` does."""
@@ -261,9 +244,11 @@ class RunStore(ABC):
     def keep_token(self, token: str) -> None:
         """Give the run's owner the token of the HTTP server, if the store can hide it from everybody else."""
 
-    def relay(self, status: Callable[[], Any], carry_out: Callable[[Request], None]) -> Relay:
-        """Begin to serve `ask`. Both functions are called in the running event loop; `status` returns a dataclass."""
-        return Relay()
+    def note_status(self, status: Callable[[], Any]) -> None:
+        """Take the coordinator's status, a dataclass, to publish it with the next change."""
+
+    async def relay(self, status: Callable[[], Any], carry_out: Callable[[Request], None]) -> None:
+        """Serve `ask` in the coordinator's event loop, until this is cancelled. A folder leaves that to HTTP."""
 
     @abstractmethod
     def ask(self, request: Request, timeout: float) -> bytes:

@@ -12,12 +12,13 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from zoray._core.files import cache_root
 from zoray._core.ledger.log import Ledger, encode_header
-from zoray._core.store.base import CONFIG, LOG, NoReply, R, Relay, Request, RunStore
+from zoray._core.store.base import CONFIG, LOG, NoReply, R, Request, RunStore
 from zoray._core.store.bucket_lock import BucketLock, hold, living_owner
 from zoray._core.store.ledger import HEADER, BucketLedger
 from zoray._core.store.lock import Lock, Owner, Term
@@ -36,7 +37,7 @@ class BucketStore(RunStore):
 
     is_remote = True
     ledger_file = HEADER
-    own_names = frozenset({VERSIONS, CHUNKS})
+    own_names = RunStore.own_names | {VERSIONS, CHUNKS}
     out_of_reach = "lacks the bucket's credentials"
 
     def __init__(self, address: str) -> None:
@@ -63,7 +64,7 @@ class BucketStore(RunStore):
 
     def make(self, config: bytes) -> bool:
         # Not `names`: some stores go on listing a folder whose objects are deleted.
-        if self.has(CONFIG) or self.objects.all_names():
+        if self.has(CONFIG) or self.objects.sizes():
             return False
         self.check_conditions()
         return self.create(CONFIG, config + f"# {secrets.token_hex(8)}\n".encode())
@@ -74,15 +75,12 @@ class BucketStore(RunStore):
     def delete(self, lock: Lock | None = None) -> None:
         self.manifests.confirm()
         self.manifests.let_go()
-        self.objects.remove(sorted(self.objects.all_names(), key=lambda name: name.startswith(VERSIONS)))  # lock last
+        self.objects.remove(sorted(self.objects.sizes(), key=lambda name: name.startswith(VERSIONS)))  # lock last
         self.manifests.refresh()
         self._header = None
 
     def read(self, name: str) -> bytes | None:
         return self.objects.get(name)
-
-    def has(self, name: str) -> bool:
-        return self.read(name) is not None
 
     def write(self, name: str, content: bytes) -> None:
         self.manifests.confirm()
@@ -212,8 +210,18 @@ class BucketStore(RunStore):
         if isinstance(changes, Manifest):
             self.manifests.adopt(changes)
 
-    def relay(self, status: Callable[[], Any], carry_out: Callable[[Request], None]) -> Relay:
-        return _ManifestRelay(self.manifests, status, carry_out)
+    def note_status(self, status: Callable[[], Any]) -> None:
+        current = status()  # the thread that writes must not ask the coordinator
+        self.manifests.before_write = lambda manifest: replace(manifest, status=json.dumps(asdict(current)))
+
+    async def relay(self, status: Callable[[], Any], carry_out: Callable[[Request], None]) -> None:
+        # This costs no request to the bucket: all travels in manifests that are written anyway.
+        while self.manifests.is_held:
+            for request in self.manifests.current().requests:
+                self.manifests.change(partial(_without, request))
+                carry_out(request)
+            self.note_status(status)
+            await asyncio.sleep(_RELAY_INTERVAL)
 
     def ask(self, request: Request, timeout: float) -> bytes:
         status = self.manifests.current().status
@@ -225,35 +233,8 @@ class BucketStore(RunStore):
         return status.encode()
 
 
-class _ManifestRelay(Relay):
-    """Puts the status into each manifest, and carries out the requests in them. It costs no request to the bucket."""
-
-    def __init__(self, manifests: Manifests, status: Callable[[], Any], carry_out: Callable[[Request], None]) -> None:
-        self._manifests = manifests
-        self._get_status = status
-        self.note_status()
-        manifests.before_write = lambda manifest: replace(manifest, status=json.dumps(asdict(self._status)))
-        self._task = asyncio.create_task(self._run(carry_out))
-
-    def note_status(self) -> None:
-        self._status = self._get_status()  # the thread that writes must not ask the coordinator
-
-    def close(self) -> None:
-        self._task.cancel()
-
-    async def _run(self, carry_out: Callable[[Request], None]) -> None:
-        while self._manifests.is_held:
-            for request in self._manifests.current().requests:
-                self._remove(request)
-                carry_out(request)
-            self.note_status()
-            await asyncio.sleep(_RELAY_INTERVAL)
-
-    def _remove(self, request: Request) -> None:
-        def without_it(manifest: Manifest) -> Manifest:
-            return replace(manifest, requests=tuple(other for other in manifest.requests if other != request))
-
-        self._manifests.change(without_it)
+def _without(request: Request, manifest: Manifest) -> Manifest:
+    return replace(manifest, requests=tuple(other for other in manifest.requests if other != request))
 
 
 class _LogHandler(logging.Handler):

@@ -91,15 +91,7 @@ class BucketLock(Lock):
         self._manifests.update(claimed)
         self._begin(claim, supervised=False)
         self._is_acquired = True
-        self.lost = False
         return self
-
-    def renew(self) -> bool:
-        if self._is_acquired:
-            with suppress(LedgerError):
-                self._manifests.update(lambda manifest: manifest)
-            self.lost = not self.term.holds()
-        return self._is_acquired and not self.lost
 
     def supervise(self, notes: JobNotes) -> Term:
         self.term = replace(self.term, supervised=True, notes=notes)

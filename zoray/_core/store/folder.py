@@ -10,7 +10,7 @@ import secrets
 import shutil
 import socket
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode, urlsplit
@@ -105,9 +105,8 @@ class FolderStore(RunStore):
     def remove(self, name: str) -> None:
         (self.path / name).unlink(missing_ok=True)
 
-    @contextmanager
-    def local_file(self, name: str) -> Iterator[Path]:
-        yield self.path / name
+    def local_file(self, name: str) -> nullcontext[Path]:
+        return nullcontext(self.path / name)
 
     def local_folder(self) -> Path:
         return self.path

@@ -72,6 +72,8 @@ class FolderLock(Lock):
     """The lock of the run in a folder, on any machine that sees it."""
 
     term: FolderTerm
+    lost = False
+    """Whether the last renewal found that the run was taken or deleted."""
 
     def __init__(self, folder: Path) -> None:
         self.path = folder.absolute() / "lock"
@@ -106,6 +108,7 @@ class FolderLock(Lock):
         return self
 
     def renew(self) -> bool:
+        """Show other machines that this process is alive, and return whether the run is still its own."""
         with self._guard:
             if not self._is_acquired:
                 return False

@@ -115,16 +115,6 @@ class BucketLedger(Ledger):
             raise taken_over()
         self.head = head
 
-    def commits(self, start: int = 0, stop: int | None = None) -> Iterator[Commit]:
-        previous = self.hash_before(start)
-        for step, record in enumerate(self._records(start, self.next_step if stop is None else stop), start):
-            try:
-                commit = Commit.decode(record, previous)
-            except LedgerError as error:
-                raise self._damage(error.what, self._slot(step)) from error
-            previous = commit.hash
-            yield commit
-
     def end_of_chunk(self, start: int) -> int:
         self._require_steps(start, start + 1)
         count = min(2 * BLOCK, READ_CHUNK // self._longest)
@@ -149,7 +139,7 @@ class BucketLedger(Ledger):
             if damaged is None:
                 return
             if not repair:
-                raise self._damage("a record is missing or damaged", damaged)
+                raise LedgerError("a record is missing or damaged", where=self._slots.locate(damaged), advice=_REPAIR)
             self.warnings = [f"{self._slots.locate(damaged)} is damaged: only the commits before it are kept"]
 
     def _read_end(self, last: int) -> int | None:
@@ -176,7 +166,7 @@ class BucketLedger(Ledger):
             raise  # an outage is no damage
         except LedgerError as error:
             if not repair:
-                raise self._damage(error.what, self._slot(checked)) from error
+                raise self._damage(error.what, checked) from error
             self.warnings = [f"{error.what}: only the commits before it are kept; no object is deleted"]
             self._next_step = checked
 
@@ -213,12 +203,12 @@ class BucketLedger(Ledger):
             steps = range(start, min(stop, self.end_of_chunk(start)))
             for step, content in zip(steps, self._slots.read([*map(self._slot, steps)]), strict=True):
                 if content is None:
-                    raise self._damage(f"the record of step {step} is missing or damaged", self._slot(step))
+                    raise self._damage(f"the record of step {step} is missing or damaged", step)
                 yield content[_PREFIX.size :]
             start = steps.stop
 
-    def _damage(self, what: str, slot: int) -> LedgerError:
-        return LedgerError(what, where=self._slots.locate(slot), advice=_REPAIR)
+    def _damage(self, what: str, step: int) -> LedgerError:
+        return LedgerError(what, where=self._slots.locate(self._slot(step)), advice=_REPAIR)
 
 
 class _Slots:

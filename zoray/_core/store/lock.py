@@ -82,15 +82,11 @@ class Term(ABC):
 
 
 class Lock(ABC):
-    """The right to write one run. As a context manager it is acquired, unless it already is, and then released.
-
-    Attributes:
-        term: Current term, once the lock is acquired.
-        lost: Whether the last renewal found that the run was taken or deleted.
-    """
+    """The right to write one run. As a context manager it is acquired, unless it already is, and then released."""
 
     term: Term
-    lost = False
+    """Current term, once the lock is acquired."""
+
     _is_acquired = False
 
     @abstractmethod
@@ -104,10 +100,6 @@ class Lock(ABC):
             RunError: Another process has the run.
             StorageError: The lock cannot be written.
         """
-
-    @abstractmethod
-    def renew(self) -> bool:
-        """Show other machines that this process is alive, and return whether the run is still its own."""
 
     @abstractmethod
     def supervise(self, notes: JobNotes) -> Term:

@@ -15,11 +15,10 @@ from typing import TypeVar
 
 from zoray._core.file_clients import Client, connect
 from zoray._core.files import STORE_ADVICE, bucket_fault, shown
-from zoray._core.store.base import StorageError
+from zoray._core.store.base import R, StorageError
 from zoray.errors import reason
 
 T = TypeVar("T")
-R = TypeVar("R")
 
 COMMAND_TIMEOUT = 8.0
 """Seconds for which a command retries a request, from its first failure on."""
@@ -93,11 +92,7 @@ class Objects:
         """Return the names in a folder that are numbers, in ascending order."""
         return sorted(int(name) for name in self.names(folder) if name.isdecimal())
 
-    def all_names(self) -> list[str]:
-        """Return the names of all objects, in all folders."""
-        return list(self.sizes(""))
-
-    def sizes(self, folder: str) -> dict[str, int]:
+    def sizes(self, folder: str = "") -> dict[str, int]:
         """Return the size in bytes of each object below a folder, by its name."""
         sizes = self._repeated(lambda: self._client.sizes(self._path(folder)))
         below = (path for path in sizes if path.rstrip("/") != self._root)
