@@ -8,30 +8,15 @@ from typing import Annotated
 
 import typer
 
-from launch.commands._options import (
-    DEFAULT_IMAGE,
-    Address,
-    Claim,
-    Config,
-    Follow,
-    Image,
-    Namespace,
-    Overrides,
-    PullSecret,
-    Run,
-    Runs,
-    ServiceAccount,
-    Step,
-    WorkingDir,
-)
+from launch.commands import _options as shared
 
 
 def submit(
-    config: Config,
-    overrides: Overrides = None,
-    address: Address = None,
-    follow: Follow = False,
-    working_dir: WorkingDir = None,
+    config: shared.Config,
+    overrides: shared.Overrides = None,
+    address: shared.Address = None,
+    follow: shared.Follow = False,
+    working_dir: shared.WorkingDir = None,
 ) -> None:
     """Start a run on a cluster, from any machine. Ctrl-C ends this command, not the run."""
     import launch.jobs.submit
@@ -39,7 +24,7 @@ def submit(
     launch.jobs.submit.submit(config, overrides or [], address, follow, working_dir)
 
 
-def logs(run: Run, address: Address = None, follow: Follow = False) -> None:
+def logs(run: shared.Run, address: shared.Address = None, follow: shared.Follow = False) -> None:
     """Show what a submitted run prints, or the log of a run in a bucket."""
     if "://" in run and address is None:
         _print_log(run, follow)
@@ -67,10 +52,10 @@ def _print_log(run: str, follow: bool) -> None:
 
 
 def render(
-    config: Config,
-    overrides: Overrides = None,
-    image: Image = DEFAULT_IMAGE,
-    namespace: Namespace = "zoray",
+    config: shared.Config,
+    overrides: shared.Overrides = None,
+    image: shared.Image = shared.DEFAULT_IMAGE,
+    namespace: shared.Namespace = "zoray",
     storage_claim: Annotated[
         str | None,
         typer.Option(
@@ -91,8 +76,8 @@ def render(
     pods_per_replica: Annotated[int, typer.Option(min=1, help="Pods over which the shards of a replica spread.")] = 1,
     plain: Annotated[bool, typer.Option("--plain", help="A Job and a Deployment, which need no operator.")] = False,
     network_policy: Annotated[bool, typer.Option(help="A NetworkPolicy that keeps other pods out.")] = True,
-    service_account: ServiceAccount = None,
-    image_pull_secret: PullSecret = None,
+    service_account: shared.ServiceAccount = None,
+    image_pull_secret: shared.PullSecret = None,
     max_replicas: Annotated[
         int | None, typer.Option(min=1, help="Up to how many replicas `zoray scale` gets pods; by default `replicas`.")
     ] = None,
@@ -122,17 +107,17 @@ def render(
 
 
 def upload(
-    config: Config,
-    overrides: Overrides = None,
+    config: shared.Config,
+    overrides: shared.Overrides = None,
     also: Annotated[
         list[Path] | None, typer.Option(help="Another file or folder, such as a module that your reward imports.")
     ] = None,
     replace: Annotated[bool, typer.Option("--replace", help="Overwrite files that have other content.")] = False,
-    image: Image = DEFAULT_IMAGE,
-    namespace: Namespace = "zoray",
-    storage_claim: Claim = "zoray",
-    service_account: ServiceAccount = None,
-    image_pull_secret: PullSecret = None,
+    image: shared.Image = shared.DEFAULT_IMAGE,
+    namespace: shared.Namespace = "zoray",
+    storage_claim: shared.Claim = "zoray",
+    service_account: shared.ServiceAccount = None,
+    image_pull_secret: shared.PullSecret = None,
 ) -> None:
     """Copy the local model, data and functions of a configuration to its bucket, or to a Kubernetes volume."""
     from launch.kubernetes import transfer
@@ -147,15 +132,15 @@ def upload(
 def download(
     run: Annotated[str, typer.Argument(help="Name of a run, or the path of its folder on the volume.")],
     to: Annotated[Path, typer.Option(help="Folder to make on this machine; with --log, a file.")],
-    step: Step = None,
+    step: shared.Step = None,
     adapter: Annotated[bool, typer.Option("--adapter", help="The LoRA adapter alone, not merged.")] = False,
-    output_dir: Runs = "runs",
+    output_dir: shared.Runs = "runs",
     memory: Annotated[str | None, typer.Option(help="Memory of the pod, as 16Gi; by default it has no limit.")] = None,
-    image: Image = DEFAULT_IMAGE,
-    namespace: Namespace = "zoray",
-    storage_claim: Claim = "zoray",
-    service_account: ServiceAccount = None,
-    image_pull_secret: PullSecret = None,
+    image: shared.Image = shared.DEFAULT_IMAGE,
+    namespace: shared.Namespace = "zoray",
+    storage_claim: shared.Claim = "zoray",
+    service_account: shared.ServiceAccount = None,
+    image_pull_secret: shared.PullSecret = None,
     log: Annotated[bool, typer.Option("--log", help="The run's log in place of its model.")] = False,
 ) -> None:
     """Export a run in a pod of a Kubernetes cluster, and copy the model to this machine."""
@@ -166,24 +151,26 @@ def download(
 
     if log and (adapter or step is not None):
         raise ConfigError("--step and --adapter choose a model, not a log.", where="--log", advice="leave them out")
-    if "://" in run or "://" in output_dir:  # this machine reaches a bucket without a pod
-        if log:
-            download_log(run, output_dir, to, None)
-        else:
-            import launch.results.export
-
-            launch.results.export.export(run, str(to), step, adapter, output_dir)
-        return
-
-    arguments = [f"--output-dir={output_dir}"]
-    if step is not None:
-        arguments.append(f"--step={step}")
-    if adapter:
-        arguments.append("--adapter")
-    pod = VolumePod(
-        image, namespace, storage_claim, memory, service_account=service_account, image_pull_secret=image_pull_secret
-    )
+    pod = None  # this machine reaches a bucket without one
+    if "://" not in run and "://" not in output_dir:
+        pod = VolumePod(
+            image,
+            namespace,
+            storage_claim,
+            memory,
+            service_account=service_account,
+            image_pull_secret=image_pull_secret,
+        )
     if log:
         download_log(run, output_dir, to, pod)
+    elif pod is None:
+        import launch.results.export
+
+        launch.results.export.export(run, str(to), step, adapter, output_dir)
     else:
+        arguments = [f"--output-dir={output_dir}"]
+        if step is not None:
+            arguments.append(f"--step={step}")
+        if adapter:
+            arguments.append("--adapter")
         transfer.download(run, to, arguments, pod)

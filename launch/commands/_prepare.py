@@ -7,13 +7,7 @@ from typing import Annotated
 
 import typer
 
-from launch.commands._options import (
-    Address,
-    Config,
-    Json,
-    Overrides,
-    job_server,
-)
+from launch.commands._options import Address, Config, Json, Overrides, job_server
 
 
 def init(

@@ -6,13 +6,7 @@ from typing import Annotated
 
 import typer
 
-from launch.commands._options import (
-    Json,
-    Places,
-    Run,
-    Runs,
-    Step,
-)
+from launch.commands._options import Json, Places, Run, Runs, Step
 
 
 def evaluate(

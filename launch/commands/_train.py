@@ -6,17 +6,7 @@ from typing import Annotated
 
 import typer
 
-from launch.commands._options import (
-    Address,
-    Config,
-    Follow,
-    Overrides,
-    Run,
-    Runs,
-    WorkingDir,
-    job_server,
-    on_cluster,
-)
+from launch.commands._options import Address, Config, Follow, Overrides, Run, Runs, WorkingDir, job_server, on_cluster
 
 
 def train(

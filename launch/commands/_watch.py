@@ -7,14 +7,7 @@ from typing import Annotated
 
 import typer
 
-from launch.commands._options import (
-    Address,
-    Json,
-    Run,
-    Runs,
-    job_server,
-    on_cluster,
-)
+from launch.commands._options import Address, Json, Run, Runs, job_server, on_cluster
 
 
 def listing(as_json: Json = False, output_dir: Runs = "runs", address: Address = None) -> None:
@@ -53,7 +46,7 @@ def log(
     run: Run,
     as_json: Annotated[bool, typer.Option("--json", help="One JSON object a line, with all coefficients.")] = False,
     parquet: Annotated[Path | None, typer.Option(help="Write a Parquet file.")] = None,
-    last: Annotated[int | None, typer.Option(min=1, help="Only the last N steps.")] = None,
+    last: Annotated[int | None, typer.Option(min=1, help="Only the last so many steps.")] = None,
     output_dir: Runs = "runs",
 ) -> None:
     """Show the steps in a run's ledger."""

@@ -51,11 +51,8 @@ class JobServer:
 
     def submit(self, command: str, metadata: dict[str, str], runtime_env: dict[str, Any]) -> str:
         """Start a job that runs a `zoray` command. Return its id."""
-        job: dict[str, Any] = {
-            "entrypoint": _REQUIRE_ZORAY + command,
-            "metadata": metadata,
-            "runtime_env": runtime_env,
-        }
+        entrypoint = _REQUIRE_ZORAY + command
+        job: dict[str, Any] = {"entrypoint": entrypoint, "metadata": metadata, "runtime_env": runtime_env}
         if "working_dir" not in runtime_env:
             return str(self._request("POST", body=job)["submission_id"])
         from ray.job_submission import JobSubmissionClient

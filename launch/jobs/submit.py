@@ -105,11 +105,8 @@ def resume(
     server = JobServer(address)
     job = server.runs().get(PurePath(run).name)
     if job and job["status"] not in ENDED:
-        raise RunError(
-            f"The run {run} is in progress.",
-            where=server.address,
-            advice=f"stop it with `zoray stop {run} --address {server.address}`",
-        )
+        advice = f"stop it with `zoray stop {run} --address {server.address}`"
+        raise RunError(f"The run {run} is in progress.", where=server.address, advice=advice)
     folder = server.folder(run, output_dir)
     place = shlex.quote(folder)
     if working_dir is not None and _is_relative(folder):
@@ -118,7 +115,7 @@ def resume(
     _start(server, folder, f"zoray resume {place} {shlex.join(arguments)}", working_dir, hidden, follow)
 
 
-def _runtime_env(working_dir: Path | None, hidden: Sequence[Path] = ()) -> dict[str, Any]:
+def _runtime_env(working_dir: Path | None, hidden: Sequence[Path]) -> dict[str, Any]:
     # `ray job stop` gives a run an hour to finish its step, not three seconds.
     variables = {"RAY_JOB_STOP_WAIT_TIME_S": "3600"}
     if working_dir is None:

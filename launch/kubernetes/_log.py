@@ -21,10 +21,7 @@ def read_log(run: str, output_dir: str) -> bytes:
 
 
 def download_log(run: str, output_dir: str, to: Path, pod: VolumePod | None) -> None:
-    """Copy a run's log into a new file of this machine.
-
-    Args:
-        pod: The pod that reads the volume, or None for a run in a bucket.
+    """Copy a run's log into a new file of this machine. `pod` reads the volume; a run in a bucket needs none.
 
     Raises:
         RunError: The file exists or cannot be written, or there is no such run.

@@ -1,6 +1,7 @@
 """The first processes of a plain run's pods, which do what KubeRay's operator would.
 
 `zoray pod head` starts Ray, and runs `zoray train` on it. `zoray pod worker` joins one head after the other.
+With `secret`, the pods share a Secret in place of a volume.
 """
 
 from __future__ import annotations
@@ -63,9 +64,6 @@ def run_head(
     secret: bool = False,
 ) -> int:
     """Run a command on a new Ray cluster, and let the run follow the number of worker pods. Return the exit status.
-
-    Args:
-        secret: Whether the pods share a Secret in place of a volume.
 
     Raises:
         ResourceError: This is not a pod.
@@ -165,9 +163,6 @@ def _export_failure(name: str, status: int) -> None:
 
 def run_worker(name: str, ray_options: Sequence[str], secret: bool = False) -> NoReturn:
     """Join the run's head, and each that replaces it. When the run has ended, scale its workers to 0.
-
-    Args:
-        secret: Whether the pods share a Secret in place of a volume.
 
     Raises:
         ResourceError: Ray has failed in this pod. The kubelet then starts the container again.
@@ -292,10 +287,9 @@ def _failure(what: str) -> ResourceError:
 
 
 class PodFiles:
-    """A folder on the volume. Without a volume, each pod has its own, which it fills from the run's Secret.
+    """The files that a run's pods share: Ray's token, and which Job has started the workers.
 
-    Args:
-        in_secret: Whether the run has no volume.
+    They are on the volume. Without one (`in_secret`), each pod has its own folder, filled from the run's Secret.
     """
 
     def __init__(self, name: str, objects: RunObjects, in_secret: bool) -> None:

@@ -15,22 +15,14 @@ from typing import NamedTuple
 
 from launch._bucket_inputs import with_inputs_in_bucket
 from launch._policy import policy_of
+from launch.kubernetes import templates
 from launch.kubernetes._options import check_options, give_credentials
 from launch.kubernetes.sizing import avoid_spot, pods_for, prefer_spot, replicas_on, size_workers, worker_memory
-from launch.kubernetes.templates import (
-    METRICS_PORT,
-    VOLUME,
-    Object,
-    container,
-    head_group,
-    read_ray_job,
-    read_template,
-    to_yaml,
-    worker_group,
-)
+from launch.kubernetes.templates import METRICS_PORT, VOLUME, Object, container, head_group, worker_group
 from launch.local_files import local_files, with_cluster_paths
 from launch.runtime._scheduled import JOB_VARIABLE
 from zoray._core.config.load import RunFile, dump
+from zoray._core.config.yaml12 import dump_manifests
 from zoray._core.files import exists, is_uri
 from zoray._core.runs import new_name
 from zoray._core.schema import RunConfig
@@ -93,29 +85,26 @@ def render(
     local = run_file.complete()
     policy = policy_of(local)
     policy.check_pods(plain)
-    _check_combination(local, plain, queue, pods_per_replica)
-    if max_replicas is not None:
-        _check_max_replicas(max_replicas, local, plain, queue)
+    _check_combination(local, plain, queue, pods_per_replica, max_replicas)
     name = job_name(local, Path(config_path).stem)
     for paths, held_out in policy.data_sets():
         if all(map(exists, listed(paths))):  # KubeRay would repeat their error with each retry
             policy.check_rows(paths, held_out)
     uploaded = with_inputs_in_bucket(local, local.output_dir, upload=False)
     storage = _IN_BUCKET if is_uri(local.output_dir) else _ON_VOLUME
-    config = with_cluster_paths(uploaded, config_path).model_copy(
-        update={"run_name": name, "metrics_port": METRICS_PORT}
-    )
+    keys: dict[str, object] = {"run_name": name, "metrics_port": METRICS_PORT}
     if not run_file.has_rate:  # the head finds the default, or keeps the rate of a run that is lengthened
-        config = config.model_copy(update={"learning_rate": None})
+        keys["learning_rate"] = None
+    config = with_cluster_paths(uploaded, config_path).model_copy(update=keys)
 
-    job = read_ray_job(name, image, claim or storage.claim)
+    job = templates.read_ray_job(name, image, claim or storage.claim)
     labels = dict(job["metadata"]["labels"])
     _fill_pods(job, config, memory or worker_memory(local, pods_per_replica), pods_per_replica, spot)
     for group in (head_group(job), worker_group(job)):
         give_credentials(group["template"], service_account, image_pull_secret)
     objects = [_config_map(name, config)]
     if network_policy:
-        objects += read_template("network-policy.yaml", name)
+        objects += templates.read_template("network-policy.yaml", name)
     if plain:
         objects += plain_objects(job, auth=auth, retries=retries, ttl=ttl, pods_per_replica=pods_per_replica)
     else:
@@ -128,7 +117,7 @@ def render(
     for described in objects:
         described["metadata"]["namespace"] = namespace
         described["metadata"].setdefault("labels", labels)
-    print(to_yaml(objects), end="")
+    print(dump_manifests(objects), end="")
     _print_notes(local, storage, config_path, overrides)
 
 
@@ -140,24 +129,22 @@ def job_name(config: RunConfig, stem: str) -> str:
     """
     name = new_name(config, re.sub("[^a-z0-9]+", "-", stem.lower())[:40])
     if not re.fullmatch("[a-z]([-a-z0-9]{0,45}[a-z0-9])?", name):
-        raise ConfigError(
-            f"{name!r} cannot name Kubernetes objects.",
-            where="run_name",
-            advice="use at most 47 lower-case letters, digits and '-', beginning with a letter",
-        )
+        advice = "use at most 47 lower-case letters, digits and '-', beginning with a letter"
+        raise ConfigError(f"{name!r} cannot name Kubernetes objects.", where="run_name", advice=advice)
     return name
 
 
-def _check_combination(config: RunConfig, plain: bool, queue: str | None, pods_per_replica: int) -> None:
+def _check_combination(
+    config: RunConfig, plain: bool, queue: str | None, pods_per_replica: int, max_replicas: int | None
+) -> None:
     if plain and queue:
         what = "Kueue would admit the head and the workers of a plain run separately."
         raise ConfigError(what, where="--queue", advice="leave out --plain or --queue")
     if config.memory.shards % pods_per_replica:
         what = f"A replica's {config.memory.shards} shards cannot be divided among {pods_per_replica} pods."
         raise ConfigError(what, where="--pods-per-replica", advice="give a number that divides memory.shards")
-
-
-def _check_max_replicas(max_replicas: int, config: RunConfig, plain: bool, queue: str | None) -> None:
+    if max_replicas is None:
+        return
     if plain or queue:
         what = "`kubectl scale` has no limit for a plain run." if plain else "Kueue admits a fixed number of pods."
         raise ConfigError(what, where="--max-replicas", advice="leave it out")
@@ -236,7 +223,7 @@ def _print_notes(config: RunConfig, storage: _Storage, config_path: str, overrid
 def plain_objects(ray_job: Object, *, auth: bool, retries: int, ttl: int | None, pods_per_replica: int) -> list[Object]:
     """Return the objects that run what a RayJob would. They take its pod templates over, and change them."""
     name = ray_job["metadata"]["name"]
-    objects = read_template("plain.yaml", name)
+    objects = templates.read_template("plain.yaml", name)
     if account := head_group(ray_job)["template"]["spec"].get("serviceAccountName"):
         objects = _with_account(objects, account)
     if not _has_volume(head_group(ray_job)["template"]):

@@ -80,14 +80,9 @@ def _sharing(config: RunConfig, pods_per_replica: int) -> int:
 def prefer_spot(pod: Object) -> None:
     """Let a pod run on the spot machines of GKE, EKS, Karpenter and AKS, and prefer them."""
     pod["tolerations"] = [*pod.get("tolerations", []), *map(tolerate, SPOT_LABELS)]
-    pod["affinity"] = {
-        "nodeAffinity": {
-            "preferredDuringSchedulingIgnoredDuringExecution": [
-                {"weight": 100, "preference": {"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]}}
-                for key, value in SPOT_LABELS.items()
-            ]
-        }
-    }
+    labels = [{"key": key, "operator": "In", "values": [value]} for key, value in SPOT_LABELS.items()]
+    preferred = [{"weight": 100, "preference": {"matchExpressions": [label]}} for label in labels]
+    pod["affinity"] = {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}
 
 
 def avoid_spot(pod: Object) -> None:

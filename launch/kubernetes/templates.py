@@ -1,12 +1,12 @@
-"""The YAML templates of a run's objects, and the way objects are printed."""
+"""The YAML templates of a run's objects, and access to their parts."""
 
 from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
-from zoray._core.config.yaml12 import dump_manifests, parse_all
+from zoray._core.config.yaml12 import parse_all
 
 Object = dict[str, Any]
 """A Kubernetes object, or a part of one."""
@@ -44,22 +44,14 @@ def read_ray_job(name: str, image: str, claim: str | None) -> Object:
 
 def head_group(job: Object) -> Object:
     """Return the head of a RayJob: its pod template and its options of `ray start`."""
-    group: Object = job["spec"]["rayClusterSpec"]["headGroupSpec"]
-    return group
+    return cast(Object, job["spec"]["rayClusterSpec"]["headGroupSpec"])
 
 
 def worker_group(job: Object) -> Object:
     """Return the workers of a RayJob: their number, their pod template and their options of `ray start`."""
-    group: Object = job["spec"]["rayClusterSpec"]["workerGroupSpecs"][0]
-    return group
+    return cast(Object, job["spec"]["rayClusterSpec"]["workerGroupSpecs"][0])
 
 
 def container(pod: Object) -> Object:
     """Return the one container of a pod or a pod template."""
-    only: Object = pod["spec"]["containers"][0]
-    return only
-
-
-def to_yaml(objects: list[Object]) -> str:
-    """Return the objects as documents for `kubectl apply`."""
-    return dump_manifests(objects)
+    return cast(Object, pod["spec"]["containers"][0])

@@ -67,10 +67,7 @@ def upload(config_path: str, overrides: list[str], also: Sequence[Path], replace
 
 
 def download(run: str, to: Path, export_arguments: Sequence[str], pod: VolumePod) -> None:
-    """Export a run in a pod, and copy the result into a new folder of this machine.
-
-    Args:
-        export_arguments: Further arguments of `zoray export`.
+    """Run `zoray export RUN EXPORT_ARGUMENTS` in a pod, and copy the result into a new folder of this machine.
 
     Raises:
         RunError: The folder is not empty or cannot be written.
@@ -84,8 +81,7 @@ def download(run: str, to: Path, export_arguments: Sequence[str], pod: VolumePod
         if any(to.iterdir()):
             raise RunError(f"{to} is not empty.", where="--to", advice="name a new folder")
         try:
-            with pod:
-                _receive_export(pod, to, [run, *export_arguments])
+            _receive_export(pod, to, [run, *export_arguments])
         except BaseException:
             if is_new:
                 with suppress(OSError):
@@ -98,7 +94,7 @@ def download(run: str, to: Path, export_arguments: Sequence[str], pod: VolumePod
 
 
 def _receive_export(pod: VolumePod, to: Path, arguments: Sequence[str]) -> None:
-    with pod.start("export", f"--shown-as={to}", "--", *arguments, stdout=PIPE) as process:
+    with pod, pod.start("export", f"--shown-as={to}", "--", *arguments, stdout=PIPE) as process:
         assert process.stdout is not None
         try:
             archive.receive(process.stdout, to)

@@ -36,18 +36,10 @@ def _chat(team: str, message: str) -> dict[str, Any]:
     return {"messages": [{"role": "user", "content": message}, {"role": "assistant", "content": reply}]}
 
 
-def _classification(team: str, message: str) -> dict[str, Any]:
-    return {"text": message, "label": team}
-
-
-def _reward(team: str, message: str) -> dict[str, Any]:
-    return {"message": message}
-
-
 EXAMPLES: dict[str, Callable[[str, str], dict[str, Any]]] = {
     "chat": _chat,
-    "classification": _classification,
-    "reward": _reward,
+    "classification": lambda team, message: {"text": message, "label": team},
+    "reward": lambda team, message: {"message": message},
 }
 """For each example, the function that makes a row of its data from a team and a message."""
 
@@ -111,11 +103,7 @@ def _files_of(example: str) -> dict[str, str]:
 
 
 def _converted(source: Path, folder: Path) -> tuple[str, str]:
-    """Return the text of the run file for `folder`, and the report. The file has the report too, as a comment.
-
-    Raises:
-        ConfigError: The file cannot be converted.
-    """
+    """Return the text of the run file for `folder`, and the report. The file has the report too, as a comment."""
     conversion = convert(source, folder)
     lines = [_printable(f"Converted from {source.name}, read as {conversion.title}."), "", *_report(conversion)]
     comment = "".join(f"# {line}".rstrip() + "\n" for line in lines[:-1])

@@ -108,9 +108,8 @@ def _machine(config: RunConfig, device_memory: str | None, host_memory: str | No
 
         here = [torch.cuda.get_device_properties(i).total_memory for i in range(torch.cuda.device_count())]
         if memory is None and not here:
-            raise ConfigError(
-                "This machine has no GPU to plan for.", where="gpus_per_replica", advice="Say --device-memory 80GiB."
-            )
+            what = "This machine has no GPU to plan for."
+            raise ConfigError(what, where="gpus_per_replica", advice="Say --device-memory 80GiB.")
         memory = min(here) if memory is None else memory
         devices = (len(here) or 1) if devices is None else devices
     return Machine(host, devices, memory)

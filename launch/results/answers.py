@@ -31,9 +31,8 @@ def show_answers(run: str, count: int, output_dir: str, overrides: Sequence[str]
     has_rewards = isinstance(config.task, RewardTask)
     if config.task.eval is None or not (has_rewards or isinstance(config.task, LabelWordsTask)):
         what = "Only runs with held-out data, and with label words or rewards, have answers to show."
-        raise ConfigError(
-            what, where=folder.store.locate("config.yaml"), advice="`zoray eval` measures the loss of any run"
-        )
+        advice = "`zoray eval` measures the loss of any run"
+        raise ConfigError(what, where=folder.store.locate("config.yaml"), advice=advice)
     replica = base_replica(folder, config, ledger)
     tokenizer = load_tokenizer(config.model_keys)
     task = open_task(config, ledger, tokenizer)
@@ -99,7 +98,7 @@ def _show_choices(config: RunConfig, tokenizer: Any, batch: Batch, before: Any, 
         console.print(f"  {prompts[row]} ...\n    {words[old[row]]} before, {words[new[row]]} after, {verdict}")
 
 
-def _prompts(tokenizer: Any, batch: Batch, is_source: bool = False) -> list[str]:
+def _prompts(tokenizer: Any, batch: Batch, is_source: bool) -> list[str]:
     """Return the prompt of each example, without the lines that all start with, such as few-shot examples.
 
     Args:

@@ -23,6 +23,8 @@ from zoray._core.models.source import load_tokenizer
 from zoray._core.recipe import make_recipe
 from zoray.errors import ConfigError
 
+_IN_JSON = ("loss", "standard_error", "count", "correct", "score")
+
 
 def evaluate(run: str, step: int | None, as_json: bool, output_dir: str, overrides: Sequence[str] = ()) -> None:
     """Print the mean loss over all held-out examples, its standard error, and the accuracy of a classification.
@@ -56,15 +58,7 @@ def evaluate(run: str, step: int | None, as_json: bool, output_dir: str, overrid
     for reason in report.reasons if report else ():
         plain_console(stderr=True).print(f"warning: a completion has no {config.task.metric.name}: {reason}")
     if as_json:
-        row = {
-            "step": replica.step,
-            "loss": result.loss,
-            "standard_error": result.standard_error,
-            "count": result.count,
-            "correct": result.correct,
-            "score": result.score,
-        }
-        print(json.dumps(row))
+        print(json.dumps({"step": replica.step} | {name: getattr(result, name) for name in _IN_JSON}))
     else:
         text = result.text(config.task.metric)
         plain_console().print(f"step {replica.step}: held-out {text}, on {result.count} examples")

@@ -9,19 +9,10 @@ from typing import Any
 from safetensors import SafetensorError
 
 from launch._policy import policy_of
-from launch.results.stored import (
-    base_replica,
-    has_examples,
-    labels_of,
-    on_disk,
-    open_run,
-    open_task,
-    require_model,
-    require_step,
-)
+from launch.results import stored
 from launch.terminal._best_step import step_to_load
 from launch.terminal.console import plain_console
-from zoray._core import files as stores
+from zoray._core import files
 from zoray._core.data.encoders.choices import prompt_with_examples
 from zoray._core.data.prompting import save_prompting
 from zoray._core.export import Comparison, Export
@@ -45,24 +36,24 @@ def export(run: str, to: str, step: int | None, adapter: bool, output_dir: str, 
     """
     # Transformers imports DeepSpeed if it is there, which otherwise warns of a machine without a GPU.
     os.environ.setdefault("DS_ACCELERATOR", "cpu")
-    to = stores.expanded(to)
-    folder, config, ledger = open_run(run, output_dir, overrides=overrides)
+    to = files.expanded(to)
+    folder, config, ledger = stored.open_run(run, output_dir, overrides=overrides)
     step = step_to_load(folder, config, ledger.next_step, step)
-    require_step(ledger, step)
+    stored.require_step(ledger, step)
     _require_exportable(config, folder.name, adapter)
     try:
         _require_new(to)
-        require_model(config)
+        stored.require_model(config)
         tokenizer = load_tokenizer(config.model_keys)
         prompt = _prompt_of(config, ledger, tokenizer)
-        replica = base_replica(folder, config, ledger)
-        exporter = Export(config, tokenizer, replica.model, adapter, labels_of(ledger))
+        replica = stored.base_replica(folder, config, ledger)
+        exporter = Export(config, tokenizer, replica.model, adapter, stored.labels_of(ledger))
         replay(replica, ledger, folder.snapshots_of(config), folder.agreed_digests(ledger), step)
         described = f"{'adapter' if adapter else 'model'} of step {replica.step}, digest {replica.digest():016x}"
-        with stores.new_files(to, last="adapter_config.json" if adapter else "config.json") as staging:
+        with files.new_files(to, last="adapter_config.json" if adapter else "config.json") as staging:
             exporter.write(replica.model, staging)
             del replica  # the trained model and the reloaded one may not both fit into memory
-            with on_disk(config):
+            with stored.on_disk(config):
                 comparison = exporter.check(staging)
             changes = save_prompting(config, ledger.header.get("prompting"), tokenizer, staging)
             tokenizer_notes = save_tokenizer(config.model_keys, tokenizer, staging)
@@ -110,14 +101,14 @@ def _prompt_of(config: RunConfig, ledger: Ledger, tokenizer: Any) -> str | None:
     """Return the template of a run's prompts, with its few-shot examples, if the run has label words."""
     if not isinstance(config.task, LabelWordsTask):
         return None
-    if has_examples(config):
-        open_task(config, ledger, tokenizer)  # checks that the data, and so the examples, are still the run's
+    if stored.has_examples(config):
+        stored.open_task(config, ledger, tokenizer)  # checks that the data, and so the examples, are still the run's
     return prompt_with_examples(config, tokenizer)
 
 
 def _require_new(to: str) -> None:
     """Refuse a place that is not empty or cannot be written, before a replay that may take long."""
-    names = stores.list_names(to)
+    names = files.list_names(to)
     if names:
         raise RunError(f"The folder to export to is not empty: {shorten(names)}.", where=to, advice="name another one")
-    stores.check_writable(to)
+    files.check_writable(to)

@@ -73,11 +73,7 @@ def require_model(config: RunConfig) -> None:
 
 
 def base_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replica:
-    """Load a replica of the run's base model, at step 0.
-
-    Raises:
-        ModelError: The model cannot be loaded any more.
-    """
+    """Load a replica of the run's base model, at step 0. Raise ModelError if it cannot be loaded any more."""
     from transformers.utils import logging
 
     require_model(config)
@@ -114,10 +110,7 @@ def on_disk(config: RunConfig) -> AbstractContextManager[None]:
 
 
 def _fits_on_gpu(config: RunConfig, model: torch.nn.Module) -> bool:
-    """Return whether a replica has its weights on a GPU, and this machine has one with room.
-
-    Replay is much faster there.
-    """
+    """Return whether a replica has its weights on a GPU, where replay is much faster, and this machine has room."""
     if config.device == "cpu" or config.memory.kind != "resident" or not torch.cuda.is_available():
         return False
     needed = sum(parameter.nbytes for parameter in model.parameters() if not parameter.is_cuda)

@@ -62,9 +62,8 @@ def check_snapshots(folder: RunFolder, config: RunConfig) -> None:
         taken = stores.list_names(where)
         stores.check_writable(where)
     except stores.StoreError as error:
-        raise RunError(
-            f"Snapshots cannot be kept there: {error}.", where="snapshot_dir", advice=error.advice
-        ) from error
+        what = f"Snapshots cannot be kept there: {error}."
+        raise RunError(what, where="snapshot_dir", advice=error.advice) from error
     if taken:
         advice = "choose another run_name or snapshot_dir, or delete them"
         raise RunError(f"There are snapshots of another run called {folder.name}.", where=where, advice=advice)
@@ -110,8 +109,8 @@ def _check_memory(config: RunConfig) -> None:
     per_replica = config.memory.shards * (sum(sizes.values()) - sizes["activations"])
     per_replica *= policy_of(config).replica_groups()  # this machine runs them all
     free = psutil.virtual_memory().available
-    if config.replicas * per_replica > free:
-        need = config.replicas * per_replica
+    need = config.replicas * per_replica
+    if need > free:
         what = f"{config.replicas} replicas need {need / 2**30:.1f} GiB of memory, and {free / 2**30:.1f} GiB are free."
         fewer = f"use at most {free // per_replica}, or " if free >= per_replica else ""
         raise ResourceError(what, where="replicas", advice=f"{fewer}see `zoray plan`")

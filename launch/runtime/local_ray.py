@@ -44,18 +44,27 @@ def start_local_ray(**options: Any) -> None:
     if not os.environ.get("RAY_AUTH_TOKEN") and not os.environ.get("RAY_AUTH_TOKEN_PATH"):
         os.environ["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
     os.environ.update(_LOOPBACK)
+    import ray
+
     for attempt in range(1, _ATTEMPTS + 1):
         processes = _Processes()
         # Not in the first attempt: it chooses ports that another process may take before Ray does.
         more_time = nullcontext() if attempt == 1 else waiting_for_raylet(_RETRY_TIMEOUT)
         try:
             with processes.watching(), without_api_server(), more_time:
-                _init(options)
+                ray.init(
+                    address="local",  # or Ray would join a cluster that `ray start` has left on this machine
+                    include_dashboard=False,
+                    object_store_memory=_OBJECT_STORE_BYTES,
+                    # Or Ray may take a device in /dev/vfio for a TPU, and ask Google's metadata address.
+                    resources={"TPU": 0},
+                    **options,
+                )
             return
         except Exception as error:  # Ray's timeout is a plain Exception
             if not processes.seen:
                 raise  # Ray has refused its settings, and would again
-            _disconnect()
+            ray.shutdown()  # resets this process, in case the start has failed after its node was up
             processes.kill()
             if attempt == _ATTEMPTS:
                 raise
@@ -101,22 +110,3 @@ class _Processes:
         for process in tuple(self.seen):
             with suppress(psutil.NoSuchProcess):
                 self.seen.update(process.children(recursive=True))
-
-
-def _disconnect() -> None:
-    """Reset Ray's state in this process, in case the start has failed after its node was up."""
-    import ray
-
-    ray.shutdown()
-
-
-def _init(options: dict[str, Any]) -> None:
-    import ray
-
-    ray.init(
-        address="local",  # or Ray would join a cluster that `ray start` has left on this machine
-        include_dashboard=False,
-        object_store_memory=_OBJECT_STORE_BYTES,
-        resources={"TPU": 0},  # or Ray may take a device in /dev/vfio for one, and ask Google's metadata address
-        **options,
-    )

@@ -13,7 +13,6 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from actors.worker.yielding import serving_request
 from launch.results.stored import place_of
-from launch.serving._app import new_application
 from launch.serving.request import RequestError
 from launch.serving.served import Served
 from zoray._core.data.encoders.supervised import tokenize_texts
@@ -44,17 +43,11 @@ class ServedClassifier(Served):
         inner: Any = trainable.inner_model(self.model)
         self._classes = [name for _, name in sorted(inner.config.id2label.items())]
 
-    def application(self) -> web.Application:
-        """Return the server of the classifier."""
-
-        async def classify(request: web.Request) -> web.Response:
-            body = await request.read()
-            with serving_request(self.genesis):
-                return web.json_response(await asyncio.to_thread(self.classify, body))
-
-        app = new_application(self.name)
-        app.add_routes([web.post("/classify", classify)])
-        return app
+    async def handle(self, request: web.Request) -> web.Response:
+        """Reply to `POST /classify`."""
+        body = await request.read()
+        with serving_request(self.genesis):
+            return web.json_response(await asyncio.to_thread(self.classify, body))
 
     def classify(self, body: bytes) -> dict[str, Any]:
         """Return the labels of each input of a request, and the probability of each class.
@@ -81,11 +74,8 @@ class ServedClassifier(Served):
         encoded = tokenize_texts(self._tokenizer, [first], second or None, self._task.max_length, self._rules)
         if not encoded["input_ids"][0]:
             raise RequestError(f"The text {first!r:.40} has no tokens.", "input")
-        rows = {
-            "input_ids": encoded["input_ids"],
-            "attention_mask": [[1] * len(encoded["input_ids"][0])],
-            "labels": [0],
-        }
+        ids = encoded["input_ids"]
+        rows = {"input_ids": ids, "attention_mask": [[1] * len(ids[0])], "labels": [0]}
         if second and "token_type_ids" in encoded:
             rows["token_type_ids"] = encoded["token_type_ids"]
         batch = {name: torch.tensor(values, device=place_of(self._replica)) for name, values in rows.items()}

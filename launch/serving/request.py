@@ -115,9 +115,8 @@ def parse(body: Mapping[str, Any]) -> Request:
     if (request.prompt is None) == (request.messages is None):
         raise RequestError("Give either `prompt` or `messages`.", "prompt")
     if request.chat_template_kwargs and not request.chat:
-        raise RequestError(
-            "`chat_template_kwargs` needs `messages`: a `prompt` has no template.", "chat_template_kwargs"
-        )
+        what = "`chat_template_kwargs` needs `messages`: a `prompt` has no template."
+        raise RequestError(what, "chat_template_kwargs")
     return request
 
 

@@ -1,17 +1,18 @@
-"""The routes of `zoray serve`: models, completions and chat completions."""
+"""The routes of `zoray serve`: models, and either completions and chat completions, or `/classify`."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
 from aiohttp import web
+from aiohttp.typedefs import Handler
 
 from actors.worker.yielding import serving_request
-from launch.serving._app import new_application
+from launch.serving._classifier import ServedClassifier
 from launch.serving.replies import EVENTS, error_reply, event, model_card
 from launch.serving.request import RequestError
 from launch.serving.served import Pieces, Served
@@ -19,9 +20,14 @@ from launch.serving.served import Pieces, Served
 COMPLETIONS = {"/v1/completions": "prompt", "/v1/chat/completions": "messages"}
 """Each route that generates, and the parameter that it needs."""
 
+_MAX_REQUEST_BYTES = 4 << 20
+
 
 def application(served: Served) -> web.Application:
     """Return the server of a model."""
+
+    async def models(_: web.Request) -> web.Response:
+        return web.json_response({"object": "list", "data": [model_card(served.name)]})
 
     async def model(request: web.Request) -> web.Response:
         name = request.match_info["name"]
@@ -34,10 +40,25 @@ def application(served: Served) -> web.Application:
         with serving_request(served.genesis):
             return await _complete(served, request, body)
 
-    app = new_application(served.name)
-    app.add_routes([web.get("/v1/models/{name:.+}", model)])
-    app.add_routes(web.post(path, completions) for path in COMPLETIONS)
+    app = web.Application(middlewares=[_errors_as_json], client_max_size=_MAX_REQUEST_BYTES)
+    app.router.add_get("/v1/models", models)
+    if isinstance(served, ServedClassifier):
+        app.router.add_post("/classify", served.handle)
+    else:
+        app.router.add_get("/v1/models/{name:.+}", model)
+        app.add_routes(web.post(path, completions) for path in COMPLETIONS)
     return app
+
+
+@web.middleware
+async def _errors_as_json(request: web.Request, handler: Handler) -> web.StreamResponse:
+    try:
+        return await handler(request)
+    except web.HTTPException as error:
+        status, body = error_reply(RequestError(f"{request.method} {request.path}: {error.text}", status=error.status))
+    except Exception as error:
+        status, body = error_reply(error)
+    return web.json_response(body, status=status)
 
 
 def read_body(path: str, content: bytes) -> dict[str, Any]:
@@ -58,15 +79,18 @@ def read_body(path: str, content: bytes) -> dict[str, Any]:
 async def _complete(served: Served, request: web.Request, body: dict[str, Any]) -> web.StreamResponse:
     loop = asyncio.get_running_loop()
     # A thread of its own: in a shared pool, waiting requests would take the threads of the one that is being served.
-    with closing(_RequestThread()) as thread:
+    thread = ThreadPoolExecutor(max_workers=1)
+    try:
         content_type, pieces = await loop.run_in_executor(thread, served.answer, body)
         try:
             return await _send(request, content_type, pieces, thread)
         finally:
             thread.submit(pieces.close)
+    finally:
+        thread.shutdown(wait=False)  # waiting would block the event loop
 
 
-async def _send(request: web.Request, content_type: str, pieces: Pieces, thread: _RequestThread) -> web.StreamResponse:
+async def _send(request: web.Request, content_type: str, pieces: Pieces, thread: Executor) -> web.StreamResponse:
     """Send the pieces as they come. The status waits for the first, so an error before it gets its own."""
     loop = asyncio.get_running_loop()
     response = web.StreamResponse(headers={"Content-Type": content_type, "Cache-Control": "no-cache"})
@@ -87,13 +111,3 @@ async def _send(request: web.Request, content_type: str, pieces: Pieces, thread:
             with suppress(ConnectionError):
                 await response.write(event(error_reply(error)[1]))
     return response
-
-
-class _RequestThread(ThreadPoolExecutor):
-    """Runs calls one after the other. Closing it does not wait for them, which would block the event loop."""
-
-    def __init__(self) -> None:
-        super().__init__(max_workers=1)
-
-    def close(self) -> None:
-        self.shutdown(wait=False)

@@ -52,9 +52,8 @@ async def _serve(served: Served, host: str, listener: socket.socket) -> None:
     stopped = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stopped.set)
-    app = served.application() if isinstance(served, ServedClassifier) else application(served)
     route = "/classify" if isinstance(served, ServedClassifier) else "/v1"
-    runner = web.AppRunner(app, access_log=None, shutdown_timeout=1.0)
+    runner = web.AppRunner(application(served), access_log=None, shutdown_timeout=1.0)
     await runner.setup()
     following = asyncio.create_task(_follow(served))
     following.add_done_callback(lambda _: stopped.set())

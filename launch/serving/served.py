@@ -40,10 +40,7 @@ _KEPT_ADAPTERS = 8
 class Served:
     """A run's model that follows the run's ledger, and generates in this process, for one request at a time.
 
-    Args:
-        run: Name or path of the run.
-        output_dir: Folder of the runs.
-        overrides: `key=value` for where the run's model is.
+    The arguments are those of `launch.results.stored.open_run`.
 
     Raises:
         RunError: The run's model generates no text.
@@ -95,10 +92,7 @@ class Served:
                 self._head = commits[-1].hash
 
     def answer(self, request: Mapping[str, Any]) -> tuple[str, Pieces]:
-        """Reply to a request for completions, or for chat completions if it has `messages`.
-
-        Returns:
-            The reply's content type, and its pieces.
+        """Return the content type and the pieces of the reply: completions, or chat completions for `messages`.
 
         Raises:
             RequestError: The request is refused.

@@ -89,12 +89,7 @@ def resume(
 ) -> None:
     """Continue a run after its last committed step. If it is finished, print its result.
 
-    Args:
-        run: Name of the run, or the path of its folder.
-        overrides: `key=value` for each key of the configuration to change.
-        output_dir: Folder of the runs.
-        break_lock: Whether to continue even if another machine seems to run it.
-        repair: Whether to keep the commits before the damage, if the ledger is damaged.
+    `zoray resume --help` describes the arguments.
 
     Raises:
         ZorayError: The run cannot continue; the error names the key if an override would change what it computes.

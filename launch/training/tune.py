@@ -80,8 +80,7 @@ def tune(
             rates = [float(f"{factor * guess:.0e}") for factor in _FACTORS]  # rounded to one digit
         trials = [Trial(rate, epsilon) for epsilon in epsilon_values or [config.epsilon] for rate in rates]
         results = halve(trials, steps or max(40, config.max_steps // 10), search.run)
-    best = results[0]
-    others = results[1:]
+    best, *others = results
     gain, error = compare(best.losses, search.losses(best.trial, 0)) if best.losses else (0.0, 0.0)
     if not gain > 0:
         what = "No trial has a lower held-out loss than the base model."
@@ -92,7 +91,9 @@ def tune(
     console.print(f"best: {search.words(best.trial)}, {gain:.4f} ± {error:.4f} below the base model's held-out loss")
     for other in others:
         if other.losses:
-            console.print(f"  {_lead(best, other, search)}")
+            lead, lead_error = compare(best.losses, other.losses)
+            sure = "surely better" if lead > 2 * lead_error else "not surely better"
+            console.print(f"  {sure} than {search.words(other.trial)}, by {lead:.4f} ± {lead_error:.4f}")
     if best.trial.learning_rate in (min(rates), max(rates)) and len(rates) > 1:
         console.print("  it is at the edge of what was tried: look further with --learning-rates")
     best_keys = (f"{name}={value}" for name, value in best_values.items())
@@ -100,13 +101,6 @@ def tune(
     if as_json:
         rows = [{**result.trial._asdict(), "loss": result.loss} for result in results]
         print(json.dumps({"best": best_values, "gain": gain, "standard_error": error, "last_round": rows}))
-
-
-def _lead(best: Result, other: Result, search: Search) -> str:
-    """Describe by how much the best trial is ahead of another, and whether that may be chance."""
-    lead, error = compare(best.losses, other.losses)
-    sure = "surely better" if lead > 2 * error else "not surely better"
-    return f"{sure} than {search.words(other.trial)}, by {lead:.4f} ± {error:.4f}"
 
 
 def _load(path: str, overrides: Sequence[str]) -> tuple[RunConfig, float | None]:
@@ -129,9 +123,8 @@ def _numbers(text: str | None, option: str) -> list[float]:
     except ValueError:
         numbers = [0.0]
     if not all(0 < number < math.inf for number in numbers):
-        raise ConfigError(
-            f"{text!r} is not a list of positive numbers.", where=option, advice="Write it as in 0.01,0.1."
-        )
+        what = f"{text!r} is not a list of positive numbers."
+        raise ConfigError(what, where=option, advice="Write it as in 0.01,0.1.")
     return numbers
 
 
@@ -277,11 +270,8 @@ class Search:
         differences = changed(before, config.with_dtype(before.dtype))
         if differences or before.files != config.files:
             what = differences[0][0] if differences else "The model or the data"
-            raise RunError(
-                f"{what} was another one when this search began.",
-                where=str(self._study),
-                advice="delete that folder, or give another run_name",
-            )
+            advice = "delete that folder, or give another run_name"
+            raise RunError(f"{what} was another one when this search began.", where=str(self._study), advice=advice)
 
 
 def _name(trial: Trial) -> str:
