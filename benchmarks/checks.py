@@ -19,11 +19,11 @@ import torch
 from benchmarks.common import Row, small_run, write_section
 from zoray._core.config.load import load
 from zoray._core.coordination import tolerance
-from zoray._core.gradients.spsa import TwoSided
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.state import Settings, initial_state
 from zoray._core.protocol.state_machine import transition
-from zoray._core.step import LocalRun
+from zoray._core.recipe import plain_recipe
+from zoray._core.step import Committer, LocalRun
 
 OLD_CPU = {"ATEN_CPU_CAPABILITY": "default", "MKL_ENABLE_INSTRUCTIONS": "SSE4_2", "ONEDNN_MAX_CPU_ISA": "SSE41"}
 
@@ -78,7 +78,9 @@ def false_alarm_rows() -> list[Row]:
 def cost_row() -> Row:
     """Four replicas with one pass each: the worst case, since a check then doubles its step."""
     steps, share = 20_000, 0.03
-    state = initial_state(Settings(steps, TwoSided(4), lambda step: 0.01, check_share=share), 0, bytes(32))
+    state = initial_state(
+        Settings(steps, Committer(plain_recipe(None, 4, 0)), lambda step: 0.01, check_share=share), 0, bytes(32)
+    )
     events = deque[m.Event](m.ReplicaReady(f"r{number}", 0, nodes=(str(number),)) for number in range(4))
     checked, before = 0, 0
     while events:

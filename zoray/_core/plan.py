@@ -8,12 +8,11 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
 
-from zoray._core.schema import RunConfig
 from zoray._core.schema.rules import StepShape
 from zoray._core.versions import versioned
 
@@ -41,11 +40,6 @@ class Plan(StepShape):
         The processes of a sharded replica gather weights from each other, so they cannot run it beside another pass.
         """
         return False
-
-
-def make_plan(config: RunConfig) -> Plan:
-    """Return the plan of a run."""
-    return cast(Plan, config.plan)
 
 
 @dataclass(frozen=True)

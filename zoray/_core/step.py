@@ -158,7 +158,7 @@ class LocalRun:
         self.config = config
         self._configs = site_configs(config)
         own = self._configs[0]
-        self.task = task or load_task(own, load_tokenizer(own))
+        self.task = task or load_task(own, load_tokenizer(own.model_keys))
         model = model or load_model(own, num_labels=self.task.num_labels, id2label=self.task.id2label)
         if device != "cpu":
             model.to(device)
