@@ -6,8 +6,8 @@ Down, from the command to the model:
 
 1. `launch.training.train` makes the run's folder, and `launch.runtime.supervisor` keeps a coordinator at work.
 2. `actors.coordinator` is the training loop. Its state machine (`zoray._core.protocol`) says who runs which pass.
-3. `actors.cluster.fleet` and `actors.cluster.dispatch` give the pass, as bytes, to the replica's `Link`
-   (`zoray._core.transport.base`). On Ray that is `actors.cluster.processes`.
+3. `actors.cluster.fleet` gives the pass, as bytes, to the replica's `Link` (`zoray._core.transport.base`).
+   On Ray that is `actors.cluster.processes`.
 4. `actors.cluster._server` gets the bytes. `actors.replica` applies the commits that came along, and lets its `Worker`
    (`zoray._core.step`) run the stages from the plan to the codec.
 

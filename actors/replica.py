@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from actors.worker._redaction import Redaction, redaction_for
-from actors.worker.gpus import make_visible, own_gpus
 from actors.worker.yielding import Yielding
 from zoray._core.devices import require_gpu
 from zoray._core.engines import make_engine
@@ -41,8 +40,6 @@ if TYPE_CHECKING:
     from zoray._core.batches import Batches
     from zoray._core.replica import Replica
     from zoray._core.snapshot import Agreed, Uploads
-
-__all__ = ["HandshakeReply", "ReplicaActor"]
 
 _FIRST_REPLICA = "r0"
 
@@ -81,11 +78,14 @@ class ReplicaActor:
 
     def gpus(self) -> list[str]:
         """Return the ids of the GPUs that Ray has given this process."""
-        return own_gpus()
+        import ray
+
+        return [str(gpu) for gpu in ray.get_gpu_ids()]
 
     def share_gpus(self, gpus: list[str]) -> None:
-        """Make these GPUs visible to this process. Call it before anything imports torch."""
-        self._gpu_index = make_visible(gpus)
+        """Make these GPUs visible, or NCCL cannot use NVLink or peer-to-peer copies. Call it before torch's import."""
+        os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(gpus)
+        self._gpu_index = gpus.index(self.gpus()[0])
 
     def missing_files(self, paths: list[str]) -> list[str]:
         """Return the paths that this machine does not have."""
@@ -149,17 +149,16 @@ class ReplicaActor:
         shards = config.memory.shards
         self._who = f"replica {name}" + (f", process {rank} of {shards}" if shards > 1 else "")
         torch.set_num_threads(config.threads_per_replica)
-        self._device = config.device
         with self._explained("loading the model", loading=True):
-            if self._device == "cuda":
+            if config.device == "cuda":
                 require_gpu()  # before torch and NCCL fail in their own words
                 check_vllm_share(config.engine_keys)
             if self._gpu_index is not None:
                 torch.cuda.set_device(self._gpu_index)
             if rendezvous is not None:
-                join_process_group(rendezvous, rank, shards, accelerator=self._device == "cuda")
+                join_process_group(rendezvous, rank, shards, accelerator=config.device == "cuda")
             tokenizer = load_tokenizer(config.model_keys)
-            self._reference = Reference(config.load_check_keys, tokenizer, self._device)
+            self._reference = Reference(config.load_check_keys, tokenizer, config.device)
             # One process of a machine tokenizes for all, and the others load the model meanwhile. A classifier's head
             # depends on the data.
             is_first = name == _FIRST_REPLICA or config.task.architecture == "classifier"
@@ -197,10 +196,9 @@ class ReplicaActor:
         from zoray._core.loading import make_batches, make_replica
 
         with self._explained("loading the model", loading=True):
-            self.replica = make_replica(
-                self.config, self._model, trainable_file, self.task.objective, self._make_memory
-            )
-            self._batches = make_batches(self.config, self.task, self.replica.model, self._device)
+            replica = make_replica(self.config, self._model, trainable_file, self.task.objective, self._make_memory)
+            self._batches = make_batches(self.config, self.task, replica.model, self.config.device)
+        self.replica = replica
         self.replica.known_by_row = by_row or None
         self._worker = Worker(make_recipe(self.config), self.replica, self._batches)
         with self._redaction.errors(), self._explained("its first forwards"):
@@ -250,8 +248,7 @@ class ReplicaActor:
 
     def position(self) -> Position:
         """Return where in the ledger the weights are."""
-        assert self.replica is not None
-        return Position(self.replica.step, self._head)
+        return Position(self.worker.replica.step, self._head)
 
     def catch_up(self, commits: bytes) -> int:
         """Apply the commits that the weights lack, each checked against the chain. Return the step of the weights.
@@ -310,7 +307,7 @@ class ReplicaActor:
         """Return the bytes that this process uses: `resident` now, `peak` so far, and `reserved` on a GPU."""
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
         sizes = {"resident": psutil.Process().memory_info().rss, "peak": peak}
-        if self._device == "cuda":
+        if self.config.device == "cuda":
             import torch
 
             sizes["reserved"] = torch.cuda.memory_reserved()

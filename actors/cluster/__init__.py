@@ -1,1 +1,1 @@
-"""The replicas of a run. `fleet`, `handshake` and `dispatch` work on any transport, and most of the rest is Ray's."""
+"""The replicas of a run. `fleet` and `handshake` work on any transport, and most of the rest is Ray's."""

@@ -28,6 +28,9 @@ class Superseded(RunError):
 class ReplicaServer(ReplicaActor):
     """A `ReplicaActor` that is reached through `serve`."""
 
+    _tenant: str
+    _calls: int
+
     def __init__(self) -> None:
         super().__init__()
         self._busy = False

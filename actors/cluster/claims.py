@@ -6,9 +6,12 @@ import logging
 import os
 import threading
 import time
+from typing import Any
+
+import ray
+from ray.experimental import internal_kv
 
 from actors.cluster._server import ReplicaServer
-from actors.worker.progress_notes import ProgressNotes
 
 
 class ClaimedReplicaActor(ReplicaServer):
@@ -35,3 +38,26 @@ class ClaimedReplicaActor(ReplicaServer):
             if self._idle_seconds >= timeout:
                 logging.getLogger(__name__).error("no coordinator has called for %d s: this replica ends", timeout)
                 os._exit(0)
+
+
+class ProgressNotes(logging.Handler):
+    """Keeps this actor's latest line of progress in Ray's key-value store, since it cannot reply while it loads."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Replace the line."""
+        key = _progress_key(str(ray.get_runtime_context().get_actor_id()))
+        internal_kv._internal_kv_put(key, record.getMessage())
+
+
+def take_progress_note(actor: Any) -> str | None:
+    """Return what a process has said of its progress since the last call."""
+    key = _progress_key(actor._actor_id.hex())
+    note: bytes | None = internal_kv._internal_kv_get(key)
+    if note is None:
+        return None
+    internal_kv._internal_kv_del(key)
+    return note.decode()
+
+
+def _progress_key(actor_id: str) -> str:
+    return f"zoray/progress/{actor_id}"

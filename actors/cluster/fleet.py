@@ -1,6 +1,6 @@
-"""The replicas of a run: starts, adopts and ends them as `zoray._core.protocol.membership` decides.
+"""The replicas of a run: starts, adopts and ends them as `membership` decides, and gives them work.
 
-A `Transport` finds room for them and reaches them, `handshake` brings them in, and `dispatch` gives them work.
+A `Transport` finds room for them and reaches them, and `handshake` brings them in.
 """
 
 from __future__ import annotations
@@ -12,48 +12,26 @@ from dataclasses import replace
 from itertools import count
 from typing import Any
 
-from actors.cluster.dispatch import collect_report, run_items
 from actors.cluster.handshake import Handshake
 from actors.reporting.journal import Journal
 from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import Ledger
+from zoray._core.protocol import membership, messages
 from zoray._core.protocol.handover import Handover
-from zoray._core.protocol.membership import (
-    Cancel,
-    Contact,
-    GiveUp,
-    Launch,
-    Leave,
-    Membership,
-    MembershipEvent,
-    NodesSeen,
-    Note,
-    ReplicaGone,
-    ReplicaJoined,
-    ScaleRequested,
-    StepCommitted,
-    check_target,
-    rebalance,
-)
-from zoray._core.protocol.messages import (
-    Avoid,
-    Event,
-    Item,
-    Kind,
-    RemoveReplica,
-    ReplicaLost,
-    ReplicaReady,
-    replica_owner,
-)
+from zoray._core.protocol.messages import Event, Failed, Item, Kind, Reply, replica_owner
+from zoray._core.protocol.wire import encode_request
 from zoray._core.schema import RunConfig
 from zoray._core.store.lock import Term
-from zoray._core.transport.base import ORPHAN_TIMEOUT, Link, ProcessFailed, RoomTaken, Stage, Transport
-from zoray._core.transport.records import HandshakeReply, MalformedRecord
+from zoray._core.transport.base import ORPHAN_TIMEOUT, Link, ProcessFailed, RoomTaken, Stage, Transport, explained
+from zoray._core.transport.records import GetReport, HandshakeReply, MalformedRecord, UnexpectedError
 from zoray._core.transport.sites import comparison_for
 from zoray.errors import ResourceError, StoppedAtStart, ZorayError, shorten
 
 Events = asyncio.Queue[Event | ZorayError]
 """What happens in a run. An error ends it."""
+
+_RETRY_INTERVAL = 2.0
+"""Seconds after which a replica that could not be reached is asked again."""
 
 _REPORT_INTERVAL = 15
 """Seconds between two reports of a replica: its memory, and completions of prompts."""
@@ -78,7 +56,8 @@ class Fleet:
     def __init__(
         self, config: RunConfig, snapshots: str, journal: Journal, events: Events, transport: Transport
     ) -> None:
-        self.members = Membership(config.replicas, shards=config.memory.shards, sites=tuple(config.sites or ()))
+        sites = tuple(config.sites or ())
+        self.members = membership.Membership(config.replicas, shards=config.memory.shards, sites=sites)
         self.handshakes: dict[str, HandshakeReply] = {}
         self.trainable_file = b""
         self.dtype: str = config.dtype
@@ -152,12 +131,12 @@ class Fleet:
         Raises:
             ConfigError: The run cannot have this number of replicas.
         """
-        check_target(target)
+        membership.check_target(target)
         if config is not None:
             # How many of these fit on a machine is not known before the next look at the machines.
             self._config = config
-            self._rebalance(NodesSeen((), time.monotonic()))
-        self._rebalance(ScaleRequested(target, self._config.memory.shards))
+            self._rebalance(membership.NodesSeen((), time.monotonic()))
+        self._rebalance(membership.ScaleRequested(target, self._config.memory.shards))
 
     def assign(self, name: str, items: tuple[Item, ...], commits: bytes) -> None:
         """Send items to a replica, with the commits that it lacks. Its replies become events."""
@@ -167,9 +146,9 @@ class Fleet:
 
     def step_committed(self) -> None:
         """Note that the run makes progress: its replicas can work."""
-        self._rebalance(StepCommitted())
+        self._rebalance(membership.StepCommitted())
 
-    def avoid(self, machines: Avoid) -> None:
+    def avoid(self, machines: messages.Avoid) -> None:
         """Start no more replicas on some machines."""
         self._rebalance(machines)
 
@@ -181,11 +160,11 @@ class Fleet:
         """
         if name in self._replicas:
             self._replicas.pop(name).end(healthy=not fault)
-            self._events.put_nowait(ReplicaLost(name, reason))  # without effect if the state machine has released it
+            self._events.put_nowait(messages.ReplicaLost(name, reason))  # without effect if it has been released
             self._journal.exporter.changed("lost" if fault else "left")
             if not fault:
                 self._journal.say(f"replica {name} leaves: {reason}")
-            self._rebalance(ReplicaGone(name, reason, fault))
+            self._rebalance(membership.ReplicaGone(name, reason, fault))
 
     def restart_joining(self) -> None:
         """Replace the replicas that are still joining: they may have replayed commits that are now removed."""
@@ -258,7 +237,7 @@ class Fleet:
         except RoomTaken:
             # Until the next look at the machines, these count as full.
             full = tuple(replace(view, room=0) if view.node in replica.nodes else view for view in self.members.nodes)
-            self._rebalance(NodesSeen(full, self.members.seen))
+            self._rebalance(membership.NodesSeen(full, self.members.seen))
             self._lost_races += 1
             self.end(name, "other work was faster to take its machine", fault=False)
             return
@@ -273,8 +252,8 @@ class Fleet:
         )
         self._journal.exporter.changed("joined")
         proven = handover is not None and name in handover.proven
-        self._events.put_nowait(ReplicaReady(name, step, len(replica.nodes), replica.nodes, proven))
-        self._rebalance(ReplicaJoined(name))
+        self._events.put_nowait(messages.ReplicaReady(name, step, len(replica.nodes), replica.nodes, proven))
+        self._rebalance(membership.ReplicaJoined(name))
 
     def _explain(self, name: str, error: Exception) -> ZorayError:
         return self._transport.explain(error, f"replica {name}", self.members.hosts_of(name))
@@ -296,15 +275,8 @@ class Fleet:
     async def _work(self, replica: Link, items: tuple[Item, ...], commits: bytes) -> None:
         """Let a replica run items, and report the results, unless it was ended meanwhile."""
         name = replica.name
-
-        def on_contact(is_reachable: bool) -> None:
-            if name in self._replicas and self.members.replicas[name].is_reachable != is_reachable:
-                self._rebalance(Contact(name, is_reachable))
-
         try:
-            outcomes = await run_items(
-                replica, items, commits, self._journal, lambda: name in self._replicas, on_contact
-            )
+            outcomes = await self._run_items(replica, items, commits)
         except ProcessFailed as error:
             self._events.put_nowait(error.outcome)
             self.end(name, str(error), fault=True)
@@ -319,6 +291,28 @@ class Fleet:
             for outcome in outcomes:
                 self._events.put_nowait(outcome)
 
+    async def _run_items(self, replica: Link, items: tuple[Item, ...], commits: bytes) -> list[Reply | Failed]:
+        """Ask a replica until it can be reached, or has been ended. Any error means that it cannot go on."""
+        requests = [(item, encode_request(item, commits)) for item in items]
+        self._journal.exchanged(sent=len(requests[0][1]) * len(replica.nodes))
+        while True:
+            try:
+                outcomes, received = await replica.work(replica.name, requests)
+                self._journal.exchanged(received=received)
+                self._note_contact(replica.name, is_reachable=True)
+                return outcomes
+            except replica.unreachable:
+                if len(replica.nodes) > 1:  # the other shards may have run it, and wait for this one
+                    raise
+                self._note_contact(replica.name, is_reachable=False)
+                await asyncio.sleep(_RETRY_INTERVAL)
+                if replica.name not in self._replicas:
+                    return []
+
+    def _note_contact(self, name: str, is_reachable: bool) -> None:
+        if name in self._replicas and self.members.replicas[name].is_reachable != is_reachable:
+            self._rebalance(membership.Contact(name, is_reachable))
+
     async def _collect_report(self, replica: Link) -> None:
         """Write down a replica's report, or end the replica if that is malformed."""
         try:
@@ -326,21 +320,21 @@ class Fleet:
         except (MalformedRecord, ValueError, OverflowError) as error:  # the metrics refuse some numbers
             self.end(replica.name, f"its report is malformed: {error!r}", fault=True)
 
-    def _rebalance(self, event: MembershipEvent) -> None:
-        self.members, actions = rebalance(self.members, event, time.monotonic())
+    def _rebalance(self, event: membership.MembershipEvent) -> None:
+        self.members, actions = membership.rebalance(self.members, event, time.monotonic())
         self._count_processes()
         self.on_change()
         for action in actions:
             match action:
-                case Launch(name, node, others):
+                case membership.Launch(name, node, others):
                     self._launch(name, (node, *others))
-                case Leave(name):
-                    self._events.put_nowait(RemoveReplica(name))
-                case Cancel(name):
+                case membership.Leave(name):
+                    self._events.put_nowait(messages.RemoveReplica(name))
+                case membership.Cancel(name):
                     self.end(name, "it is not needed any more", fault=False)
-                case Note(text):
+                case membership.Note(text):
                     self._journal.say(text)
-                case GiveUp(text):
+                case membership.GiveUp(text):
                     self._give_up(text)
 
     def _count_processes(self) -> None:
@@ -382,3 +376,26 @@ class Fleet:
         error = None if task.cancelled() else task.exception()
         if error is not None:
             self._fail(self._transport.explain(error, "the coordinator"))
+
+
+async def collect_report(replica: Link, journal: Journal) -> None:
+    """Write down how much memory a replica uses, its warnings, and its completions.
+
+    Raises:
+        MalformedRecord: The replica has sent something else.
+    """
+    try:
+        reports = await replica.ask(GetReport())
+    except replica.lost:
+        return  # its next reply shows that
+    except MalformedRecord:
+        raise
+    except (ZorayError, UnexpectedError) as error:
+        journal.warn(explained(error, f"the report of replica {replica.name}").what)
+        return
+    sizes = {kind: sum(report.memory.get(kind, 0) for report in reports) for kind in reports[0].memory}
+    journal.exporter.memory(replica.name, sizes)
+    journal.warn(*reports[0].warnings)  # all shards have the same
+    for report in reports:
+        if report.completions is not None:
+            journal.record_completions(report.completions)

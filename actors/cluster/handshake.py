@@ -67,8 +67,9 @@ class Handshake:
         agreed = await folder.store.off_loop(folder.agreed_digests, ledger)
         joined = await _ask(replica, Stage.REPLAYING, records.Join(ledger.header, ledger.genesis, agreed))
         self._journal.warn(*joined.warnings)
-        step, head = await _ask(replica, Stage.REPLAYING, records.GetPosition())
-        if step > ledger.next_step or head != await folder.store.off_loop(ledger.hash_before, step):
+        position = await _ask(replica, Stage.REPLAYING, records.GetPosition())
+        step = position.step
+        if step > ledger.next_step or position.head != await folder.store.off_loop(ledger.hash_before, step):
             raise ResourceError("it has applied commits that were removed from the ledger")
         if joined.step and joined.step == step:
             self._journal.say(f"replica {replica.name} has loaded the snapshot of step {step}")
@@ -95,7 +96,7 @@ class Handshake:
         for missing in await replica.ask(records.FindMissingFiles(here)):
             if missing:
                 raise missing_files_error(config, missing, socket.gethostname())
-        await replica.load(replica.name, config, self._snapshots, self.comparison.digest_at(config.site or ""))
+        await replica.load(replica.name, config, self._snapshots, self.comparison.digests.get(config.site or "", ""))
 
     async def _follow_progress(self, replica: Link) -> None:
         while True:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from types import TracebackType
-from typing import Any, NamedTuple
+from typing import Any
 
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -19,14 +18,6 @@ NAMESPACE = "zoray"
 
 CALL_OPTIONS: dict[str, Any] = {"max_restarts": 0, "max_task_retries": 0, "enable_task_events": False}
 """Options of replicas' actors. The run repeats failed passes itself, and Ray's record of each call takes time."""
-
-
-class _Slot(NamedTuple):
-    """A machine, and what a process reserves on it."""
-
-    node: str
-    cpus: float
-    gpus: float
 
 
 class ReplicaPool:
@@ -47,7 +38,7 @@ class ReplicaPool:
     def __init__(self, *, keep: bool = True, embedded: bool = False) -> None:
         self.keep = keep
         self.embedded = embedded
-        self._idle: defaultdict[_Slot, list[Any]] = defaultdict(list)
+        self._idle: defaultdict[tuple[str, float, float], list[Any]] = defaultdict(list)
 
     def needs(self, config: RunConfig) -> dict[str, float]:
         """Return the CPUs and GPUs that a new replica reserves."""
@@ -71,9 +62,10 @@ class ReplicaPool:
         slot = self._slot(node, config)
         if self._idle[slot] and place is None and name is None:
             return self._idle[slot].pop()
+        _, cpus, gpus = slot
         options = {
-            "num_cpus": slot.cpus,
-            "num_gpus": slot.gpus,
+            "num_cpus": cpus,
+            "num_gpus": gpus,
             **CALL_OPTIONS,
             # If other work has just taken the machine, the run must look for another one, and not wait for this one.
             "scheduling_strategy": place or NodeAffinitySchedulingStrategy(node, soft=False, _fail_on_unavailable=True),
@@ -101,9 +93,10 @@ class ReplicaPool:
     def __enter__(self) -> ReplicaPool:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _slot(self, node: str, config: RunConfig) -> _Slot:
+    def _slot(self, node: str, config: RunConfig) -> tuple[str, float, float]:
+        """Return a machine, and the CPUs and GPUs that a process reserves on it."""
         cpus = 0.0 if self.embedded else float(config.threads_per_replica)
-        return _Slot(node, cpus, config.gpus_per_replica)
+        return node, cpus, config.gpus_per_replica

@@ -11,8 +11,8 @@ from ray.exceptions import ActorUnavailableError, ActorUnschedulableError, RayEr
 from ray.util.placement_group import PlacementGroup, get_placement_group, placement_group, remove_placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
+from actors.cluster.claims import take_progress_note
 from actors.cluster.pool import NAMESPACE, ReplicaPool
-from actors.worker.progress_notes import take_progress_note
 from zoray._core.schema import RunConfig
 from zoray._core.store.lock import Term
 from zoray._core.transport.base import Link, RoomTaken

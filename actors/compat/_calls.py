@@ -78,9 +78,9 @@ def with_data_digest(cls: Any) -> Any:
     """Add the attribute `data_digest` of `Fleet` and `Handshake`."""
 
     def write(self: Any, digest: str) -> None:
-        self.comparison.data_digest = digest
+        self.comparison.digests[""] = digest
 
-    cls.data_digest = property(lambda self: self.comparison.data_digest, write)
+    cls.data_digest = property(lambda self: self.comparison.digests.get("", ""), write)
     return cls
 
 

@@ -1,1 +1,1 @@
-"""What a replica's process needs on its machine: GPUs, progress lines, redaction, and pauses for `zoray serve`."""
+"""What a replica's process needs on its machine: redaction, and pauses for `zoray serve`."""

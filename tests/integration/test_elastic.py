@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import ray
 
+import actors.cluster._ray_transport
 import actors.cluster.handshake
-import actors.cluster.provisioning
 from actors.cluster.machines import find_machines
 from actors.cluster.pool import ReplicaPool
 from actors.cluster.processes import ReplicaProcesses
@@ -221,7 +221,7 @@ def test_a_machine_that_is_bad_at_the_start_does_not_end_the_run(
             raise DataError(f"there is no train.jsonl on {self.nodes[0]}")
         await load(self, *arguments)
 
-    monkeypatch.setattr(actors.cluster.provisioning, "find_machines", lambda needs: views)
+    monkeypatch.setattr(actors.cluster._ray_transport, "find_machines", lambda needs: views)
     monkeypatch.setattr(ReplicaPool, "take", lambda self, _, *others: take(self, node.node, *others))
     monkeypatch.setattr(ReplicaProcesses, "load", load_unless_bad)
     ran = launch(inputs.config(replicas=1, **LONG))

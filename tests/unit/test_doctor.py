@@ -9,8 +9,7 @@ import pytest
 from launch.doctor import hardware
 from launch.doctor.command import doctor
 from launch.doctor.machines import Inspector, Machine, _require_equal, _trial_place
-from launch.doctor.process import TrialProcess
-from launch.doctor.replicas import place_replicas
+from launch.doctor.replicas import TrialProcess, place_replicas
 from launch.doctor.report import Report
 from launch.doctor.sample import sample_config, with_local_sample
 from launch.jobs.job_client import JobServer

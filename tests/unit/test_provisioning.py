@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from actors.cluster._ray_transport import RayTransport
 from actors.cluster.pool import ReplicaPool
-from actors.cluster.provisioning import Provisioning
 from tests.unit.test_journal import CONFIG, journal_of
 from zoray._core.protocol.membership import Membership, Placement, ReplicaPhase
 
@@ -16,7 +16,7 @@ def test_the_log_says_soon_and_regularly_that_replicas_are_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     journal = journal_of(tmp_path)
-    provisioning = Provisioning(ReplicaPool(), journal)
+    provisioning = RayTransport(ReplicaPool(), journal)
     logged = {}
     for second in range(2000):
         active = 1 if second < 780 else 2 if second < 900 else 3

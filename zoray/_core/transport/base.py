@@ -121,6 +121,7 @@ class Link(ABC):
         self.config = config.at_site(replica_owner(name))
         self.joining: asyncio.Task[None] | None = None
         self.stage = Stage.STARTING
+        self._ranks = range(len(nodes))
         self._term = term
         self._tenant = f"zoray-{term.job}-{name}"
 
@@ -160,7 +161,7 @@ class Link(ABC):
         Raises:
             ZorayError, UnexpectedError: A process has raised it, or its reply is malformed.
         """
-        return await asyncio.gather(*(self._ask_one(rank, request) for rank in range(len(self.nodes))))
+        return await asyncio.gather(*(self._ask_one(rank, request) for rank in self._ranks))
 
     async def claim(self) -> None:
         """Wait until the processes are there and idle, and make them this coordinator's.
@@ -170,7 +171,7 @@ class Link(ABC):
             ResourceError: An earlier coordinator has died between two processes' requests, so they wait for each other.
         """
         request = records.Claim(self._tenant, self._term.epoch)
-        claims = [asyncio.create_task(self._ask_one(rank, request)) for rank in range(len(self.nodes))]
+        claims = [asyncio.create_task(self._ask_one(rank, request)) for rank in self._ranks]
         try:
             await asyncio.wait(claims, return_when=asyncio.FIRST_COMPLETED)
             # New processes take different times to start, and have run no request.
@@ -208,10 +209,8 @@ class Link(ABC):
     async def load(self, name: str, config: RunConfig, snapshots: str, data_digest: str = "") -> None:
         """Load the model and the data. The arguments are those of `ReplicaActor.load`."""
         await self._share_gpus()
-        rendezvous = await self._ask_one(0, records.OpenRendezvous()) if config.memory.kind == "zero3" else None
-        loads = [
-            records.Load(name, config, snapshots, rank, rendezvous, data_digest) for rank in range(len(self.nodes))
-        ]
+        address = await self._ask_one(0, records.OpenRendezvous()) if config.memory.kind == "zero3" else ""
+        loads = [records.Load(name, config, snapshots, rank, address or None, data_digest) for rank in self._ranks]
         await asyncio.gather(*(self._ask_one(load.rank, load) for load in loads))
 
     async def work(self, name: str, requests: Sequence[tuple[Item, bytes]]) -> tuple[list[Outcome], int]:
@@ -242,7 +241,7 @@ class Link(ABC):
 
         if width == 1:
             return [await run(0)], received
-        outcomes = await asyncio.gather(*map(run, range(width)))
+        outcomes = await asyncio.gather(*map(run, self._ranks))
         if failures := [outcome for outcome in outcomes if isinstance(outcome, Failed)]:
             reasons = dict.fromkeys(failure.reason for failure in failures)
             return [replace(failures[0], reason="; ".join(reasons))], received
@@ -261,7 +260,8 @@ class Link(ABC):
     async def _share_gpus(self) -> None:
         """Let the shards on a machine see each other's GPUs. This must precede any request that initializes CUDA."""
         if self.config.gpus_per_replica and len(self.nodes) > 1:
-            shared = gpus_to_share(self.nodes, await self.ask(records.ListGpus()))
+            own = await self.ask(records.ListGpus())
+            shared = gpus_to_share(self.nodes, own)
             await asyncio.gather(*(self._ask_one(rank, records.ShareGpus(gpus)) for rank, gpus in enumerate(shared)))
 
 

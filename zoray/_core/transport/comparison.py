@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from glob import iglob
 
 from zoray._core.schema import RunConfig
@@ -13,14 +14,14 @@ from zoray.errors import DataError, LedgerError, ModelError, ZorayError, shorten
 
 
 class Comparison:
-    """Compares the handshakes of a run with one data set: each must equal the first.
+    """Compares a replica's data with those of its site, and all else with the first replica's.
 
     Attributes:
-        data_digest: Digest of the run's training data. In a new run it is empty before the first handshake.
+        digests: Digest of each site's training data, once it is known. A run without sites has one, whose name is "".
     """
 
-    def __init__(self, data_digest: str = "") -> None:
-        self.data_digest = data_digest
+    def __init__(self, digests: Mapping[str, str] | None = None) -> None:
+        self.digests = dict(digests or {})
         self._replies: dict[str, HandshakeReply] = {}  # the first of each site
 
     @property
@@ -33,17 +34,17 @@ class Comparison:
         """Return what the user should know about the handshakes so far, taken together."""
         return ()
 
-    def digest_at(self, site: str) -> str:
-        """Return the digest of the training data that a site's replicas must have, or "" if it is not known yet."""
-        return self.data_digest
-
     def add(self, config: RunConfig, reply: HandshakeReply, who: str) -> None:
         """Take in the handshake of a replica with this configuration, or raise a `ZorayError` if it differs."""
-        check_training_data(config, reply.identity.data, self.data_digest)
-        first = self._replies.setdefault("", reply)
-        self.data_digest = first.identity.data
-        first.identity.check(reply.identity, who)
-        check_held_out_data(config, reply.eval_digest, first.eval_digest)
+        site = config.site or ""
+        check_training_data(config, reply.identity.data, self.digests.get(site, ""))
+        earliest = next(iter(self._replies.values()), reply).identity
+        earliest.check(replace(reply.identity, data=earliest.data), who)
+        if reply.eval_digest != self._replies.setdefault(site, reply).eval_digest:  # they share an evaluation
+            what = f"The held-out data {named(config.task.eval or [])} have changed since the other replicas read them."
+            advice = "restore them, or stop and resume the run to use the new ones"
+            raise DataError(what, where="task.eval", advice=advice)
+        self.digests[site] = reply.identity.data
 
     def of_run(self) -> HandshakeReply:
         """Return the handshake that stands for the whole run, after an `add` that has left nothing `missing`."""
@@ -59,13 +60,6 @@ def check_training_data(config: RunConfig, digest: str, expected: str) -> None:
         key = f"sites.{config.site}.train" if config.site else "task.train"
         advice = f"restore them, or resume with {key}=THE_OLD_DATA; other data need a new run"
         raise LedgerError(what, where=key, advice=advice).free_of_data()
-
-
-def check_held_out_data(config: RunConfig, digest: str, expected: str) -> None:
-    """Raise `DataError` unless a replica evaluates what the others do: each of them runs a part of an evaluation."""
-    if digest != expected:
-        what = f"The held-out data {named(config.task.eval or [])} have changed since the other replicas read them."
-        raise DataError(what, where="task.eval", advice="restore them, or stop and resume the run to use the new ones")
 
 
 def is_here(path: str) -> bool:

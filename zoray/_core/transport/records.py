@@ -16,7 +16,7 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, fields, is_dataclass
 from functools import cache
-from typing import Annotated, Any, ClassVar, Generic, NamedTuple, TypeVar, cast, get_args
+from typing import Annotated, Any, ClassVar, Generic, NamedTuple, TypeVar, cast, dataclass_transform, get_args
 
 from pydantic import BaseModel, GetPydanticSchema, TypeAdapter, ValidationError
 from typing_extensions import get_original_bases
@@ -31,6 +31,7 @@ Result = TypeVar("Result")
 
 _MARK = b"R"
 _LENGTH = struct.Struct("<I")
+_adapter: Callable[[Any], TypeAdapter[Any]] = cache(TypeAdapter)
 
 _ExactHeader = Annotated[Header, GetPydanticSchema(lambda _, schema_of: schema_of(dict[str, Any]))]
 """A header whose values are left as they are: the ledger hashes it, and a user's estimator may add keys."""
@@ -87,64 +88,54 @@ class ProcessReport(NamedTuple):
     warnings: tuple[str, ...]
 
 
+@dataclass_transform(frozen_default=True)
 class Request(Generic[Result]):
-    """A request whose reply is a `Result`. Its fields are the arguments of the replica's `method`."""
+    """A request whose reply is a `Result`. It is a frozen dataclass of the arguments of the replica's `method`."""
 
     method: ClassVar[str]
 
+    def __init_subclass__(cls, method: str) -> None:
+        super().__init_subclass__()
+        cls.method = method
+        dataclass(frozen=True)(cls)
 
-@dataclass(frozen=True)
-class Claim(Request[int]):
+
+class Claim(Request[int], method="claim"):
     """The first request to a process. It is repeated as a heartbeat, and by a coordinator that takes over."""
 
-    method = "claim"
     tenant: str
     epoch: int
 
 
-@dataclass(frozen=True)
-class ListGpus(Request[list[str]]):
+class ListGpus(Request[list[str]], method="gpus"):
     """Asks for the GPUs of a shard."""
 
-    method = "gpus"
 
-
-@dataclass(frozen=True)
-class ShareGpus(Request[None]):
+class ShareGpus(Request[None], method="share_gpus"):
     """Shows a shard the GPUs of the others on its machine."""
 
-    method = "share_gpus"
     gpus: list[str]
 
 
-@dataclass(frozen=True)
-class ChooseDtype(Request[str]):
+class ChooseDtype(Request[str], method="choose_dtype"):
     """Asks what `dtype: auto` means on the process's device."""
 
-    method = "choose_dtype"
     config: RunConfig
 
 
-@dataclass(frozen=True)
-class FindMissingFiles(Request[list[str]]):
+class FindMissingFiles(Request[list[str]], method="missing_files"):
     """Asks which of these paths the machine lacks."""
 
-    method = "missing_files"
     paths: list[str]
 
 
-@dataclass(frozen=True)
-class OpenRendezvous(Request[str]):
+class OpenRendezvous(Request[str], method="open_rendezvous"):
     """Asks rank 0 for the address at which the shards find each other."""
 
-    method = "open_rendezvous"
 
-
-@dataclass(frozen=True)
-class Load(Request[None]):
+class Load(Request[None], method="load"):
     """Loads the model and the data."""
 
-    method = "load"
     name: str
     config: RunConfig
     snapshots: str
@@ -153,59 +144,41 @@ class Load(Request[None]):
     data_digest: str
 
 
-@dataclass(frozen=True)
-class MakeTrainableFile(Request[bytes]):
+class MakeTrainableFile(Request[bytes], method="make_trainable_file"):
     """Asks one replica for the run's core.safetensors."""
 
-    method = "make_trainable_file"
 
-
-@dataclass(frozen=True)
-class Identify(Request[HandshakeReply]):
+class Identify(Request[HandshakeReply], method="handshake"):
     """Runs the self-check, and asks for the replica's handshake."""
 
-    method = "handshake"
     trainable_file: bytes
     by_row: bool
 
 
-@dataclass(frozen=True)
-class Join(Request[JoinReply]):
+class Join(Request[JoinReply], method="join"):
     """Ties the replica to a ledger, and loads a snapshot."""
 
-    method = "join"
     header: _ExactHeader
     genesis: bytes
     agreed: Mapping[int, tuple[str, bytes]]
 
 
-@dataclass(frozen=True)
-class GetPosition(Request[Position]):
+class GetPosition(Request[Position], method="position"):
     """Asks where in the ledger the weights are."""
 
-    method = "position"
 
-
-@dataclass(frozen=True)
-class CatchUp(Request[int]):
+class CatchUp(Request[int], method="catch_up"):
     """Replays commits."""
 
-    method = "catch_up"
     commits: bytes
 
 
-@dataclass(frozen=True)
-class GetReport(Request[ProcessReport]):
+class GetReport(Request[ProcessReport], method="report"):
     """Asks for what the replies to work leave out."""
 
-    method = "report"
 
-
-@dataclass(frozen=True)
-class End(Request[None]):
+class End(Request[None], method="end"):
     """The last request to a process that is kept for another run. Any other is killed, since it may hang."""
-
-    method = "end"
 
 
 @dataclass(frozen=True)
@@ -324,15 +297,10 @@ def _read(data: bytes, types: Mapping[str, Any], expected: str) -> object:
         name, value = json.loads(take(*_LENGTH.unpack(take(_LENGTH.size))), object_hook=restored)
         if name not in types or stream.read(1):
             raise ValueError("they are another record, or more than one")
-        return _validator(types[name])(value)
+        return _adapter(types[name]).validate_python(value)
     except (ValueError, TypeError, OverflowError, RecursionError) as error:
         what = f"{len(data)} bytes are not a valid {expected}: {_fault(error)}."
         raise MalformedRecord(what, advice="run the same version of Zoray everywhere") from None
-
-
-@cache
-def _validator(kind: Any) -> Callable[[object], object]:
-    return TypeAdapter(kind).validate_python
 
 
 def _fault(error: Exception) -> str:

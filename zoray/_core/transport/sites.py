@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from zoray._core.ledger.header import Header, RecordedSite
 from zoray._core.schema import RunConfig
-from zoray._core.transport.comparison import Comparison, check_held_out_data, check_training_data
+from zoray._core.transport.comparison import Comparison
 from zoray._core.transport.records import HandshakeReply
 from zoray.errors import shorten
 
@@ -18,18 +18,18 @@ def comparison_for(config: RunConfig, header: Header | None = None) -> Compariso
     """Return what compares the handshakes of a run. `header` is that of its ledger, if it is resumed."""
     if config.sites:
         return SiteComparison(config.sites, header.get("sites", {}) if header else {})
-    return Comparison(header["identity"]["data"] if header else "")
+    return Comparison({"": header["identity"]["data"]} if header else {})
 
 
 class SiteComparison(Comparison):
-    """Compares a replica's data with those of its site, and all else with the first replica of any site.
+    """Also collects what the ledger's header records of each site.
 
     Args:
         recorded: What the ledger's header says of the sites. It is empty in a new run, which needs them all.
     """
 
     def __init__(self, sites: Iterable[str], recorded: Mapping[str, RecordedSite]) -> None:
-        super().__init__()
+        super().__init__({site: facts["data"] for site, facts in recorded.items()})
         self._sites = sorted(sites)
         self._recorded = dict(recorded)
         self._sites_by_key = defaultdict[str, set[str]](set)
@@ -49,18 +49,10 @@ class SiteComparison(Comparison):
             if len(sites) > 1
         ]
 
-    def digest_at(self, site: str) -> str:
-        """Return the digest of a site's training data, or "" if it is not known yet."""
-        return self._recorded[site]["data"] if site in self._recorded else ""
-
     def add(self, config: RunConfig, reply: HandshakeReply, who: str) -> None:
         """Take in a handshake. Raise a `ZorayError` if its data are not its site's, or the rest is not the run's."""
-        site = config.site
-        assert site is not None
-        check_training_data(config, reply.identity.data, self.digest_at(site))
-        earliest = next(iter(self._replies.values()), reply).identity
-        earliest.check(replace(reply.identity, data=earliest.data), who)
-        check_held_out_data(config, reply.eval_digest, self._replies.setdefault(site, reply).eval_digest)
+        super().add(config, reply, who)
+        site = config.site or ""
         facts = RecordedSite(rows=reply.rows, data=reply.identity.data, tokens_per_example=reply.tokens_per_example)
         if "privacy" in reply.header:
             facts["privacy"] = reply.header["privacy"]

@@ -1,12 +1,13 @@
-"""Lets the processes of a sharded replica on one machine see each other's GPUs, as Ray Train does.
-
-Ray shows each actor only its own GPU. NCCL then cannot use NVLink or peer-to-peer copies between them.
-"""
+"""The functions behind `ReplicaActor.gpus` and `ReplicaActor.share_gpus` in release 0.3.0."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+
+from zoray._core.transport.base import gpus_to_share
+
+__all__ = ["gpus_to_share", "make_visible", "own_gpus"]
 
 _VISIBLE = "CUDA_VISIBLE_DEVICES"
 

@@ -1,16 +1,17 @@
-"""Requests to a replica that has joined: work, and reports."""
+"""The requests to a replica that has joined, as release 0.3.0 had them outside a fleet."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
 
+from actors.cluster.fleet import collect_report
 from actors.reporting.journal import Journal
 from zoray._core.protocol.messages import Item
 from zoray._core.protocol.wire import encode_request
-from zoray._core.transport.base import Link, Outcome, explained
-from zoray._core.transport.records import GetReport, MalformedRecord, UnexpectedError
-from zoray.errors import ZorayError
+from zoray._core.transport.base import Link, Outcome
+
+__all__ = ["collect_report", "run_items"]
 
 _RETRY_INTERVAL = 2.0
 """Seconds after which a replica that could not be reached is asked again."""
@@ -46,26 +47,3 @@ async def run_items(
             await asyncio.sleep(_RETRY_INTERVAL)
             if not wanted():
                 return []
-
-
-async def collect_report(replica: Link, journal: Journal) -> None:
-    """Write down how much memory a replica uses, its warnings, and its completions.
-
-    Raises:
-        MalformedRecord: The replica has sent something else.
-    """
-    try:
-        reports = await replica.ask(GetReport())
-    except replica.lost:
-        return  # its next reply shows that
-    except MalformedRecord:
-        raise
-    except (ZorayError, UnexpectedError) as error:
-        journal.warn(explained(error, f"the report of replica {replica.name}").what)
-        return
-    sizes = {kind: sum(report.memory.get(kind, 0) for report in reports) for kind in reports[0].memory}
-    journal.exporter.memory(replica.name, sizes)
-    journal.warn(*reports[0].warnings)  # all shards have the same
-    for report in reports:
-        if report.completions is not None:
-            journal.record_completions(report.completions)
