@@ -40,7 +40,8 @@ class Comparison:
         check_training_data(config, reply.identity.data, self.digests.get(site, ""))
         earliest = next(iter(self._replies.values()), reply).identity
         earliest.check(replace(reply.identity, data=earliest.data), who)
-        if reply.eval_digest != self._replies.setdefault(site, reply).eval_digest:  # they share an evaluation
+        first = self._replies.setdefault(site, reply)
+        if reply.eval_digest != first.eval_digest:  # each replica runs a part of an evaluation
             what = f"The held-out data {named(config.task.eval or [])} have changed since the other replicas read them."
             advice = "restore them, or stop and resume the run to use the new ones"
             raise DataError(what, where="task.eval", advice=advice)
