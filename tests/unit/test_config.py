@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from docs.configuration import markdown
 from zoray._core.config.load import dump, load, with_memory
-from zoray._core.config.wrong_keys import REMOVED_KEYS
+from zoray._core.config.validation_errors import REMOVED_KEYS
 from zoray._core.schema import CausalLMTask, LabelWordsTask, RunConfig, changed, fixed_keys, with_rules_of
 from zoray._core.schema.prompt import label_text
 from zoray.errors import ConfigError

@@ -12,19 +12,11 @@ from typing import Any
 
 from zoray._core.config.load import check_without_data, validate_keys
 from zoray._core.config.other_trainers import rules
-from zoray._core.config.other_trainers.source import (
-    AXOLOTL,
-    LLAMA_FACTORY,
-    TRL,
-    Advice,
-    Rule,
-    Source,
-    is_on,
-    items,
-    mapping,
-)
+from zoray._core.config.other_trainers import source as theirs
+from zoray._core.config.other_trainers.data_sets import has_held_out
+from zoray._core.config.other_trainers.source import Advice, Rule, Source, is_on, items, mapping
 from zoray._core.config.other_trainers.table import VALUE_RULES, advise, follow, rule_for, write
-from zoray._core.config.wrong_keys import is_ours
+from zoray._core.config.validation_errors import is_ours
 from zoray._core.config.yaml12 import Document, Keys, read_document
 from zoray._core.functions import has_module
 from zoray._core.registry import OPTIMIZERS
@@ -79,13 +71,13 @@ def convert(path: Path, folder: Path) -> Conversion:
             advised.append((name, advice))
         defaults = {name: value for name, value in _defaults(source, data).items() if not _has(data, name)}
         write(data, defaults)
-    for name, advice in _without_effect_there(data):
+    for name, advice in _without_effect_there(data, path):
         del data[name]
         advised.append((name, advice))
     _move_paths(data, path.parent, folder)
     _check(data, source, document)
     ordered = {name: data[name] for name in (*_FIRST, *RunConfig.model_fields, *data) if name in data}
-    return Conversion(f"{source.method} with {source.trainer.name}", ordered, advised, defaults)
+    return Conversion(f"{source.method.name} with {source.trainer.name}", ordered, advised, defaults)
 
 
 def _rule(keys: Keys, source: Source) -> Rule | None:
@@ -140,20 +132,20 @@ def _unsaid(source: Source, data: dict[str, Any]) -> Iterator[tuple[str, Advice]
         yield "per_device_train_batch_size", rules.batch(None, source)
     if not source.asks_for_lora and source.get("use_peft", "adapter", "finetuning_type") is None:
         yield "all weights", Advice({}, rules.ALL_WEIGHTS, "differs")
-    if source.method == "GRPO" and "reward" not in data["task"]:
+    if source.method.generates and "reward" not in data["task"]:
         count = len(items(data["task"].get("reward_weights")))
         names = [f"reward_{number + 1}" for number in range(count)] or ["reward"]
         yield "reward_funcs", rules.reward_functions(names, source)
-    if source.method == "SFT" and data["task"].keys().isdisjoint({"kind", "text_column"}):
+    if source.method is theirs.SFT and data["task"].keys().isdisjoint({"kind", "text_column"}):
         what = "They decide the task. If texts have labels beside them, set task.kind to causal_lm, or it classifies."
         yield "the data's columns", Advice({}, what, "to do")
-    if source.trainer != TRL:
+    if source.trainer != theirs.TRL:
         return
     for word in sorted(source.words_of_name & _OTHER_METHODS):
-        what = f"The file may be for {word.upper()}, which Zoray lacks. The run is {source.method}."
+        what = f"The file may be for {word.upper()}, which Zoray lacks. The run is {source.method.name}."
         yield "its name", Advice({}, what, "to do")
-    unsaid = {"lora_dropout": 0.05} if source.asks_for_lora and source.method != "DPO" else {}
-    if source.method == "SFT":
+    unsaid = {"lora_dropout": 0.05} if source.asks_for_lora and not source.method.has_pairs else {}
+    if source.method is theirs.SFT:
         unsaid["assistant_only_loss"] = False
     for name, default in unsaid.items():
         if source.get(name) is None and (rule := rule_for(name)):
@@ -164,33 +156,33 @@ def _defaults(source: Source, data: dict[str, Any]) -> dict[str, Any]:
     """Return the trainer's defaults by our keys."""
     trainer = source.trainer
     defaults: dict[str, Any] = {"task.max_length": trainer.max_length, "lr_scheduler_type": trainer.lr_scheduler_type}
-    if source.optimizer:
-        defaults["optimizer"] = source.optimizer
+    if source.optimizer.name:
+        defaults["optimizer"] = source.optimizer.name
     if "max_steps" not in data:
         defaults["num_train_epochs"] = trainer.epochs
-    if trainer == AXOLOTL and "warmup_steps" not in data and data.get("lr_scheduler_type") != "constant":
+    if trainer == theirs.AXOLOTL and "warmup_steps" not in data and data.get("lr_scheduler_type") != "constant":
         defaults["warmup_ratio"] = 0.03
     if source.asks_for_lora:
         defaults["trainable.lora.r"] = source.lora_rank
         defaults["trainable.lora.lora_alpha"] = source.lora_alpha
-        if trainer == LLAMA_FACTORY:
+        if trainer == theirs.LLAMA_FACTORY:
             defaults["learning_rate"] = 5e-5
         else:
             defaults["trainable.lora.target_modules"] = None  # peft's choice
-        if trainer == TRL:
-            defaults["learning_rate"] = 2e-5 if source.method == "SFT" else 1e-6
+        if trainer == theirs.TRL:
+            defaults["learning_rate"] = 2e-5 if source.method is theirs.SFT else 1e-6
     if "text_column" in data["task"]:
         defaults["task.kind"] = "causal_lm"
-    if source.method == "DPO":
-        defaults["loss"] = "dpo"
-    if source.method == "GRPO":
+    if source.method.loss:
+        defaults["loss"] = source.method.loss
+    if source.method.generates:
         completion = source.count("max_completion_length", "max_new_tokens") or 512
         defaults["task.kind"] = "reward"
         defaults["task.max_new_tokens"] = completion
         defaults["task.max_length"] = rules.PROMPT_TOKENS + completion
         defaults["scale_rewards"] = "group"
         defaults["adam_beta1"] = 0.9
-        if trainer == TRL and source.get("dataset_prompt_column", "system_prompt") is None:
+        if trainer == theirs.TRL and source.get("dataset_prompt_column", "system_prompt") is None:
             defaults["task.chat"] = False  # scripts with those keys turn each prompt into messages
     return defaults
 
@@ -203,9 +195,9 @@ def _has(data: dict[str, Any], dotted: str) -> bool:
     return name in section
 
 
-def _without_effect_there(data: dict[str, Any]) -> Iterator[tuple[str, Advice]]:
+def _without_effect_there(data: dict[str, Any], path: Path) -> Iterator[tuple[str, Advice]]:
     """Yield the keys that other trainers ignore beside the file's other keys, where Zoray would refuse or warn."""
-    if "eval_steps" in data and not (data["task"].get("eval") or data.get("sites")):
+    if "eval_steps" in data and not has_held_out(Source(data, path)):
         yield "eval_steps", Advice({}, "There are no held-out data in task.eval.", "differs")
     if data.get("load_best_model_at_end") and "eval_steps" not in data:
         yield "load_best_model_at_end", Advice({}, "It needs task.eval and eval_steps.", "differs")
@@ -244,7 +236,7 @@ def _check(data: dict[str, Any], source: Source, document: Document) -> None:
     task.pop("chat_template", None)  # it may name a model, which is not fetched for this
     if source.is_foreign:  # one that is partly ours may be for any kind of task
         pairs = {"kind": "multiple_choice", "prompt": None, "choices": ["chosen", "rejected"]}
-        draft.data["task"] = (pairs if source.method == "DPO" else {"kind": "causal_lm"}) | task
+        draft.data["task"] = (pairs if source.method.has_pairs else {"kind": "causal_lm"}) | task
         draft.data.setdefault("max_steps", 1)
         validate_keys(draft)
     else:

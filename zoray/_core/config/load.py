@@ -16,13 +16,12 @@ from pydantic_core import ErrorDetails
 from zoray._core.config.other_trainers.table import follow
 from zoray._core.config.recognize import fill_in_stand_ins, recognize
 from zoray._core.config.uploaded import follow_upload
-from zoray._core.config.validation_errors import config_error, error_keys, to_config_error
-from zoray._core.config.wrong_keys import wrong_keys
+from zoray._core.config.validation_errors import config_error, error_keys, wrong_keys
 from zoray._core.config.yaml12 import Document, Keys, dump_yaml, parse, read_document
 from zoray._core.files import exists
-from zoray._core.schema.defaults import other_names
 from zoray._core.schema.fixed import UNRECORDED, fixed_keys
 from zoray._core.schema.replica_keys import SourceKeys
+from zoray._core.schema.reward_keys import other_names
 from zoray._core.schema.run import MAX_DEFAULT_STEPS, RunConfig
 from zoray._core.schema.tasks.chat import is_jinja
 from zoray._core.schema.trainables import CORE
@@ -95,13 +94,14 @@ def from_document(document: Document, folder: Path, overrides: Sequence[str], *,
 
     Unless the document is `complete`, keys that it leaves out are found from the columns of the data.
     """
-    settled = {name: document.data.get(name) for name in ("max_steps", "num_train_epochs")}
+    steps = document.data.get("max_steps")
+    epochs = document.data.get("num_train_epochs")
     folders = _apply(document, folder, overrides)
     _refuse_wrong_keys(document, folders)
     if not complete:
         _recognize(document, folders)
     elif document.data.get("max_steps") is None or ("max_steps",) not in document.overrides:
-        _keep_or_count_steps(document, settled["max_steps"], settled["num_train_epochs"])
+        _keep_or_count_steps(document, steps, epochs)
     return validate_keys(document)
 
 
@@ -124,7 +124,7 @@ def check_without_data(document: Document, folders: Sequence[Path]) -> None:
     """Raise ConfigError if the document is wrong whatever its data are."""
     _refuse_wrong_keys(document, folders)
     draft = deepcopy(document)
-    if not _stand_in(draft, folders):
+    if not fill_in_stand_ins(draft.data, folders):
         validate_keys(draft)
     elif errors := _errors_of_single_keys(draft):
         raise config_error({}, errors, draft)
@@ -137,22 +137,14 @@ def _refuse_wrong_keys(document: Document, folders: Sequence[Path]) -> None:
         follow(draft.data, {keys: key.advice for keys, key in wrong.items()})
         if isinstance(task := draft.data.get("task"), dict):
             task.pop("chat_template", None)  # one that the advice names has not been read
-        _stand_in(draft, folders)
+        fill_in_stand_ins(draft.data, folders)
         raise config_error(wrong, _errors_of_single_keys(draft), document)
-
-
-def _stand_in(draft: Document, folders: Sequence[Path]) -> bool:
-    """Put valid placeholders in place of the values that the data will give. Return whether any was needed."""
-    task = draft.data.get("task")
-    if isinstance(task, dict) and "reward" in task:
-        task.setdefault("kind", "reward")  # it decides which keys the top level has
-    return fill_in_stand_ins(draft.data, folders)
 
 
 def _recognize(document: Document, folders: Sequence[Path]) -> None:
     """Fill in the keys that follow from the data. That needs valid keys, so spellings are restored first."""
     draft = deepcopy(document)
-    _stand_in(draft, folders)
+    fill_in_stand_ins(draft.data, folders)
     _errors_of_single_keys(draft)
     for keys in document.spellings.keys() - draft.spellings.keys():
         _respell(document, keys)
@@ -201,7 +193,7 @@ def validate_keys(document: Document) -> RunConfig:
     except ValidationError as error:
         if _keep_spellings(error, document):
             return validate_keys(document)
-        raise to_config_error(error, document) from None
+        raise config_error({}, error.errors(), document) from None
 
 
 def _errors_of_single_keys(draft: Document) -> list[ErrorDetails]:
@@ -294,11 +286,9 @@ def _section_of(document: Document, keys: Keys, subject: str, where: str) -> tup
         inner = section[key]
         if not isinstance(inner, dict):
             outer = ".".join(keys[:depth])
-            raise ConfigError(
-                f"{subject} sets a key inside {outer}, which is {inner!r} and has no keys.",
-                where=f"{where}, and {document.where(keys[:depth])}",
-                advice=f"Give the whole of it: {outer}='{{{'.'.join(keys[depth:])}: ...}}'.",
-            )
+            what = f"{subject} sets a key inside {outer}, which is {inner!r} and has no keys."
+            advice = f"Give the whole of it: {outer}='{{{'.'.join(keys[depth:])}: ...}}'."
+            raise ConfigError(what, where=f"{where}, and {document.where(keys[:depth])}", advice=advice)
         section = inner
     return section, keys
 
@@ -318,11 +308,10 @@ def _resolve(data: dict[str, Any], keys: Keys, folders: Sequence[Path]) -> None:
     *sections, name = keys
     for section in sections:
         data = data[section] if isinstance(data.get(section), dict) else {}
-    value = data.get(name)
-    if isinstance(value, list):
-        data[name] = [_absolute(element, folders) for element in value]
-    elif value is not None:
-        data[name] = _absolute(value, folders)
+    if isinstance(data.get(name), list):
+        data[name] = [_absolute(element, folders) for element in data[name]]
+    elif name in data:
+        data[name] = _absolute(data[name], folders)
 
 
 def _absolute(value: Any, folders: Sequence[Path]) -> Any:
@@ -350,11 +339,9 @@ def _read_chat_template(document: Document) -> None:
             raise ValueError("it has no Jinja template")
     except (OSError, ValueError, TypeError, KeyError, ModelError) as error:
         cause = error.what if isinstance(error, ModelError) else f"{reason(error)}."
-        raise ConfigError(
-            f"The chat template {name!r} cannot be read: {cause}",
-            where=document.where(("task", "chat_template")),
-            advice="Name a Jinja file in UTF-8, or an instruct model: its folder, or OWNER/NAME on the hub.",
-        ) from error
+        what = f"The chat template {name!r} cannot be read: {cause}"
+        advice = "Name a Jinja file in UTF-8, or an instruct model: its folder, or OWNER/NAME on the hub."
+        raise ConfigError(what, where=document.where(("task", "chat_template")), advice=advice) from error
     task["chat_template"] = text
 
 

@@ -26,6 +26,7 @@ from zoray._core.registry import TASKS
 from zoray._core.schema.defaults import rules_for
 from zoray._core.schema.paths import Paths, listed
 from zoray._core.schema.privacy import hiding_key
+from zoray._core.schema.reward_keys import imply_kind
 from zoray._core.schema.run import MAX_DEFAULT_STEPS, RunConfig
 from zoray._core.schema.sites import AT_SITES
 from zoray._core.schema.tasks import ClassificationTask, LabelWordsTask
@@ -147,6 +148,7 @@ def fill_in_stand_ins(data: dict[str, Any], folders: Sequence[Path]) -> bool:
     task = data.get("task")
     if not isinstance(task, dict):
         return False
+    imply_kind(task)
     _find_functions(data, folders)
     stand_ins: dict[str, Any] = {"max_steps": 1} if data.get("max_steps") is None else {}
     naming = _NAMING_KEYS.get(str(task.get("kind")))
@@ -187,6 +189,7 @@ def _from_columns(task: TaskKeys, rules: int, where: Where) -> tuple[TaskKeys, l
         return {}, []  # the columns have defaults, and remote data are not fetched to see whether others are meant
     from zoray._core.config.file_forms import forms_of, joined
     from zoray._core.data.forms import fits
+    from zoray._core.data.source import find_files
 
     instead = f"max_steps, the columns, and task.kind: one of {KINDS}."
     try:
@@ -207,15 +210,17 @@ def _from_columns(task: TaskKeys, rules: int, where: Where) -> tuple[TaskKeys, l
     held_out = []
     if _are_paths(task.get("eval")) and _is_local(task["eval"]):
         with suppress(DataError, ConfigError):  # the run reports it
-            files = [file for file in _files(task["eval"], held_out=True) if not fits(first.section, file)]
+            files = [file for file in find_files(task["eval"], held_out=True) if not fits(first.section, file)]
             held_out = forms_of(files, task, rules) if files else []
     return joined(forms, held_out), [form.cells for form in forms]
 
 
 def _training_files(paths: Paths, key: str, where: str, instead: str) -> list[File]:
     """Return the files from which a key is inferred. If they may be on the cluster only, advise to give `instead`."""
+    from zoray._core.data.source import find_files
+
     try:
-        return _files(paths)
+        return find_files(paths)
     except DataError as error:
         if _is_local(paths):
             raise
@@ -296,9 +301,3 @@ def _fill_in_rate(data: dict[str, Any], where: Where) -> None:
         if config.learning_rate is None and (rate := config.recipe_rules.rate_for_model(config, hidden_size)):
             data["learning_rate"] = rate
             _log.warning("learning_rate is not given: %g is the default for this model", rate)
-
-
-def _files(paths: Paths, held_out: bool = False) -> list[File]:
-    from zoray._core.data.source import find_files
-
-    return find_files(paths, held_out=held_out)

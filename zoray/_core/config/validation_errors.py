@@ -1,21 +1,69 @@
-"""Turns pydantic's errors into errors for the user: the key, its line, the value, and what to do."""
+"""Turns unknown keys and pydantic's errors into errors for the user: the key, its line, its value, and what to do."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from typing import Any
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Any, NamedTuple
 
-from pydantic import ValidationError
+from pydantic import BaseModel
 from pydantic_core import ErrorDetails
 
+from zoray._core.config.other_trainers.source import THEIR_SECTIONS, Advice, Source, mapping
+from zoray._core.config.other_trainers.table import RULES, VALUE_RULES, advise, rule_for
 from zoray._core.config.recognize import KINDS
-from zoray._core.config.wrong_keys import REMOVED_KEYS, WrongKey, key_advice, source_of, value_advice
 from zoray._core.config.yaml12 import Document, Keys
+from zoray._core.registry import OPTIMIZERS, TRAINABLES
+from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
 from zoray._core.schema.names import meant
-from zoray._core.schema.tasks import TASKS
+from zoray._core.schema.privacy import PrivacyConfig
+from zoray._core.schema.reward_keys import GRPO_RUN_KEYS, GRPO_TASK_KEYS
+from zoray._core.schema.run import RunConfig
+from zoray._core.schema.sites import SiteConfig
+from zoray._core.schema.tasks import TASKS, section_of, task_tag
 from zoray._core.schema.templates import TEMPLATES
+from zoray._core.schema.trainables import CORE, LoraConfig, SubspaceConfig
 from zoray.errors import ConfigError
+
+REMOVED_KEYS = {
+    "attn_implementation": "Leave it out: `transformers` chooses the attention.",
+    "digest_every": "Leave it out: replicas spend 1 % of the time on comparing their weights.",
+    "direction": "Leave it out: all directions are random signs.",
+    "directions_per_batch": "Set method to fzoo: all directions of a step then share one batch.",
+    "eval_on_start": "Leave it out: a run is evaluated at its start.",
+    "head": "Leave it out: the faster way that is right for the model is found at the start.",
+    "logging_steps": "Leave it out: every tenth step is logged.",
+    "max_projected_gradient": "Leave it out: the default method limits its steps by itself.",
+    "max_skipped_steps": "Leave it out: five steps in a row without a finite loss end a run.",
+    "microbatches": "Raise per_direction_batch_size.",
+    "per_device_eval_batch_size": "Leave it out: the batches of an evaluation follow from those of training.",
+    "save_total_limit": "Leave it out: `zoray export --step` gives the weights of any step.",
+    "signs": "Leave it out: the faster way that is right for the model is found at the start.",
+    "split_signs": "Give a step as many passes as there are replicas: directions / directions_per_pass.",
+    "start_timeout": "Leave it out: a run waits for machines as long as the cluster may still grow.",
+    "estimator=one_sided": "Leave it out, and set method to fzoo for one-sided losses.",
+    "memory.offload=nvme": "Leave it out: memory.nvme_path says it.",
+    "task.answers": "It is called task.answer.",
+    "task.dev_samples": "Name held-out data in task.eval.",
+    "task.eval_samples": "Set max_eval_samples.",
+    "task.k_shot": "Choose the rows in the data file.",
+    "task.loss": "Leave it out: each kind of task has the loss that MeZO uses for it.",
+    "task.num_labels": "Leave it out: it is found in the training data.",
+    "task.prompt_column": "Write the column in braces: task.prompt='{column}'.",
+    "task.sample_seed": "Choose the rows in the data file.",
+    "task.train_samples": "Choose the rows in the data file.",
+    "trainable.blocks": "Use full, bias_and_norm, a regular expression for names, or lora.",
+    "trainable.core.r": "Give trainable.core.numbers: each layer gets a rank of its own.",
+    "trainable.subspace.r": "Give trainable.subspace.numbers: each layer gets a rank of its own.",
+    "trainable.prefix": "Use lora.",
+    "trainable.sparse": "Use full, bias_and_norm, a regular expression for names, or lora.",
+    "trainable.lora.bias": "Leave it out: only the adapters are trained.",
+    "trainable.lora.init_lora_weights": "Leave it out.",
+}
+"""Advice for each `key` or `key=value` that only earlier releases had."""
 
 _UNION_TAGS = ("name", "list", "str", "list[str]", "bool")
 """Elements that pydantic adds to an error's location for members of a union. They are not keys of the file."""
@@ -29,9 +77,18 @@ Problem = tuple[str, str, str | None]
 """What is wrong, where, and what to do: the arguments of `ConfigError`."""
 
 
-def to_config_error(error: ValidationError, document: Document) -> ConfigError:
-    """Return one ConfigError for all the errors that pydantic found."""
-    return config_error({}, error.errors(), document)
+class WrongKey(NamedTuple):
+    """A key that must go.
+
+    Attributes:
+        what: The error.
+        words: The advice, for the user.
+        advice: The same advice, for finding the errors that remain when it is followed.
+    """
+
+    what: str
+    words: str
+    advice: Advice
 
 
 def config_error(wrong: Mapping[Keys, WrongKey], errors: Iterable[ErrorDetails], document: Document) -> ConfigError:
@@ -45,7 +102,7 @@ def config_error(wrong: Mapping[Keys, WrongKey], errors: Iterable[ErrorDetails],
         return ConfigError(what, where=where, advice=advice)
     lines = [f"The configuration has {len(problems)} errors:"]
     lines += [f"  - {what} ({where})" + (f" {advice}" if advice else "") for what, where, advice in problems.values()]
-    source = source_of(document)
+    source = _source_of(document)
     convert = f"This is a run file of {source.trainer.name}. `zoray init --from FILE` converts it."
     return ConfigError("\n".join(lines), where=document.source, advice=convert if source.is_foreign else None)
 
@@ -74,7 +131,7 @@ def _problem(details: ErrorDetails, document: Document) -> Problem:
     where = document.where(keys)
     match details["type"]:
         case "extra_forbidden":
-            return f"There is no key {name}.", where, key_advice(keys, source_of(document))
+            return f"There is no key {name}.", where, _key_advice(keys, _source_of(document))
         case "missing":
             return f"The key {name} is missing.", where, _missing_advice(name, document.data.get("task"))
         case "union_tag_not_found":
@@ -84,7 +141,7 @@ def _problem(details: ErrorDetails, document: Document) -> Problem:
             return what, document.where((*keys, "kind")), _nearest_value(context["tag"], KINDS)
         case "literal_error" if value is not None:
             what = f"{name} is {value!r}; it must be {context['expected']}."
-            advice = REMOVED_KEYS.get(f"{name}={value}") or value_advice(keys, source_of(document))
+            advice = REMOVED_KEYS.get(f"{name}={value}") or _value_advice(keys, _source_of(document))
             return what, where, advice or _nearest_value(value, str(context["expected"]))
     text = repr(value) if len(repr(value)) <= 60 else repr(value)[:57] + "..."
     reason = re.sub("^(Input|String|List|Dictionary) | after validation|^Value error, ", "", details["msg"])
@@ -124,16 +181,14 @@ def _type_advice(kind: str, value: Any) -> str | None:
         return "YAML reads braces as a mapping; put the text in quotes."
     if kind == "bool_type" and str(value).lower() in _BOOLEANS:
         return f"Write {_BOOLEANS[str(value).lower()]}, without quotes."
-    if kind in ("int_type", "float_type") and isinstance(value, str):
-        advice = _number_advice(value, kind)
-        if advice:
-            return advice
+    if kind in ("int_type", "float_type") and isinstance(value, str) and re.search(r"\d", value):
+        return _number_advice(value, kind)
     if kind in ("int_type", "float_type", "bool_type") and isinstance(value, str | dict):
         return "Write a single value, without quotes."
     return None
 
 
-def _number_advice(text: str, kind: str) -> str | None:
+def _number_advice(text: str, kind: str) -> str:
     """Say how to write a number that has a decimal comma, groups of digits, or a unit."""
     plain = re.sub(r"[\s'’]", "", text).replace("−", "-").replace("–", "-")
     if re.fullmatch(r"-?[1-9]\d{0,2}(,\d{3})+", plain):
@@ -144,7 +199,7 @@ def _number_advice(text: str, kind: str) -> str | None:
     if re.fullmatch(r"\d{1,9}(:[0-5]?\d){1,2}", plain):
         seconds = sum(int(part) * 60**power for power, part in enumerate(reversed(plain.split(":"))))
         return f"Write a plain number: {seconds} for seconds."
-    return "Write the number alone, in digits." if re.search(r"\d", text) else None
+    return "Write the number alone, in digits."
 
 
 def _nearest_value(value: Any, expected: str) -> str | None:
@@ -153,3 +208,131 @@ def _nearest_value(value: Any, expected: str) -> str | None:
     longer = [known for known in values if len(str(value)) >= 4 and known.startswith(str(value).lower())]
     close = meant(value, values) or (longer[0] if len(longer) == 1 else None)
     return f"Did you mean {close}?" if close else None
+
+
+def _source_of(document: Document) -> Source:
+    return Source(document.data, Path(document.source))
+
+
+def is_ours(keys: Keys, source: Source) -> bool:
+    """Return whether a key of `Source.values` may be right. Keys of a task of any kind count, until it is known."""
+    *section, name = keys
+    kind = source.task.get("kind")
+    if not section:
+        # A misspelled kind may be meant as `reward`.
+        may_have_rewards = source.method.generates or (kind is not None and str(kind) not in TASKS)
+        return name in RunConfig.model_fields or (name in GRPO_TASK_KEYS and may_have_rewards and bool(source.task))
+    if section == ["task"]:
+        return name in ("prompts", *GRPO_TASK_KEYS, *GRPO_RUN_KEYS, *_keys_of_any_task()) or ":" in str(kind)
+    return section == ["trainable", "lora"] and name in LoraConfig.model_fields
+
+
+def wrong_keys(document: Document) -> dict[Keys, WrongKey]:
+    """Return the unknown keys, and an optimizer that only other trainers have. This needs no other key to be right."""
+    source = _source_of(document)
+    unknown = [keys for keys in source.values if not is_ours(keys, source)]
+    rules = {keys: rule for keys in unknown if _is_foreign(keys, source) and (rule := rule_for(keys[-1]))}
+    optimizer = document.data.get("optimizer")
+    if isinstance(optimizer, str) and re.fullmatch(r"\w+", optimizer) and not meant(optimizer, OPTIMIZERS):
+        rules["optimizer",] = VALUE_RULES["optimizer"]
+    advised = advise(source, rules, document.overrides)
+
+    wrong: dict[Keys, WrongKey] = {}
+    for keys, value in source.values.items():
+        what = f"There is no key {'.'.join(keys)}."
+        if keys == ("optimizer",) and keys in advised:
+            what = f"There is no optimizer {value!r}."
+            wrong[keys] = WrongKey(what, _value_advice(keys, source) or "", advised[keys])
+        elif keys in advised:
+            wrong[keys] = WrongKey(what, advised[keys].words(value), advised[keys])
+        elif keys in unknown:
+            ours = None if ".".join(keys) in REMOVED_KEYS else _meant_key(keys, source)
+            wrong[keys] = WrongKey(what, _key_advice(keys, source), Advice({ours: value} if ours else {}))
+    return wrong
+
+
+def _is_foreign(keys: Keys, source: Source) -> bool:
+    """Return whether the table is to advise on a key. A pattern of the table may also match a typo of one of ours."""
+    return ".".join(keys) not in REMOVED_KEYS and (keys[-1] in RULES or not _meant_key(keys, source))
+
+
+def _value_advice(keys: Keys, source: Source) -> str | None:
+    """Return the advice for a wrong value of one of our keys, if other trainers have that key too."""
+    value = source.data.get(keys[0])
+    if keys[0] not in VALUE_RULES or value is None:
+        return None
+    advice = VALUE_RULES[keys[0]](value, source)
+    ours = advice.write.get(keys[0])
+    if isinstance(ours, str) and advice.effect == "same":
+        return f"Did you mean {ours}?"
+    return advice.words(None)
+
+
+def _key_advice(keys: Keys, source: Source) -> str:
+    """Return the advice for an unknown key that the table lacks: its right section, its right spelling, or a list."""
+    *section, wrong = keys
+    here = _keys_of(section, source)
+    if advice := REMOVED_KEYS.get(".".join(keys)):
+        return advice
+    if wrong == "text_column" and "prompt" in here:
+        return "Write the column in braces in task.prompt, as in '{text} It was'."
+    if section == ["trainable"] and wrong in here:
+        return f"Give only one of {', '.join(here)}."
+    if section == ["trainable"] and wrong in TRAINABLES:
+        return f"It has no settings: write `trainable: {wrong}`."
+    if ours := _meant_key(keys, source):
+        return f"Did you mean {ours}?"
+    if not section:
+        here = [name for name in here if source.accepts(name)]
+    return f"Leave it out. The keys here are {', '.join(here)}." if here else "Leave it out."
+
+
+def _meant_key(keys: Keys, source: Source) -> str | None:
+    """Return the key that has this name in another section, or the one here of which it is a misspelling."""
+    *section, wrong = keys
+    if section and section[0] in THEIR_SECTIONS:
+        section = []
+    # `kind` and others mean one thing in each section, so a key only slips between a section and the top.
+    places: list[list[str]] = []
+    if not section:
+        places = [[], ["task"], ["memory"], *(["trainable", name] for name in mapping(source.data.get("trainable")))]
+    elif section[0] in ("task", "memory", "quantization", "trainable"):  # elsewhere, `epsilon` is another key
+        places = [[]]
+    for place in places:
+        if wrong in _keys_of(place, source):
+            return ".".join([*place, wrong])
+    spelled = meant(wrong, _keys_of(section, source))
+    return ".".join([*section, spelled]) if spelled else None
+
+
+def _keys_of(section: list[str], source: Source) -> list[str]:
+    """Return the keys that a section may have."""
+    if not section:
+        return list(RunConfig.model_fields)
+    if section == ["task"]:
+        return _keys_of_task(source)
+    with_settings = {name: kind.section for name, kind in TRAINABLES.items() if kind.section}
+    if section == ["trainable"]:
+        return list(with_settings)
+    models: dict[str, type[BaseModel]] = {
+        "memory": MemoryConfig,
+        "privacy": PrivacyConfig,
+        "quantization": QuantizationConfig,
+        "sites.*": SiteConfig,
+        f"trainable.{CORE}": SubspaceConfig,
+    }
+    models |= {f"trainable.{name}": outer.model_fields[name].annotation for name, outer in with_settings.items()}
+    model = next((model for pattern, model in models.items() if fnmatchcase(".".join(section), pattern)), None)
+    return list(model.model_fields) if model else []
+
+
+def _keys_of_task(source: Source) -> list[str]:
+    task = dict(source.task)
+    if task_tag(task) is not None or "template" in task:
+        with suppress(ValueError):  # a wrong kind or template has an error of its own
+            return list(section_of(task).model_fields)
+    return _keys_of_any_task()
+
+
+def _keys_of_any_task() -> list[str]:
+    return list(dict.fromkeys(name for section in TASKS.values() for name in section.model_fields))

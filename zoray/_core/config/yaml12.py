@@ -139,11 +139,7 @@ class Document:
 
 
 def read_document(file: Path) -> Document:
-    """Parse a file that holds a mapping.
-
-    Raises:
-        ConfigError: It cannot be read, is not YAML, is beyond the limits, is no mapping, or has a key twice.
-    """
+    """Parse a file that holds a mapping. Raise `ConfigError` as `parse` does, or if it is unreadable or no mapping."""
     document = Document(str(file), {})
     data = parse(_read_text(file), str(file), document)
     if not isinstance(data, dict):
@@ -279,9 +275,8 @@ def _check_limits(text: str, where: str) -> None:
             if count > MAX_VALUES:
                 what = f"has more than {MAX_VALUES:,} values, with its aliases written out"
             place = f"{where}, line {event.start_mark.line + 1}"
-            raise ConfigError(
-                f"The configuration {what}.", where=place, advice="See docs/configuration.md for its keys."
-            )
+            advice = "See docs/configuration.md for its keys."
+            raise ConfigError(f"The configuration {what}.", where=place, advice=advice)
 
 
 def _record_positions(node: nodes.Node, keys: Keys, document: Document, where: str) -> None:
@@ -331,11 +326,8 @@ def _as_config_error(text: str, where: str) -> Iterator[None]:
             number = text.count("\n", 0, error.position)
         problem = str(getattr(error, "problem", None) or reason(error))
         lines = text.split("\n")[max(0, number - 1) : number + 1] if number is not None else []
-        raise ConfigError(
-            f"This is not YAML: {problem}.",
-            where=where if number is None else f"{where}, line {number + 1}",
-            advice=_advice(problem, lines),
-        ) from error
+        place = where if number is None else f"{where}, line {number + 1}"
+        raise ConfigError(f"This is not YAML: {problem}.", where=place, advice=_advice(problem, lines)) from error
 
 
 def _advice(problem: str, lines: list[str]) -> str:

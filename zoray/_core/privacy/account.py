@@ -83,10 +83,8 @@ class Account:
 
     def _check_limits(self) -> None:
         wanted = self.request.terms
-        for name, value, limit in (
-            ("epsilon", wanted.epsilon, self.key.epsilon),
-            ("delta", wanted.delta, self.key.delta),
-        ):
+        limits = {"epsilon": (wanted.epsilon, self.key.epsilon), "delta": (wanted.delta, self.key.delta)}
+        for name, (value, limit) in limits.items():
             if limit is not None and value > limit:
                 what = f"The key was made for at most {name} {limit:g}, and the run asks for {value:g}."
                 raise refusal(what, where=f"privacy.{name}", advice=f"Set it to {limit:g} or less.")

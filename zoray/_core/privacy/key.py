@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from zoray._core.files import resolved
 from zoray._core.privacy.accounting import NEW_KEY, refusal
 from zoray._core.privacy.randomness import Secret
-from zoray._core.privacy.sites import KEY, SiteFiles, named, sites_with_keys
+from zoray._core.privacy.sites import KEY, SiteFiles
 from zoray._core.store import open_store
 from zoray._core.store.base import RunStore
 
@@ -62,13 +62,9 @@ def read_key(address: str | None, site: str | None = None) -> Key:
         raise refusal("A private run needs a secret key, and none is named.", advice=advice)
     store = open_store(resolved(address))
     with explained(store):
-        content = SiteFiles(store, site).read(KEY)
+        files = SiteFiles(store, site)
+        content = files.read_key()
         if content is None:
-            content = store.read(KEY)
-        if content is None:
-            if owners := sites_with_keys(store):
-                what = f"The keys in {store.address} were made for {named(owners)}, and not for {named([site])}."
-                raise refusal(what, advice=f"Use those names in `sites`. {NEW_KEY}")
             advice += " A run that has begun needs its own key; `verify` and `export` need none."
             raise refusal(f"There is no key in {store.address}.", advice=advice)
         stored = json.loads(content)
@@ -78,9 +74,7 @@ def read_key(address: str | None, site: str | None = None) -> Key:
         if stored["address"] != store.address:
             what = f"The key in {store.address} was made for {stored['address']}, and a copy would count by itself."
             raise refusal(what, advice="Set privacy.key to that place, or mount the original there.")
-        if stored.get("site") not in (None, site):
-            what = f"The key in {store.address} was made for {named([stored['site']])}, and not for {named([site])}."
-            raise refusal(what, advice=f"Use that name in `sites`. {NEW_KEY}")
+        files.check_owner(stored.get("site"))
     return Key(store, Secret(secret), stored.get("site"), stored.get("epsilon"), stored.get("delta"))
 
 

@@ -62,6 +62,22 @@ class SiteFiles:
         """Write a file, as `RunStore.create` does."""
         return self.store.create(self.path(name), content)
 
+    def read_key(self) -> bytes | None:
+        """Return the file of the site's own key, or else of the place's. Refuse a place with other sites' keys only."""
+        content = self.read(KEY)
+        if content is None:
+            content = self.store.read(KEY)
+        if content is None and (owners := sites_with_keys(self.store)):
+            what = f"The keys in {self.store.address} were made for {named(owners)}, and not for {named([self.site])}."
+            raise refusal(what, advice=f"Use those names in `sites`. {NEW_KEY}")
+        return content
+
+    def check_owner(self, owner: str | None) -> None:
+        """Refuse a key that was made for another site."""
+        if owner not in (None, self.site):
+            what = f"The key in {self.store.address} was made for {named([owner])}, and not for {named([self.site])}."
+            raise refusal(what, advice=f"Use that name in `sites`. {NEW_KEY}")
+
     def record(self) -> Record | None:
         """Return the record of the site's account, or None if it has none."""
         content = self.read(TERMS)

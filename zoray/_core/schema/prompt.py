@@ -85,10 +85,9 @@ _WITHOUT_REPR = ENVIRONMENT.overlay(finalize=_printable)
 
 @versioned("rules", rules_1="_data:render")
 def render(prompt: str, cells: Mapping[str, Any], place: str, rules: int = 3) -> str:
-    """Return the text of a prompt for a row.
+    """Return the text of a prompt for a row, whose `cells` are by column.
 
     Args:
-        cells: The row's cells, by column.
         place: Location of the row, for messages.
         rules: The run's `data_rules`.
 
@@ -119,10 +118,8 @@ def optional_columns(text: str) -> frozenset[str]:
     guards += [node.test for node in tree.find_all(nodes.CondExpr)]
     guards += [node.left for node in tree.find_all(nodes.Or)]
     guards += [node.node for node in tree.find_all(nodes.Filter) if node.name in ("default", "d") and node.node]
-    names = {
-        name.name for node in guards for name in (node, *node.find_all(nodes.Name)) if isinstance(name, nodes.Name)
-    }
-    return columns(text) & names
+    parts = (part for node in guards for part in (node, *node.find_all(nodes.Name)))
+    return columns(text) & {part.name for part in parts if isinstance(part, nodes.Name)}
 
 
 @cache

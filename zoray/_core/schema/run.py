@@ -14,26 +14,17 @@ from pydantic import SerializerFunctionWrapHandler, model_serializer, model_vali
 from zoray._core.methods import METHODS
 from zoray._core.methods.base import Method, learning_rate
 from zoray._core.registry import ENGINES, ESTIMATORS, TRAINABLES
-from zoray._core.schema.defaults import in_their_places, unused_keys, with_defaults, without_unused
-from zoray._core.schema.keys import ONLY_IF_SET, TopLevelKeys, TrackerName
+from zoray._core.schema import replica_keys
+from zoray._core.schema.defaults import unused_keys, with_defaults, without_unused
+from zoray._core.schema.keys import ONLY_IF_SET, TopLevelKeys
 from zoray._core.schema.paths import listed
 from zoray._core.schema.privacy import check_hidden_data, check_privacy, hiding_key
-from zoray._core.schema.replica_keys import (
-    BatchKeys,
-    DataKeys,
-    EngineKeys,
-    LoadCheckKeys,
-    ModelKeys,
-    PlacementKeys,
-    TrainableKeys,
-)
+from zoray._core.schema.reward_keys import in_their_places
 from zoray._core.schema.rules import EngineRules, RecipeRules, StepShape, TrainableRules
 from zoray._core.schema.section import invalid
 from zoray._core.schema.sites import check_sites, with_site_files
 from zoray._core.schema.trainables import trainable_name
 from zoray.errors import ConfigError
-
-__all__ = ["RunConfig", "TrackerName"]
 
 MAX_DEFAULT_STEPS = 1000
 """Limit of the default of `max_steps`, which is otherwise one epoch."""
@@ -180,39 +171,39 @@ class RunConfig(TopLevelKeys):
         return "cuda" if self.gpus_per_replica > 0 and not self.engine_rule.is_external else "cpu"
 
     @property
-    def model_keys(self) -> ModelKeys:
+    def model_keys(self) -> replica_keys.ModelKeys:
         """Return the keys for finding and loading the model."""
-        return ModelKeys.of(self)
+        return replica_keys.ModelKeys.of(self)
 
     @property
-    def placement_keys(self) -> PlacementKeys:
+    def placement_keys(self) -> replica_keys.PlacementKeys:
         """Return the keys for placing the weights."""
-        return PlacementKeys.of(self)
+        return replica_keys.PlacementKeys.of(self)
 
     @property
-    def trainable_keys(self) -> TrainableKeys:
+    def trainable_keys(self) -> replica_keys.TrainableKeys:
         """Return the keys for choosing the trained parameters."""
-        return TrainableKeys.of(self)
+        return replica_keys.TrainableKeys.of(self)
 
     @property
-    def engine_keys(self) -> EngineKeys:
+    def engine_keys(self) -> replica_keys.EngineKeys:
         """Return the keys of the engine."""
-        return EngineKeys.of(self)
+        return replica_keys.EngineKeys.of(self)
 
     @property
-    def load_check_keys(self) -> LoadCheckKeys:
+    def load_check_keys(self) -> replica_keys.LoadCheckKeys:
         """Return the keys of the load check."""
-        return LoadCheckKeys.of(self)
+        return replica_keys.LoadCheckKeys.of(self)
 
     @property
-    def batch_keys(self) -> BatchKeys:
+    def batch_keys(self) -> replica_keys.BatchKeys:
         """Return the keys of a replica's batches."""
-        return BatchKeys.of(self)
+        return replica_keys.BatchKeys.of(self)
 
     @property
-    def data_keys(self) -> DataKeys:
+    def data_keys(self) -> replica_keys.DataKeys:
         """Return the keys of the task and its encoders."""
-        return DataKeys.of(self)
+        return replica_keys.DataKeys.of(self)
 
     def at_site(self, site: str) -> RunConfig:
         """Return the configuration of a site's replicas, with the same fixed keys. A run without sites is site ""."""

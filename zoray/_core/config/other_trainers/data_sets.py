@@ -7,6 +7,7 @@ import os
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,7 @@ _READ |= {"field_messages", "field_prompt", "field_chosen", "field_rejected", "t
 """The keys of an entry of `datasets` that are converted, or that only say what Zoray finds by itself."""
 
 _USUAL_FIELDS = {"role", "content", "from", "value"}
+_USUAL_VALUES = {"weight": 1, "roles_to_train": ["assistant"], "train_on_eos": "turn"}
 
 
 @dataclass
@@ -95,9 +97,9 @@ def _column_keys(columns: Mapping[str, str], source: Source) -> dict[str, Any]:
             extra = identifier(columns["input"])
             prompt += f"{{% if {extra} %}}\n\n{{{extra}}}{{% endif %}}"
     keys: dict[str, Any] = {}
-    if source.method == "GRPO":
+    if source.method.generates:
         keys = {"prompt": prompt} if prompt else {}
-    elif source.method == "DPO":
+    elif source.method.has_pairs:
         choices = [identifier(columns.get(name, name)) for name in ("chosen", "rejected")]
         if prompt or choices != ["chosen", "rejected"]:
             keys = {"kind": "multiple_choice", "prompt": prompt, "choices": choices, "answer": choices[0], "chat": True}
@@ -146,18 +148,14 @@ def by_shares(value: Any, source: Source) -> Advice:
     return training.advice(source, "train", eval=held_out.paths)
 
 
-def by_entries(key: str) -> Rule:
-    """Return the rule for a list of data sets of Axolotl or TRL, which becomes this key of the task."""
-
-    def rule(value: Any, source: Source) -> Advice:
-        data_sets = _DataSets()
-        for entry in items(mapping(value).get("datasets", value)):
-            _add_entry(data_sets, entry if isinstance(entry, dict) else {"path": entry}, source)
-        if mapping(value).get("test_split_size"):
-            data_sets.changes.append("No rows are split off for evaluation: name held-out data in task.eval.")
-        return data_sets.advice(source, key)
-
-    return rule
+def by_entries(value: Any, source: Source, key: str = "train") -> Advice:
+    """Advise on a list of data sets of Axolotl or TRL, which becomes this key of the task."""
+    data_sets = _DataSets()
+    for entry in items(mapping(value).get("datasets", value)):
+        _add_entry(data_sets, entry if isinstance(entry, dict) else {"path": entry}, source)
+    if mapping(value).get("test_split_size"):
+        data_sets.changes.append("No rows are split off for evaluation: name held-out data in task.eval.")
+    return data_sets.advice(source, key)
 
 
 def _add_entry(data_sets: _DataSets, entry: Mapping[str, Any], source: Source) -> None:
@@ -190,17 +188,13 @@ def _is_usual(name: str, value: Any) -> bool:
         return set(map(str, fields)) <= _USUAL_FIELDS
     if name == "roles":
         return all(spellings == [role] for role, spellings in mapping(value).items())
-    return value is None or (name, value) in (
-        ("weight", 1),
-        ("roles_to_train", ["assistant"]),
-        ("train_on_eos", "turn"),
-    )
+    return value in (None, _USUAL_VALUES.get(name))
 
 
 def _columns_of_entry(entry: Mapping[str, Any], source: Source) -> dict[str, str]:
     kind = entry.get("type")
     fields = {**entry, **mapping(kind)}
-    if source.method == "DPO":
+    if source.method.has_pairs:
         prompt = fields.get("field_prompt") or fields.get("field_messages")
         return _named(prompt=prompt, chosen=fields.get("field_chosen"), rejected=fields.get("field_rejected"))
     if isinstance(kind, dict):
@@ -211,28 +205,24 @@ def _columns_of_entry(entry: Mapping[str, Any], source: Source) -> dict[str, str
     return _named(text=entry.get("field_messages"))
 
 
-def by_registry(key: str) -> Rule:
-    """Return the rule for the names of LLaMA-Factory's data sets, which become this key of the task."""
-
-    def rule(value: Any, source: Source) -> Advice:
-        data_sets = _DataSets()
-        folder, registry = _read_registry(source, data_sets) if source.trainer == LLAMA_FACTORY else (Path(), {})
-        for name in map(str, items(value)):
-            entry = mapping(registry.get(name))
-            if entry.get("hf_hub_url"):
-                data_sets.add(source, entry["hf_hub_url"], entry.get("subset"), entry.get("split"))
-            elif entry.get("file_name"):
-                data_sets.paths.append(str(folder / str(entry["file_name"])))
-            else:
-                data_sets.add(source, name)
-            data_sets.columns.append(_columns_in_registry(entry, source) if entry else {})
-            if mapping(entry.get("columns")).keys() & {"images", "videos", "audios"}:
-                data_sets.changes.append(f"Only the text of {name!r} is read.")
-            if entry.get("num_samples") or entry.get("folder"):
-                data_sets.changes.append(f"All rows of {name!r} are read.")
-        return data_sets.advice(source, key)
-
-    return rule
+def by_registry(value: Any, source: Source, key: str = "train") -> Advice:
+    """Advise on the names of LLaMA-Factory's data sets, which become this key of the task."""
+    data_sets = _DataSets()
+    folder, registry = _read_registry(source, data_sets) if source.trainer == LLAMA_FACTORY else (Path(), {})
+    for name in map(str, items(value)):
+        entry = mapping(registry.get(name))
+        if entry.get("hf_hub_url"):
+            data_sets.add(source, entry["hf_hub_url"], entry.get("subset"), entry.get("split"))
+        elif entry.get("file_name"):
+            data_sets.paths.append(str(folder / str(entry["file_name"])))
+        else:
+            data_sets.add(source, name)
+        data_sets.columns.append(_columns_in_registry(entry, source) if entry else {})
+        if mapping(entry.get("columns")).keys() & {"images", "videos", "audios"}:
+            data_sets.changes.append(f"Only the text of {name!r} is read.")
+        if entry.get("num_samples") or entry.get("folder"):
+            data_sets.changes.append(f"All rows of {name!r} are read.")
+    return data_sets.advice(source, key)
 
 
 def _read_registry(source: Source, data_sets: _DataSets) -> tuple[Path, Mapping[str, Any]]:
@@ -254,7 +244,7 @@ def _columns_in_registry(entry: Mapping[str, Any], source: Source) -> dict[str, 
     pair = _named(chosen=columns.get("chosen"), rejected=columns.get("rejected"))
     if entry.get("formatting") in ("sharegpt", "openai"):
         chat = columns.get("messages", "conversations")
-        return _named(prompt=chat) | pair if source.method == "DPO" else _named(text=chat)
+        return _named(prompt=chat) | pair if source.method.has_pairs else _named(text=chat)
     if source.get("stage") == "pt":
         return _named(text=columns.get("prompt", "instruction"))
     if not columns:
@@ -263,18 +253,18 @@ def _columns_in_registry(entry: Mapping[str, Any], source: Source) -> dict[str, 
     return _named(prompt=prompt, input=columns.get("query"), text=columns.get("response", "output")) | pair
 
 
-RULES: dict[tuple[str, ...], Rule] = {
-    ("dataset_name",): by_name,
-    ("dataset_mixer",): by_shares,
-    ("datasets", "pretraining_dataset", "dataset_mixture"): by_entries("train"),
-    ("test_datasets",): by_entries("eval"),
-    ("dataset",): by_registry("train"),
-    ("eval_dataset",): by_registry("eval"),
+RULES: dict[str, Rule] = {
+    "dataset_name": by_name,
+    "dataset_mixer": by_shares,
+    "datasets pretraining_dataset dataset_mixture": by_entries,
+    "test_datasets": partial(by_entries, key="eval"),
+    "dataset": by_registry,
+    "eval_dataset": partial(by_registry, key="eval"),
 }
 
 
 def has_held_out(source: Source) -> bool:
     """Return whether the run has held-out data once all advice is followed."""
-    given = ((rule, source.get(*names)) for names, rule in RULES.items())
+    given = ((rule, source.get(*names.split())) for names, rule in RULES.items())
     is_written = any("task.eval" in rule(value, source).write for rule, value in given if value is not None)
     return is_written or bool(source.task.get("eval") or source.get("validation_file", "sites"))

@@ -8,17 +8,7 @@ from typing import Any, get_args
 
 from zoray._core.config.column_forms import identifier
 from zoray._core.config.other_trainers.data_sets import has_held_out
-from zoray._core.config.other_trainers.source import (
-    ON_PAIRS,
-    ON_REWARDS,
-    Advice,
-    Rule,
-    Source,
-    is_number,
-    is_on,
-    items,
-    mapping,
-)
+from zoray._core.config.other_trainers.source import METHODS, Advice, Rule, Source, is_number, is_on, items, mapping
 from zoray._core.methods.base import Schedule
 from zoray._core.schema.keys import TrackerName
 from zoray._core.schema.names import meant
@@ -35,12 +25,7 @@ ALL_WEIGHTS = (
 
 NO_CLIPPING = "Each sample is used once, at the weights that generated it, so there is nothing to clip."
 
-_DTYPES = {
-    **dict.fromkeys(("bf16", "bfloat16"), "bfloat16"),
-    **dict.fromkeys(("fp16", "half", "float16"), "float16"),
-    **dict.fromkeys(("fp32", "float", "float32"), "float32"),
-    "auto": "auto",
-}
+_DTYPES = {"bf16": "bfloat16", "fp16": "float16", "half": "float16", "fp32": "float32", "float": "float32"}
 
 _TRL_REWARDS = ("accuracy_reward", "reasoning_accuracy_reward", "think_format_reward")
 """Functions of `trl.rewards` that TRL's script takes by their bare names."""
@@ -73,11 +58,8 @@ def switch(ours: str, on: object) -> Rule:
 
 def unsupported(what: str) -> Rule:
     """Return the rule for a key that only the files of another method have."""
-    return lambda value, source: _refused(what) if is_on(value) else Advice()
-
-
-def _refused(what: str) -> Advice:
-    return Advice({}, f"Zoray has no {what}. It trains on texts and chats, on pairs by DPO, and on rewards.", "refused")
+    note = f"Zoray has no {what}. It trains on texts and chats, on pairs by DPO, and on rewards."
+    return lambda value, source: Advice({}, note, "refused") if is_on(value) else Advice()
 
 
 def with_optimizer(ours: str) -> Rule:
@@ -87,27 +69,22 @@ def with_optimizer(ours: str) -> Rule:
 
 def _unnamed_optimizer(source: Source) -> dict[str, Any]:
     """Return the optimizer that a file takes for granted. Without the key, it would become a run of SPSA."""
-    return {"optimizer": "adamw"} if source.optimizer == "adamw" and source.get("optim", "optimizer") is None else {}
+    is_unnamed = source.optimizer.is_usual and source.get("optim", "optimizer") is None
+    return {"optimizer": source.optimizer.name} if is_unnamed else {}
 
 
 def method(value: Any, source: Source) -> Advice:
     """Advise on Axolotl's `rl` and LLaMA-Factory's `stage`."""
-    write = _unnamed_optimizer(source)
-    if not is_on(value) or value in ("sft", "pt", "grpo"):
-        return Advice(write)
-    if value in ON_REWARDS:
-        return Advice(write, "Rewards are added up before they are compared within a group, as in GRPO.", "differs")
-    if value not in ON_PAIRS:
-        return _refused(repr(value))
-    write["loss"] = "dpo"
-    if value == "dpo":
-        return Advice(write)
-    return Advice(write, f"The pairs are trained with DPO's sigmoid loss, and not with {value}.", "differs")
+    named = METHODS.get(str(value) if is_on(value) else "sft")
+    if named is None:
+        return unsupported(repr(value))(value, source)
+    write = _unnamed_optimizer(source) | ({"loss": named.loss} if named.loss else {})
+    return Advice(write, named.caveat.format(value), "differs") if value in named.variants else Advice(write)
 
 
 def loss_type(value: Any, source: Source) -> Advice:
     """Advise on the variant of a loss."""
-    if source.method == "GRPO":
+    if source.method.generates:
         what = "A policy gradient sums the tokens of each completion, as dr_grpo does, and clips nothing."
         return lost(what, "dr_grpo")(value, source)
     what = "Pairs are trained with DPO's sigmoid loss, and texts with the negative log-likelihood."
@@ -116,12 +93,10 @@ def loss_type(value: Any, source: Source) -> Advice:
 
 def optimizer(value: Any, source: Source) -> Advice:
     """Advise on the name of an optimizer of transformers or Axolotl."""
-    if source.optimizer is None:
-        return Advice({}, "This run uses SPSA, whose update is chosen by the key method.", "differs")
-    write = {"optimizer": source.optimizer}
-    if source.optimizer == "muon":
-        what = "adamw is for adapters. The learning_rate of muon is relative to the weights: leave that out too."
-        return Advice(write, what, "differs", replaces=True)
+    ours = source.optimizer
+    write = {"optimizer": ours.name} if ours.name else {}
+    if ours.caveat:
+        return Advice(write, ours.caveat, "differs", replaces=bool(write))
     if re.fullmatch(r"(paged_)?adamw?(_(torch|hf|bnb|apex|anyprecision|fused|\d+bit|fp8))*", str(value).lower()):
         return Advice(write, replaces=True)
     what = f"The run gets AdamW in place of {value!r}, so check learning_rate. Or name a class: package.module:Class."
@@ -141,7 +116,7 @@ def schedule(value: Any, source: Source) -> Advice:
 def dtype(value: Any, source: Source) -> Advice:
     """Advise on the name of a data type."""
     name = str(value).lower().removeprefix("torch.")
-    if known := _DTYPES.get(name) or meant(name, _DTYPES.values()):
+    if known := _DTYPES.get(name) or meant(name, (*_DTYPES.values(), "auto")):
         return Advice({} if known == "auto" else {"dtype": known})
     return Advice({}, "Weights have 32 or 16 bits, or fewer with the key quantization.", "differs")
 
@@ -162,42 +137,41 @@ def batch(value: Any, source: Source) -> Advice:
     devices = source.count("num_processes", "ray_num_workers", "num_workers")
     in_step = rows * (source.count("gradient_accumulation_steps") or 1) * (devices or 1)
     group = 1
-    note = "batch_size counts the examples of a step on all replicas together"
-    if source.method == "GRPO":
-        group = source.count("num_generations", "samples") or (8 if source.optimizer else 1)
-        note = (
-            f"GRPO counts completions, {group} for each prompt. batch_size counts the prompts of all replicas together"
-        )
-    if source.optimizer is None:
-        what = "A step of SPSA reads directions times so many examples. To train as TRL does, set optimizer to adamw."
+    note = "batch_size counts the examples of a step on all replicas"
+    if source.method.generates:
+        group = source.count("num_generations", "samples") or (8 if source.optimizer.name else 1)
+        note = f"GRPO counts completions, {group} for each prompt. batch_size counts the prompts of all replicas"
+    if source.optimizer.name is None:
+        what = "In SPSA this is the batch of each direction of a step. To train as TRL does, set optimizer to adamw."
         return Advice({"per_direction_batch_size": max(1, rows // group)}, what, "differs")
     write = {"batch_size": math.ceil(in_step / group), "per_pass_batch_size": max(1, rows // group)}
     if devices:
-        return Advice(write, f"{note}.")
-    return Advice(write, f"{note}: if the other trainer ran on several GPUs, multiply it by their number.", "to do")
+        return Advice(write, f"{note} together.")
+    what = f"{note} together: if the other trainer ran on several GPUs, multiply it by their number."
+    return Advice(write, what, "to do")
 
 
 def eps(value: Any, source: Source) -> Advice:
     """Advise on `eps`, which is SPSA's perturbation in MeZO, and a part of AdamW in torch."""
-    return Advice({"adam_epsilon" if source.optimizer else "epsilon": value})
+    return Advice({"adam_epsilon" if source.optimizer.name else "epsilon": value})
 
 
 def epsilon(value: Any, source: Source) -> Advice:
     """Advise on `epsilon`, which is a clip range in GRPO, and the size of a perturbation in SPSA."""
-    return Advice(note=NO_CLIPPING) if source.method == "GRPO" and source.optimizer else Advice({"epsilon": value})
+    return Advice(note=NO_CLIPPING) if source.method.generates and source.optimizer.name else Advice({"epsilon": value})
 
 
 def max_length(value: Any, source: Source) -> Advice:
     """Advise on the length of a sequence. With rewards, it must leave room for a prompt beside the completion."""
     completion = source.count("max_completion_length", "max_new_tokens")
-    if source.method == "GRPO" and completion and is_number(value) and value <= completion:
+    if source.method.generates and completion and is_number(value) and value <= completion:
         return prompt_length(value, source)
     return Advice({"task.max_length": value})
 
 
 def prompt_length(value: Any, source: Source) -> Advice:
     """Advise on `max_prompt_length`."""
-    if source.method == "GRPO" and is_number(value):
+    if source.method.generates and is_number(value):
         completion = source.count("max_completion_length", "max_new_tokens") or 512
         return Advice({"task.max_length": value + completion}, "It counts the prompt and its completion together.")
     return Advice({}, "A prompt is cut only if it does not fit into task.max_length with its answer.", "differs")
@@ -205,7 +179,7 @@ def prompt_length(value: Any, source: Source) -> Advice:
 
 def completion_length(value: Any, source: Source) -> Advice:
     """Advise on `max_completion_length`, which limits the answers of DPO too."""
-    if source.method == "GRPO":
+    if source.method.generates:
         return Advice({"task.max_new_tokens": value})
     return Advice({}, "An answer is cut only if it does not fit into task.max_length.", "differs")
 
@@ -225,7 +199,7 @@ def chat_template(value: Any, source: Source) -> Advice:
 
 def prompt_column(value: Any, source: Source) -> Advice:
     """Advise on the column of a reward's prompts."""
-    return Advice({"task.prompt": f"{{{identifier(str(value))}}}"} if source.method == "GRPO" else {})
+    return Advice({"task.prompt": f"{{{identifier(str(value))}}}"} if source.method.generates else {})
 
 
 def reward_functions(value: Any, source: Source) -> Advice:
@@ -256,7 +230,7 @@ def adapter(value: Any, source: Source) -> Advice:
     if source.asks_for_lora:
         has_rank = source.get("r", "lora_r", "lora_rank") is not None
         return Advice({} if has_rank else {"trainable.lora.r": source.lora_rank})
-    if source.optimizer == "adamw":
+    if source.optimizer.on_adapters:
         return Advice({}, ALL_WEIGHTS, "differs")
     return Advice({}, "The key trainable says what is trained; by default, all weights.")
 
@@ -285,20 +259,16 @@ def target_modules(value: Any, source: Source) -> Advice:
     return Advice({"trainable.lora.target_modules": names} if names else {})
 
 
-def quantization(bits: int | None) -> Rule:
-    """Return the rule for a switch that quantizes to `bits`; with None, for a key whose value is the bits."""
-
-    def rule(value: Any, source: Source) -> Advice:
-        if not is_on(value):
-            return Advice()
-        if (bits or value) not in (4, 8):
-            return Advice({}, "The key quantization has 4 or 8 bits. The model is loaded as it is stored.", "differs")
-        advice = _on_frozen_weights({"quantization.bits": bits or value}, source)
-        if advice.write.get("quantization.bits") == 4:
-            return Advice(advice.write, "4 bits are FP4, not NF4. A model that comes in NF4 needs no key.", "differs")
-        return advice
-
-    return rule
+def quantization(value: Any, source: Source, bits: int | None = None) -> Advice:
+    """Advise on a switch that quantizes to `bits`; without them, on a key whose value is the bits."""
+    if not is_on(value):
+        return Advice()
+    if (bits or value) not in (4, 8):
+        return Advice({}, "The key quantization has 4 or 8 bits. The model is loaded as it is stored.", "differs")
+    advice = _on_frozen_weights({"quantization.bits": bits or value}, source)
+    if advice.write.get("quantization.bits") == 4:
+        return Advice(advice.write, "4 bits are FP4, not NF4. A model that comes in NF4 needs no key.", "differs")
+    return advice
 
 
 def vllm(value: Any, source: Source) -> Advice:
@@ -314,7 +284,7 @@ def _on_frozen_weights(write: dict[str, Any], source: Source, note: str = "") ->
     trainable = source.data.get("trainable")
     if isinstance(trainable, str) and trainable not in ("lora", "head", "core", "subspace"):
         return Advice({}, "It needs adapters, and trainable names weights of the model itself.", "differs")
-    if trainable is None and source.optimizer != "adamw":
+    if trainable is None and not source.optimizer.on_adapters:
         write["trainable.lora.r"] = source.lora_rank
     return Advice(write, note)
 

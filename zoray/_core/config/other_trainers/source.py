@@ -65,18 +65,79 @@ TRL = Trainer("TRL", 8, 3, 1024, "linear", 16, 32)
 AXOLOTL = Trainer("Axolotl", 1, 1, 512, "cosine", 8, 16)
 LLAMA_FACTORY = Trainer("LLaMA-Factory", 8, 3, 2048, "linear", 8, None)
 
+
+class Method(NamedTuple):
+    """What a file trains.
+
+    Attributes:
+        kind, loss: Our `task.kind`, and the `loss` that must be named.
+        names: Values of Axolotl's `rl` and LLaMA-Factory's `stage` that mean it.
+        variants: Values that we replace by it. `caveat` says what then differs.
+        signs: Keys that give it away in a file of TRL.
+        generates, has_pairs: Whether it samples completions of prompts, or reads preference pairs.
+    """
+
+    name: str
+    kind: str
+    names: tuple[str, ...]
+    loss: str | None = None
+    variants: tuple[str, ...] = ()
+    caveat: str = ""
+    signs: tuple[str, ...] = ()
+    generates: bool = False
+    has_pairs: bool = False
+
+
+SFT = Method("SFT", "causal_lm", names=("sft", "pt"))
+DPO = Method(
+    "DPO",
+    "multiple_choice",
+    names=("dpo",),
+    loss="dpo",
+    variants=("ipo", "orpo", "simpo", "sppo_hard", "nca_pair"),
+    caveat="The pairs are trained with DPO's sigmoid loss, and not with {}.",
+    signs=("beta", "max_prompt_length", "precompute_ref_log_probs", "ref_model", "rpo_alpha", "f_divergence_type"),
+    has_pairs=True,
+)
+GRPO = Method(
+    "GRPO",
+    "reward",
+    names=("grpo",),
+    variants=("gdpo",),
+    caveat="Rewards are added up before they are compared within a group, as in GRPO.",
+    signs=("reward_funcs", "reward_model_name_or_path", "num_generations", "max_completion_length", "use_vllm"),
+    generates=True,
+)
+METHODS = {name: method for method in (SFT, DPO, GRPO) for name in (*method.names, *method.variants)}
+
+
+class Optimizer(NamedTuple):
+    """One of our optimizers. SPSA has no name.
+
+    Attributes:
+        is_usual: Whether it is the one that other trainers take for granted.
+        on_adapters: Whether it trains LoRA adapters if `trainable` is left out.
+        caveat: What differs from any optimizer of other trainers.
+    """
+
+    name: str | None
+    is_usual: bool = False
+    on_adapters: bool = False
+    caveat: str = ""
+
+
+_SPSA = Optimizer(None, caveat="This run uses SPSA, whose update is chosen by the key method.")
+_ADAMW = Optimizer("adamw", is_usual=True, on_adapters=True)
+_MUON = Optimizer(
+    "muon", caveat="adamw is for adapters. The learning_rate of muon is relative to the weights: leave that out too."
+)
+
 THEIR_SECTIONS = ("trl", "peft_config", "model_init_kwargs")
 """Sections of other trainers whose keys mean what they mean at the top."""
 
 _OF_LLAMA_FACTORY = {"stage", "finetuning_type", "cutoff_len", "lora_rank", "lora_target", "dataset_dir"}
 _OF_SPSA = {"method", "directions", "directions_per_pass", "per_direction_batch_size", "objective", "zo_eps"}
-_OF_GRPO = {"reward_funcs", "reward_model_name_or_path", "num_generations", "max_completion_length", "use_vllm"}
-_OF_DPO = {"beta", "max_prompt_length", "precompute_ref_log_probs", "ref_model", "rpo_alpha", "f_divergence_type"}
 _BETAS = ("rl_beta", "dpo_beta", "pref_beta")
-
-ON_REWARDS = ("grpo", "gdpo")
-ON_PAIRS = ("dpo", "ipo", "orpo", "simpo", "sppo_hard", "nca_pair")
-"""Values of Axolotl's `rl` and LLaMA-Factory's `stage`, by the data that they train on."""
 
 
 @dataclass(frozen=True)
@@ -98,8 +159,8 @@ class Source:
         for name, value in self.data.items():
             if name in (*THEIR_SECTIONS, "task") and isinstance(value, dict) and value:
                 values |= {(name, inner): of_inner for inner, of_inner in value.items()}
-            elif name == "trainable" and isinstance(value, dict) and list(value) == ["lora"] and self._lora:
-                values |= {(name, "lora", inner): of_inner for inner, of_inner in self._lora.items()}
+            elif name == "trainable" and isinstance(value, dict) and list(value) == ["lora"] and mapping(value["lora"]):
+                values |= {(name, "lora", inner): of_inner for inner, of_inner in value["lora"].items()}
             else:
                 values[name,] = value
         return values
@@ -132,25 +193,23 @@ class Source:
         return LLAMA_FACTORY if self.data.keys() & _OF_LLAMA_FACTORY else TRL
 
     @cached_property
-    def method(self) -> Literal["SFT", "DPO", "GRPO"]:
+    def method(self) -> Method:
         """Return what is trained. A file of TRL does not say it, because each method has a script of its own."""
-        named = self.get("rl", "stage")
-        if named in ON_REWARDS or self.task.get("kind") == "reward" or "reward" in self.task:
-            return "GRPO"
-        if self.task.get("kind") is None and self.get("reward_funcs"):
-            return "GRPO"
-        if named in ON_PAIRS or self.data.get("loss") == "dpo":
-            return "DPO"
+        named = METHODS.get(str(self.get("rl", "stage")))
+        kind = self.task.get("kind")
+        if named is GRPO or kind == GRPO.kind or "reward" in self.task or (kind is None and self.get("reward_funcs")):
+            return GRPO
+        if named is DPO or self.data.get("loss") == DPO.loss:
+            return DPO
         if not self.is_foreign:
-            may_have_pairs = self.task.get("kind") in (None, "multiple_choice")
-            return "DPO" if may_have_pairs and self.get(*_BETAS) is not None else "SFT"
+            return DPO if kind in (None, DPO.kind) and self.get(*_BETAS) is not None else SFT
         if self.trainer != TRL:
-            return "SFT"
-        names = {name for name, value in self.data.items() if is_on(value)}
+            return SFT
         words = set() if "sft" in self.words_of_name else self.words_of_name
-        if names & _OF_GRPO or "grpo" in words:
-            return "GRPO"
-        return "DPO" if names & _OF_DPO or "dpo" in words or "sigmoid" in str(self.get("loss_type")) else "SFT"
+        for method in (GRPO, DPO):
+            if any(is_on(self.data.get(name)) for name in method.signs) or words.intersection(method.names):
+                return method
+        return DPO if "sigmoid" in str(self.get("loss_type")) else SFT
 
     @property
     def words_of_name(self) -> set[str]:
@@ -158,19 +217,19 @@ class Source:
         return set(re.findall("[a-z]+", f"{self.path.stem} {self.data.get('output_dir')}".lower()))
 
     @property
-    def optimizer(self) -> str | None:
-        """Return our optimizer once all advice is followed; None with SPSA."""
+    def optimizer(self) -> Optimizer:
+        """Return our optimizer once all advice is followed."""
         named = self.data.get("optimizer")
-        if self.data.get("estimator") == "spsa":
-            return None
-        if isinstance(named, str) and (named in OPTIMIZERS or ":" in named) and not self.is_foreign:
-            return named
+        estimator = self.data.get("estimator")
+        trainable = self.data.get("trainable")
         is_asked = self.get("optimizer", "optim", "rl", "stage", *_BETAS) is not None or self.is_foreign
-        if self.data.get("estimator") == "backprop" or self.data.get("loss") is not None or named is not None:
-            return "adamw" if is_asked and self.data.get("trainable") != "full" else "muon"
-        if not is_asked or self.data.keys() & _OF_SPSA or self.data.get("trainable") in ("head", "core", "subspace"):
-            return None
-        return "muon" if self.data.get("trainable") == "full" else "adamw"
+        is_open = estimator != "backprop" and named is None and self.data.get("loss") is None
+        suits_spsa = not is_asked or self.data.keys() & _OF_SPSA or trainable in ("head", "core", "subspace")
+        if estimator == "spsa" or (is_open and suits_spsa):
+            return _SPSA
+        if isinstance(named, str) and (named in OPTIMIZERS or ":" in named) and not self.is_foreign:
+            return next((known for known in (_ADAMW, _MUON) if known.name == named), Optimizer(named))
+        return _ADAMW if is_asked and trainable != "full" else _MUON
 
     @property
     def asks_for_lora(self) -> bool:
@@ -202,24 +261,19 @@ class Source:
 
     def accepts(self, name: str) -> bool:
         """Return whether one of our keys, such as `task.samples`, applies to this run once all advice is followed."""
-        kind = {"GRPO": "reward", "DPO": "multiple_choice", "SFT": "causal_lm"}[self.method]
         task = dict(self.task)
         if task.get("kind") is None and "template" not in task:
-            task["kind"] = from_keys(task).get("kind", kind)
+            task["kind"] = from_keys(task).get("kind", self.method.kind)
         section, _, inner = name.partition(".")
         with suppress(ValueError):  # a wrong name of a task, an optimizer or a loss has an error of its own
             if section == "task" and inner:
                 of_kind = section_of(task)
                 return of_kind is TaskSection or inner in of_kind.model_fields
-            loss = self.data.get("loss") or ("dpo" if self.method == "DPO" else None)
-            estimator = "backprop" if self.optimizer else "spsa"
-            run = {**self.data, "task": task, "estimator": estimator, "optimizer": self.optimizer, "loss": loss}
+            optimizer = self.optimizer.name
+            run = {**self.data, "task": task, "estimator": "backprop" if optimizer else "spsa", "optimizer": optimizer}
+            run["loss"] = self.data.get("loss") or self.method.loss
             return section not in unused_keys(run)
         return True
-
-    @property
-    def _lora(self) -> Mapping[str, Any]:
-        return mapping(mapping(self.data.get("trainable")).get("lora"))
 
 
 Rule = Callable[[Any, Source], Advice]

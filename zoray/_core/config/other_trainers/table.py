@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from fnmatch import fnmatchcase
+from functools import partial
 from typing import Any
 
 from zoray._core.config.other_trainers import data_sets, rules
@@ -31,9 +32,9 @@ _MODEL: _Table = {
     "torch_dtype dtype": rules.dtype,
     "bf16 bfloat16 pure_bf16": switch("dtype", "bfloat16"),
     "fp16 float16": switch("dtype", "float16"),
-    "load_in_4bit": rules.quantization(4),
-    "load_in_8bit": rules.quantization(8),
-    "quantization_bit": rules.quantization(None),
+    "load_in_4bit": partial(rules.quantization, bits=4),
+    "load_in_8bit": partial(rules.quantization, bits=8),
+    "quantization_bit": rules.quantization,
     "bnb_4bit_* bnb_config_kwargs use_bnb_nested_quant double_quantization quantization_type quantization_method": lost(
         "Weights are quantized with the defaults of bitsandbytes: 4 bits are FP4.", "fp4", "bnb", "bitsandbytes"
     ),
@@ -62,7 +63,7 @@ _MODEL: _Table = {
 }
 
 _DATA: _Table = {
-    **{" ".join(names): rule for names, rule in data_sets.RULES.items()},
+    **data_sets.RULES,
     "train_dataset train_file": renamed("task.train"),
     "validation_file": renamed("task.eval"),
     "dataset_config dataset_config_name dataset_configs dataset_train_split dataset_test_split dataset_splits "
