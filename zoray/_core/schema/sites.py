@@ -76,6 +76,11 @@ def recorded_sites(sites: dict[str, SiteConfig] | None) -> dict[str, Any]:
     return {"sites": {name: site.weight for name, site in sites.items()}} if sites else {}
 
 
+def data_section(site: str | None) -> str:
+    """Return the section of the run file that names a site's data. A run without sites has them in `task`."""
+    return f"sites.{site}" if site else "task"
+
+
 def held_out_override(sites: dict[str, SiteConfig] | None) -> str:
     """Return the overrides that name held-out data, for advice."""
     return "site=NAME sites.NAME.eval=PATH" if sites else "task.eval=PATH"
