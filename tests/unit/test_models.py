@@ -19,7 +19,7 @@ from zoray._core.models.checks import check_lengths, max_positions
 from zoray._core.models.source import load_tokenizer, needs_download
 from zoray._core.replica import Replica
 from zoray._core.schema import RunConfig
-from zoray._core.trainables.selection import select
+from zoray._core.trainables.weights import select
 from zoray.errors import ConfigError, ModelError, ZorayError
 
 LORA = {"lora": {"r": 2, "target_modules": "all-linear"}}

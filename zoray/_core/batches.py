@@ -49,15 +49,11 @@ class Batches:
         # The shards of a replica gather weights from each other, so one of them cannot begin a forward again.
         if isinstance(batch, Divisible) and memory.kind != "zero3":
             return batch.place(self.device, memory.max_tokens)
-        return {name: tensor.to(self.device) for name, tensor in batch.items()}
+        return moved(batch, self.device)
 
 
 class _Features(Batches):
-    """Batches of features, which a frozen model computes once for each example.
-
-    Args:
-        read: A function that runs the frozen model on a batch, and returns the batch of its features.
-    """
+    """Batches of features, which `read` computes with the frozen model, once for each example."""
 
     def __init__(self, config: BatchKeys, task: Task, device: str, read: Callable[[Batch], Batch]) -> None:
         super().__init__(config, task, device)

@@ -100,11 +100,7 @@ def has_bfloat16() -> bool:
 
 
 def best_dtype(needs_16_bits: bool = False) -> Dtype:
-    """Return bfloat16 if this process's GPU has it, or else float32 if that will do: many models overflow in float16.
-
-    Raises:
-        ResourceError: See `require_gpu`.
-    """
+    """Return bfloat16 if this process's GPU has it, or else float32 if it will do: many models overflow in float16."""
     require_gpu()
     if has_bfloat16():
         return "bfloat16"
@@ -112,11 +108,7 @@ def best_dtype(needs_16_bits: bool = False) -> Dtype:
 
 
 def prepare_gpu(dtype: str) -> None:
-    """Check and set up this process's GPU before a model is loaded, and warn if it is slow in the run's dtype.
-
-    Raises:
-        ResourceError: See `require_gpu`.
-    """
+    """Call `require_gpu`, set the GPU up before a model is loaded, and warn if it is slow in the run's dtype."""
     import torch
 
     require_gpu()

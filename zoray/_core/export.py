@@ -164,14 +164,12 @@ class Export:
             return peft.PeftModel.from_pretrained(base, folder).eval(), weights
 
     def _logits(self, model: nn.Module) -> _Logits:
-        actual = self._run(model)
+        batch = moved(self._batch, next(model.parameters()).device)
+        actual = self._compared_logits(model, batch)
         if not eight_bit_layers(model):
             return _Logits(actual, actual)
         with unrounded_activations(model):
-            return _Logits(actual, self._run(model))
-
-    def _run(self, model: nn.Module) -> torch.Tensor:
-        return self._compared_logits(model, moved(self._batch, next(model.parameters()).device))
+            return _Logits(actual, self._compared_logits(model, batch))
 
     def _merged(self, model: Any) -> Any:
         try:

@@ -44,7 +44,6 @@ class Identity:
     """What decides the numbers a replica computes.
 
     Attributes:
-        version: Version of Zoray.
         code: Digest (hex) of Zoray's sources.
         config: Digest (hex) of the keys of the configuration that change the numbers.
         base: Digest (hex) of the base model with new heads and adapters.
@@ -69,11 +68,9 @@ class Identity:
             mine = getattr(self, field)
             theirs = getattr(other, field)
             if _differ(field, mine, theirs):
-                raise RunError(
-                    f"{who} has another {word}: {theirs}, not {mine}.",
-                    where=f"handshake, {field}",
-                    advice="every machine must have the same files and the same version of Zoray",
-                )
+                what = f"{who} has another {word}: {theirs}, not {mine}."
+                advice = "every machine must have the same files and the same version of Zoray"
+                raise RunError(what, where=f"handshake, {field}", advice=advice)
 
 
 def identify(replica: Replica, data: str, config: RunConfig) -> Identity:
@@ -133,11 +130,9 @@ def check_header(header: Header, identity: Identity, config: RunConfig, where: s
     new = {"estimator": config.estimator, **fixed_keys(config)}
     for key in sorted(old.keys() & new.keys()):
         if old[key] != new[key]:
-            raise LedgerError(
-                f"The run was made with {key} = {old[key]!r}, not {new[key]!r}; that would change what it computes.",
-                where=f"{where}, {key}",
-                advice=f"resume with {key}={old[key]}, or start a new run",
-            )
+            what = f"The run was made with {key} = {old[key]!r}, not {new[key]!r}; that would change what it computes."
+            advice = f"resume with {key}={old[key]}, or start a new run"
+            raise LedgerError(what, where=f"{where}, {key}", advice=advice)
     facts = dict(_recorded(identity))
     _check_recorded(header, {field: facts[field] for field in sorted(facts.keys() - {"version"})}, where)
 
@@ -172,26 +167,18 @@ def _check_recorded(header: Header, facts: Mapping[str, Any], where: str) -> Non
     recorded = dict(header["identity"])
     for field, value in facts.items():
         if _differ(field, recorded[field], value):
-            raise LedgerError(
-                f"The ledger belongs to another {_WORDS[field]}: {recorded[field]}, not {value}.",
-                where=f"{where}, identity.{field}",
-                advice=_advice(header, field),
-            )
+            what = f"The ledger belongs to another {_WORDS[field]}: {recorded[field]}, not {value}."
+            advice = "use the model and the data it was made with (see the run's config.yaml), or start a new run"
+            if field == "base":
+                rules = (UNRECORDED | header.get("mathematics", {}))["model_rules"]
+                advice += "; model=FOLDER or revision=COMMIT names other files" + _machine_advice(header, rules)
+            raise LedgerError(what, where=f"{where}, identity.{field}", advice=advice)
 
 
 def _differ(field: str, one: Any, other: Any) -> bool:
     if field == "proof":  # a replica takes `by_row` from the ledger (`Replica.adopt_self_check`)
         return {**one, "by_row": None} != {**other, "by_row": None}
     return bool(one != other)
-
-
-def _advice(header: Header, field: str) -> str:
-    advice = "use the model and the data it was made with (see the run's config.yaml), or start a new run"
-    if field != "base":
-        return advice
-    advice += "; model=FOLDER or revision=COMMIT names other files"
-    recorded = UNRECORDED | header.get("mathematics", {})
-    return advice + _machine_advice(header, recorded["model_rules"])
 
 
 @versioned("model_rules", rules_1="_models:machine_advice")

@@ -56,9 +56,7 @@ def load_model(
     New weights (a classification head, adapters) depend on `seed` alone.
 
     Args:
-        config: The run's configuration. Its keys `model`, `dtype`, `task`, `trainable` and `seed` decide the model.
-        num_labels: Number of classes, for a classification.
-        id2label: Names of the classes, if they have any.
+        num_labels, id2label: Number of a classification's classes, and their names if they have any.
 
     Raises:
         ModelError: The model is missing, damaged, or not of the kind the task needs.
@@ -139,11 +137,6 @@ def make_trainable_file(config: RunConfig, model: nn.Module, task: Task) -> byte
     return file
 
 
-def attach_trainable(config: RunConfig, model: nn.Module, file: bytes) -> nn.Module:
-    """Return the loaded model with the parameters that the run's core.safetensors describes."""
-    return make_trainable(config).attach(model, file)
-
-
 def make_replica(
     config: RunConfig,
     model: nn.Module,
@@ -152,7 +145,7 @@ def make_replica(
     memory: MakeMemory = Resident,
 ) -> Replica:
     """Return a replica at step 0, from the loaded model and the run's core.safetensors."""
-    model = attach_trainable(config, model, file)
+    model = make_trainable(config).attach(model, file)
     engine = make_engine(config)
     engine.equip(objective)
     optimizer = make_recipe(config).optimizer.make_state

@@ -81,7 +81,7 @@ class Needs:
 
 
 def host_bytes(config: RunConfig) -> int:
-    """Return the bytes of host memory for all processes of one replica. It raises what `shapes_of` does."""
+    """Return the bytes of host memory for all processes of one replica. It raises what `meta_model` does."""
     return config.memory.shards * sum(needs(config, shapes_of(config.model_keys)).host.values())
 
 
@@ -213,23 +213,15 @@ def _trained_weights(config: RunConfig, shapes: Shapes) -> int:
     elif targets is None or targets == "all-linear":
         adapted = [name for name in matrices if re.search(r"\.\d+\.", name) and ".experts." not in name]
     else:
-        adapted = [name for name in matrices if _matches(targets, name)]
+        try:
+            adapted = [name for name in matrices if re.fullmatch(targets, name)]
+        except re.error:  # adding the adapters reports it
+            return 0
     return trainable.lora.r * sum(sum(matrices[name]) for name in adapted)
 
 
-def _matches(pattern: str, name: str) -> bool:
-    try:
-        return re.fullmatch(pattern, name) is not None
-    except re.error:  # adding the adapters reports it
-        return False
-
-
 def shapes_of(config: ModelKeys) -> Shapes:
-    """Read the parameters' shapes from the safetensors files, or else from config.json, which takes seconds.
-
-    Raises:
-        ModelError: See `zoray._core.models.checkpoint.meta_model`.
-    """
+    """Read the parameters' shapes from the safetensors files, or else from `meta_model`, which takes seconds."""
     shapes = stored_shapes(Path(config.model)) if config.layers is None else {}
     if shapes:
         return shapes

@@ -4,13 +4,22 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
+from zoray._core.trainables import make_trainable
+
 if TYPE_CHECKING:
+    from torch import nn
+
     from zoray._core.data.base import Task
     from zoray._core.forward.batch import Batch
     from zoray._core.ledger.header import Header
     from zoray._core.plan import Plan
     from zoray._core.replica import Replica
     from zoray._core.schema import RunConfig
+
+
+def attach_trainable(config: RunConfig, model: nn.Module, file: bytes) -> nn.Module:
+    """Return the loaded model with the parameters that the run's core.safetensors describes."""
+    return make_trainable(config).attach(model, file)
 
 
 def device_of(config: RunConfig) -> str:

@@ -109,11 +109,9 @@ class Vllm(_WithServer):
 class VllmBesideTorch(_WithServer):
     """Keeps the model in the replica's process, and lets vLLM only sample."""
 
-    def equip(self, objective: Objective | None) -> None:
-        """Let vLLM sample the completions that a reward scores."""
-        from zoray._core.rollouts.rewards import Rewarded
-
-        if isinstance(objective, Rewarded):
+    def equip(self, objective: Any) -> None:
+        """Let vLLM sample for a `Rewarded` objective: only a reward task has the key `engine`."""
+        if objective is not None:
             objective.sampler = VllmSampler(self._keys)
 
 

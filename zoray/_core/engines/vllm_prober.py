@@ -116,7 +116,12 @@ def load_runnable(config: EngineKeys, scheme: Mapping[str, Any]) -> nn.Module:
     """
     gpus = [f"cuda:{index}" for index in range(math.ceil(config.gpus_per_replica))]
     try:
-        model: Any = load_quantized(config) if can_dequantize(scheme) else _load_frozen(config)
+        if can_dequantize(scheme):
+            model: Any = load_quantized(config)
+        else:
+            with quiet():
+                model = load_checkpoint(config).model.requires_grad_(False).eval()
+            align(model)
         if hasattr(model, "set_experts_implementation"):
             model.set_experts_implementation("eager")  # or `generate` copies an expert's weights for each token
         split_across_devices(model, gpus or ["cpu"])
@@ -127,13 +132,6 @@ def load_runnable(config: EngineKeys, scheme: Mapping[str, Any]) -> nn.Module:
         advice = "Give trainable.subspace.file from a run on the unquantized model, or use trainable: lora."
         raise ModelError(what, where="trainable", advice=advice) from error
     return cast(nn.Module, model)
-
-
-def _load_frozen(config: EngineKeys) -> nn.Module:
-    with quiet():
-        model: nn.Module = load_checkpoint(config).model
-    align(model.requires_grad_(False))
-    return model.eval()
 
 
 def split_across_devices(model: nn.Module, devices: Sequence[str]) -> None:

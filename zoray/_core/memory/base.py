@@ -65,11 +65,7 @@ class WeightStore:
             yield Shard(spec, *own_part(self.parameters[spec.name]))
 
     def forwards(self, first: bool = False) -> AbstractContextManager[None]:
-        """Return the context in which forwards of the model must run.
-
-        Args:
-            first: Whether these are the model's first forwards, from which a store may learn what modules use.
-        """
+        """Return the context for the model's forwards. From the `first` ones a store may learn what modules use."""
         return nullcontext()
 
     def held(self, parameters: Sequence[nn.Parameter]) -> AbstractContextManager[None]:

@@ -9,8 +9,8 @@ import resource
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import nn
@@ -39,51 +39,34 @@ def loading_to_disk(folder: str) -> Iterator[None]:
         path.mkdir(parents=True, exist_ok=True)
         file = tempfile.TemporaryFile(dir=path, buffering=0)  # noqa: SIM115 (closed below)
     except OSError as error:
-        raise ConfigError(
-            f"Weights cannot be kept there: {error}.",
-            where=f"memory.nvme_path, on {os.uname().nodename}",
-            advice="name a folder on a fast disk that every machine has and that replicas can write to",
-        ) from error
+        what = f"Weights cannot be kept there: {error}."
+        advice = "name a folder on a fast disk that every machine has and that replicas can write to"
+        raise ConfigError(what, where=f"memory.nvme_path, on {os.uname().nodename}", advice=advice) from error
     # Every parameter keeps a file descriptor, and often no more than 1,024 are allowed at first.
     hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     # Otherwise transformers reads ahead in threads, faster than a disk is written.
     os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"
     with file:
-        hook = register_module_parameter_registration_hook(_ToDisk(file.fileno()))
+        hook = register_module_parameter_registration_hook(partial(_move_to_disk, file.fileno()))
         try:
             yield
         finally:
             hook.remove()
 
 
-class _ToDisk:
-    """A hook that moves each parameter into the file when a module registers it."""
-
-    def __init__(self, file: int) -> None:
-        self._file = file
-        self._end = 0
-
-    def __call__(self, module: nn.Module, name: str, parameter: nn.Parameter) -> None:
-        if parameter.device.type != "cpu" or not parameter.numel() or is_on_disk(parameter):
-            return
-        parameter.zoray_on_disk = True  # type: ignore[attr-defined]
-        values = parameter.detach().contiguous()
-        mapping: Any = self._map(values.nbytes)
-        on_disk = torch.frombuffer(mapping, dtype=values.dtype).view(values.shape)
-        on_disk.copy_(values)
-        parameter.data = on_disk
-
-    def _map(self, size: int) -> mmap.mmap:
-        """Map `size` new bytes at the end of the file. The mapping outlives the closing of the file."""
-        try:
-            os.posix_fallocate(self._file, self._end, size)
-        except OSError as error:
-            raise ResourceError(
-                f"There is no room for weights on disk: {error.strerror}.",
-                where="memory.nvme_path",
-                advice="name a folder on a disk that has room for all weights of the model",
-            ) from error
-        start = self._end
-        self._end += math.ceil(size / mmap.PAGESIZE) * mmap.PAGESIZE
-        return mmap.mmap(self._file, size, offset=start)
+def _move_to_disk(file: int, module: nn.Module, name: str, parameter: nn.Parameter) -> None:
+    """Move a parameter that a module registers to new pages at the end of the file."""
+    if parameter.device.type != "cpu" or not parameter.numel() or is_on_disk(parameter):
+        return
+    parameter.zoray_on_disk = True  # type: ignore[attr-defined]
+    values = parameter.detach().contiguous()
+    start = math.ceil(os.fstat(file).st_size / mmap.PAGESIZE) * mmap.PAGESIZE
+    try:
+        os.posix_fallocate(file, start, values.nbytes)
+    except OSError as error:
+        what = f"There is no room for weights on disk: {error.strerror}."
+        advice = "name a folder on a disk that has room for all weights of the model"
+        raise ResourceError(what, where="memory.nvme_path", advice=advice) from error
+    mapping = mmap.mmap(file, values.nbytes, offset=start)  # it outlives the closing of the file
+    parameter.data = torch.frombuffer(mapping, dtype=values.dtype).view(values.shape).copy_(values)

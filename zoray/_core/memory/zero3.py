@@ -261,11 +261,9 @@ def _initialized_on_the_cpu() -> Iterator[None]:
 def _import_deepspeed() -> None:
     """Import DeepSpeed, and let it use the processes of torch.distributed."""
     if not (distributed.is_available() and distributed.is_initialized()):
-        raise ResourceError(
-            "Sharded weights need a process group, and there is none.",
-            where="torch.distributed",
-            advice="call torch.distributed.init_process_group in each of them first",
-        )
+        what = "Sharded weights need a process group, and there is none."
+        advice = "call torch.distributed.init_process_group in each of them first"
+        raise ResourceError(what, where="torch.distributed", advice=advice)
     # DeepSpeed reads these when it is imported.
     os.environ.setdefault("DS_ACCELERATOR", "cuda" if "nccl" in distributed.get_backend() else "cpu")
     os.environ.setdefault("LOCAL_RANK", str(torch.cuda.current_device() if torch.cuda.is_available() else 0))
@@ -282,8 +280,6 @@ def _import_deepspeed() -> None:
 
 
 def _missing(package: str) -> ConfigError:
-    return ConfigError(
-        f"Sharded weights need {package}, which is not installed.",
-        where="memory",
-        advice=f"Install it: pip install {package}.",
-    )
+    what = f"Sharded weights need {package}, which is not installed."
+    advice = f"Install it: pip install {package}."
+    return ConfigError(what, where="memory", advice=advice)

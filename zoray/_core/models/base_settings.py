@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Collection, Mapping
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
@@ -73,10 +74,7 @@ def _respell_config(config: ModelKeys, folder: Path) -> list[str]:
     """Replace the saved config.json by the base model's with the run's changes, as far as that means the same."""
     from transformers import AutoConfig
 
-    def load_saved() -> PreTrainedConfig:
-        loaded: PreTrainedConfig = AutoConfig.from_pretrained(folder, trust_remote_code=config.trust_remote_code)
-        return loaded
-
+    load_saved = partial(AutoConfig.from_pretrained, folder, trust_remote_code=config.trust_remote_code)
     path = folder / "config.json"
     saved = json.loads(path.read_bytes())
     wanted = load_saved()

@@ -13,12 +13,12 @@ from safetensors.torch import load_file
 from torch import nn
 
 from zoray._core.devices import out_of_memory
-from zoray._core.files import is_uri, shown
 from zoray._core.memory.base import ALIGNMENT
 from zoray._core.memory.disk import is_on_disk
 from zoray._core.models.bnb import identify_by_checkpoint, quantization_arguments
+from zoray._core.models.bucket import restore_name
 from zoray._core.models.checks import describe_loading, loading_error, require_kind, require_weights
-from zoray._core.models.heads import HeadChoice, choose_head, default_names, output_layer
+from zoray._core.models.heads import HeadChoice, choose_head, default_names, output_parameters
 from zoray._core.models.initial import initialize_head
 from zoray._core.models.quiet import quiet
 from zoray._core.models.seq2seq import is_seq2seq
@@ -77,9 +77,8 @@ def load_checkpoint(
         )
     new = {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}
     require_weights(config, model, sorted(new))
-    layer = output_layer(model, model.config.num_labels) if replaces_head else None
-    if layer is not None:
-        new |= {name for name, parameter in model.named_parameters() if parameter in set(layer.parameters())}
+    if replaces_head:
+        new.update(output_parameters(model))
     _make_portable(model, new, config)
     _keep_4_bit_weights_as_loaded(model)
     _configure(model, config)
@@ -158,9 +157,7 @@ def _explained(config: ModelKeys) -> Iterator[None]:
 
 def _configure(model: Any, config: ModelKeys) -> None:
     """Set what training needs in the model's own configuration."""
-    if is_uri(config.model):
-        # A saved model must not name a folder of this machine's cache.
-        model.name_or_path = model.config._name_or_path = shown(config.model)
+    restore_name(model, config.model)
     for settings in (model.config, model.config.get_text_config()):
         settings.use_cache = False
         if getattr(settings, "output_router_logits", False):
@@ -205,9 +202,8 @@ def _is_like_a_copy(tensor: torch.Tensor) -> bool:
     storage = tensor.untyped_storage()
     is_mapped = not storage.resizable()
     has_plain_strides = tensor.stride() == torch.empty(tensor.shape, device="meta").stride()
-    return (
-        not is_mapped and has_plain_strides and storage.nbytes() == tensor.nbytes and tensor.data_ptr() % ALIGNMENT == 0
-    )
+    is_aligned = tensor.data_ptr() % ALIGNMENT == 0
+    return not is_mapped and has_plain_strides and storage.nbytes() == tensor.nbytes and is_aligned
 
 
 def meta_model(config: ModelKeys) -> nn.Module:

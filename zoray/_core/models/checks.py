@@ -53,22 +53,18 @@ def require_weights(config: ModelKeys, model: Any, missing: list[str]) -> None:
         backbone = f"{model.base_model_prefix}."
         missing = [name for name in missing if name.startswith(backbone) and ".pooler." not in name]
     if missing:
-        raise ModelError(
-            f"The checkpoint {config.model} has no weights for {shorten(missing)}.",
-            where="model",
-            advice="It is damaged, or of another architecture than its config.json says.",
-        )
+        what = f"The checkpoint {config.model} has no weights for {shorten(missing)}."
+        advice = "It is damaged, or of another architecture than its config.json says."
+        raise ModelError(what, where="model", advice=advice)
 
 
 def check_lengths(config: ModelKeys, model: nn.Module) -> None:
     """Raise ConfigError if `task.max_length` is more than the model has positions for."""
     limit = max_positions(model)
     if limit is not None and config.task.max_length > limit:
-        raise ConfigError(
-            f"task.max_length is {config.task.max_length}, but {config.model} takes at most {limit} tokens.",
-            where="task.max_length",
-            advice=f"Set task.max_length to {limit} or less.",
-        )
+        what = f"task.max_length is {config.task.max_length}, but {config.model} takes at most {limit} tokens."
+        advice = f"Set task.max_length to {limit} or less."
+        raise ConfigError(what, where="task.max_length", advice=advice)
 
 
 def max_positions(model: nn.Module) -> int | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import unicodedata
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zoray._core.models.source import read_config
 from zoray._core.schema.replica_keys import SourceKeys
@@ -65,6 +65,13 @@ def output_layer(model: nn.Module, classes: int) -> nn.Module | None:
     """Return the last layer with an output for each class."""
     layers = reversed(list(model.modules()))
     return next((layer for layer in layers if getattr(layer, "out_features", 0) == classes), None)
+
+
+def output_parameters(model: Any) -> tuple[str, ...]:
+    """Return the names of the parameters of a classifier's `output_layer`."""
+    layer = output_layer(model, model.config.num_labels)
+    own = set() if layer is None else set(layer.parameters())
+    return tuple(name for name, parameter in model.named_parameters() if parameter in own)
 
 
 def default_names(count: int) -> list[str]:

@@ -57,11 +57,7 @@ def check_seq2seq(config: ModelKeys) -> None:
 
 
 def generate(model: Any, ids: torch.Tensor, mask: torch.Tensor, **settings: Any) -> torch.Tensor:
-    """Return the completions of left-padded prompts as token ids, from a decoder-only or an encoder-decoder model.
-
-    Args:
-        settings: Keyword arguments of `model.generate`.
-    """
+    """Return the new tokens of `model.generate` for left-padded prompts, with or without an encoder."""
     from zoray._core.memory.base import is_partitioned  # `zoray preview` imports this module without torch
 
     if any(map(is_partitioned, model.parameters())):

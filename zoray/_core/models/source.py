@@ -14,9 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from filelock import FileLock
-
-from zoray._core import files as stores
+from zoray._core.models.bucket import WEIGHT_SUFFIXES, local_name, require_config
+from zoray._core.models.bucket import list_files as list_files
 from zoray._core.models.quiet import quiet
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import SourceKeys
@@ -24,10 +23,6 @@ from zoray.errors import ModelError, reason, shorten
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
-
-_OTHER_FORMATS = (".bin", ".pt", ".pth", ".h5", ".msgpack", ".ckpt", ".onnx", ".gguf")
-
-WEIGHT_SUFFIXES = (".safetensors", *_OTHER_FORMATS)
 
 WEIGHTS = ("model.safetensors", "model.safetensors.index.json", "pytorch_model.bin", "pytorch_model.bin.index.json")
 """The files that have a checkpoint's weights or list them, in the order in which transformers looks for them."""
@@ -49,7 +44,7 @@ def find(config: SourceKeys, *, weights: bool = True) -> dict[str, Any]:
     Raises:
         ModelError: There is no such model.
     """
-    name = str(download_folder(config.model, weights)) if stores.is_uri(config.model) else config.model
+    name = local_name(config.model, weights)
     folder = Path(name).expanduser()
     code = {"trust_remote_code": config.trust_remote_code}
     if os.path.isdir(folder):  # Path.is_dir raises PermissionError under another user's private folder
@@ -60,6 +55,17 @@ def find(config: SourceKeys, *, weights: bool = True) -> dict[str, Any]:
         raise ModelError(f"{folder} is not a folder.", where="model", advice=advice)
     commit, only_in_cache = find_snapshot(name, config.revision, weights=weights)
     return {**code, "pretrained_model_name_or_path": name, "revision": commit, "local_files_only": only_in_cache}
+
+
+def check_folder(folder: Path) -> None:
+    """Raise ModelError if a local folder has no config.json, or has files that this user cannot read."""
+    files = sorted(folder.iterdir())
+    require_config([file.name for file in files], str(folder))
+    unreadable = [file.name for file in files if not os.access(file, os.R_OK)]
+    if unreadable:
+        what = f"The folder {folder} has unreadable files: {shorten(unreadable)}."
+        advice = f"Let everyone read them: `chmod -R a+rX {folder}`."
+        raise ModelError(what, where="model", advice=advice)
 
 
 def pin_revision(config: RunConfig) -> RunConfig:
@@ -106,11 +112,9 @@ def load_tokenizer(config: SourceKeys) -> PreTrainedTokenizerBase:
         with quiet():
             tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(**source)
     except Exception as error:
-        raise ModelError(
-            f"The tokenizer of {config.model} cannot be loaded: {reason(error)}.",
-            where="model",
-            advice="Save the tokenizer into the folder of the model (tokenizer.save_pretrained).",
-        ) from error
+        what = f"The tokenizer of {config.model} cannot be loaded: {reason(error)}."
+        advice = "Save the tokenizer into the folder of the model (tokenizer.save_pretrained)."
+        raise ModelError(what, where="model", advice=advice) from error
     return tokenizer
 
 
@@ -217,68 +221,6 @@ def digest_of(files: Iterable[Path]) -> int:
 def _to_63_bits(digest: bytes) -> int:
     """Return a number that fits an int64 tensor."""
     return int.from_bytes(digest[:8], "little") >> 1
-
-
-# Folders, local or on an object store
-
-
-def check_folder(folder: Path) -> None:
-    """Raise ModelError if a local folder has no config.json, or has files that this user cannot read."""
-    files = sorted(folder.iterdir())
-    _require_config([file.name for file in files], str(folder))
-    unreadable = [file.name for file in files if not os.access(file, os.R_OK)]
-    if unreadable:
-        raise ModelError(
-            f"The folder {folder} has unreadable files: {shorten(unreadable)}.",
-            where="model",
-            advice=f"Let everyone read them: `chmod -R a+rX {folder}`.",
-        )
-
-
-def download_folder(uri: str, weights: bool) -> Path:
-    """Return a local copy of a model on an object store. All processes of a machine share it.
-
-    Args:
-        weights: Whether to download the weights too, and not only the config and the tokenizer.
-
-    Raises:
-        ModelError: There is no model at `uri`, or the download fails.
-    """
-    files = [file for file in list_files(uri) if weights or not file.name.endswith(WEIGHT_SUFFIXES)]
-    folder = stores.cache_root() / "models" / hashlib.sha256(str(files).encode()).hexdigest()[:32]
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-        with FileLock(f"{folder}.lock"):
-            if not (folder / "config.json").exists():
-                with stores.new_files(str(folder), last="config.json") as staging:
-                    stores.download(files, staging)
-    except OSError as error:
-        advice = "Check the network, and set ZORAY_CACHE to a folder with room."
-        raise ModelError(f"The model cannot be downloaded: {error}.", where="model", advice=advice) from error
-    return folder
-
-
-def list_files(uri: str) -> list[stores.File]:
-    """Return the files of a model on an object store. If it has safetensors, other weight formats are left out."""
-    try:
-        files = stores.list_files(uri)
-    except stores.StoreError as error:
-        raise ModelError(f"{error.what}.", where="model", advice=error.advice) from error
-    _require_config([file.name for file in files], stores.shown(uri))
-    if any(file.name.endswith(".safetensors") for file in files):
-        return [file for file in files if not file.name.endswith(_OTHER_FORMATS)]
-    return files
-
-
-def _require_config(names: list[str], folder: str) -> None:
-    if "config.json" in names:
-        return
-    if "adapter_config.json" in names:
-        advice = "It is a peft adapter: merge it into its base model (merge_and_unload) and save that."
-    else:
-        advice = "Name a folder made by save_pretrained."
-    what = f"The folder {folder} has no config.json; it has {shorten(names) if names else 'nothing'}."
-    raise ModelError(what, where="model", advice=advice)
 
 
 # The hub, and this machine's cache of it

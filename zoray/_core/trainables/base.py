@@ -47,11 +47,7 @@ class Trainable(TrainableRules[RunConfig]):
         raise NotImplementedError
 
     def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
-        """Return the run's core.safetensors, if `has_file`.
-
-        Args:
-            runnable_model: A function that returns the base model. With an external engine it loads the weights.
-        """
+        """Return the run's core.safetensors, if `has_file`. With an external engine, `runnable_model` loads weights."""
         return b""
 
     def attach(self, model: nn.Module, file: bytes) -> nn.Module:
@@ -91,12 +87,15 @@ class Trainable(TrainableRules[RunConfig]):
 
     # For the `check` of subclasses
 
+    def _require_estimator(self, what: str, advice: str, *, backprop: bool) -> None:
+        if self.config.recipe_rules.backpropagates != backprop:
+            raise invalid("trainable", what, advice)
+
     def _require_spsa_and_resident_weights(self) -> None:
         name = self.config.trainable_name
         memory = self.config.memory.kind
-        if self.config.recipe_rules.backpropagates:
-            what = f"`trainable: {name}` is for spsa, which needs few trained parameters."
-            raise invalid("trainable", what, "Leave trainable out, or set it to {lora: {r: 8}}.")
+        what = f"`trainable: {name}` is for spsa, which needs few trained parameters."
+        self._require_estimator(what, "Leave trainable out, or set it to {lora: {r: 8}}.", backprop=False)
         if memory != "resident":
             what = f"`trainable: {name}` needs all weights in one process, and memory.kind is {memory}."
             raise invalid("memory.kind", what, "Leave memory out, or use trainable: full.")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import invalid
@@ -43,16 +43,21 @@ class Head(Trainable):
     takes_seq2seq = False
     # They make the features easier to separate (TREC: from 87 % to 91 %), and their KV cache is computed once.
     few_shot_examples = 4
+    default_keys: ClassVar[Mapping[str, Any]] = _DEFAULTS
+
+    @classmethod
+    def _form(cls, privacy: object) -> type[Head]:
+        return cls if privacy is None else _PrivateHead
 
     @classmethod
     def for_run(cls, config: RunConfig) -> Head:
         """Return the probe, or its private form."""
-        return _PrivateHead(config) if config.privacy else cls(config)
+        return cls._form(config.privacy)(config)
 
     @classmethod
     def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
         """Default to many directions, since they cost no forward pass of the model. A private probe has none."""
-        return dict(_DEFAULTS) if given.get("privacy") is None else {}
+        return dict(cls._form(given.get("privacy")).default_keys)
 
     def check(self) -> None:
         """Refuse backpropagation, weights that are not resident, and objectives other than the loss."""
@@ -118,6 +123,7 @@ class _PrivateHead(Head):
     """A linear probe with `privacy`. It learns from clipped gradients of all rows, and its scale comes from none."""
 
     few_shot_examples = 0
+    default_keys: ClassVar[Mapping[str, Any]] = {}
 
     def check(self) -> None:
         """Refuse all but a classification head that AdamW trains on resident weights."""
@@ -125,9 +131,9 @@ class _PrivateHead(Head):
         if config.task.architecture != "classifier":
             what = "With privacy, a linear probe needs a classification head, and this task has label words."
             raise invalid("trainable", what, "Set trainable to lora.")
-        if not config.recipe_rules.backpropagates:
-            what = "With privacy, a linear probe learns from gradients, and not by spsa."
-            raise invalid("trainable", what, "Set optimizer to adamw, and leave estimator and the keys of spsa out.")
+        what = "With privacy, a linear probe learns from gradients, and not by spsa."
+        advice = "Set optimizer to adamw, and leave estimator and the keys of spsa out."
+        self._require_estimator(what, advice, backprop=True)
         if config.loss != "likelihood":
             what = f"A linear probe learns from the likelihood alone, and loss is {config.loss}."
             raise invalid("loss", what, "Leave loss out, or set trainable to lora.")

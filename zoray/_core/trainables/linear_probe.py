@@ -310,7 +310,10 @@ def _cache_works(model: nn.Module, prefix: torch.Tensor, batch: Batch) -> bool:
 def head_inputs(model: nn.Module, batch: Batch, prefix: PrefixCache | None) -> torch.Tensor:
     """Return the hidden state that predicts each row's first label, or a classifier's pooled state; (rows, width)."""
     if is_classifier(model):
-        return _pooled_state(model, batch)
+        # With the identity as head, `.logits` is the pooled state. A hook would miss that decoders pool after the head.
+        with torch.no_grad(), replaced_forwards({head_of(model): nn.Identity()}):
+            pooled: torch.Tensor = model(**{name: tensor for name, tensor in batch.items() if name != "labels"}).logits
+        return pooled
     captured: list[torch.Tensor] = []
 
     def capture(hidden: torch.Tensor) -> torch.Tensor:
@@ -324,14 +327,6 @@ def head_inputs(model: nn.Module, batch: Batch, prefix: PrefixCache | None) -> t
     cached_tokens = input_ids.shape[1] - inputs["input_ids"].shape[1]
     positions = _first_label_positions(batch) - cached_tokens - 1
     return captured[0][torch.arange(len(positions), device=positions.device), positions]
-
-
-def _pooled_state(model: nn.Module, batch: Batch) -> torch.Tensor:
-    inputs = {name: tensor for name, tensor in batch.items() if name != "labels"}
-    # With the identity as head, `.logits` is the pooled state. A hook would miss that decoders pool after the head.
-    with torch.no_grad(), replaced_forwards({head_of(model): nn.Identity()}):
-        pooled: torch.Tensor = model(**inputs).logits
-    return pooled
 
 
 def _first_label_positions(batch: Batch) -> torch.Tensor:

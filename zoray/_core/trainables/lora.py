@@ -17,9 +17,6 @@ if TYPE_CHECKING:
     import torch
     from torch import nn
 
-_HEAD_COPY = ".modules_to_save.default"
-"""The part of a parameter's name that marks the copy of a head, which `peft` trains."""
-
 
 class Lora(WithTokenRows):
     """LoRA adapters, and a new classification head."""
@@ -48,14 +45,12 @@ class Lora(WithTokenRows):
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
         """Return the model wrapped by `peft`."""
         from zoray._core.models.checkpoint import model_kind
+        from zoray._core.trainables.private_probe import limiting_private_head
 
         keys = self._keys
-        kind = model_kind(keys)
-        output = _output_parameters(model) if kind == "classifier" and keys.privacy else ()
-        model = add_adapters(model, self.settings, kind, new, keys.model_rules)
+        with limiting_private_head(model, keys):
+            model = add_adapters(model, self.settings, model_kind(keys), new, keys.model_rules)
         _initialize(model, keys)
-        if output:
-            _freeze_hidden_head(model, output, keys)
         if self.settings.freeze_a:
             _freeze_random_factors(model)
         return model
@@ -78,23 +73,6 @@ def _initialize(model: nn.Module, config: TrainableKeys) -> None:
     from zoray._core.models.initial import initialize_adapters
 
     initialize_adapters(model, config.seed)
-
-
-def _output_parameters(model: Any) -> tuple[str, ...]:
-    """Return the names of the parameters of a classifier's last layer."""
-    from zoray._core.models.heads import output_layer
-
-    layer = output_layer(model, model.config.num_labels)
-    own = set() if layer is None else set(layer.parameters())
-    return tuple(name for name, parameter in model.named_parameters() if parameter in own)
-
-
-@versioned("config.data_rules", rules_3="_private_training:train_whole_head")
-def _freeze_hidden_head(model: nn.Module, output: tuple[str, ...], config: TrainableKeys) -> None:
-    """Freeze a head but for its `output` parameters. Each weight gets noise, and a hidden layer has more than LoRA."""
-    for name, parameter in model.named_parameters():
-        if _HEAD_COPY in name and not name.replace(_HEAD_COPY, "").endswith(output):
-            parameter.requires_grad_(False)
 
 
 def _freeze_random_factors(model: nn.Module) -> None:
@@ -126,28 +104,22 @@ def add_adapters(model: Any, lora: LoraConfig, architecture: str, new: Sequence[
         modules_to_save=sorted(heads) or None,
     )
     try:
-        wrapped: nn.Module = _wrap(model, adapters, rules)
+        return _wrap(model, adapters, rules)
     except ValueError as error:
         matrices = [name.rpartition(".")[0] for name, parameter in model.named_parameters() if parameter.dim() == 2]
-        raise ConfigError(
-            f"LoRA adapters cannot be added: {reason(error)}.",
-            where="trainable.lora.target_modules",
-            advice=f"Name endings of modules such as {shorten(matrices)}; or use all-linear.",
-        ) from error
-    return wrapped
+        what = f"LoRA adapters cannot be added: {reason(error)}."
+        advice = f"Name endings of modules such as {shorten(matrices)}; or use all-linear."
+        raise ConfigError(what, where="trainable.lora.target_modules", advice=advice) from error
 
 
 @versioned("rules", rules_2="_models:wrap")
-def _wrap(model: Any, settings: Any, rules: int) -> Any:
+def _wrap(model: Any, settings: Any, rules: int) -> nn.Module:
     """Add adapters to those layers of the language model that a `peft.LoraConfig` asks for."""
     import peft
 
     from zoray._core.models.peft import literal_names
-    from zoray._core.trainables.targets import find_targets
+    from zoray._core.trainables.targets import resolve_targets
 
-    wanted = settings.target_modules
-    targets = find_targets(model, sorted(wanted) if isinstance(wanted, set) else wanted)
-    settings.target_modules = set(targets.modules)
-    settings.target_parameters = targets.parameters or None
+    resolve_targets(model, settings)
     with literal_names(model):
         return peft.get_peft_model(model, settings, autocast_adapter_dtype=False)

@@ -151,9 +151,8 @@ def _looks_random(rows: torch.Tensor, trained: torch.Tensor, std: float) -> torc
 
 def frozen_token_layers(model: Any) -> list[Any]:
     """Return the embeddings, the head and the layers tied to them, unless their matrix is trained or has an adapter."""
-    ends = [
-        layer for layer in (model.get_input_embeddings(), model.get_output_embeddings()) if hasattr(layer, "weight")
-    ]
+    candidates = (model.get_input_embeddings(), model.get_output_embeddings())
+    ends = [layer for layer in candidates if hasattr(layer, "weight")]
     frozen = {layer.weight for layer in ends if layer.weight.is_floating_point() and not layer.weight.requires_grad}
     frozen -= {layer.weight for layer in ends if hasattr(layer, "base_layer")}
     layers = (module for module in model.modules() if isinstance(module, nn.Embedding | nn.Linear))

@@ -1,7 +1,8 @@
-"""The linear probe of a private run. Its scale is measured on fixed texts, so that the run's file tells of no row.
+"""What a private run trains of a classifier's head: a linear probe, or beside LoRA the head's last layer.
 
-The features of all texts are much alike, and differ most in a few directions. Clipping would spend most of an example's
-gradient on those, so the probe shrinks them, and any texts show them well enough.
+The probe's scale is measured on fixed texts, so that the run's file tells of no row. The features of all texts are much
+alike, and differ most in a few directions. Clipping would spend most of an example's gradient on those, so the probe
+shrinks them, and any texts show them well enough.
 
 An encoder's head has a hidden layer, which is random or was trained for another task. The probe puts a whitening in its
 place. That layer is part of the plain model, so the export needs no code of its own.
@@ -10,7 +11,8 @@ place. That layer is part of the plain model, so the export needs no code of its
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -23,13 +25,19 @@ from zoray._core.backward.fused import SMALL_MATRIX
 from zoray._core.backward.taps import is_linear
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.modules import replaced_forwards
+from zoray._core.models.heads import output_parameters
+from zoray._core.schema.replica_keys import TrainableKeys
 from zoray._core.schema.tasks import TaskSection
 from zoray._core.trainables.linear_probe import LinearProbe, feature_statistics, head_inputs, head_of, unwrap_probe
+from zoray._core.versions import versioned
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 _HIDDEN_LAYER = re.compile(r"(^|\.)(pooler|pooler\.dense|pre_classifier|(classifier|classification_head)\.dense)$")
+
+_HEAD_COPY = ".modules_to_save.default"
+"""The part of a parameter's name that marks the copy of a head, which `peft` trains."""
 
 _WHITENING_FLOOR = 0.02
 """Share of the variance far below which a direction keeps its size: few texts tell only of large ones."""
@@ -77,6 +85,23 @@ _TEXTS = (
 )
 
 
+@contextmanager
+def limiting_private_head(model: nn.Module, config: TrainableKeys) -> Iterator[None]:
+    """With privacy, keep only the last layer trained of the head that `peft` copies into the model in this block."""
+    output = output_parameters(model) if config.privacy and config.task.architecture == "classifier" else ()
+    yield
+    if output:
+        _freeze_hidden_head(model, output, config)
+
+
+@versioned("config.data_rules", rules_3="_private_training:train_whole_head")
+def _freeze_hidden_head(model: nn.Module, output: tuple[str, ...], config: TrainableKeys) -> None:
+    """Freeze a head but for its `output` parameters. Each weight gets noise, and a hidden layer has more than LoRA."""
+    for name, parameter in model.named_parameters():
+        if _HEAD_COPY in name and not name.replace(_HEAD_COPY, "").endswith(output):
+            parameter.requires_grad_(False)
+
+
 class PrivateLinearProbe(LinearProbe):
     """A `LinearProbe` on a classifier, from the file of `public_scale`.
 
@@ -113,11 +138,7 @@ class PrivateLinearProbe(LinearProbe):
 
 
 def public_scale(model: nn.Module, tokenizer: PreTrainedTokenizerBase, task: TaskSection, is_new: bool) -> bytes:
-    """Return the safetensors file from which every replica makes the same `PrivateLinearProbe`.
-
-    Args:
-        is_new: Whether the model's head is not trained for the task's classes.
-    """
+    """Return the file from which every replica makes the same `PrivateLinearProbe`, which describes `is_new`."""
     head = head_of(model)
     batches = _public_batches(tokenizer, task, head.weight.device)
     tensors = {"words": torch.arange(head.out_features), "is_new": torch.tensor(is_new)}

@@ -262,26 +262,21 @@ def _find_candidates(
 ) -> dict[str, Candidates]:
     candidates = {}
     for name, recorded in record_tokens(loss, task, layers, examples, backward=settings.bases == "gradient").items():
-        out_features, _ = _shape(layers[name])
+        shape = linear_shape(layers[name])
+        assert shape is not None
+        out_features, in_features = shape
         outputs = recorded[:, :out_features].float()  # or their gradients
         inputs = recorded[:, out_features:].float()
         if settings.bases == "gradient":
             candidates[name] = from_gradient(inputs, outputs, count / settings.numbers)
         else:
-            weight = _dense_weight(layers[name], loss.model) if settings.bases == "weights" else None
+            weight = _dense_weight(layers[name], in_features, loss.model) if settings.bases == "weights" else None
             candidates[name] = from_forward(inputs, outputs, weight)
     return candidates
 
 
-def _shape(layer: nn.Module) -> tuple[int, int]:
-    shape = linear_shape(layer)
-    assert shape is not None
-    return shape
-
-
-def _dense_weight(layer: nn.Module, model: Any) -> torch.Tensor:
+def _dense_weight(layer: nn.Module, in_features: int, model: Any) -> torch.Tensor:
     """Return a layer's matrix (out, in), from its outputs for unit vectors. That works with any quantization."""
-    _, in_features = _shape(layer)
     indices = torch.arange(in_features, device=model.device)
     columns = []
     for chunk in torch.split(indices, 1024):

@@ -73,11 +73,8 @@ def _bases_fit(layer: nn.Module, u: torch.Tensor, v: torch.Tensor) -> bool:
 
 def subspaces_of(model: nn.Module) -> dict[str, SubspaceAdapter]:
     """Return the model's subspace adapters, by the name of their layer."""
-    return {
-        name.removesuffix(".core"): module
-        for name, module in model.named_modules()
-        if isinstance(module, SubspaceAdapter)
-    }
+    modules = model.named_modules()
+    return {name.removesuffix(".core"): module for name, module in modules if isinstance(module, SubspaceAdapter)}
 
 
 def remove_subspaces(model: nn.Module) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Collection, Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 from torch import nn
 
@@ -22,19 +22,13 @@ _Spellings = Mapping[str, list[str]]
 """The names by which a user may ask for each layer or tensor."""
 
 
-class Targets(NamedTuple):
-    """The arguments `target_modules` and `target_parameters` of `peft.LoraConfig`."""
-
-    modules: list[str]
-    parameters: list[str]
-
-
-def find_targets(model: Any, wanted: str | list[str] | None) -> Targets:
-    """Return what a value of `target_modules` means for a model, and warn of names that match nothing.
+def resolve_targets(model: Any, settings: Any) -> None:
+    """Replace `target_modules` of a `peft.LoraConfig` by what it means for a model. Warn of names that match nothing.
 
     Raises:
         ConfigError: Nothing matches, or the value is no regular expression.
     """
+    wanted = sorted(settings.target_modules) if isinstance(settings.target_modules, set) else settings.target_modules
     layers = adaptable_layers(model)
     in_blocks = {module for block in text_blocks(model) for module in block.modules()}
     linear = [name for name, layer in layers.items() if linear_shape(layer) and layer in in_blocks]
@@ -54,8 +48,8 @@ def find_targets(model: Any, wanted: str | list[str] | None) -> Targets:
     if isinstance(wanted, list) and (unmatched := [name for name in wanted if not _matches([name], spellings)]):
         text = "%s: no adapters for %s. The language model's layers that can have one are %s"
         logging.getLogger(__name__).warning(text, _KEY, ", ".join(unmatched), own)
-    modules = _shortened([name for name in chosen if name in layers], model)
-    return Targets(modules, [name for name in chosen if name in experts])
+    settings.target_modules = _shortened([name for name in chosen if name in layers], model)
+    settings.target_parameters = [name for name in chosen if name in experts] or None
 
 
 def adaptable_layers(model: Any) -> dict[str, nn.Module]:
@@ -109,8 +103,8 @@ def _last_parts(names: Iterable[str]) -> list[str]:
     return sorted({name.rpartition(".")[2] for name in names})
 
 
-def _shortened(chosen: Collection[str], model: nn.Module) -> list[str]:
+def _shortened(chosen: Collection[str], model: nn.Module) -> set[str]:
     """Replace names by their last part, unless a module that was not chosen has it too."""
     ambiguous = _last_parts(dict(model.named_modules()).keys() - set(chosen))
     last_parts = {name: name.rpartition(".")[2] for name in chosen}
-    return sorted({name if last in ambiguous else last for name, last in last_parts.items()})
+    return {name if last in ambiguous else last for name, last in last_parts.items()}

@@ -1,11 +1,15 @@
-"""`trainable: full`, `bias_and_norm`, or a pattern: the model's own weights."""
+"""`trainable: full`, `bias_and_norm`, or a pattern: the model's own weights. New heads are always trained."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from zoray._core.schema.trainables import BIAS_AND_NORM
 from zoray._core.trainables.base import WithTokenRows
+from zoray._core.versions import versioned
+from zoray.errors import ConfigError, shorten
 
 if TYPE_CHECKING:
     from torch import nn
@@ -16,7 +20,60 @@ class Weights(WithTokenRows):
 
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
         """Freeze the parameters that `trainable` does not select."""
-        from zoray._core.trainables.selection import select
-
         select(model, str(self._keys.trainable), new, self._keys.model_rules)
         return model
+
+
+def select(model: nn.Module, trainable: str, new: Sequence[str] = (), rules: int = 3) -> None:
+    """Apply `full`, `bias_and_norm` or a regular expression; a tied parameter is found under each of its names.
+
+    Args:
+        new: Names of the parameters that the checkpoint did not have.
+        rules: The run's `model_rules`.
+
+    Raises:
+        ConfigError: Nothing matches.
+    """
+    unused = _not_for_text(model, trainable, rules)
+    for parameter in unused:
+        parameter.requires_grad_(False)
+    named = [entry for entry in model.named_parameters(remove_duplicate=False) if entry[1] not in unused]
+    if trainable == "full":
+        return  # what the model itself froze (fixed position tables, quantized weights) stays frozen
+    if trainable == BIAS_AND_NORM:
+        chosen = {id(parameter) for parameter in _biases_and_norms(model) if parameter.requires_grad}
+        what = "This model has neither biases nor norms"
+        advice = "Use lora, full or a pattern."
+    else:
+        chosen = {id(parameter) for name, parameter in named if re.search(trainable, name)}
+        what = f"The pattern {trainable!r} matches none of the model's {len(named)} parameters"
+        advice = f"Their names are like {shorten([name for name, _ in named])}."
+    if not any(id(parameter) in chosen and parameter.is_floating_point() for _, parameter in named):
+        raise ConfigError(f"{what}.", where="trainable", advice=advice)
+    for name, parameter in named:
+        if parameter.is_floating_point():
+            parameter.requires_grad_(id(parameter) in chosen or name in new)
+
+
+@versioned("rules", rules_2="_models:not_for_text")
+def _not_for_text(model: nn.Module, trainable: str, rules: int) -> set[nn.Parameter]:
+    """Return the parameters for images and audio. Text does not reach them, so they would only get noise."""
+    from zoray._core.memory.blocks import text_modules
+
+    used = {parameter for module in text_modules(model).values() for parameter in module.parameters(recurse=False)}
+    return set(model.parameters()) - used
+
+
+def _biases_and_norms(model: nn.Module) -> Iterator[nn.Parameter]:
+    """Yield all parameters of norms, and what other modules call a bias (BitFit, Ben Zaken et al. 2022).
+
+    A model's own norms are recognized by the name of their class (`LlamaRMSNorm`).
+    """
+    from torch import nn
+
+    norms = (nn.LayerNorm, nn.RMSNorm, nn.GroupNorm, nn.modules.batchnorm._NormBase)
+    for module in model.modules():
+        norm = isinstance(module, norms) or "norm" in type(module).__name__.lower()
+        for name, parameter in module.named_parameters(recurse=False):
+            if norm or name == "bias" or name.endswith("_bias"):
+                yield parameter

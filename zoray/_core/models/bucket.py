@@ -1,0 +1,71 @@
+"""A model on an object store: which of its files are needed, and this machine's copy of them."""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+from typing import Any
+
+from filelock import FileLock
+
+from zoray._core import files as stores
+from zoray.errors import ModelError, shorten
+
+_OTHER_FORMATS = (".bin", ".pt", ".pth", ".h5", ".msgpack", ".ckpt", ".onnx", ".gguf")
+
+WEIGHT_SUFFIXES = (".safetensors", *_OTHER_FORMATS)
+
+
+def local_name(name: str, weights: bool) -> str:
+    """Return a path or a name on the hub as it is, and for a URI the folder of `download_folder`."""
+    return str(download_folder(name, weights)) if stores.is_uri(name) else name
+
+
+def restore_name(model: Any, name: str) -> None:
+    """Undo `local_name` in a loaded model: once saved, it must not name a folder of this machine's cache."""
+    if stores.is_uri(name):
+        model.name_or_path = model.config._name_or_path = stores.shown(name)
+
+
+def download_folder(uri: str, weights: bool) -> Path:
+    """Return a local copy of a model, with or without its weights. All processes of a machine share it.
+
+    Raises:
+        ModelError: There is no model at `uri`, or the download fails.
+    """
+    files = [file for file in list_files(uri) if weights or not file.name.endswith(WEIGHT_SUFFIXES)]
+    folder = stores.cache_root() / "models" / hashlib.sha256(str(files).encode()).hexdigest()[:32]
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        with FileLock(f"{folder}.lock"):
+            if not (folder / "config.json").exists():
+                with stores.new_files(str(folder), last="config.json") as staging:
+                    stores.download(files, staging)
+    except OSError as error:
+        advice = "Check the network, and set ZORAY_CACHE to a folder with room."
+        raise ModelError(f"The model cannot be downloaded: {error}.", where="model", advice=advice) from error
+    return folder
+
+
+def list_files(uri: str) -> list[stores.File]:
+    """Return the files of a model on an object store. If it has safetensors, other weight formats are left out."""
+    try:
+        files = stores.list_files(uri)
+    except stores.StoreError as error:
+        raise ModelError(f"{error.what}.", where="model", advice=error.advice) from error
+    require_config([file.name for file in files], stores.shown(uri))
+    if any(file.name.endswith(".safetensors") for file in files):
+        return [file for file in files if not file.name.endswith(_OTHER_FORMATS)]
+    return files
+
+
+def require_config(names: list[str], folder: str) -> None:
+    """Raise ModelError if the names of a folder's files lack config.json."""
+    if "config.json" in names:
+        return
+    if "adapter_config.json" in names:
+        advice = "It is a peft adapter: merge it into its base model (merge_and_unload) and save that."
+    else:
+        advice = "Name a folder made by save_pretrained."
+    what = f"The folder {folder} has no config.json; it has {shorten(names) if names else 'nothing'}."
+    raise ModelError(what, where="model", advice=advice)
