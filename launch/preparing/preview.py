@@ -27,7 +27,7 @@ from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.encoders.supervised import encode_texts
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.parallel import Encode, row_chunks
-from zoray._core.data.private_rows import training_split
+from zoray._core.data.private_rows import make_split
 from zoray._core.data.source import CONTINUED, Row
 from zoray._core.data.split import Split
 from zoray._core.data.tokens import Example, trained_mask
@@ -35,7 +35,6 @@ from zoray._core.files import File
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import ClassificationTask, GenerationTask, LabelWordsTask, MultipleChoiceTask, RunConfig
 from zoray._core.schema.paths import Paths, named
-from zoray._core.schema.tasks import TaskSection
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -92,7 +91,7 @@ def preview(config_path: str, overrides: list[str], as_json: bool = False, count
     config = RunFile(config_path, overrides).complete()
     check_prompt(getattr(config.task, "prompt", None) or "", isinstance(config.task, LabelWordsTask | GenerationTask))
     with _without_torch(config):
-        data = _Preview(config, load_tokenizer(config))
+        data = _Preview(config, load_tokenizer(config.model_keys))
         try:
             if as_json:
                 data.print_json(10 if count is None else count)
@@ -132,7 +131,7 @@ class _Preview:
         self._encoder = make_encoder(config, tokenizer)
         self._classes: Classes | None = None
         self.warnings: list[str] = []
-        self._training = training_split(config, self.warnings.append)
+        self._training = make_split(config, self.warnings.append)
         if isinstance(config.task, ClassificationTask):
             self._classes = read_classes(config)
             self.warnings += self._classes.warnings
@@ -151,7 +150,7 @@ class _Preview:
     def print_text(self, console: Console, count: int) -> None:
         """Print the first examples, and the counts of the training and the held-out data."""
         task = self._config.task
-        held_out = Split(self._config, self.warnings.append, held_out=True)
+        held_out = make_split(self._config, self.warnings.append, held_out=True)
         for key, split, path in (("train", self._training, task.train), ("eval", held_out, task.eval)):
             if path is None:
                 continue
@@ -173,11 +172,11 @@ class _Preview:
 
     def _encoders(self, split: Split, path: Paths) -> list[tuple[Encoder, list[File]]]:
         """Return an encoder for each form that the files have, with those files."""
-        files = split.files(path)
-        return [(self._encoder_of(form), of_form) for form, of_form in files_by_form(self._config.task, files)]
-
-    def _encoder_of(self, form: TaskSection) -> Encoder:
-        return self._encoder if form is self._config.task else encoder_of_form(self._config, form, self._tokenizer)
+        task = self._config.task
+        return [
+            (self._encoder if form is task else encoder_of_form(self._config, form, self._tokenizer), files)
+            for form, files in files_by_form(task, split.files(path))
+        ]
 
     def _examples(self, split: Split, encoder: Encoder, chunks: Iterable[list[Row]]) -> Iterable[Example]:
         encode: Encode = encoder.encode

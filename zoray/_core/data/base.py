@@ -24,7 +24,7 @@ from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.examples import Examples, fingerprint, fixed_sample, open_examples, permutation, sample_ids
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.parallel import encode_all
-from zoray._core.data.private_rows import training_split
+from zoray._core.data.private_rows import make_split
 from zoray._core.data.prompting import template_inputs
 from zoray._core.data.source import Row
 from zoray._core.data.split import Split
@@ -77,12 +77,12 @@ class Task(ABC, Generic[_Section]):
         self.warnings: list[str] = []
         # No bound method: a cycle would keep the processes of reward functions alive after the task.
         self._warn = partial(_append_once, self.warnings)
-        self.train_split = training_split(config, self._warn)
+        self.train_split = make_split(config, self._warn)
         train_limit, eval_limit = self.train_split.row_limits()
         self._train = self._open(self.train_split, config.task.train, train_limit, config.seed)
         self._held_out: Examples | None = None
         if config.task.eval is not None:
-            self._held_out = self._open(Split(config, self._warn, held_out=True), config.task.eval, eval_limit)
+            self._held_out = self._open(make_split(config, self._warn, held_out=True), config.task.eval, eval_limit)
         self._eval_ids = fixed_sample(len(self._held_out or ()), config.max_eval_samples)
         if self._held_out is not None:
             # Batches of equal length need little padding.
@@ -248,7 +248,8 @@ class Task(ABC, Generic[_Section]):
         settings["eos_tokens"] = template_inputs(self._config, self.tokenizer)
         for source in source_digests({"task.kind": self.settings.kind}, self.settings.functions_dir):
             settings["kind"] = source  # an edit of the user's task makes its cached tokens stale
-        examples = open_examples(fingerprint(files, self.tokenizer, settings), make, warnings, self._config.hides_data)
+        key = fingerprint(files, self.tokenizer, settings)
+        examples = open_examples(key, make, warnings, split.cache_folder, split.cache_mode)
         for warning in examples.warnings:
             self._warn(warning)
         if cut := int(examples.column("cut").sum()):

@@ -90,18 +90,21 @@ class Examples:
 
 
 def open_examples(
-    fingerprint: str, make: Callable[[], Iterable[Example]], warnings: Sequence[str] = (), private: bool = False
+    fingerprint: str,
+    make: Callable[[], Iterable[Example]],
+    warnings: Sequence[str] = (),
+    folder: str = "tokenized",
+    mode: int = 0o777,
 ) -> Examples:
     """Return the examples of that fingerprint. They are made if this machine does not have them yet.
 
-    `warnings` may grow while they are made, and is stored with them. With `private`, no other user can read them.
+    `warnings` may grow while they are made, and is stored with them. They are cached in `folder`, with the
+    permissions `mode`.
 
     Raises:
         DataError: The cache folder cannot be written, or whatever `make` raises.
     """
-    # Each user has a private folder, because several may share the cache.
-    name, mode = (f"tokenized-{os.getuid()}", 0o700) if private else ("tokenized", 0o777)
-    path = cache_root() / name / f"{fingerprint}.safetensors"
+    path = cache_root() / folder / f"{fingerprint}.safetensors"
     try:
         path.parent.mkdir(mode=mode, parents=True, exist_ok=True)
         with FileLock(path.with_suffix(".lock")):

@@ -1,12 +1,13 @@
-"""The training rows of a private run: how each becomes one example, and the checks without which epsilon fails.
+"""Rows that must not leave their machine: those of sites and of private runs. It needs no torch.
 
-It needs no torch.
+In a private run, each training row becomes one example, and passes the checks without which epsilon fails.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import os
 import re
 import struct
 from collections import defaultdict
@@ -34,12 +35,26 @@ from zoray.errors import DataError, ModelError, shorten
 _WHOLE_FLOAT = re.compile(r"(-?\d+)\.0+")
 
 
-def training_split(config: DataConfig, warn: Warn) -> Split:
-    """Return the split of a run's training rows."""
-    return PrivateSplit(config, warn, config.privacy.unit) if config.privacy else Split(config, warn)
+def make_split(config: DataConfig, warn: Warn, held_out: bool = False) -> Split:
+    """Return the split of a run's training rows, or of its held-out ones."""
+    if config.privacy and not held_out:
+        return PrivateSplit(config, warn, config.privacy.unit)
+    return HiddenSplit(config, warn, held_out) if config.hides_data else Split(config, warn, held_out)
 
 
-class PrivateSplit(Split):
+class HiddenSplit(Split):
+    """Rows that show neither in the ledger's header nor to other users of the machine's cache."""
+
+    cache_folder = f"tokenized-{os.getuid()}"
+    cache_mode = 0o700
+
+    def prompting(self, encoder: Encoder, variables: dict[str, Any] | None) -> Prompting | None:
+        """Record the run file's variables of the chat template, and not those of the rows."""
+        configured = getattr(encoder.task, "chat_template_kwargs", None) or {}
+        return None if variables is None else super().prompting(encoder, configured)
+
+
+class PrivateSplit(HiddenSplit):
     """A clip bounds one example. So each row is exactly one, and no row changes how another is encoded.
 
     Args:

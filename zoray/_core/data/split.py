@@ -18,11 +18,17 @@ from zoray._core.schema.paths import Paths
 
 
 class Split:
-    """Reads and encodes the training rows, or the held-out ones. `PrivateSplit` adds what privacy demands.
+    """Reads and encodes the training rows, or the held-out ones. `make_split` chooses the subclass that a run needs.
 
     Args:
         warn: Receiver of the warnings that are not cached with the examples.
+
+    Attributes:
+        cache_folder, cache_mode: Name and permissions of the folder in which the examples are cached.
     """
+
+    cache_folder = "tokenized"
+    cache_mode = 0o777
 
     def __init__(self, config: DataConfig, warn: Warn, held_out: bool = False) -> None:
         self.held_out = held_out
@@ -64,8 +70,6 @@ class Split:
         """Return what the ledger's header says of the chat template. `variables` are those of `Examples`."""
         if variables is None:
             return None
-        if self._config.hides_data:
-            variables = getattr(encoder.task, "chat_template_kwargs", None) or {}
         return {"stop_tokens": encoder.template.stop_tokens, "chat_template_kwargs": variables}
 
     def review(self) -> Iterator[str]:

@@ -11,12 +11,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from zoray._core.data.chat.completion import EXCLUDE, prompt_and_completion
-from zoray._core.data.chat.json_cells import excerpt
-from zoray._core.data.chat.reasoning import has_reasoning, split_content, with_marked_reasoning
+from zoray._core.data.chat.completion import EXCLUDE, Stops, prompt_and_completion
 from zoray._core.data.chat.renderer import Renderer, with_function
-from zoray._core.data.chat.stops import Stops
-from zoray._core.data.chat.turns import Message
+from zoray._core.data.chat.turns import Message, excerpt, has_reasoning, split_content, with_marked_reasoning
 from zoray.errors import DataError
 
 _REASONING = "reasoning"

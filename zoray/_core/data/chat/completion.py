@@ -2,29 +2,40 @@
 
 The prompt is always the template's own. The completion comes from the text of the chat that ends with the message.
 That text need not begin with the prompt: a template may rewrite the history, or open a thought only in the prompt.
+
+A completion ends with a stop token: one of the model's own, or what the template puts after an answer or a call.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from os.path import commonprefix
 
-from zoray._core.data.chat.json_cells import excerpt
-from zoray._core.data.chat.reasoning import (
-    EMPTY_THOUGHT,
-    TAGS,
-    has_reasoning,
-    split_content,
-    thinks,
-    with_marked_reasoning,
-)
+from zoray._core.data.chat import turns
 from zoray._core.data.chat.renderer import MARKER, Renderer
-from zoray._core.data.chat.turns import Message
+from zoray._core.data.chat.turns import Message, excerpt
 from zoray.errors import DataError
 
 EXCLUDE = 'Give that message "weight": 0'
 
-_ENDS_WITH_EMPTY_THOUGHT = re.compile(rf"{EMPTY_THOUGHT.pattern}\Z")
+_ENDS_WITH_EMPTY_THOUGHT = re.compile(rf"{turns.EMPTY_THOUGHT.pattern}\Z")
+
+_SAID = "zqsaidqz"
+_NEXT = "zqnextqz"
+
+_CALL = {"id": "a1b2c3d4e", "type": "function", "function": {"name": _SAID, "arguments": {"a": _SAID}}}
+_QUESTION = {"role": "user", "content": _NEXT}
+_ANSWER = {"role": "assistant", "content": _SAID}
+_CALLING = {"role": "assistant", "content": "", "tool_calls": [_CALL]}
+_RESULT = {"role": "tool", "content": _NEXT, "tool_call_id": _CALL["id"]}
+_LONG_TURNS: tuple[Message, ...] = (
+    {**_ANSWER, "reasoning_content": _SAID},
+    {**_ANSWER, "tool_calls": [_CALL]},
+    {**_CALLING, "tool_calls": [_CALL, _CALL]},
+)
 
 
 def prompt_and_completion(renderer: Renderer, messages: Sequence[Message]) -> tuple[str, str]:
@@ -80,42 +91,142 @@ def _with_thought(renderer: Renderer, messages: Sequence[Message], prompt: str, 
     """Fit a completion to the thought that its prompt opens or closes, and put back reasoning that was stripped."""
     message = messages[-1]
     words = prompt.rstrip()
-    if words.endswith(tuple(TAGS.values())):
-        if thinks(message, renderer.source.text):
+    if words.endswith(tuple(turns.TAGS.values())):
+        if turns.thinks(message, renderer.source.text):
             fault = f"turns reasoning off with {prompt[-40:]!r}, and message {len(messages)} has reasoning"
             raise renderer.refusal(fault, "Turn it on in chat_template_kwargs, remove the reasoning")
         return _without_empty_thought(completion)
 
-    opened = next(filter(words.endswith, TAGS), None)
+    opened = next(filter(words.endswith, turns.TAGS), None)
     gap = prompt[len(words) :] if opened else ""
-    if has_reasoning(message) and _is_stripped(renderer, messages, whole, completion):
-        opening = opened or next((tag for tag in TAGS if TAGS[tag] in renderer.source.text), None)
+    if turns.has_reasoning(message) and _is_stripped(renderer, messages, whole, completion):
+        opening = opened or next((tag for tag in turns.TAGS if turns.TAGS[tag] in renderer.source.text), None)
         completion = _restored(message, completion, opening, gap)
     if opened is None:
         return completion
     if completion.lstrip().startswith(opened):
         completion = completion.lstrip().removeprefix(opened).removeprefix(gap)
-    return completion if TAGS[opened] in completion else gap + TAGS[opened] + 2 * gap + completion
+    return completion if turns.TAGS[opened] in completion else gap + turns.TAGS[opened] + 2 * gap + completion
 
 
 def _is_stripped(renderer: Renderer, messages: Sequence[Message], whole: str, completion: str) -> bool:
     """Return whether the template leaves out the reasoning even of the last message."""
-    if has_reasoning({"role": "assistant", "content": completion}):
+    if turns.has_reasoning({"role": "assistant", "content": completion}):
         return False
-    return whole == renderer.text([*messages[:-1], with_marked_reasoning(messages[-1], MARKER)])
+    return whole == renderer.text([*messages[:-1], turns.with_marked_reasoning(messages[-1], MARKER)])
 
 
 def _restored(message: Message, completion: str, opening: str | None, gap: str) -> str:
     """Put a message's reasoning before its completion, unless neither the template nor the data have tags for it."""
     rest = _without_empty_thought(completion).lstrip()
     if "reasoning_content" not in message:
-        thought, closing, reply = split_content(message)
+        thought, closing, reply = turns.split_content(message)
         return thought + closing + reply.removesuffix(reply.lstrip()) + rest
     if opening is None:
         return completion
-    return f"{opening}{gap}{message['reasoning_content'].strip()}{gap}{TAGS[opening]}{2 * gap}{rest}"
+    return f"{opening}{gap}{message['reasoning_content'].strip()}{gap}{turns.TAGS[opening]}{2 * gap}{rest}"
 
 
 def _without_empty_thought(completion: str) -> str:
-    empty = EMPTY_THOUGHT.match(completion)
+    empty = turns.EMPTY_THOUGHT.match(completion)
     return completion[empty.end() :] if empty else completion
+
+
+def any_of(texts: Iterable[str]) -> re.Pattern[str]:
+    """Return a pattern whose one group finds any of some texts, the longest first."""
+    alternatives = "|".join(map(re.escape, sorted(set(texts), key=lambda text: (-len(text), text))))
+    return re.compile(f"({alternatives or '(?!)'})")
+
+
+class Stops:
+    """Finds a template's stop tokens by rendering sample turns. So they do not depend on the data.
+
+    Args:
+        of_model: Ids in the model's `eos_token_id`.
+
+    Attributes:
+        ids: Id of each stop token, by its text.
+        pattern: Pattern that finds them in a text.
+    """
+
+    def __init__(self, renderer: Renderer, of_model: Sequence[int]) -> None:
+        tokenizer = renderer.source.tokenizer
+        added = {number: token for number, token in tokenizer.added_tokens_decoder.items() if token.content.strip()}
+        numbers = {token.content: number for number, token in added.items()}
+        own = [number for number in (tokenizer.eos_token_id, *of_model) if number in added]
+        self.ids = {added[number].content: number for number in own}
+        self._renderer = renderer
+        self._added = any_of(numbers)
+        self._special = {token.content for token in added.values() if token.special}
+
+        thinking = replace(renderer, options={**renderer.options, "enable_thinking": True})
+        beginnings = [_sample(thinking, message).rpartition(_SAID)[0] for message in (_ANSWER, *_LONG_TURNS)]
+        self._within_turns = set(self._added.findall("".join(beginnings)))
+        self._of_answer = self._end_of_answer() or next(iter(self.ids), None)
+        if self._of_answer:
+            self.ids[self._of_answer] = numbers[self._of_answer]
+        self._of_call = self._end_of_call() or self._of_answer
+        if self._of_call:
+            self.ids[self._of_call] = numbers[self._of_call]
+        self.pattern = any_of(self.ids)
+
+    def generated(self, renderer: Renderer, messages: Sequence[Message]) -> tuple[str, str]:
+        """Return the prompt of the last message, and its completion up to the first stop token, which it always has.
+
+        Raises:
+            DataError: The template has no such prompt, or there is no stop token at all.
+        """
+        prompt, completion = prompt_and_completion(renderer, messages)
+        if stop := self.pattern.search(completion):
+            return prompt, completion[: stop.end()]
+        token = self._of_call if "tool_calls" in messages[-1] else self._of_answer
+        if token is None:
+            fault = f"ends a turn with {completion[-20:]!r}, which is no special token, and the tokenizer has no EOS"
+            raise renderer.refusal(fault, "Set eos_token in the model's tokenizer_config.json")
+        return prompt, completion.rstrip() + token
+
+    def _end_of_answer(self) -> str | None:
+        ending, in_history = self._endings(_ANSWER, _QUESTION)
+        # A token that the history has too lets all turns share one example.
+        lasting = commonprefix([ending, in_history])  # noqa: RUF071 (no paths)
+        tokens = self._candidates(lasting) or self._candidates(ending)
+        best = min(tokens, key=lambda token: (token not in self.ids, token not in self._special), default=None)
+        return best or self._next_role(in_history)
+
+    def _end_of_call(self) -> str | None:
+        ending, in_history = self._endings(_CALLING, _RESULT)
+        tokens = self._candidates(ending)
+        known = next((token for token in tokens if token in self.ids), None)
+        last = next((token for token in tokens if ending.rstrip().endswith(token)), None)
+        return known or last or self._next_role(in_history)
+
+    def _endings(self, message: Message, following: Message) -> tuple[str, str]:
+        """Return the text after the last word of a sample message: as the last one, and before another."""
+        history = self._renderer.text_if_valid([_QUESTION, message, following]).rpartition(_NEXT)[0]
+        return _after_last_word(_sample(self._renderer, message)), _after_last_word(history)
+
+    def _candidates(self, text: str) -> list[str]:
+        return [token for token in self._added.findall(text) if token not in self._within_turns]
+
+    def _next_role(self, in_history: str) -> str | None:
+        """Return the token that begins the next message, if the model stops at it, as GLM does."""
+        return next((token for token in self._candidates(in_history) if token in self.ids), None)
+
+
+def _sample(renderer: Renderer, message: Message) -> str:
+    """Return the completion of a sample message, or an empty text if the template does not take it."""
+    messages = [_QUESTION, message]
+
+    def completion(styled: Renderer) -> str:
+        text = prompt_and_completion(styled, messages)[1]
+        if _SAID not in text:
+            raise styled.refusal("drops the sample")
+        return text
+
+    with suppress(DataError):
+        return renderer.in_any_style(messages, completion)
+    return ""
+
+
+def _after_last_word(text: str) -> str:
+    return text.rpartition(_SAID)[2] if _SAID in text else ""

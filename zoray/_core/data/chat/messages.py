@@ -10,8 +10,19 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from zoray._core.data.chat.json_cells import as_list, as_object, chat_error, excerpt, parse_json
-from zoray._core.data.chat.turns import MEDIA_KEYS, MESSAGES, ROLES, Message, Turn, parse_turn
+from zoray._core.data.chat.turns import (
+    MEDIA_KEYS,
+    MESSAGES,
+    ROLES,
+    Message,
+    Turn,
+    as_list,
+    as_object,
+    chat_error,
+    excerpt,
+    parse_json,
+    parse_turn,
+)
 from zoray._core.versions import versioned
 
 SYSTEM_COLUMNS = ("system", "system_prompt")

@@ -14,9 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from jinja2 import TemplateSyntaxError
 
-from zoray._core.data.chat.json_cells import excerpt
-from zoray._core.data.chat.reasoning import with_reasoning_key
-from zoray._core.data.chat.turns import REASONING_KEYS, Message
+from zoray._core.data.chat.turns import REASONING_KEYS, Message, excerpt, with_reasoning_key
 from zoray.errors import DataError, ModelError, reason
 
 if TYPE_CHECKING:
@@ -88,7 +86,7 @@ class Source:
         if reserved := given.keys() & self._reserved:
             what = f"chat_template_kwargs has {min(reserved)!r}, which is no variable of a template."
             raise DataError(what, where=place, advice="Remove that key.")
-        for name, is_valid in (("tools", _is_tool), ("documents", _is_object)):
+        for name, is_valid in (("tools", _is_tool), ("documents", lambda value: isinstance(value, dict))):
             value = given.get(name) or []
             if not isinstance(value, list) or not all(map(is_valid, value)):
                 what = f"chat_template_kwargs has the {name} {excerpt(value)}, not in the form of transformers."
@@ -111,12 +109,9 @@ def _as_parts(content: str) -> list[dict[str, str]]:
     return [{"type": "text", "text": content}]
 
 
-def _is_object(value: Any) -> bool:
-    return isinstance(value, dict)
-
-
 def _is_tool(value: Any) -> bool:
-    return _is_object(value) and _is_object(value.get("function")) and isinstance(value["function"].get("name"), str)
+    function = value.get("function") if isinstance(value, dict) else None
+    return isinstance(function, dict) and isinstance(function.get("name"), str)
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,13 +19,10 @@ from os.path import commonprefix
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zoray._core.data.chat.checks import check_no_repr, check_prompt, check_turn, check_words, has_reply
-from zoray._core.data.chat.completion import prompt_and_completion
-from zoray._core.data.chat.json_cells import excerpt
+from zoray._core.data.chat.completion import Stops, any_of, prompt_and_completion
 from zoray._core.data.chat.messages import Chat
-from zoray._core.data.chat.reasoning import TAGS, thinking_turns
 from zoray._core.data.chat.renderer import Renderer, Source
-from zoray._core.data.chat.stops import Stops, any_of
-from zoray._core.data.chat.turns import Message, Span, Turn
+from zoray._core.data.chat.turns import TAGS, Message, Span, Turn, excerpt, thinking_turns
 from zoray.errors import DataError, ModelError
 
 if TYPE_CHECKING:
@@ -103,11 +100,6 @@ class Shapes:
                 parts[index] = parts[index].replace(words, _SLOT.format(len(texts)), 1)
                 texts.append(words)
         return "".join(parts)
-
-
-def turns_of(shape: Shape) -> tuple[Turn, ...]:
-    """Return the turns of a chat that has slots for its texts."""
-    return tuple(Turn(dict(items), trained) for trained, items in shape)
 
 
 def as_format(text: str) -> str:
@@ -310,7 +302,7 @@ class ChatTemplate:
         self._checked.add(shape)
 
     def _make_skeleton(self, shape: Shape) -> _Skeleton | None:
-        chat = Chat(turns_of(shape), "")
+        chat = Chat(tuple(Turn(dict(items), trained) for trained, items in shape), "")
         renderer = self._renderer(chat, bool(thinking_turns(chat.turns, self._source.text)))
         try:
             whole = renderer.text(chat.messages)

@@ -1,15 +1,21 @@
-"""Parses one message of a chat, in the formats of OpenAI, ShareGPT, Axolotl and `transformers`."""
+"""Parses one message of a chat, in the formats of OpenAI, ShareGPT, Axolotl and `transformers`.
+
+A message has its reasoning in a key of its own, or between tags at the start of its content. Lists and objects may
+be values or JSON text.
+"""
 
 from __future__ import annotations
 
+import ast
 import json
-from collections.abc import Mapping
+import re
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from zoray._core.data.chat.json_cells import as_list, as_object, chat_error, excerpt
 from zoray._core.versions import versioned
+from zoray.errors import DataError
 
 Message = dict[str, Any]
 """`role` and `content`, a text; perhaps `tool_calls`, `reasoning_content`, and keys that a template knows."""
@@ -59,6 +65,23 @@ _TEXT_TYPES = ("text", "input_text", "output_text")
 _MESSAGE_KEYS = ("role", "from", "content", "value", "tool_calls", "function_call", "refusal")
 _PARSED_KEYS = {*_MESSAGE_KEYS, *_TRAIN_FLAGS, *_RANGE_KEYS, "masked"}
 """Keys that are read here. All others are passed on to the template."""
+
+TAGS = {
+    "<think>": "</think>",
+    "<thinking>": "</thinking>",
+    "<thought>": "</thought>",
+    "<reasoning>": "</reasoning>",
+    "<seed:think>": "</seed:think>",
+    "[THINK]": "[/THINK]",
+    "<|channel>thought": "<channel|>",
+    "<|START_THINKING|>": "<|END_THINKING|>",
+}
+"""The closing tag of a thought, by its opening tag."""
+
+_OPENING = "|".join(map(re.escape, TAGS))
+_CLOSING = re.compile("|".join(map(re.escape, TAGS.values())))
+
+EMPTY_THOUGHT = re.compile(rf"\s*(?:(?:{_OPENING})\s*)?(?:{_CLOSING.pattern})\s*")
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,3 +233,107 @@ def _parse_tool_call(raw: Any, place: str) -> dict[str, Any]:
     arguments = as_object(function.get("arguments") or function.get("parameters") or {}, "arguments", place)
     call = {"type": "function", "function": {"name": function["name"], "arguments": arguments}}
     return {"id": raw["id"], **call} if raw.get("id") else call
+
+
+def split_content(message: Message) -> tuple[str, str, str]:
+    """Return the parts of a content: the thought with its opening tag, the closing tag, and the reply."""
+    content = message["content"]
+    closing = _CLOSING.search(content) if message["role"] == "assistant" else None
+    return (content[: closing.start()], closing[0], content[closing.end() :]) if closing else ("", "", content)
+
+
+def has_reasoning(message: Message) -> bool:
+    """Return whether a message has reasoning in either form."""
+    is_inline = split_content(message)[1] and not EMPTY_THOUGHT.match(message["content"])
+    return bool(message.get("reasoning_content", "").strip() or is_inline)
+
+
+def thinks(message: Message, source: str) -> bool:
+    """Return whether a message needs thinking on. Rare tags that the template does not know are the data's format."""
+    closing = split_content(message)[1]
+    return has_reasoning(message) and ("reasoning_content" in message or closing == "</think>" or closing in source)
+
+
+def with_reasoning_key(message: Message) -> Message:
+    """Move a thought between `<think>` tags from a message's content to its `reasoning_content`."""
+    thought, closing, reply = split_content(message)
+    before, opening, reasoning = thought.partition("<think>")
+    if closing != "</think>" or not opening or before.strip() or "reasoning_content" in message:
+        return message
+    key = {"reasoning_content": reasoning.strip()} if reasoning.strip() else {}
+    return {**message, **key, "content": reply.lstrip()}
+
+
+def with_marked_reasoning(message: Message, marker: str) -> Message:
+    """Return a copy of a message that `has_reasoning`, with a marker at the end of that reasoning."""
+    if "reasoning_content" in message:
+        return {**message, "reasoning_content": message["reasoning_content"] + marker}
+    thought, closing, reply = split_content(message)
+    return {**message, "content": thought + marker + closing + reply}
+
+
+def thinking_turns(turns: Sequence[Turn], source: str) -> set[int]:
+    """Return the indices of the turns that are generated with thinking on, in the template of that source.
+
+    A client sets the switch with each message of the user. So it holds for all calls and answers up to the next one.
+    """
+    exchanges: list[list[int]] = [[]]
+    for index, turn in enumerate(turns):
+        if turn.message["role"] == "user":
+            exchanges.append([])
+        elif turn.message["role"] == "assistant":
+            exchanges[-1].append(index)
+    thinking = [indices for indices in exchanges if any(thinks(turns[index].message, source) for index in indices)]
+    return {index for indices in thinking for index in indices}
+
+
+def chat_error(what: str, place: str, advice: str = "See docs/chats.md for the forms of chats.") -> DataError:
+    """Return the error for a malformed chat."""
+    return DataError(what, where=place, advice=advice)
+
+
+def parse_json(text: str, name: str, place: str) -> Any:
+    """Parse JSON, or a Python literal, as pandas writes into CSV files. `name` and `place` are for errors."""
+    try:
+        return json.loads(text)
+    except (ValueError, RecursionError) as error:
+        try:
+            return ast.literal_eval(text.strip())
+        except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
+            advice = "Correct it, or write the data as JSONL or Parquet, with lists."
+            near = text[max(0, getattr(error, "pos", 0) - 30) :][:60]
+            raise chat_error(f"The text of the {name} is not JSON, at {near!r}: {error}.", place, advice) from error
+
+
+def as_list(value: Any, name: str, place: str) -> list[Any]:
+    """Make a list from a list, its JSON text, or its only element."""
+    if isinstance(value, str):
+        value = parse_json(value, name, place)
+    if value is None:
+        return []
+    return value if isinstance(value, list) else [value]
+
+
+def as_object(value: Any, name: str, place: str) -> dict[str, Any]:
+    """Make a dict from a dict or its JSON text.
+
+    Only the text keeps nulls: Arrow adds one for every key of other rows.
+    """
+    value = parse_json(value, name, place) if isinstance(value, str) else _without_nulls(value)
+    if not isinstance(value, dict):
+        raise chat_error(f"The {name} must be an object, and not {excerpt(value)}.", place, 'Write {"key": value}.')
+    return value
+
+
+def excerpt(value: Any) -> str:
+    """Return the start of a value's JSON, for an error."""
+    text = json.dumps(value, ensure_ascii=False, default=str)
+    return text if len(text) <= 60 else text[:57] + "..."
+
+
+def _without_nulls(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {name: _without_nulls(inner) for name, inner in value.items() if inner is not None}
+    if isinstance(value, list):
+        return [_without_nulls(inner) for inner in value]
+    return value

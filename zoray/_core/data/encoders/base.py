@@ -10,24 +10,14 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, cast
 
 from typing_extensions import TypeVar
 
-from zoray._core.data import DataConfig
-from zoray._core.data.chat.json_cells import excerpt
+from zoray._core.data import DataConfig, tokens
 from zoray._core.data.chat.messages import SYSTEM_COLUMNS, Chat, is_chat, parsed_chat, plain_texts
 from zoray._core.data.chat.template import ChatTemplate, Rendered
+from zoray._core.data.chat.turns import excerpt
 from zoray._core.data.encoders.useless_rows import counting_blank
 from zoray._core.data.prompting import VARIABLES, own_template, template_of
 from zoray._core.data.source import Cells, Row, find_column, read_rows
-from zoray._core.data.tokens import (
-    ChatTokenizer,
-    Example,
-    clipped,
-    clipped_prompt,
-    cut_to,
-    encode_answers,
-    encode_pairs,
-    join,
-    without_frame,
-)
+from zoray._core.data.tokens import Example
 from zoray._core.files import File
 from zoray._core.models.seq2seq import is_seq2seq
 from zoray._core.schema.prompt import columns, evaluate, render, sole_expression
@@ -225,19 +215,20 @@ class Encoder(Generic[_Section]):
             return []
         length = self.task.max_length
         clipped_pairs = [
-            (clipped_prompt(prompt, length), clipped(answer, length), place) for prompt, answer, place in pairs
+            (tokens.clipped_prompt(prompt, length), tokens.clipped(answer, length), place)
+            for prompt, answer, place in pairs
         ]
         if self.seq2seq:
             prompts, answers, places = map(list, zip(*clipped_pairs, strict=True))
-            sources = without_frame(self.tokenizer, prompts, self.rules)
-            targets = without_frame(self.tokenizer, answers, self.rules, "text_target")
-            examples = encode_pairs(self.tokenizer, list(zip(sources, targets, places, strict=True)), length)
+            sources = tokens.without_frame(self.tokenizer, prompts, self.rules)
+            targets = tokens.without_frame(self.tokenizer, answers, self.rules, "text_target")
+            examples = tokens.encode_pairs(self.tokenizer, list(zip(sources, targets, places, strict=True)), length)
         else:
             with_spaces = [
-                (prompt, answer if isinstance(pair, Verbatim) else join(prompt, answer)[len(prompt) :], place)
+                (prompt, answer if isinstance(pair, Verbatim) else tokens.join(prompt, answer)[len(prompt) :], place)
                 for pair, (prompt, answer, place) in zip(pairs, clipped_pairs, strict=True)
             ]
-            examples = encode_answers(
+            examples = tokens.encode_answers(
                 self.tokenizer,
                 with_spaces,
                 self._cut_length,
@@ -276,11 +267,11 @@ class Encoder(Generic[_Section]):
     def _encode_chats(self, texts: Sequence[tuple[Rendered, str]]) -> list[Example]:
         if not texts:
             return []
-        examples = ChatTokenizer(self.tokenizer).examples(texts, self.task.max_length)
+        examples = tokens.ChatTokenizer(self.tokenizer).examples(texts, self.task.max_length)
         bos = self.tokenizer.bos_token_id
         length = self._cut_length
         return [
-            {**cut_to(example, place, bos, length), VARIABLES: tuple(rendered.variables.encode())}
+            {**tokens.cut_to(example, place, bos, length), VARIABLES: tuple(rendered.variables.encode())}
             for example, (rendered, place) in zip(examples, texts, strict=True)
         ]
 

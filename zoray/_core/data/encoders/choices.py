@@ -14,18 +14,8 @@ from typing import TYPE_CHECKING, Any, cast
 from zoray._core.data import DataConfig
 from zoray._core.data.cells import as_text, as_texts
 from zoray._core.data.chat.messages import Chat, alternatives, is_chat, parsed_chat
+from zoray._core.data.encoders import useless_rows
 from zoray._core.data.encoders.base import Encoder, Pair, Verbatim, with_end
-from zoray._core.data.encoders.useless_rows import (
-    ALL_EQUAL,
-    EMPTY_CHOICE,
-    FAULT,
-    SAME_AFTER_CUT,
-    SAME_TEXT,
-    SAME_TOKENS,
-    TIE,
-    fault_note,
-    says_nothing,
-)
 from zoray._core.data.labels import find_label, integer, label_key, number_of_label
 from zoray._core.data.prompting import VARIABLES
 from zoray._core.data.source import Cells, Row, find_files
@@ -87,7 +77,7 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
                 choices = self._after_one_prompt(whole, items[0], place) if self._shares_prompt else whole
                 example = self._concatenate(choices, right)
                 fault = _fault(items, whole, choices, right)
-                yield {**example, FAULT: fault_note(*fault, place)} if fault else example
+                yield {**example, useless_rows.FAULT: useless_rows.fault_note(*fault, place)} if fault else example
 
     @property
     def _cut_length(self) -> int:
@@ -205,7 +195,8 @@ def choices_of(task: MultipleChoiceTask, cells: Cells, place: str, rules: int = 
     else:
         given = [evaluate(expression, cells, place) for expression in task.choices]
     choices = as_texts(given, rules)
-    if not isinstance(choices, list) or len(choices) < 2 or not all(map(_is_choice, choices)):
+    are_choices = isinstance(choices, list) and all(isinstance(choice, str) or is_chat(choice) for choice in choices)
+    if not are_choices or len(choices) < 2:
         advice = "Give the row two choices or more, or remove it. To split one text, write options.split('|')."
         raise DataError(f"task.choices gives {given!r:.200}, not several texts.", where=place, advice=advice)
     answer = evaluate(task.answer, cells, place)
@@ -223,19 +214,10 @@ def choices_of(task: MultipleChoiceTask, cells: Cells, place: str, rules: int = 
         raise DataError(what, where=place, advice=advice)
     # Only beside a list of texts does the answer's type tell a number from a text: a CSV file has no types.
     is_untyped = isinstance(task.choices, list) or given != choices
-    if (
-        is_untyped
-        and isinstance(named, str)
-        and named.isdecimal()
-        and int(named) < len(choices)
-        and right != {int(named)}
-    ):
+    may_be_index = isinstance(named, str) and named.isdecimal() and int(named) < len(choices)
+    if is_untyped and may_be_index and right != {int(named)}:
         raise _ambiguous(task, answer, given, place)
     return choices, right
-
-
-def _is_choice(value: Any) -> bool:
-    return isinstance(value, str) or is_chat(value)
 
 
 def _exactly(choices: list[Any], answer: Any) -> set[int]:
@@ -281,18 +263,18 @@ def _fault(
     """Return what is wrong with a row's choices, and the cause. `whole` has them before they are cut together."""
     first = min(right)
     twins = [i for i, choice in enumerate(choices) if i != first and choice["tokens"] == choices[first]["tokens"]]
-    fault = ALL_EQUAL
+    fault = useless_rows.ALL_EQUAL
     if len(twins) < len(choices) - 1:
-        fault = TIE
+        fault = useless_rows.TIE
         twins = [i for i in twins if i not in right]
     if not twins:
         item = items[first]
-        is_empty = says_nothing(item.messages[-1]) if isinstance(item, Chat) else not item[1].strip()
-        return (EMPTY_CHOICE, "") if is_empty else None
+        is_empty = useless_rows.says_nothing(item.messages[-1]) if isinstance(item, Chat) else not item[1].strip()
+        return (useless_rows.EMPTY_CHOICE, "") if is_empty else None
     if all(items[i] == items[first] for i in twins):
-        return fault, SAME_TEXT
+        return fault, useless_rows.SAME_TEXT
     is_cut = any(whole[i]["cut"][0] or whole[i]["tokens"] != whole[first]["tokens"] for i in twins)
-    return fault, SAME_AFTER_CUT if is_cut else SAME_TOKENS
+    return fault, useless_rows.SAME_AFTER_CUT if is_cut else useless_rows.SAME_TOKENS
 
 
 def _single_turn(examples: list[Example], place: str) -> Example:
@@ -360,7 +342,5 @@ def _few_shot_pools(config: DataConfig, tokenizer: PreTrainedTokenizerBase, per_
 
 def _first_difference(rows: Sequence[Sequence[int]], start: int) -> int:
     """Return the first position from `start` on where the rows have different tokens, or 0 if one ends before."""
-    for position, tokens in enumerate(zip(*rows, strict=False)):
-        if position >= start and len(set(tokens)) > 1:
-            return position
-    return 0
+    by_position = enumerate(zip(*rows, strict=False))
+    return next((position for position, tokens in by_position if position >= start and len(set(tokens)) > 1), 0)

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from zoray._core.data.chat.json_cells import excerpt
 from zoray._core.data.chat.messages import is_chat
+from zoray._core.data.chat.turns import excerpt
 from zoray._core.data.source import CONTINUED, Row
 from zoray._core.data.tokens import Example, common_tokens, token_ids, without_second_bos
 from zoray._core.versions import follow_rules, versioned

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from zoray._core.data.chat.messages import Chat, prompt_chat
+from zoray._core.data.chat.messages import SYSTEM_COLUMNS, Chat, prompt_chat
 from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.prompting import VARIABLES
 from zoray._core.data.source import Cells, Row
@@ -70,7 +70,7 @@ class RewardEncoder(Encoder[RewardTask]):
             chat = self._chat_of_messages(prompt, others, place)
         elif self.task.chat:
             # The other columns of a plain prompt are the reward function's.
-            others = {name: cell for name, cell in others.items() if name.lower() in ("system", "system_prompt")}
+            others = {name: cell for name, cell in others.items() if name.lower() in SYSTEM_COLUMNS}
             chat = prompt_chat([{"role": "user", "content": prompt}], others, place)
         else:
             return _Prompt(prompt, prompt)

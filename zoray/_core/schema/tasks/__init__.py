@@ -12,7 +12,7 @@ from zoray._core.registry import TASKS
 from zoray._core.schema.names import find_part, meant
 from zoray._core.schema.section import invalid
 from zoray._core.schema.tasks.base import FUNCTION, CellKind, PromptTask, TaskSection
-from zoray._core.schema.tasks.reward import RewardTask
+from zoray._core.schema.tasks.reward import RewardTask, with_prompts_as_train
 from zoray._core.schema.tasks.supervised import (
     CausalLMTask,
     ClassificationTask,
@@ -55,8 +55,7 @@ def task_tag(value: Any) -> str | None:
 
 def with_template(value: Any) -> Any:
     """Return the task with the keys of its template filled in; a reward's `prompts` are its training data."""
-    if isinstance(value, dict) and value.get("kind") == "reward" and "prompts" in value and "train" not in value:
-        return {"train" if name == "prompts" else name: given for name, given in value.items()}
+    value = with_prompts_as_train(value)
     name = value.get("template") if isinstance(value, dict) else None
     if not isinstance(name, str):
         return value

@@ -17,10 +17,8 @@ from zoray._core.schema.templates import TEMPLATES
 FUNCTION = r"[A-Za-z_][\w.]*:[A-Za-z_]\w*"
 """Pattern of `package.module:function`."""
 
-
 CellKind = Literal["text", "label", "value", "document"]
 """What a column must hold: `text` is str, `label` a number or str, `document` str or a list, `value` anything."""
-
 
 CHAT_DESCRIPTION = "Put prompts that are texts into the model's chat template, if it has one. Messages always are."
 

@@ -32,6 +32,13 @@ _DEFAULTS_BY_TRAINABLE = {
 """Sizes that change some completions, or all slopes would be 0. Three times LoRA's epsilon breaks them all."""
 
 
+def with_prompts_as_train(task: Any) -> Any:
+    """Return an unchecked section, with `train` in place of a reward task's `prompts`."""
+    if isinstance(task, dict) and task.get("kind") == "reward" and "train" not in task:
+        return {"train" if name == "prompts" else name: given for name, given in task.items()}
+    return task
+
+
 class RewardTask(PromptTask):
     """Completions that a causal language model generates for prompts, scored by a Python function (docs/reward.md).
 
