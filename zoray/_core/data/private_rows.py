@@ -30,6 +30,7 @@ from zoray._core.files import File, resolved, shown
 from zoray._core.ledger.header import Prompting
 from zoray._core.privacy.rows import HASH_BYTES, RowHashes
 from zoray._core.schema.paths import Paths
+from zoray._core.schema.sites import data_section
 from zoray.errors import DataError, ModelError, shorten
 
 _WHOLE_FLOAT = re.compile(r"(-?\d+)\.0+")
@@ -149,7 +150,7 @@ class PrivateRows:
         assert config.privacy is not None
         self._config = config
         self._unit = config.privacy.unit
-        self._section = f"sites.{config.site}" if config.site else "task"
+        self._section = data_section(config.site)
         self.columns = sorted({name for form in config.task.forms for name in (*form.columns, *form.optional_columns)})
         self.warnings: list[str] = []
         self.faults: list[DataError] = []
