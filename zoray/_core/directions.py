@@ -115,10 +115,8 @@ def make_layout(parameters: Mapping[str, torch.Tensor]) -> Layout:
     offset = 0
     for name, tensor in sorted(parameters.items()):
         if tensor.dtype not in (torch.float32, torch.bfloat16, torch.float16):
-            raise ModelError(
-                f"Parameter {name!r} is {tensor.dtype}; only float32, bfloat16 and float16 can be trained.",
-                advice="choose another dtype, or leave this parameter out of `trainable`",
-            )
+            what = f"Parameter {name!r} is {tensor.dtype}; only float32, bfloat16 and float16 can be trained."
+            raise ModelError(what, advice="choose another dtype, or leave this parameter out of `trainable`")
         shape = shape_of(tensor)
         rows, cols = matrix_view(shape)
         factored = rows + cols <= rows * cols

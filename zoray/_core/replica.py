@@ -16,14 +16,14 @@ from zoray._core.directions import Directions, make_layout, trainable_parameters
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.loss import LossFunction, RowLosses
 from zoray._core.forward.objective import Objective
-from zoray._core.forward.prober import Losses, Prober, one_sided_probes, two_sided_probes
+from zoray._core.forward.prober import Losses, Prober
 from zoray._core.forward.self_check import SelfCheck, evaluator, run_self_check
 from zoray._core.forward.slots import Point
-from zoray._core.ledger.commits import Commit
+from zoray._core.ledger.commits import Commit, float32
 from zoray._core.ledger.header import Header
 from zoray._core.memory.base import Reader, Resident, WeightStore, holds_buffers, is_partitioned, own_part
 from zoray._core.memory.optimizer_state import OptimizerState
-from zoray._core.methods.probes import MeanLoss, ProbeResult
+from zoray._core.methods.probes import MeanLoss, ProbeResult, one_sided_probe, two_sided_probe
 from zoray._core.models.bnb import portable_state
 from zoray._core.update.digest import moments_digest, tensor_digest
 from zoray.errors import NumericsError, RunError
@@ -223,10 +223,8 @@ class Replica:
         missing = [commit for commit in given if commit.step >= self.step]
         steps = [commit.step for commit in missing]
         if steps != list(range(self.step, self.step + len(missing))):
-            raise NumericsError(
-                f"The replica is at step {self.step} and was given the commits of steps {steps}.",
-                advice="give it every commit, in order",
-            )
+            what = f"The replica is at step {self.step} and was given the commits of steps {steps}."
+            raise NumericsError(what, advice="give it every commit, in order")
         self._require_complete()
         self.optimizer.check(missing)
         self._center = None
@@ -284,10 +282,40 @@ class Replica:
 
     def _require_complete(self) -> None:
         if self.incomplete_update:
-            raise NumericsError(
-                "An update of this replica failed halfway, and its weights are those of no step.",
-                advice="make a new replica, or load a snapshot",
-            )
+            what = "An update of this replica failed halfway, and its weights are those of no step."
+            raise NumericsError(what, advice="make a new replica, or load a snapshot")
+
+
+def two_sided_probes(
+    replica: Replica, step: int, directions: Sequence[int], batches: Sequence[Batch], epsilon: float, curvature: bool
+) -> list[ProbeResult]:
+    """Return the slope along each direction on its batch; with `curvature`, also the curvature along the first one."""
+    addresses = [(step, direction) for direction in directions]
+    points = [(address, sign) for address in addresses for sign in (1, -1)]
+    batch_of_point = [batch for batch in batches for _ in (1, -1)]
+    if curvature:
+        # With a sign of 0, L(theta) comes from the same kernels, so rounding cancels.
+        points.append((addresses[0], 0))
+        batch_of_point.append(batches[0])
+    losses = replica.losses(points, batch_of_point, epsilon)
+    pairs = zip(addresses, losses[::2], losses[1::2], strict=False)
+    probes = [two_sided_probe(*address, plus, minus, epsilon) for address, plus, minus in pairs]
+    if curvature:
+        second_difference = losses[0].loss + losses[1].loss - 2 * losses[-1].loss
+        probes[0] = replace(probes[0], curvature=float32(second_difference / epsilon**2))
+    return probes
+
+
+def one_sided_probes(
+    replica: Replica, step: int, directions: Sequence[int], batches: Sequence[Batch], epsilon: float
+) -> list[ProbeResult]:
+    """Return the slope along each direction. The batches are all equal."""
+    plus = replica.losses([((step, direction), 1) for direction in directions], batches, epsilon)
+    center = replica.center_loss(batches[0])
+    return [
+        one_sided_probe(step, direction, loss, center, epsilon)
+        for direction, loss in zip(directions, plus, strict=True)
+    ]
 
 
 def _same_batch(one: Batch, other: Batch) -> bool:

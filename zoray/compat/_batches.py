@@ -15,7 +15,7 @@ class Batches(batches.Batches):
     """Wraps what `zoray._core.loading.make_batches` returns, whose class depends on the run's trainable."""
 
     def __init__(self, config: RunConfig, task: Task, model: nn.Module, device: str = "cpu") -> None:
-        super().__init__(config, task, device)
+        super().__init__(config.batch_keys, task, device)
         self._batches = make_batches(config, task, model, device)
 
     def first(self) -> Batch:

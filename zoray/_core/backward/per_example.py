@@ -11,7 +11,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, pairwise, starmap
 from typing import Any
 
 import torch
@@ -41,12 +41,9 @@ class PerExample:
 
     def __init__(self, model: Any, memory: WeightStore, longest: int | None) -> None:
         specs = memory.directions.layout.specs
-        ends = list(accumulate(spec.rows * spec.cols for spec in specs))
-        self._size = ends[-1]
-        self._spans = {
-            memory.parameters[spec.name]: slice(end - spec.rows * spec.cols, end)
-            for spec, end in zip(specs, ends, strict=True)
-        }
+        spans = starmap(slice, pairwise(accumulate((spec.numel for spec in specs), initial=0)))
+        self._spans = {memory.parameters[spec.name]: span for spec, span in zip(specs, spans, strict=True)}
+        self._size = memory.directions.layout.numel
         self._layers = [
             module for module in model.modules() if not self._spans.keys().isdisjoint(module.parameters(recurse=False))
         ]

@@ -39,11 +39,7 @@ def lower_parameters(model: nn.Module, top_blocks: int | None, rules: int = 3) -
         what = f"The model has {len(blocks)} blocks with trained weights, so none lies below the top {top_blocks}."
         raise ConfigError(what, where="backprop_blocks", advice="Give fewer, or leave the key out to train all blocks.")
     lower = _below(model, blocks[-top_blocks:], rules)
-    return {
-        name: parameter
-        for name, parameter in model.named_parameters()
-        if parameter.requires_grad and parameter in lower
-    }
+    return {name: p for name, p in model.named_parameters() if p.requires_grad and p in lower}
 
 
 @versioned("rules", rules_2="_models:blocks")
@@ -60,7 +56,5 @@ def _below(model: nn.Module, top: list[nn.Module], rules: int) -> set[nn.Paramet
     stack = next(
         parent for parent in model.modules() if any(top[-1] in child.children() for child in parent.children())
     )
-    beside = (
-        set() if stack is model else {parameter for parameter in stack.parameters() if len(shape_of(parameter)) > 1}
-    )
+    beside = set() if stack is model else {p for p in stack.parameters() if len(shape_of(p)) > 1}
     return (before | beside) - upper

@@ -249,8 +249,7 @@ class Determinism:
     By default, a GPU's fused attention adds in the order of its threads.
     """
 
-    def __init__(self) -> None:
-        self._refused = False
+    _refused = False
 
     def run(self, device: torch.device, work: Callable[[], _T]) -> _T:
         """Run a forward and a backward pass. They are run again if torch refuses one of their operations."""

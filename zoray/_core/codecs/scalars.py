@@ -63,10 +63,9 @@ def mean_pass(results: Sequence[PassResult], shares: Sequence[float]) -> PassRes
     slopes = [total(weighted([probe.slope for probe in probes])) for probes in by_direction]
     factors, scale = quantize([slope if math.isfinite(slope) else 0.0 for slope in slopes])
     noises = weighted([result.noise for result in results])
+    kept = (factor if math.isfinite(slope) else NO_SLOPE for factor, slope in zip(factors, slopes, strict=True))
     return PassResult(
-        slopes=tuple(
-            factor if math.isfinite(slope) else NO_SLOPE for factor, slope in zip(factors, slopes, strict=True)
-        ),
+        slopes=tuple(kept),
         scale=float32(scale),
         loss=float32(total(weighted([result.loss for result in results]))),
         noise=float32(math.sqrt(total([noise * noise for noise in noises]))),

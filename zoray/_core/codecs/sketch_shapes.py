@@ -61,10 +61,8 @@ def plan_sketches(
     ranks = share_slopes(sketched, bytes_per_step - overhead)
     magnitudes = _magnitudes(replica)
     units = {spec.name: magnitudes[spec.name] / _gain(spec, ranks[spec.name]) for spec in sketched}
-    return (
-        [ranks.get(spec.name, (0, 0)) for spec in specs],
-        [float(f"{units.get(spec.name, 0.0):.3g}") for spec in specs],
-    )
+    rounded_units = [float(f"{units.get(spec.name, 0.0):.3g}") for spec in specs]
+    return [ranks.get(spec.name, (0, 0)) for spec in specs], rounded_units
 
 
 def share_slopes(specs: Collection[ParamSpec], slopes: int) -> dict[str, Ranks]:

@@ -15,17 +15,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from zoray._core.codecs.base import (
-    Aggregation,
-    GradientCodec,
-    Shapes,
-    Weighted,
-    count_outliers,
-    is_robust_mean,
-    is_size,
-    robust_mean,
-    wrong_sizes,
-)
+from zoray._core.codecs import base
+from zoray._core.codecs.base import Aggregation, GradientCodec, Shapes, Weighted
 from zoray._core.ledger.commits import COEFFICIENT_LIMIT, Ranks
 from zoray._core.records import NOT_FINITE, PassResult, PassSketches
 
@@ -78,9 +69,9 @@ class SketchCodec(GradientCodec[SummedSketches]):
 
     def size_defect(self, sketches: PassSketches) -> str | None:
         """Require a byte for each slope, and a valid scale for each parameter."""
-        if defect := wrong_sizes(sketches, 4 * len(self._sizes), sum(self._sizes)):
+        if defect := base.wrong_sizes(sketches, 4 * len(self._sizes), sum(self._sizes)):
             return defect
-        has_valid_scales = all(map(is_size, np.frombuffer(sketches.scales, "<f4").tolist()))
+        has_valid_scales = all(map(base.is_size, np.frombuffer(sketches.scales, "<f4").tolist()))
         return None if has_valid_scales else "a scale that is negative or not finite"
 
     def mean(self, step: int, passes: Sequence[Weighted], scale: float) -> tuple[SummedSketches, int]:
@@ -136,7 +127,7 @@ class Aggregate(NamedTuple):
 
 def aggregate(passes: Sequence[PassSketches], ranks: Sequence[Ranks], how: Aggregation = "mean") -> Aggregate:
     """Return the sum of the passes' sketches, or a robust mean per target times the number of targets."""
-    if not is_robust_mean(how, len(passes)):
+    if not base.is_robust_mean(how, len(passes)):
         return Aggregate(add_sketches(passes, ranks))
     targets = np.array([sketches.targets for sketches in passes])
     scales = _scales(passes, ranks) / targets[:, None]
@@ -145,9 +136,9 @@ def aggregate(passes: Sequence[PassSketches], ranks: Sequence[Ranks], how: Aggre
     squared_distances = np.zeros(len(passes))
     for index, span in enumerate(spans_of(ranks)):
         values = slopes[:, span] * scales[:, index, None]
-        center[span] = robust_mean(values, how)
+        center[span] = base.robust_mean(values, how)
         squared_distances += np.square(values - center[span]).sum(1)
-    return Aggregate(center * targets.sum(), count_outliers(squared_distances))
+    return Aggregate(center * targets.sum(), base.count_outliers(squared_distances))
 
 
 def add_sketches(passes: Sequence[PassSketches], ranks: Sequence[Ranks]) -> Floats:

@@ -25,15 +25,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from zoray._core.codecs.base import (
-    GradientCodec,
-    Shapes,
-    Weighted,
-    count_outliers,
-    is_robust_mean,
-    robust_mean,
-    wrong_sizes,
-)
+from zoray._core.codecs import base
+from zoray._core.codecs.base import GradientCodec, Shapes, Weighted
 from zoray._core.ledger.commits import SLOPE_BLOCK, Commit, RoundedSlopes, float32
 from zoray._core.methods.base import mean
 from zoray._core.records import NOT_FINITE, PassResult, PassSketches
@@ -115,7 +108,7 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
 
     def size_defect(self, sketches: PassSketches) -> str | None:
         """Require a scale and the slopes of each block."""
-        return wrong_sizes(sketches, self._blocks, self._blocks * Rounding(self.bits).block_bytes)
+        return base.wrong_sizes(sketches, self._blocks, self._blocks * Rounding(self.bits).block_bytes)
 
     def mean(self, step: int, passes: Sequence[Weighted], scale: float) -> tuple[MeanSlopes, int]:
         """Combine the slopes, which all have the same directions. Project the result on new ones, and round it."""
@@ -123,14 +116,14 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
         _, rotation = rotations(self.seed, step)
         blocks = self._blocks
         targets = sum(weighted.targets for weighted in passes)
-        is_robust = is_robust_mean(self.aggregation, len(passes))
+        is_robust = base.is_robust_mean(self.aggregation, len(passes))
 
         def combine(start: int) -> tuple[bytes, bytes, Floats]:
             """Return a chunk's scales and slopes, and the squared distance of each pass from a robust mean."""
             chunk = range(start, min(start + _CHUNK, blocks))
             if is_robust:
                 values = np.stack([rounding.values(weighted.sketches, chunk, scale) for weighted in passes])
-                center = robust_mean(values, self.aggregation)
+                center = base.robust_mean(values, self.aggregation)
                 return *rounding.encode(center, rotation), np.square(values - center).sum((1, 2))
             center = np.zeros((len(chunk), SLOPE_BLOCK), np.float32)
             for weighted in passes:
@@ -140,7 +133,7 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
         # Chunks are independent, so the number of threads changes no bit.
         with ThreadPoolExecutor(min(_MOST_THREADS, os.cpu_count() or 1)) as threads:
             scales, packed, distances = zip(*threads.map(combine, range(0, blocks, _CHUNK)), strict=True)
-        outliers = count_outliers(np.sum(distances, axis=0, dtype=np.float64)) if is_robust else 0
+        outliers = base.count_outliers(np.sum(distances, axis=0, dtype=np.float64)) if is_robust else 0
         rms = mean([weighted.result.gradient_rms or 0.0 for weighted in passes] or [0.0])
         return MeanSlopes(RoundedSlopes(self.bits, b"".join(scales), b"".join(packed)), rms), outliers
 

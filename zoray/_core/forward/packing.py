@@ -36,11 +36,8 @@ class PackedLoss(ModelLoss):
         lengths = mask.sum(1)
         columns = torch.arange(mask.shape[1])
         is_padded_on_the_right = torch.equal(mask, columns < lengths[:, None])
-        if (
-            with_labels
-            or not is_padded_on_the_right
-            or not can_pack_length(self.model, len(columns), int(lengths.sum()))
-        ):
+        can_pack = is_padded_on_the_right and can_pack_length(self.model, len(columns), int(lengths.sum()))
+        if with_labels or not can_pack:
             return super().run(batch, with_labels)
         extend_attention(_attention)
         rows, positions = mask.nonzero().to(tokens.device).unbind(1)

@@ -18,15 +18,9 @@ import torch
 from torch.nn import functional
 
 from zoray._core.devices import device_failed
+from zoray._core.forward import packing
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.model_loss import ModelLoss
-from zoray._core.forward.packing import (
-    can_pack_length,
-    differ_by_rounding,
-    extend_attention,
-    has_only_attention,
-    unmasked_inputs,
-)
 from zoray._core.memory.process_group import peer_failed
 
 _QUERIES = 256
@@ -58,7 +52,7 @@ class PrefixTree:
         self._chunks: list[_Chunk] = []
         self._caches: list[torch.Tensor] | None = [] if keeps_keys else None
         self._layer = 0
-        extend_attention(_attention)
+        packing.extend_attention(_attention)
 
     @property
     def cached_layers(self) -> int:
@@ -165,7 +159,7 @@ class TreeLoss(ModelLoss):
     def run(self, batch: Batch, with_labels: bool = False) -> Any:
         """Return the model's output at each token of the padded batch. That of padding means nothing."""
         tokens = batch["input_ids"]
-        if with_labels or not can_pack_length(self.model, tokens.shape[1], tokens.numel()):
+        if with_labels or not packing.can_pack_length(self.model, tokens.shape[1], tokens.numel()):
             return super().run(batch, with_labels)
         # Nothing follows a row's last token, so the model need not read it.
         lengths = (batch["attention_mask"].sum(1) - 1).clamp(min=1).tolist()
@@ -180,7 +174,7 @@ def follows_trees(model: Any, batch: Batch) -> bool:
     base = model.get_base_model() if hasattr(model, "get_base_model") else model
     if not {"position_ids", "logits_to_keep"} <= inspect.signature(base.forward).parameters.keys():
         return False
-    if not has_only_attention(model):
+    if not packing.has_only_attention(model):
         return False
     text = batch["input_ids"][0].repeat(8)[:8]  # on made-up tokens, a model can magnify rounding errors
     *start, last = text.tolist()
@@ -195,11 +189,11 @@ def follows_trees(model: Any, batch: Batch) -> bool:
         return False
     layers = getattr(model.config.get_text_config(), "num_hidden_layers", math.inf)
     all_attend = tree.cached_layers >= layers  # in 16 bits, rounding could hide what another kind of layer carries
-    return all_attend and differ_by_rounding(logits[which[1]], alone, model.dtype)
+    return all_attend and packing.differ_by_rounding(logits[which[1]], alone, model.dtype)
 
 
 def _attention(plain: Callable[..., Any], *args: Any, prefix_tree: PrefixTree | None = None, **kwargs: Any) -> Any:
     if prefix_tree is None:
         return plain(*args, **kwargs)
-    _, query, key, value = unmasked_inputs(args, kwargs)
+    _, query, key, value = packing.unmasked_inputs(args, kwargs)
     return prefix_tree.attend(query, key, value, kwargs.get("scaling")), None

@@ -17,8 +17,8 @@ from zoray._core.data.base import Task
 from zoray._core.data.private_rows import PrivateRows, PrivateSplit
 from zoray._core.forward.batch import Batch
 from zoray._core.ledger.header import RecordedPrivacy
-from zoray._core.privacy.account import Account, Request
-from zoray._core.privacy.accounting import Terms
+from zoray._core.privacy.account import Account
+from zoray._core.privacy.accounting import Request, Terms
 from zoray._core.privacy.budget import Budget
 from zoray._core.privacy.key import read_key
 from zoray._core.privacy.randomness import Secret

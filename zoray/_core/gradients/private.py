@@ -183,10 +183,11 @@ class PrivateBackprop(Private[Samples, Gradient]):
         from zoray._core.models.checks import max_positions
 
         prepared = super().prepare(replica, data, header) | {"packed": False}
-        loss = self.inner.loss
-        if self._config.plan.rows > 1 and type(loss) is Likelihood:  # `PerExample` calls no method of a subclass
+        inner = self.inner.for_ledger(header)
+        # `PerExample` calls no method of a subclass.
+        if self._config.plan.rows > 1 and type(self.inner.loss) is Likelihood:
             together = PerExample(replica.model, replica.memory, max_positions(replica.model))
-            alone = partial(gradient_alone, self.inner.for_ledger(header), replica, loss.source())
+            alone = partial(gradient_alone, inner, replica, inner.loss.source())
             if together.keeps_rows_apart(replica.prepared_sketcher, data.first(), alone):
                 self.together = together
             else:

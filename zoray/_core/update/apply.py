@@ -11,15 +11,16 @@ import logging
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
+from itertools import groupby
 from typing import TYPE_CHECKING
 
 import torch
 
 from zoray._core.devices import out_of_memory
-from zoray._core.directions import Directions
-from zoray._core.ledger.commits import Commit, Ranks
+from zoray._core.directions import Directions, SketchLayout
+from zoray._core.ledger.commits import Commit
 from zoray._core.update.reference import Shard, Terms, apply_with_torch
-from zoray._core.update.sketched import SketchedCommits, sketch_layout
+from zoray._core.update.sketched import SketchedCommits, sketches_of
 
 if TYPE_CHECKING:
     from zoray._core.update.gpu import CommitsOnGpu
@@ -45,26 +46,19 @@ def apply_commits(directions: Directions, shards: Iterable[Shard], commits: Sequ
 
 def commit_groups(commits: Sequence[Commit], directions: Directions) -> Iterator[CommitGroup]:
     """Split commits into groups whose signs fit in memory together, and whose sketches have equal ranks."""
-    group: list[Commit] = []
-    count = 0
-    sketch_bytes = 0  # of each commit of the group
-    for commit in commits:
-        count += len(commit.coefficients)
-        size = count * directions.layout.total_bytes + (len(group) + 1) * sketch_bytes
-        if group and (count > _GROUP_DIRECTIONS or size > _GROUP_BYTES or _ranks(commit) != _ranks(group[0])):
-            yield CommitGroup(directions, group)
-            group = []
-            count = len(commit.coefficients)
-        if not group:
-            layout = sketch_layout(directions, commit)
-            sketch_bytes = layout.basis_bytes + layout.entries
-        group.append(commit)
-    if group:
+    for ranks, alike in groupby(commits, lambda commit: sketches_of(directions, commit).ranks):
+        layout = SketchLayout(directions, ranks)
+        group: list[Commit] = []
+        count = 0
+        for commit in alike:
+            count += len(commit.coefficients)
+            size = count * directions.layout.total_bytes + (len(group) + 1) * (layout.basis_bytes + layout.entries)
+            if group and (count > _GROUP_DIRECTIONS or size > _GROUP_BYTES):
+                yield CommitGroup(directions, group)
+                group = []
+                count = len(commit.coefficients)
+            group.append(commit)
         yield CommitGroup(directions, group)
-
-
-def _ranks(commit: Commit) -> tuple[Ranks, ...]:
-    return commit.sketches.ranks if commit.sketches else ()
 
 
 class CommitGroup:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import torch
 
 from zoray._core.directions import Directions, ParamSpec, SketchLayout
-from zoray._core.ledger.commits import Commit
+from zoray._core.ledger.commits import Commit, SketchUpdate
 from zoray._core.update.reference import Shard, block_size, blocks
 from zoray._core.update.rounding import rounding_key, stochastic_round
 from zoray.errors import LedgerError
@@ -20,25 +20,25 @@ _TF32_STEP = 2.0**11
 """Base of two digits, because TensorFloat-32 keeps 11 bits of a factor."""
 
 
-def sketch_layout(directions: Directions, commit: Commit) -> SketchLayout:
-    """Return the layout of a commit's sketches, which is empty if it has none.
+def sketches_of(directions: Directions, commit: Commit) -> SketchUpdate:
+    """Return a commit's sketch of each parameter. In a commit of directions alone, all have the ranks (0, 0).
 
     Raises:
         LedgerError: The commit belongs to another set of parameters.
     """
     count = len(directions.layout.specs)
-    ranks = commit.sketches.ranks if commit.sketches else ((0, 0),) * count
-    if len(ranks) != count:
-        what = f"step {commit.step} updates {len(ranks)} parameters, and the model trains {count}"
+    update = commit.sketches if commit.sketches else SketchUpdate(((0, 0),) * count, (0.0,) * count, b"")
+    if len(update.ranks) != count:
+        what = f"step {commit.step} updates {len(update.ranks)} parameters, and the model trains {count}"
         raise LedgerError(what, advice="train the parameters that the run trained")
-    return SketchLayout(directions, ranks)
+    return update
 
 
 class SketchedCommits:
     """Consecutive commits whose sketches have the same ranks.
 
     Attributes:
-        updates: Each commit that has sketches, with them.
+        updates: Each commit, with its sketches.
 
     Raises:
         LedgerError: They belong to another set of parameters.
@@ -46,8 +46,8 @@ class SketchedCommits:
 
     def __init__(self, directions: Directions, commits: Sequence[Commit]) -> None:
         self.directions = directions
-        self.layout = sketch_layout(directions, commits[0])
-        self.updates = [(commit, commit.sketches) for commit in commits if commit.sketches]
+        self.updates = [(commit, sketches_of(directions, commit)) for commit in commits]
+        self.layout = SketchLayout(directions, self.updates[0][1].ranks)
 
     def covers(self, spec: ParamSpec) -> bool:
         """Return whether the parameter has a sketch. The others follow the commits' directions."""

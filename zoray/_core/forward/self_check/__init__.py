@@ -36,16 +36,10 @@ from zoray._core.forward.objective import Objective
 from zoray._core.forward.perturbed_model import IndirectUses, PerturbedModel
 from zoray._core.forward.prober import Losses, Prober
 from zoray._core.forward.rows import FEW, MORE, Call, find_rows, recorded_calls, selecting_forwards
+from zoray._core.forward.self_check import trials
 from zoray._core.forward.self_check.loss import find_loss
 from zoray._core.forward.self_check.rows import why_not_by_row
-from zoray._core.forward.self_check.trials import (
-    EPSILON,
-    POINTS,
-    is_hardware_error,
-    is_low_precision,
-    rounding_limit,
-    tolerance,
-)
+from zoray._core.forward.self_check.trials import EPSILON, POINTS
 from zoray._core.memory.base import is_partitioned
 from zoray._core.memory.blocks import transformer_blocks
 
@@ -164,8 +158,8 @@ def compile_if_correct(prober: Prober, batch: Batch, count: int) -> None:
         prober.model.compiled = forward
         return [mean.loss for mean in prober.losses(points, [batch] * count, epsilon)]
 
-    low_precision = is_low_precision(model)
-    allowed = _LOW_PRECISION_TOLERANCE if low_precision else tolerance(model)
+    low_precision = trials.is_low_precision(model)
+    allowed = _LOW_PRECISION_TOLERANCE if low_precision else trials.tolerance(model)
     for epsilon in (EPSILON, _LARGE_EPSILON) if low_precision else (EPSILON,):
         expected = losses(None, epsilon)
         errors = [abs(one - other) for one, other in zip(losses(compiled, epsilon), expected, strict=True)]
@@ -192,7 +186,7 @@ def shareable_blocks(prober: Prober, batch: Batch) -> list[nn.Module]:
         blocks = [by_name[name] for name in find_rows(few, more)]
         return blocks if blocks and _gives_the_same_losses(prober, blocks, batch) else []
     except Exception as error:  # a block may hand tensors to later blocks in other ways than by its output
-        if is_hardware_error(error):
+        if trials.is_hardware_error(error):
             raise
         return []
 
@@ -214,11 +208,11 @@ def _gives_the_same_losses(prober: Prober, blocks: list[nn.Module], batch: Batch
         return torch.tensor([mean.loss for mean in prober.joined_losses(POINTS, batches, EPSILON)], dtype=torch.float64)
 
     expected = losses([])
-    allowed = tolerance(model) * (expected[0] - expected[1]).abs()
+    allowed = trials.tolerance(model) * (expected[0] - expected[1]).abs()
     errors = (losses(blocks) - expected).abs()
     if (errors < allowed).all():
         return True
-    if not (errors <= rounding_limit(model, expected)).all():
+    if not (errors <= trials.rounding_limit(model, expected)).all():
         return False
     # The blocks had fewer rows, so rounding may be the cause. Give them all rows, in reverse order.
     reverse = torch.arange(sum(map(count_rows, batches)), device=batch["labels"].device).flip(0)
