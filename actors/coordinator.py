@@ -18,8 +18,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from actors.cluster._ray_transport import RayTransport
 from actors.cluster.fleet import Events, Fleet
@@ -32,12 +33,13 @@ from actors.reporting.status import Progress, RunStatus
 from actors.reporting.trackers import Trackers, require
 from actors.storage._scaling import record_scaling
 from actors.storage.handover import HandoverFile, remove_handover
-from actors.storage.run_ledger import continue_ledger, create_ledger, read_end
 from zoray._core.config.load import with_memory
 from zoray._core.coordination import protocol_settings
+from zoray._core.identity import check_header
 from zoray._core.ledger.header import recorded_dtype
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol import messages
+from zoray._core.protocol.decide import MAX_SKIPPED_STEPS
 from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.membership import check_target
 from zoray._core.protocol.messages import Finish
@@ -47,6 +49,7 @@ from zoray._core.runs import RunFolder, storage_error
 from zoray._core.schema import RunConfig
 from zoray._core.store.base import R
 from zoray._core.store.lock import Term
+from zoray._core.transport.records import HandshakeReply
 from zoray.errors import LedgerError, ResourceError, StoppedAtStart, ZorayError
 
 _GC_THRESHOLD = 100_000
@@ -372,3 +375,42 @@ class Coordinator:
                 with suppress(OSError):
                     self.journal.finish(self.finish)
                     self._frontend.write_state(self.finish.reason, step=self.finish.step, text=self.finish.text)
+
+
+class LedgerEnd(NamedTuple):
+    """What the state machine needs of the last commits.
+
+    Attributes:
+        skipped: Number of null commits in a row, up to the number that ends a run.
+        method_state: The method's state in the last commit.
+    """
+
+    skipped: int
+    method_state: tuple[float, ...]
+
+
+def read_end(ledger: Ledger) -> LedgerEnd:
+    """Read how a ledger ends."""
+    last = list(ledger.commits(max(0, ledger.next_step - MAX_SKIPPED_STEPS)))
+    skipped = list(takewhile(lambda commit: not commit.applied, reversed(last)))
+    return LedgerEnd(len(skipped), last[-1].method_state if last else ())
+
+
+def create_ledger(folder: RunFolder, first: HandshakeReply, trainable_file: bytes) -> Ledger:
+    """Create the ledger of a new run, with the header that its first replica has made."""
+    folder.write_trainable_file(trainable_file)
+    return folder.store.create_ledger(first.header)
+
+
+def continue_ledger(
+    ledger: Ledger, folder: RunFolder, config: RunConfig, first: HandshakeReply, takeover: bool
+) -> None:
+    """Make the ledger of a run ready for its next step.
+
+    Raises:
+        ZorayError: The first replica has another model, data or configuration than the ledger.
+    """
+    check_header(ledger.header, first.identity, config, folder.store.locate("config.yaml"))
+    # A user who resumes has fixed the task's function, so the steps that it gave no value for are made again.
+    if config.task.functions and not takeover:
+        ledger.cut(ledger.next_step - read_end(ledger).skipped)

@@ -26,11 +26,12 @@ from zoray._core.engines import make_engine
 from zoray._core.evaluation import Evaluation
 from zoray._core.identity import check_optimizer, identify, ledger_header
 from zoray._core.ledger.header import Header
-from zoray._core.memory_plan import check_vllm_share
+from zoray._core.memory_plan import check_vllm_share, shortage_error
 from zoray._core.protocol.messages import DigestValue, Failed, Item, Kind, Payload, Reply
 from zoray._core.protocol.wire import decode_request, encode_reply, missing_commits
 from zoray._core.recipe import make_recipe
 from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import EngineKeys, LoadCheckKeys, PlacementKeys
 from zoray._core.step import Worker
 from zoray._core.transport.comparison import check_training_data, is_here
 from zoray._core.transport.records import HandshakeReply, JoinReply, Position, ProcessReport
@@ -152,13 +153,13 @@ class ReplicaActor:
         with self._explained("loading the model", loading=True):
             if config.device == "cuda":
                 require_gpu()  # before torch and NCCL fail in their own words
-                check_vllm_share(config.engine_keys)
+                check_vllm_share(EngineKeys.of(config))
             if self._gpu_index is not None:
                 torch.cuda.set_device(self._gpu_index)
             if rendezvous is not None:
                 join_process_group(rendezvous, rank, shards, accelerator=config.device == "cuda")
             tokenizer = load_tokenizer(config.model_keys)
-            self._reference = Reference(config.load_check_keys, tokenizer, config.device)
+            self._reference = Reference(LoadCheckKeys.of(config), tokenizer, config.device)
             # One process of a machine tokenizes for all, and the others load the model meanwhile. A classifier's head
             # depends on the data.
             is_first = name == _FIRST_REPLICA or config.task.architecture == "classifier"
@@ -344,7 +345,6 @@ class ReplicaActor:
         """Turn out-of-memory errors, and the death of another shard, into errors with advice."""
         from zoray._core.devices import out_of_memory
         from zoray._core.memory.process_group import peer_failed
-        from zoray._core.memory.shortage import shortage_error
 
         try:
             yield
@@ -352,7 +352,7 @@ class ReplicaActor:
             cause = error.__cause__ or error  # the error around it may blame the model, or a function of the user
             if out_of_memory(cause):
                 who = f"{self._who}, {doing}"
-                raise shortage_error(cause, self.config.placement_keys, who, loading=loading) from cause
+                raise shortage_error(cause, PlacementKeys.of(self.config), who, loading=loading) from cause
             if self.config.memory.shards > 1 and peer_failed(cause):
                 what = f"{self._who} has lost the others: {cause}"
                 advice = "the log of the one that died says why"

@@ -31,7 +31,7 @@ from zoray._core.directions import Layout, make_layout
 from zoray._core.ledger.commits import SLOPE_BLOCK
 from zoray._core.optimizers.adamw import AdamW, Moments
 from zoray._core.recipe import plain_recipe
-from zoray._core.records import Gradient, PassResult, PassSketches
+from zoray._core.records import Gradient, PassResult, PassSketches, Step
 from zoray._core.step import Committer, LocalRun
 from zoray._core.update.reference import Shard
 
@@ -85,7 +85,7 @@ def coordinator_step(layout: Layout) -> Callable[[], Commit]:
     results = [PassResult((), 0.0, 1.0, sketches=slopes, gradient_rms=1.0)] * BACKWARD_PASSES
     header = {"sketches": [[spec.rows, spec.cols, 1.0] for spec in layout.specs]}
     committer = Committer(plain_recipe(AdamW(), BACKWARD_PASSES, 0).for_ledger(header))
-    return lambda: committer.decide(0, results, learning_rate=1e-4, previous=bytes(32)).commit
+    return lambda: committer.commit(Step(0, learning_rate=1e-4), results).commit
 
 
 def gpu_seconds(layout: Layout, commit: Commit) -> float:

@@ -11,11 +11,12 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic_core import PydanticUndefined
 
+from zoray._core.registry import TASKS
 from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
 from zoray._core.schema.privacy import PrivacyConfig
 from zoray._core.schema.run import RunConfig
 from zoray._core.schema.sites import SiteConfig
-from zoray._core.schema.tasks import TASKS, PromptTask, TaskSection
+from zoray._core.schema.tasks.base import PromptTask, TaskSection
 from zoray._core.schema.trainables import LoraConfig, SubspaceConfig
 
 _HEAD = """# Configuration

@@ -19,7 +19,7 @@ from launch._policy import policy_of
 from zoray._core import files as stores
 from zoray._core.functions import has_module
 from zoray._core.schema import RunConfig
-from zoray._core.schema.paths import Paths, listed
+from zoray._core.schema.section import Paths, listed
 from zoray._core.store.objects import Objects, in_parallel
 from zoray.errors import ConfigError
 
@@ -117,7 +117,7 @@ def _local(path: str) -> Path | None:
 
 
 def _model_files(folder: Path) -> list[Path]:
-    from zoray._core.models.source import list_files
+    from zoray._core.models.bucket import list_files
 
     return [Path(file.path) for file in list_files(str(folder)) if not file.name.startswith(".")]
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from zoray._core.files import exists
 from zoray._core.schema import RunConfig
-from zoray._core.schema.paths import Paths
+from zoray._core.schema.section import Paths
 
 
 def paths_relative_to(folder: Path, config: RunConfig) -> RunConfig:

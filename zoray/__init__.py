@@ -13,45 +13,25 @@ from zoray._core import __version__
 from zoray.compat import aliases
 
 if TYPE_CHECKING:
-    from zoray._core.data.base import Task
-    from zoray._core.data.encoders.base import Encoder
-    from zoray._core.evaluation import Metric
-    from zoray._core.forward.loss import RowLosses
-    from zoray._core.gradients.losses import Loss, PassLoss
-    from zoray._core.ledger.commits import Commit
-    from zoray._core.ledger.log import Ledger
-    from zoray._core.methods.probes import ProbeResult, commit
-    from zoray._core.optimizers.adamw import AdamW, SlopeOptimizer
-    from zoray._core.optimizers.muon import Muon
-    from zoray._core.replica import Replica
-    from zoray._core.schema.section import key
-    from zoray._core.schema.tasks import TaskSection
-    from zoray._core.step import train_steps
-    from zoray._core.update import exact
-    from zoray.errors import ZorayError
-
-__all__ = [
-    "AdamW",
-    "Commit",
-    "Encoder",
-    "Ledger",
-    "Loss",
-    "Metric",
-    "Muon",
-    "PassLoss",
-    "ProbeResult",
-    "Replica",
-    "RowLosses",
-    "SlopeOptimizer",
-    "Task",
-    "TaskSection",
-    "ZorayError",
-    "__version__",
-    "commit",
-    "exact",
-    "key",
-    "train_steps",
-]
+    from zoray._core.data.base import Task as Task
+    from zoray._core.data.encoders.base import Encoder as Encoder
+    from zoray._core.evaluation import Metric as Metric
+    from zoray._core.forward.loss import RowLosses as RowLosses
+    from zoray._core.gradients.losses import Loss as Loss
+    from zoray._core.gradients.losses import PassLoss as PassLoss
+    from zoray._core.ledger.commits import Commit as Commit
+    from zoray._core.ledger.log import Ledger as Ledger
+    from zoray._core.methods.probes import ProbeResult as ProbeResult
+    from zoray._core.methods.probes import commit as commit
+    from zoray._core.optimizers.adamw import AdamW as AdamW
+    from zoray._core.optimizers.adamw import SlopeOptimizer as SlopeOptimizer
+    from zoray._core.optimizers.muon import Muon as Muon
+    from zoray._core.replica import Replica as Replica
+    from zoray._core.schema.section import key as key
+    from zoray._core.schema.tasks.base import TaskSection as TaskSection
+    from zoray._core.step import train_steps as train_steps
+    from zoray._core.update import exact as exact
+    from zoray.errors import ZorayError as ZorayError
 
 _HOMES = {
     "AdamW": "zoray._core.optimizers.adamw:AdamW",
@@ -67,13 +47,15 @@ _HOMES = {
     "RowLosses": "zoray._core.forward.loss:RowLosses",
     "SlopeOptimizer": "zoray._core.optimizers.adamw:SlopeOptimizer",
     "Task": "zoray._core.data.base:Task",
-    "TaskSection": "zoray._core.schema.tasks:TaskSection",
+    "TaskSection": "zoray._core.schema.tasks.base:TaskSection",
     "ZorayError": "zoray.errors:ZorayError",
     "commit": "zoray._core.methods.probes:commit",
     "exact": "zoray._core.update.exact:",
     "key": "zoray._core.schema.section:key",
     "train_steps": "zoray._core.step:train_steps",
 }
+
+__all__ = [*_HOMES, "__version__"]
 
 aliases.install()
 

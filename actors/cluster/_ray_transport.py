@@ -61,7 +61,6 @@ class RayTransport(Transport):
         self.requested = False
 
     def link(self, name: str, nodes: tuple[str, ...], config: RunConfig, term: Term) -> ReplicaProcesses:
-        """Return the link to a replica's actors."""
         return ReplicaProcesses(name, nodes, config, self._pool, term)
 
     def provide(self, config: RunConfig, members: Membership) -> None:

@@ -22,7 +22,8 @@ from zoray._core.evaluation import Evaluation
 from zoray._core.protocol.messages import Counters
 from zoray._core.rollouts.statistics import is_of_completions
 from zoray._core.runs import RunFolder
-from zoray._core.schema import RunConfig, TrackerName
+from zoray._core.schema import RunConfig
+from zoray._core.schema.keys import TrackerName
 from zoray.errors import ConfigError, reason
 
 _EVERY = 10

@@ -24,7 +24,7 @@ from zoray._core.files import cache_root, local_paths
 from zoray._core.ledger.header import RecordedPrivacy
 from zoray._core.rollouts.statistics import CompletionSums
 from zoray._core.schema import RunConfig
-from zoray._core.schema.paths import listed, named
+from zoray._core.schema.section import listed, named
 from zoray._core.transport.comparison import is_here
 from zoray.errors import ConfigError, DataError, ModelError, ResourceError, RunError, ZorayError
 

@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from zoray._core.runs import RunFolder
-from zoray._core.schema import LabelWordsTask, RunConfig
-from zoray._core.schema.paths import Paths
+from zoray._core.schema import RunConfig
+from zoray._core.schema.section import Paths
+from zoray._core.schema.tasks.supervised import LabelWordsTask
 from zoray.errors import ConfigError
 
 _ROWS = 2000

@@ -23,8 +23,8 @@ from zoray._core.files import local_paths
 from zoray._core.ledger.header import Header
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig
-from zoray._core.schema.paths import listed
 from zoray._core.schema.privacy import PrivacyConfig
+from zoray._core.schema.section import listed
 from zoray._core.schema.sites import SiteConfig
 from zoray.errors import ConfigError, DataError
 

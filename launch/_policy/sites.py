@@ -12,7 +12,7 @@ from launch._policy.base import DataPolicy
 from launch._policy.uploads import local_matches
 from zoray._core.files import local_paths
 from zoray._core.schema import RunConfig
-from zoray._core.schema.paths import Paths, listed
+from zoray._core.schema.section import Paths, listed
 from zoray._core.schema.sites import NAME_ADVICE, SITE_LABEL, SiteConfig, is_site_name
 from zoray.errors import ConfigError
 

@@ -39,7 +39,7 @@ from zoray._core.recipe import make_recipe
 from zoray._core.replica import Replica, base_digest
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig
-from zoray._core.schema.paths import named
+from zoray._core.schema.section import named
 from zoray._core.schema.trainables import BIAS_AND_NORM
 from zoray._core.snapshot import save
 from zoray._core.step import Worker

@@ -48,7 +48,7 @@ def time_worker(worker: Worker, learning_rate: float) -> str:
             results.get(part) or replace(last, slopes=last.slopes[: len(members)])
             for part, members in enumerate(committer.passes)
         ]
-        replica.apply(committer.commit(Step(replica.step, learning_rate, 0.0, bytes(32), ()), of_step).commit)
+        replica.apply(committer.commit(Step(replica.step, learning_rate), of_step).commit)
         replica.memory.free_copies()  # a streamed replica would put the update off
 
     passes = 0.0

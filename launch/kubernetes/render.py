@@ -26,7 +26,7 @@ from zoray._core.config.yaml12 import dump_manifests
 from zoray._core.files import exists, is_uri
 from zoray._core.runs import new_name
 from zoray._core.schema import RunConfig
-from zoray._core.schema.paths import listed
+from zoray._core.schema.section import listed
 from zoray.errors import ConfigError
 
 _UNUSED_PORTS = ("dashboard", "client")

@@ -33,8 +33,9 @@ from zoray._core.data.split import Split
 from zoray._core.data.tokens import Example, trained_mask
 from zoray._core.files import File
 from zoray._core.models.source import load_tokenizer
-from zoray._core.schema import ClassificationTask, GenerationTask, LabelWordsTask, MultipleChoiceTask, RunConfig
-from zoray._core.schema.paths import Paths, named
+from zoray._core.schema import RunConfig
+from zoray._core.schema.section import Paths, named
+from zoray._core.schema.tasks.supervised import ClassificationTask, GenerationTask, LabelWordsTask, MultipleChoiceTask
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -16,7 +16,9 @@ from zoray._core.loading import make_batches
 from zoray._core.models.seq2seq import is_seq2seq
 from zoray._core.models.source import load_tokenizer
 from zoray._core.rollouts.rewards import Rewarded
-from zoray._core.schema import LabelWordsTask, RewardTask, RunConfig
+from zoray._core.schema import RunConfig
+from zoray._core.schema.tasks.reward import RewardTask
+from zoray._core.schema.tasks.supervised import LabelWordsTask
 from zoray._core.snapshot import replay
 from zoray.errors import ConfigError
 

@@ -19,7 +19,8 @@ from zoray._core.export import Comparison, Export
 from zoray._core.ledger.log import Ledger
 from zoray._core.models.base_settings import save_tokenizer
 from zoray._core.models.source import load_tokenizer
-from zoray._core.schema import LabelWordsTask, RunConfig
+from zoray._core.schema import RunConfig
+from zoray._core.schema.tasks.supervised import LabelWordsTask
 from zoray._core.snapshot import replay
 from zoray._core.trainables import make_trainable
 from zoray.errors import RunError, shorten

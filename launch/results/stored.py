@@ -22,8 +22,10 @@ from zoray._core.memory.disk import loading_to_disk
 from zoray._core.models.source import find
 from zoray._core.replica import Replica
 from zoray._core.runs import RunFolder
-from zoray._core.schema import LabelWordsTask, RunConfig, changed, fixed_keys
-from zoray._core.schema.paths import listed, named
+from zoray._core.schema import RunConfig
+from zoray._core.schema.fixed import changed, fixed_keys
+from zoray._core.schema.section import listed, named
+from zoray._core.schema.tasks.supervised import LabelWordsTask
 from zoray._core.snapshot import replay
 from zoray._core.versions import versioned
 from zoray.errors import DataError, LedgerError, ModelError, RunError

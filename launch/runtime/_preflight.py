@@ -15,9 +15,10 @@ from zoray._core import files as stores
 from zoray._core.functions import import_function
 from zoray._core.memory_plan import needs, stored_shapes
 from zoray._core.runs import RunFolder
-from zoray._core.schema import CausalLMTask, GenerationTask, LabelWordsTask, RunConfig
+from zoray._core.schema import RunConfig
 from zoray._core.schema.prompt import columns
-from zoray._core.schema.tasks import PromptTask
+from zoray._core.schema.tasks.base import PromptTask
+from zoray._core.schema.tasks.supervised import CausalLMTask, GenerationTask, LabelWordsTask
 from zoray.errors import ConfigError, ResourceError, RunError
 
 

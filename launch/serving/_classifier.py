@@ -17,7 +17,8 @@ from launch.serving.request import RequestError
 from launch.serving.served import Served
 from zoray._core.data.encoders.supervised import tokenize_texts
 from zoray._core.models.source import load_tokenizer
-from zoray._core.schema import ClassificationTask, RunConfig
+from zoray._core.schema import RunConfig
+from zoray._core.schema.tasks.supervised import ClassificationTask
 from zoray._core.trainables import make_trainable
 
 

@@ -15,7 +15,7 @@ from launch.serving.routes import application
 from launch.serving.served import Served, VllmServedModel
 from launch.terminal.console import plain_console
 from zoray._core.runs import RunFolder
-from zoray._core.schema import ClassificationTask
+from zoray._core.schema.tasks.supervised import ClassificationTask
 from zoray.errors import LedgerError, ResourceError
 
 _POLL_SECONDS = 1.0

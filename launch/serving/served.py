@@ -26,6 +26,7 @@ from zoray._core.engines.vllm_server import VllmServer
 from zoray._core.ledger.header import Prompting
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import EngineKeys
 from zoray._core.trainables.adapter_files import save_adapter
 from zoray._core.trainables.subspace_layers import subspaces_of
 from zoray.errors import RunError
@@ -155,7 +156,7 @@ class VllmServedModel(Served):
                 task: Any = config.task
                 task = task.model_copy(update={"engine_args": [*task.engine_args, f"--chat-template={file.name}"]})
                 config = config.model_copy(update={"task": task})
-            self._server = VllmServer(config.engine_keys, adapters=4, length="auto", layers=subspaces_of(self.model))
+            self._server = VllmServer(EngineKeys.of(config), adapters=4, length="auto", layers=subspaces_of(self.model))
         self._load()
 
     def follow(self) -> None:

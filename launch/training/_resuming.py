@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from launch.terminal.console import plain_console
-from zoray._core.config.uploaded import within_upload
+from zoray._core.config.load import within_upload
 from zoray._core.files import exists
 from zoray._core.runs import RunFolder
-from zoray._core.schema import RunConfig, changed
+from zoray._core.schema import RunConfig
+from zoray._core.schema.fixed import changed
 from zoray.errors import DataError, RunError, shorten
 
 

@@ -14,7 +14,8 @@ from launch.training.train import Stopped, continue_run, train
 from launch.watching._start_error import write_start_error
 from zoray._core.config.load import RunFile
 from zoray._core.runs import TRAINABLE_FILE, RunFolder, StorageError
-from zoray._core.schema import RunConfig, changed, with_rules_of
+from zoray._core.schema import RunConfig
+from zoray._core.schema.fixed import changed, with_rules_of
 from zoray.errors import ConfigError, RunError, ZorayError
 
 LOCK_TIMEOUT = 180.0

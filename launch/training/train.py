@@ -30,7 +30,8 @@ from zoray._core.files import expanded
 from zoray._core.models.source import needs_download, pin_revision
 from zoray._core.recipe import make_recipe
 from zoray._core.runs import RunFolder
-from zoray._core.schema import RunConfig, changed
+from zoray._core.schema import RunConfig
+from zoray._core.schema.fixed import changed
 from zoray._core.store import open_store
 from zoray._core.store.lock import Lock
 from zoray.errors import LedgerError, NumericsError, ResourceError, RunError, StoppedAtStart, ZorayError

@@ -28,7 +28,8 @@ from zoray._core.files import local_or
 from zoray._core.ledger.log import Ledger
 from zoray._core.models.source import pin_revision
 from zoray._core.runs import RunFolder
-from zoray._core.schema import RunConfig, changed
+from zoray._core.schema import RunConfig
+from zoray._core.schema.fixed import changed
 from zoray.errors import ConfigError, RunError, ZorayError
 
 _FACTORS = (0.03, 0.1, 0.3, 1.0, 3.0, 10.0)

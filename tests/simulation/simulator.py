@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, replace
 from types import SimpleNamespace
 
-from actors.storage.run_ledger import read_end
+from actors.coordinator import read_end
 from tests.simulation.disk import FOLDER, Disk, PowerCutError
 from tests.simulation.loop import InvariantError, SteppedCoordinator
 from tests.simulation.model import START, Problem, apply, digest, spsa, undisturbed

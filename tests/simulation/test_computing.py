@@ -102,8 +102,8 @@ def summing(**settings):
 
 def test_the_state_machine_neither_sums_nor_compares_slopes_itself(monkeypatch):
     calls = []
-    decide = Committer.decide
-    monkeypatch.setattr(Committer, "decide", lambda *args, **keys: calls.append("sum") or decide(*args, **keys))
+    decide = Committer.commit
+    monkeypatch.setattr(Committer, "commit", lambda *args, **keys: calls.append("sum") or decide(*args, **keys))
     monkeypatch.setattr(Tolerance, "agree", lambda *_: calls.append("compare") or True)
     run = Run(offloads=True, check_share=1.0)
     run.play(run.join("a", "b"))
@@ -143,7 +143,7 @@ def test_an_error_of_the_sum_ends_the_run_with_its_advice(monkeypatch):
     def overflow(*_, **__):
         raise NumericsError("too large", advice="lower it")
 
-    monkeypatch.setattr(Committer, "decide", overflow)
+    monkeypatch.setattr(Committer, "commit", overflow)
     run, request = summing()
     run.feed(request.run())
     assert run.end == m.Finish("numerics", 0, "too large", "lower it")

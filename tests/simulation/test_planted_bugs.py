@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 
-from actors.coordinator import Coordinator
-from actors.storage.run_ledger import read_end
+from actors.coordinator import Coordinator, read_end
 from tests.simulation import simulator
 from tests.simulation.simulator import InvariantError, Simulation, with_a_liar
 from zoray._core.protocol import assign, checks, decide, state_machine

@@ -9,13 +9,12 @@ import pytest
 
 from zoray._core.coordination import protocol_settings
 from zoray._core.evaluation import Evaluation
-from zoray._core.ledger.attendance import attendance
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.state import initial_state
 from zoray._core.protocol.state_machine import transition
-from zoray._core.records import PassResult
+from zoray._core.records import PassResult, Step
 from zoray._core.schema import RunConfig
-from zoray._core.sites import awaited_sites
+from zoray._core.sites import attendance, awaited_sites
 
 SITES = ["a", "b", "c"]
 STEPS = 6
@@ -91,7 +90,8 @@ class World:
             rate = self.state.settings.learning_rate(step)
             sites = self.state.settings.committer
             assert (
-                commit == sites.decide(step, results, learning_rate=rate, previous=commit.previous, state=state).commit
+                commit
+                == sites.commit(Step(step, learning_rate=rate, previous=commit.previous, state=state), results).commit
             )
             state = commit.method_state
         return [attendance(commit, SITES) for commit in commits]

@@ -28,6 +28,7 @@ from zoray._core.memory.process_group import join_process_group, peer_failed
 from zoray._core.memory.zero3 import Zero3, partitioned_loading
 from zoray._core.optimizers.muon import Muon
 from zoray._core.recipe import Recipe, plain_recipe
+from zoray._core.records import Step
 from zoray._core.replica import Replica
 from zoray._core.snapshot import load_newest, save
 from zoray._core.step import Committer, Worker
@@ -137,7 +138,7 @@ def check_backprop(folder: Path, dtype: str, recipe: Recipe, **keys: Any) -> Non
         expected = [of_resident.run_pass(step, part) for part in (0, 1)]
         assert [(repr(one), one.sketches) for one in results] == [(repr(one), one.sketches) for one in expected]
         assert all(parameter.numel() == 0 and parameter.grad is None for parameter in model.parameters())
-        commit = committer.decide(step, from_all(results)[0], learning_rate=0.05, previous=bytes(32)).commit
+        commit = committer.commit(Step(step, learning_rate=0.05), from_all(results)[0]).commit
         sharded.apply(commit)
         resident.apply(commit)
         assert sharded.digest() == resident.digest() != before

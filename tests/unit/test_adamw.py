@@ -34,7 +34,7 @@ from zoray._core.memory.streamed import Streamed
 from zoray._core.memory_plan import ledger_bytes
 from zoray._core.optimizers import adamw
 from zoray._core.optimizers.adamw import AdamW, checked_device, trial_digest
-from zoray._core.records import NOT_FINITE
+from zoray._core.records import NOT_FINITE, Step
 from zoray._core.snapshot import load_newest
 from zoray._core.step import LocalRun
 from zoray.errors import NumericsError
@@ -168,7 +168,7 @@ def test_a_step_without_a_finite_pass_changes_nothing(tmp_path):
     last = next(run.steps())
     digest = run.replica.digest()
     keys = {"learning_rate": 0.1, "weight_decay": 0.1, "previous": last.hash, "state": last.method_state}
-    null = run.committer.decide(1, [NOT_FINITE] * 2, **keys).commit
+    null = run.committer.commit(Step(1, **keys), [NOT_FINITE] * 2).commit
     run.replica.apply(null)
     assert run.replica.digest() == digest and null.method_state == last.method_state
     assert len(null.encode()) == len(last.encode())
@@ -250,9 +250,9 @@ def test_robust_aggregation_withstands_a_huge_pass(how, tmp_path, monkeypatch):
     honest = measure(run)
     wrong = negated(replace(honest, sketches=replace(honest.sketches, scales=b"\xff" * len(honest.sketches.scales))))
     keys = {"learning_rate": 0.1, "previous": bytes(32)}
-    expected = run.committer.decide(0, [honest] * 4, **keys).commit
+    expected = run.committer.commit(Step(0, **keys), [honest] * 4).commit
     monkeypatch.setattr(slope_codec, "_CHUNK", 3)
-    update = run.committer.decide(0, [honest, wrong, honest, honest], **keys)
+    update = run.committer.commit(Step(0, **keys), [honest, wrong, honest, honest])
     assert update.commit == expected and update.outliers == 1
 
 

@@ -18,7 +18,7 @@ from zoray._core.config.load import dump, load
 from zoray._core.loading import load_model
 from zoray._core.recipe import make_recipe
 from zoray._core.records import Work
-from zoray._core.schema import changed, fixed_keys
+from zoray._core.schema.fixed import changed, fixed_keys
 from zoray.errors import ConfigError
 
 LORA = {"lora": {"r": 4, "target_modules": "all-linear"}}

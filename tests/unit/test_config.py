@@ -14,8 +14,10 @@ from hypothesis import strategies as st
 from docs.configuration import markdown
 from zoray._core.config.load import dump, load, with_memory
 from zoray._core.config.validation_errors import REMOVED_KEYS
-from zoray._core.schema import CausalLMTask, LabelWordsTask, RunConfig, changed, fixed_keys, with_rules_of
+from zoray._core.schema import RunConfig
+from zoray._core.schema.fixed import changed, fixed_keys, with_rules_of
 from zoray._core.schema.prompt import label_text
+from zoray._core.schema.tasks.supervised import CausalLMTask, LabelWordsTask
 from zoray.errors import ConfigError
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -45,7 +45,7 @@ def train(tmp_path, disturb):
 
 
 def test_the_coordinator_replies_during_each_sum(tmp_path, monkeypatch):
-    decide = Committer.decide
+    decide = Committer.commit
     replies = []
 
     def disturb(coordinator):
@@ -57,7 +57,7 @@ def test_the_coordinator_replies_during_each_sum(tmp_path, monkeypatch):
             assert replied.wait(30), "the event loop is blocked"
             return decide(*args, **keys)
 
-        monkeypatch.setattr(Committer, "decide", sum_after_a_reply)
+        monkeypatch.setattr(Committer, "commit", sum_after_a_reply)
 
     finish, rows = train(tmp_path, disturb)
     assert finish.reason == "done" and replies == rows == [0, 1, 2]

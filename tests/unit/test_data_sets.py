@@ -20,7 +20,7 @@ from zoray._core.config.load import dump, load
 from zoray._core.data.encoders.choices import choices_of
 from zoray._core.data.load import load_task
 from zoray._core.models.source import load_tokenizer
-from zoray._core.schema import fixed_keys
+from zoray._core.schema.fixed import fixed_keys
 from zoray.errors import ConfigError, DataError, ZorayError
 
 CHAT = {"messages": [{"role": "user", "content": "Day?"}, {"role": "assistant", "content": "Monday."}]}

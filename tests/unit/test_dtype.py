@@ -3,7 +3,7 @@
 import pytest
 
 from zoray._core.config.load import dump, load
-from zoray._core.schema import changed, with_rules_of
+from zoray._core.schema.fixed import changed, with_rules_of
 from zoray.errors import ConfigError
 
 

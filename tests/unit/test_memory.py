@@ -16,8 +16,8 @@ from tests.unit.helpers import commit_of
 from zoray._core.devices import out_of_memory
 from zoray._core.loading import load_model
 from zoray._core.memory.disk import is_on_disk, loading_to_disk
-from zoray._core.memory.shortage import shortage_error
 from zoray._core.memory.streamed import Streamed
+from zoray._core.memory_plan import shortage_error
 from zoray._core.replica import Replica
 from zoray._core.schema import RunConfig
 from zoray._core.snapshot import load_newest, save

@@ -15,6 +15,7 @@ from launch.preparing.plan import Machine
 from zoray._core import memory_plan as planning
 from zoray._core.memory_plan import host_bytes, needs, shapes_of
 from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import EngineKeys
 from zoray.errors import ResourceError
 
 GIB = 1 << 30
@@ -158,7 +159,7 @@ def test_a_gpu_that_cannot_hold_the_weights_twice_is_refused(monkeypatch: pytest
 
     def check(run: RunConfig, gpu_bytes: float) -> None:
         monkeypatch.setattr("torch.cuda.mem_get_info", lambda: (gpu_bytes, gpu_bytes))
-        planning.check_vllm_share(run.engine_keys)
+        planning.check_vllm_share(EngineKeys.of(run))
 
     weights = WEIGHTS // 2
     for run, factor in ((beside_torch(1), 2.2), (beside_torch(1, "--gpu-memory-utilization=0.9"), 9)):

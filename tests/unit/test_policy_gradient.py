@@ -12,7 +12,7 @@ from tests.unit.test_prompts import TOKENIZER, opened
 from tests.unit.test_rewards import FUNCTIONS, ROWS, TASK
 from zoray._core.protocol.messages import Item, Kind, Reply
 from zoray._core.protocol.wire import decode_reply, encode_reply
-from zoray._core.records import PassSketches
+from zoray._core.records import PassSketches, Step
 from zoray._core.rollouts.groups import with_samples
 from zoray._core.rollouts.sampling import prompt_tokens, sample
 from zoray._core.schema import RunConfig
@@ -155,7 +155,7 @@ def committed(run, results, **of_codec):
     """Return the gradient that a replica finds in the commit of these passes."""
     recipe = run.worker.recipe
     committer = Committer(replace(recipe, codec=replace(recipe.codec, **of_codec)))
-    return run.replica.optimizer.gradient(committer.decide(0, results, learning_rate=1e-3, previous=bytes(32)).commit)
+    return run.replica.optimizer.gradient(committer.commit(Step(0, learning_rate=1e-3), results).commit)
 
 
 def test_a_prompt_is_read_once_for_sampling_and_once_for_the_gradient(run):

@@ -21,6 +21,7 @@ from zoray._core.gradients.curator import RADIUS, clipped_sum
 from zoray._core.privacy.accounting import Terms, calibrated
 from zoray._core.privacy.budget import make_key
 from zoray._core.privacy.randomness import Secret
+from zoray._core.records import Step
 from zoray._core.step import LocalRun
 from zoray.errors import ConfigError, DataError
 
@@ -112,7 +113,7 @@ def test_epsilon_is_opacus_own_and_the_ledger_has_that_noise(tmp_path):
     squares = []
     for step in range(20):
         result = run.worker.run_pass(step, 0)
-        commit = run.committer.decide(step, [result], learning_rate=1e-3, previous=bytes(32), state=(step,)).commit
+        commit = run.committer.commit(Step(step, learning_rate=1e-3, state=(step,)), [result]).commit
         squares.append(float(state.gradient(commit).square().sum()) / run.replica.layout.numel)
         run.replica.apply(commit)
     terms = curator(run).budget.terms
@@ -132,7 +133,7 @@ def test_spsa_commits_slopes_with_that_noise(tmp_path):
     run = LocalRun(configure(tmp_path, **keys))
     run.worker.recipe.estimator.vectors = lambda *_: []
     result = run.worker.run_pass(0, 0)
-    commit = run.committer.decide(0, [result], learning_rate=1.0, previous=bytes(32)).commit
+    commit = run.committer.commit(Step(0, learning_rate=1.0), [result]).commit
     variance = np.square(commit.eta * np.array(commit.coefficients)).sum()
     assert variance == pytest.approx(curator(run).budget.terms.multiplier ** 2, rel=0.03)
 

@@ -12,6 +12,7 @@ from launch.results.evaluate import evaluate
 from tests.unit.private_runs import configure, notes, run_file, write_rows
 from zoray._core.identity import identify, ledger_header
 from zoray._core.privacy.key import make_key
+from zoray._core.records import Step
 from zoray._core.runs import RunFolder
 from zoray._core.step import LocalRun
 
@@ -34,7 +35,9 @@ def train(config):
         state = ()
         for step in range(config.max_steps):
             result = run.worker.run_pass(step, 0)
-            commit = run.committer.decide(step, [result], learning_rate=1e-3, previous=ledger.head, state=state).commit
+            commit = run.committer.commit(
+                Step(step, learning_rate=1e-3, previous=ledger.head, state=state), [result]
+            ).commit
             ledger.append(commit)
             run.replica.apply(commit)
             state = commit.method_state

@@ -23,7 +23,8 @@ from zoray._core.gradients.curator import RADIUS, clipped_sum, noised_sum
 from zoray._core.loading import load_model, make_trainable_file
 from zoray._core.privacy.budget import make_key
 from zoray._core.privacy.randomness import Secret
-from zoray._core.schema import RunConfig, changed, fixed_keys
+from zoray._core.schema import RunConfig
+from zoray._core.schema.fixed import changed, fixed_keys
 from zoray._core.step import LocalRun
 from zoray.errors import ConfigError
 

@@ -16,7 +16,7 @@ from zoray._core.data.private_rows import PrivateRows
 from zoray._core.gradients.curator import RADIUS, clipped_sum
 from zoray._core.privacy.key import make_key
 from zoray._core.privacy.randomness import Secret
-from zoray._core.schema import fixed_keys
+from zoray._core.schema.fixed import fixed_keys
 from zoray._core.step import LocalRun
 from zoray.errors import DataError
 

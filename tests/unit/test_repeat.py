@@ -14,7 +14,8 @@ from launch.training.train import Stopped
 from tests.unit.run_builder import BuiltRun, build_run, write_config
 from zoray._core.config.load import load
 from zoray._core.runs import RunFolder
-from zoray._core.schema import RunConfig, changed
+from zoray._core.schema import RunConfig
+from zoray._core.schema.fixed import changed
 from zoray._core.store.folder_lock import FolderLock
 from zoray.errors import ConfigError, DataError, RunError
 

@@ -9,7 +9,7 @@ from launch.jobs.submit import train_command
 from launch.training.tune import _load
 from tests.unit.advice import write_inputs
 from zoray._core.config.load import RunFile, dump, load
-from zoray._core.schema import changed
+from zoray._core.schema.fixed import changed
 from zoray.errors import ConfigError
 
 TEXTS = "model: model\noptimizer: adamw\ntask: {train: texts.jsonl, eval: texts.jsonl}\n"

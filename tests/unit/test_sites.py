@@ -12,7 +12,6 @@ from actors.cluster.autoscaler import request_machines
 from tests.conftest import SENTENCES, make_model
 from tests.unit.helpers import commit_of
 from tests.unit.test_render import render
-from zoray._core.ledger.attendance import attendance, with_attendance
 from zoray._core.ledger.commits import Commit
 from zoray._core.protocol.membership import (
     Launch,
@@ -25,6 +24,7 @@ from zoray._core.protocol.membership import (
     rebalance,
 )
 from zoray._core.schema import RunConfig
+from zoray._core.sites import attendance, with_attendance
 from zoray._core.step import LocalRun
 from zoray.errors import ConfigError
 

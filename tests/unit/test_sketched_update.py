@@ -16,7 +16,7 @@ from zoray._core.optimizers.muon import Muon, orthogonalize
 from zoray._core.protocol.messages import Item, Kind, Reply
 from zoray._core.protocol.wire import decode_reply, encode_reply
 from zoray._core.recipe import plain_recipe
-from zoray._core.records import PassResult, PassSketches
+from zoray._core.records import PassResult, PassSketches, Step
 from zoray._core.step import Committer
 from zoray._core.update.apply import apply_commits
 from zoray._core.update.reference import Shard
@@ -44,7 +44,7 @@ NOT_FINITE = PassResult((), 0.0, math.nan, sketches=PassSketches(0, b"", b""))
 def decide(*results, rate=0.01, ranks=RANKS, units=(1.0, 0.0, 1.0, 0.5), **keys):
     header = {"sketches": [[*pair, unit] for pair, unit in zip(ranks, units, strict=True)]}
     committer = Committer(plain_recipe(Muon(), len(results), 20_000).for_ledger(header))
-    return committer.decide(0, results, learning_rate=rate, previous=bytes(32), **keys)
+    return committer.commit(Step(0, learning_rate=rate, **keys), results)
 
 
 def commit_of(step):

@@ -22,7 +22,8 @@ from zoray._core.data.load import load_task
 from zoray._core.loading import load_model
 from zoray._core.models.source import load_tokenizer
 from zoray._core.replica import Replica
-from zoray._core.schema import RunConfig, SubspaceConfig
+from zoray._core.schema import RunConfig
+from zoray._core.schema.trainables import SubspaceConfig
 from zoray._core.trainables.subspace_bases import allocate_ranks, count_basis_examples, find_bases
 from zoray._core.trainables.subspace_layers import add_subspaces, subspaces_of
 from zoray.errors import ConfigError, DataError

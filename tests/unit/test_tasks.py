@@ -21,7 +21,8 @@ from zoray._core.data.encoders.supervised import CausalEncoder
 from zoray._core.data.examples import open_examples
 from zoray._core.data.load import load_task
 from zoray._core.forward.batch import IGNORED
-from zoray._core.schema import CausalLMTask, RunConfig
+from zoray._core.schema import RunConfig
+from zoray._core.schema.tasks.supervised import CausalLMTask
 from zoray.errors import DataError
 
 MODEL = Path(__file__).resolve().parents[1] / "model"

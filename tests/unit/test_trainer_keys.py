@@ -15,7 +15,7 @@ from launch.watching.status import show_summary
 from tests.unit.run_builder import build_run
 from zoray._core.config.load import dump, load
 from zoray._core.plan import _dealt
-from zoray._core.schema import changed, fixed_keys
+from zoray._core.schema.fixed import changed, fixed_keys
 from zoray.errors import ConfigError
 
 

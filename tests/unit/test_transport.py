@@ -22,7 +22,7 @@ from zoray._core.identity import Identity
 from zoray._core.protocol.membership import NodesSeen, NodeView
 from zoray._core.protocol.messages import Item, Kind, Reply
 from zoray._core.protocol.wire import decode_reply, encode_reply, encode_request
-from zoray._core.records import PassResult, PassSketches
+from zoray._core.records import PassResult, PassSketches, Step
 from zoray._core.schema import RunConfig
 from zoray._core.transport import records as r
 from zoray._core.transport.base import Link, Transport, explained
@@ -252,7 +252,7 @@ def test_replicas_join_and_train_without_ray(tmp_path):
                 items = [Item(Kind.PASS, step, part) for part in range(len(committer.passes))]
                 results = [await run(first.replica, item, ledger.records(0, step)) for item in items]
                 keys = {"learning_rate": config.rate_at(step), "previous": ledger.head, "state": state}
-                commit = committer.decide(step, results, weight_decay=config.weight_decay, **keys).commit
+                commit = committer.commit(Step(step, weight_decay=config.weight_decay, **keys), results).commit
                 assert commit.hash == expected.commit.hash
                 ledger.append(commit)
                 state = commit.method_state

@@ -37,7 +37,6 @@ class Batches:
         return [placed[id(batch)] for batch in batches]
 
     def of_evaluation(self, number: int) -> Batch:
-        """Return batch number `number` of an evaluation."""
         return self._on_device(self.task.eval_batch(number))
 
     def example(self, index: int) -> Batch:
@@ -62,7 +61,6 @@ class _Features(Batches):
         self._evaluations: dict[int, Batch] = {}
 
     def of_evaluation(self, number: int) -> Batch:
-        """Return the features of evaluation batch `number`."""
         if number not in self._evaluations:
             self._evaluations[number] = self._read_in_parts(super().of_evaluation(number))
         return self._evaluations[number]
@@ -79,7 +77,6 @@ class CachedFeatures(_Features):
         return self._features(self._examples(0)[: self._config.rows_read])
 
     def of_pass(self, step: int, number: int) -> list[Batch]:
-        """Return one batch, for all directions of the pass."""
         if number not in self._training:
             ids = self.task.longest_first(self._examples(number))
             rows = self._config.rows_read
@@ -103,7 +100,6 @@ class PrivateFeatures(_Features):
     """The examples of a private run, cached one by one. They stay in this process."""
 
     def first(self) -> Batch:
-        """Return the features of one example."""
         return self._read(super().first())
 
     def example(self, index: int) -> Batch:

@@ -64,7 +64,6 @@ class ParamSpec:
 
     @property
     def numel(self) -> int:
-        """Return the number of elements."""
         return self.rows * self.cols
 
     @property
@@ -256,7 +255,6 @@ class SketchLayout:
             self.basis_bytes = right.stop
 
     def packed_bases(self, step: int) -> Bytes:
-        """Return the bits of all bases of a step."""
         packed = np.empty(self.basis_bytes, np.uint8)
         for spec in self.specs.values() if self.basis_bytes else ():
             left, right = self._directions.packed_bases(step, spec.parameter, spec.ranks)

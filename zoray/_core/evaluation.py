@@ -21,7 +21,6 @@ class Metric:
     sign: int
 
     def value(self, loss: float) -> float:
-        """Return the metric at a loss."""
         return self.sign * loss + 0.0  # never -0.0
 
     def text(self, loss: float) -> str:

@@ -98,7 +98,7 @@ def load_placed(
 
     config = _with_own_dtype(config)
     labels = {"num_labels": num_labels, "id2label": id2label}
-    return _place(config.placement_keys, lambda: _load(config, labels, on_loaded))
+    return _place(PlacementKeys.of(config), lambda: _load(config, labels, on_loaded))
 
 
 def _place(keys: PlacementKeys, load: Callable[[], nn.Module]) -> tuple[nn.Module, MakeMemory]:

@@ -1,4 +1,4 @@
-"""How much memory a replica needs, from the shapes of its parameters alone: nothing is loaded.
+"""How much memory a replica needs, from the shapes of its parameters alone, and the advice when it runs out.
 
 The sum has four terms: the weights, the layers that are gathered for their use, the activations of one pass, and the
 libraries. On CPUs it is within 20 % of measured peaks (benchmarks/plan.py). The sizes of CUDA, the compiler and vLLM
@@ -11,17 +11,20 @@ import json
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from math import ceil, prod
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import psutil
+
 from zoray._core.engines.vllm_command import gpu_share_of, server_options
 from zoray._core.recipe import make_recipe
 from zoray._core.schema import RunConfig
-from zoray._core.schema.replica_keys import EngineKeys, ModelKeys
+from zoray._core.schema.replica_keys import EngineKeys, ModelKeys, PlacementKeys
 from zoray._core.schema.trainables import BIAS_AND_NORM, TrainableLora
-from zoray.errors import ResourceError
+from zoray.errors import ResourceError, reason
 
 Shapes = Mapping[str, tuple[int, ...]]
 """Shape of each parameter, by its name; tied parameters once."""
@@ -93,7 +96,7 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
     if on_gpu:
         need.device["CUDA context"] = CUDA
 
-    keys = config.engine_keys
+    keys = EngineKeys.of(config)
     memory = config.memory
     width = _BYTES_PER_NUMBER[config.dtype]
     weights = _weight_bytes(keys, shapes, width, memory.shards)
@@ -251,7 +254,7 @@ def _libraries(config: RunConfig) -> dict[str, int]:
     if config.compiled and config.memory.kind == "resident":
         sizes["torch.compile"] = _COMPILER + config.threads_per_replica * _COMPILER_WORKER
     if config.engine_rule.has_server:
-        sizes["vLLM's processes"] = _VLLM_SERVER + _vllm_workers(config.engine_keys) * _VLLM_WORKER
+        sizes["vLLM's processes"] = _VLLM_SERVER + _vllm_workers(EngineKeys.of(config)) * _VLLM_WORKER
         if not config.gpus_per_replica:
             sizes["vLLM's KV cache"] = _VLLM_CPU_CACHE
     return sizes
@@ -342,3 +345,42 @@ def _block_of(name: str) -> str:
     """Return the transformer block that a parameter belongs to, or else its module."""
     block = re.match(r".*?\.\d+\.", name)
     return block[0] if block else _module_of(name)
+
+
+def shortage_error(error: BaseException, config: PlacementKeys, who: str, loading: bool = False) -> ResourceError:
+    """Return an error with the sizes and with advice, for one that `out_of_memory` has recognized.
+
+    Args:
+        who: The process, its replica, and what it was doing.
+        loading: Whether the model was being loaded, so that activations are not the cause.
+    """
+    notes = getattr(error, "__notes__", ())  # of an example that does not fit alone
+    advice = "use a larger machine, fewer replicas on each, or another `memory` (`zoray plan` names changes that fit)"
+    if not loading:
+        sizes = config.plan.pass_sizes
+        key = next((key for key, size in sizes.items() if size > 1 and not notes), "task.max_length")
+        advice = f"a smaller {key} needs a new run. To keep this one, {advice}"
+    what = f"There is not enough memory for {who}: {_request(error)}; {_usage(config)}."
+    return ResourceError(" ".join([what, *notes]), where="memory", advice=advice)
+
+
+def _request(error: BaseException) -> str:
+    size = re.search(r"tried to allocate (\d+) bytes", str(error))
+    return f"{int(size[1]) / _GIB:.2f} GiB more were asked for" if size else reason(error)
+
+
+def _usage(config: PlacementKeys) -> str:
+    import torch
+
+    resident = psutil.Process().memory_info().rss
+    host = psutil.virtual_memory()
+    text = f"it takes {resident / _GIB:.2f} GiB of the machine's {_capacity(host.total, host.available)}"
+    if config.gpus_per_replica > 0 and torch.cuda.is_available():
+        with suppress(RuntimeError):  # a full GPU has no room for the context that asking needs
+            free, total = torch.cuda.mem_get_info()
+            text += f" and {torch.cuda.memory_reserved() / _GIB:.2f} GiB of the GPU's {_capacity(total, free)}"
+    return text
+
+
+def _capacity(total: int, free: int) -> str:
+    return f"{total / _GIB:.1f} ({free / _GIB:.1f} free)"

@@ -67,27 +67,22 @@ class ExamplePlan(Plan):
 
     @property
     def examples(self) -> int:
-        """Return the size of the step's batch."""
         return self.batch_size
 
     @property
     def rows(self) -> int:
-        """Return the number of examples in a pass."""
         return min(self.batch_size, self.pass_size)
 
     @property
     def pass_sizes(self) -> dict[str, int]:
-        """Return the one key that makes a pass smaller, with its value."""
         return {"per_pass_batch_size": self.rows}
 
     @property
     def perturbed_forwards(self) -> int:
-        """Return 0: a pass backpropagates."""
         return 0
 
     @property
     def first_rows(self) -> int:
-        """Return the size of `first_batch`."""
         return 1
 
     def batches(self, task: Task, step: int, part: int) -> list[Batch]:
@@ -123,7 +118,6 @@ class DirectionPlan(Plan):
 
     @property
     def passes(self) -> list[range]:
-        """Return the directions of each pass."""
         return _groups(self.directions, self.directions_per_pass)
 
     @property
@@ -133,7 +127,6 @@ class DirectionPlan(Plan):
 
     @property
     def rows(self) -> int:
-        """Return the number of examples for one direction."""
         return self.batch_size
 
     @property
@@ -174,7 +167,6 @@ class SharedBatchPlan(DirectionPlan):
 
     @property
     def distinct_examples(self) -> int:
-        """Return the size of the step's one batch."""
         return self.batch_size
 
     def batches(self, task: Task, step: int, part: int) -> list[Batch]:

@@ -17,18 +17,11 @@ from typing_extensions import TypeVar
 
 from zoray._core.codecs.base import Codec
 from zoray._core.codecs.scalars import ScalarCodec
+from zoray._core.gradients import private
 from zoray._core.gradients.backprop import Backprop
 from zoray._core.gradients.base import Estimator
 from zoray._core.gradients.hybrid import Hybrid, HybridCodec, HybridOptimizer, HybridPlan
 from zoray._core.gradients.losses import Likelihood, Loss
-from zoray._core.gradients.private import (
-    PrivateBackprop,
-    PrivateCodec,
-    PrivateDirectionPlan,
-    PrivateExamplePlan,
-    PrivateProbe,
-    PrivateSpsa,
-)
 from zoray._core.gradients.spsa import Spsa
 from zoray._core.ledger.header import Prepared
 from zoray._core.methods.descent import Mezo
@@ -100,7 +93,7 @@ def make_recipe(config: RunConfig) -> Recipe:
         ConfigError: The run is private, and an added estimator is not.
     """
     recipe = cast(type[Recipes], config.recipe_rules).recipe(config)
-    if config.privacy and not isinstance(recipe.codec, PrivateCodec):
+    if config.privacy and not isinstance(recipe.codec, private.PrivateCodec):
         advice = "Set optimizer to adamw, or estimator to spsa."
         raise ConfigError(f"Estimator {config.estimator} adds no noise.", where="privacy", advice=advice)
     return recipe
@@ -144,8 +137,13 @@ class BackpropRecipes(Recipes):
 
     @classmethod
     def plan(cls, config: RunConfig) -> Plan:
-        """Return passes of `per_pass_batch_size` examples."""
-        kind = PrivateExamplePlan if config.privacy else HybridPlan if config.lower_blocks == "spsa" else ExamplePlan
+        kind = (
+            private.PrivateExamplePlan
+            if config.privacy
+            else HybridPlan
+            if config.lower_blocks == "spsa"
+            else ExamplePlan
+        )
         balanced = optimizer_class(vars(config)).fast_passes and config.task.architecture == "causal"
         return kind(config.batch_size, config.per_pass_batch_size, config.seed, balanced)
 
@@ -168,8 +166,8 @@ class BackpropRecipes(Recipes):
         codec = optimizer.make_codec(config.bytes_per_step, config.aggregation, loss)
         text = f"backprop on {config.batch_size} examples per step, {optimizer.describe(config.bytes_per_step)}"
         if config.privacy:
-            private = PrivateProbe if config.trainable_rule.is_linear_probe else PrivateBackprop
-            return Recipe(plan, source, private(estimator, config), PrivateCodec(codec), optimizer, text)
+            noised = private.PrivateProbe if config.trainable_rule.is_linear_probe else private.PrivateBackprop
+            return Recipe(plan, source, noised(estimator, config), private.PrivateCodec(codec), optimizer, text)
         if config.lower_blocks == "spsa":
             hybrid = Hybrid(estimator, Spsa(config.epsilon, curvature=True))
             text += f", {len(plan.passes)} directions below the top {config.backprop_blocks} blocks"
@@ -178,7 +176,6 @@ class BackpropRecipes(Recipes):
 
     @classmethod
     def objective(cls, config: RunConfig) -> Objective | None:
-        """Return the loss's objective for evaluations."""
         return loss_class(vars(config)).from_config(config).objective()
 
     @classmethod
@@ -195,7 +192,6 @@ class BackpropRecipes(Recipes):
 
     @classmethod
     def check_private(cls, config: RunConfig) -> None:
-        """Refuse Muon."""
         if config.optimizer == "muon":
             what = "Privacy works with AdamW and with SPSA, not with muon."
             raise invalid("optimizer", what, "Set optimizer to adamw.")
@@ -209,7 +205,6 @@ class BackpropRecipes(Recipes):
 
     @classmethod
     def trainable(cls, given: Mapping[str, Any]) -> Any:
-        """Return `trainable` with the optimizer's defaults."""
         return optimizer_class(given).trainable(given.get("trainable"))
 
     @classmethod
@@ -219,7 +214,6 @@ class BackpropRecipes(Recipes):
 
     @classmethod
     def rate_for_model(cls, config: RunConfig, hidden_size: Callable[[], int]) -> float | None:
-        """Return the optimizer's default rate for the model's width."""
         return default_rate(vars(config), hidden_size())
 
     @classmethod
@@ -261,12 +255,10 @@ class SpsaRecipes(Recipes):
 
     @classmethod
     def plan(cls, config: RunConfig) -> Plan:
-        """Return the variant's plan."""
         return _variant(config).plan(config)
 
     @classmethod
     def recipe(cls, config: RunConfig) -> Recipe:
-        """Return the variant's stages."""
         return _variant(config).recipe(config)
 
     @classmethod
@@ -303,8 +295,7 @@ class TwoSidedRecipes(SpsaRecipes):
 
     @classmethod
     def plan(cls, config: RunConfig) -> Plan:
-        """Return passes of `directions_per_pass` directions."""
-        kind = PrivateDirectionPlan if config.privacy else cls.plan_class
+        kind = private.PrivateDirectionPlan if config.privacy else cls.plan_class
         sizes = config.directions, config.directions_per_pass, config.per_direction_batch_size
         return kind(*sizes, config.seed, cls.spsa.curvature)
 
@@ -317,7 +308,9 @@ class TwoSidedRecipes(SpsaRecipes):
         optimizer = MethodOptimizer(config.method_rule)
         text = f"{config.directions} directions × {config.per_direction_batch_size} examples per step"
         if config.privacy:
-            return Recipe(plan, Examples(), PrivateSpsa(estimator, config), PrivateCodec(codec), optimizer, text)
+            return Recipe(
+                plan, Examples(), private.PrivateSpsa(estimator, config), private.PrivateCodec(codec), optimizer, text
+            )
         return Recipe(plan, Examples(), estimator, codec, optimizer, text)
 
 

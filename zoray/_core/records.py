@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from itertools import compress
 from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar
 
-from zoray._core.ledger.commits import float32
+from zoray._core.ledger.commits import HASH_SIZE, float32
 from zoray._core.methods.base import State, mean, mean_square
 from zoray._core.methods.probes import ProbeResult, quantize
 
@@ -173,9 +173,9 @@ class Step(NamedTuple):
 
     number: int
     learning_rate: float
-    weight_decay: float
-    previous: bytes
-    state: State
+    weight_decay: float = 0.0
+    previous: bytes = bytes(HASH_SIZE)
+    state: State = ()
 
     def decay(self, loss: float) -> float:
         """Return the float32 factor of the weights. A step without a loss leaves them alone."""

@@ -2,18 +2,19 @@
 
 To the protocol, a site is an owner of items and replicas. It is away while it has no replica that replies. A step waits
 for it, and after `site_timeout` goes on without it. A site takes part in a step with all of its passes or with none, so
-the ledger depends on which sites took part, and on nothing else.
+the ledger depends on which sites took part, and on nothing else. A commit has one bit for each site, behind the
+method's state.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Protocol
 
-from zoray._core.ledger.attendance import attendance, own_state, with_attendance
-from zoray._core.ledger.commits import Commit
+from zoray._core.ledger.commits import Commit, make_commit
 from zoray._core.ledger.header import Header
 from zoray._core.methods.base import total
 from zoray._core.methods.probes import StepUpdate
@@ -26,11 +27,14 @@ from zoray._core.schema import RunConfig
 _SAID_AFTER = 10.0
 """Seconds of waiting for a site before the log says so. The status does at once."""
 
+_BITS = 24
+"""Bits of an integer that a float32 holds exactly."""
+
 
 class _OneSite(Commits, Protocol):
     """What `Sites` needs of a `Committer`."""
 
-    def commit(self, step: Step, results: Sequence[PassResult], shares: Sequence[float]) -> StepUpdate: ...
+    def commit(self, step: Step, results: Sequence[PassResult | None], shares: Sequence[float] = ()) -> StepUpdate: ...
 
 
 @dataclass(frozen=True)
@@ -55,30 +59,18 @@ class Sites:
         return tuple(site for site in self.weights for _ in self.committer.passes)
 
     def runs_alone(self, part: int) -> bool:
-        """Return whether the processes of a sharded replica cannot run a pass beside another."""
         return self.committer.runs_alone(part % len(self.committer.passes))
 
     def defect(self, part: int, result: PassResult) -> str | None:
-        """Describe what is malformed in the message of a pass, or return None."""
         return self.committer.defect(part % len(self.committer.passes), result)
 
-    def decide(
-        self,
-        step: int,
-        results: Sequence[PassResult | None],
-        *,
-        learning_rate: float,
-        previous: bytes,
-        weight_decay: float = 0.0,
-        state: tuple[float, ...] = (),
-    ) -> StepUpdate:
+    def commit(self, step: Step, results: Sequence[PassResult | None]) -> StepUpdate:
         """Commit the weighted results of the sites that took part. The passes of the others are None."""
         sites = list(self.weights)
         present = list(dict.fromkeys(site for site, result in zip(self.owners, results, strict=True) if result))
         whole = total([self.weights[site] for site in present])
         shares = [self.weights[site] / whole for site in present]
-        known = Step(step, learning_rate, weight_decay, previous, own_state(state, sites))
-        update = self.committer.commit(known, list(filter(None, results)), shares)
+        update = self.committer.commit(step._replace(state=own_state(step.state, sites)), results, shares)
         return replace(update, commit=with_attendance(update.commit, sites, present))
 
 
@@ -176,3 +168,31 @@ def _take_back(state: State, site: str, actions: list[Action]) -> None:
     state.left_out -= items
     state.work |= items
     state.queue += tuple(sorted(items))
+
+
+def with_attendance(commit: Commit, sites: Sequence[str], present: Collection[str]) -> Commit:
+    """Return the commit with the bits of the sites that are present. `sites` has all, in the order of their names."""
+    groups = (sites[first : first + _BITS] for first in range(0, len(sites), _BITS))
+    masks = [float(sum(1 << bit for bit, site in enumerate(group) if site in present)) for group in groups]
+    return make_commit(
+        commit.step,
+        commit.eta,
+        commit.decay,
+        commit.loss,
+        commit.coefficients,
+        commit.previous,
+        (*commit.method_state, *masks),
+        commit.sketches,
+        commit.slopes,
+    )
+
+
+def attendance(commit: Commit, sites: Sequence[str]) -> list[str]:
+    """Return the sites that took part in a commit."""
+    masks = commit.method_state[len(own_state(commit.method_state, sites)) :]
+    return [site for number, site in enumerate(sites) if int(masks[number // _BITS]) >> number % _BITS & 1]
+
+
+def own_state(state: tuple[float, ...], sites: Sequence[str]) -> tuple[float, ...]:
+    """Return the method's state without the sites' bits."""
+    return state[: -math.ceil(len(sites) / _BITS)]

@@ -73,43 +73,27 @@ class Worker:
 
 @dataclass(frozen=True)
 class Committer:
-    """Turns the messages of a step into its commit. It needs no model, and a recipe after `for_ledger`."""
+    """Turns the messages of a step into its commit. It is the protocol's `Commits`, for a recipe after `for_ledger`."""
 
     recipe: Recipe
 
     @cached_property
     def passes(self) -> list[range]:
-        """Return the directions or examples of each pass."""
         return self.recipe.plan.passes
 
     def runs_alone(self, part: int) -> bool:
-        """Return whether the processes of a sharded replica cannot run a pass beside another."""
         return self.recipe.plan.runs_alone(part)
 
     def defect(self, part: int, result: PassResult) -> str | None:
-        """Describe what is malformed in the message of a pass, or return None."""
         return self.recipe.codec.defect(result, self.passes[part])
 
-    def decide(
-        self,
-        step: int,
-        results: Sequence[PassResult | None],
-        *,
-        learning_rate: float,
-        previous: bytes,
-        weight_decay: float = 0.0,
-        state: State = (),
-    ) -> StepUpdate:
-        """Return the commit of a step, from the messages of all its passes in their order."""
-        return self.commit(Step(step, learning_rate, weight_decay, previous, state), list(filter(None, results)))
-
-    def commit(self, step: Step, results: Sequence[PassResult], shares: Sequence[float] = ()) -> StepUpdate:
-        """Return the commit of a step. `Codec.combine` describes the arguments.
+    def commit(self, step: Step, results: Sequence[PassResult | None], shares: Sequence[float] = ()) -> StepUpdate:
+        """Return the commit of a step. A pass that it does without is None, and `Codec.combine` describes `shares`.
 
         Raises:
             NumericsError: The update is too large for float32.
         """
-        combined = self.recipe.codec.combine(step.number, results, shares)  # 4: codec
+        combined = self.recipe.codec.combine(step.number, list(filter(None, results)), shares)  # 4: codec
         return self.recipe.optimizer.commit(step, combined)  # 5: optimizer; `Replica.apply` is its other half
 
 
@@ -130,9 +114,7 @@ def run_steps(
     state: State = ()
     for step, rate in enumerate(rates):
         results = [worker.run_pass(step, part) for worker in workers for part in range(len(worker.recipe.plan.passes))]
-        update = committer.decide(
-            step, results, learning_rate=rate, previous=previous, weight_decay=weight_decay, state=state
-        )
+        update = committer.commit(Step(step, rate, weight_decay, previous, state), results)
         workers[0].replica.apply(update.commit)
         previous = update.commit.hash
         state = update.commit.method_state
@@ -190,7 +172,6 @@ class LocalRun:
 
     @property
     def committer(self) -> Committer | Sites:
-        """Return what makes the commits."""
         committer = Committer(self.worker.recipe)
         weights = site_weights(self.config, [data.task.train_size for data in self._data])
         return Sites(committer, weights) if weights else committer

@@ -187,6 +187,11 @@ class Estimator(EstimatorRules[RunConfig]):
     ) -> StepUpdate:
         """Return the commit of a step, from the results of its passes in their order."""
 
+    def commit(self, step: Step, results: Sequence[Any]) -> StepUpdate:
+        """Call `decide`, for the state machine."""
+        keywords = step._asdict()
+        return self.decide(keywords.pop("number"), results, **keywords)
+
     def defect(self, part: int, result: PassResult) -> str | None:
         """Describe what is malformed in a result, or return None. A program's own `decide` may expect anything."""
         return None
@@ -756,8 +761,7 @@ class _ItsCommits(OptimizerStage[tuple[Estimator, Sequence[PassResult]]]):
 
     def commit(self, step: Step, combined: tuple[Estimator, Sequence[PassResult]]) -> StepUpdate:
         estimator, results = combined
-        keywords = step._asdict()
-        return estimator.decide(keywords.pop("number"), results, **keywords)
+        return estimator.commit(step, results)
 
     def make_state(self, memory: WeightStore) -> Any:
         return self.estimator.make_state(memory)

@@ -6,14 +6,14 @@ from zoray._core.schema.fixed import changed, fixed_keys, with_rules_of
 from zoray._core.schema.keys import TrackerName
 from zoray._core.schema.memory import MemoryConfig
 from zoray._core.schema.run import RunConfig
-from zoray._core.schema.tasks import (
+from zoray._core.schema.tasks import TaskConfig
+from zoray._core.schema.tasks.reward import RewardTask
+from zoray._core.schema.tasks.supervised import (
     CausalLMTask,
     ClassificationTask,
     GenerationTask,
     LabelWordsTask,
     MultipleChoiceTask,
-    RewardTask,
-    TaskConfig,
 )
 from zoray._core.schema.trainables import LoraConfig, SubspaceConfig, TrainableCore, TrainableLora, TrainableSubspace
 

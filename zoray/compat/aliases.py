@@ -24,12 +24,6 @@ from typing import Any
 from zoray._core.evaluation import LOSS, REWARD
 
 TABLE: dict[str, dict[str, Any]] = tomllib.loads(Path(__file__).with_suffix(".toml").read_text("utf-8"))
-_PENDING = [tomllib.loads(path.read_text("utf-8")) for path in Path(__file__).parent.glob("pending-*.toml")]
-for _table in _PENDING:
-    for _name, _entry in _table.items():
-        for _kind, _values in _entry.items() if _name != "moved" else ():
-            _old = TABLE.setdefault(_name, {}).get(_kind)
-            TABLE[_name][_kind] = _old | _values if isinstance(_old, dict) else _values
 _ROOT = Path(__file__).parents[2]
 
 
@@ -44,10 +38,7 @@ def install() -> None:
 @functools.cache
 def _moved() -> dict[str, str]:
     """Return moved.toml, which only programs with old names need."""
-    moved = tomllib.loads(Path(__file__).with_name("moved.toml").read_text("utf-8"))
-    for table in _PENDING:
-        moved |= table.get("moved", {})
-    return {old: new for old, new in moved.items() if new}
+    return tomllib.loads(Path(__file__).with_name("moved.toml").read_text("utf-8"))
 
 
 def former_submodule(package: str, name: str) -> ModuleType:

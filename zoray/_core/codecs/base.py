@@ -94,20 +94,16 @@ class WrappingCodec(Codec[_Measured, Combined], Generic[_Measured, Combined, _In
     inner: _Inner
 
     def prepare(self, replica: Replica, unreached: Collection[str]) -> Prepared:
-        """Prepare the inner codec."""
         return self.inner.prepare(replica, unreached)
 
     def for_ledger(self, header: Prepared) -> Self:
-        """Return the codec with what was recorded when the run began."""
         return replace(self, inner=self.inner.for_ledger(header))
 
     def commit_bytes(self, weights: int) -> int:
-        """Return the bytes of the inner codec."""
         return self.inner.commit_bytes(weights)
 
     @property
     def decoder(self) -> Decoder | None:
-        """Return the inner codec's decoder."""
         return self.inner.decoder
 
 
@@ -180,7 +176,6 @@ class GradientCodec(Codec[Gradient, StepGradient[Values]]):
 
     @property
     def decoder(self) -> Decoder | None:
-        """Return this codec."""
         return self
 
     def prepare(self, replica: Replica, unreached: Collection[str]) -> Prepared:
@@ -189,7 +184,6 @@ class GradientCodec(Codec[Gradient, StepGradient[Values]]):
         return {"sketches": [[*pair, unit] for pair, unit in zip(ranks, units, strict=True)]}
 
     def for_ledger(self, header: Prepared) -> Self:
-        """Return the codec with the shapes that the run began with."""
         return replace(self, shapes=Shapes(recorded_ranks(header), tuple(unit for *_, unit in header["sketches"])))
 
     def encode(self, replica: Replica, step: int, measured: Gradient) -> PassResult:
@@ -204,7 +198,6 @@ class GradientCodec(Codec[Gradient, StepGradient[Values]]):
         return result if math.isnan(measured.spread) else replace(result, spread=float32(measured.spread))
 
     def defect(self, result: PassResult, members: range) -> str | None:
-        """Check the message of a backward pass."""
         sketches = result.sketches
         if result.slopes:
             return f"{len(result.slopes)} slopes for 0 directions"

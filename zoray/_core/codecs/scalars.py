@@ -27,7 +27,6 @@ class ScalarCodec(Codec[list[ProbeResult], list[ProbeResult]]):
     directions: int
 
     def encode(self, replica: Replica, step: int, measured: list[ProbeResult]) -> PassResult:
-        """Round the slopes to bytes."""
         return PassResult.of(measured)
 
     def defect(self, result: PassResult, members: range) -> str | None:
@@ -39,7 +38,6 @@ class ScalarCodec(Codec[list[ProbeResult], list[ProbeResult]]):
         return None if is_size(result.scale) else f"the scale {result.scale}"
 
     def combine(self, step: int, results: Sequence[PassResult], shares: Sequence[float] = ()) -> list[ProbeResult]:
-        """Return the slope along each of the step's directions."""
         if shares:
             passes = len(results) // len(shares)
             results = [mean_pass(results[part::passes], shares) for part in range(passes)]

@@ -63,7 +63,6 @@ class SketchCodec(GradientCodec[SummedSketches]):
         return Shapes(*plan_sketches(replica, self.budget, unreached))
 
     def rounded(self, replica: Replica, step: int, values: torch.Tensor, loss: float, targets: int) -> PassResult:
-        """Round each sketch to bytes."""
         sketches = rounded_sketches(values, self.shapes.ranks, targets)
         return NOT_FINITE if sketches is None else PassResult((), 0.0, loss, sketches=sketches)
 
@@ -75,7 +74,6 @@ class SketchCodec(GradientCodec[SummedSketches]):
         return None if has_valid_scales else "a scale that is negative or not finite"
 
     def mean(self, step: int, passes: Sequence[Weighted], scale: float) -> tuple[SummedSketches, int]:
-        """Add the passes."""
         summed, outliers = aggregate(list(map(repeated, passes)), self.shapes.ranks, self.aggregation)
         targets = sum(weighted.targets for weighted in passes)
         return SummedSketches(self.shapes, summed, scale / max(1, targets)), outliers
@@ -85,7 +83,6 @@ class SketchCodec(GradientCodec[SummedSketches]):
         return self.budget
 
     def decoded(self, sketches: PassSketches) -> Floats:
-        """Return the entries of all sketches."""
         scales = np.frombuffer(sketches.scales, "<f4").astype(np.float64).repeat(self._sizes)
         return scales * np.frombuffer(sketches.slopes, np.int8)
 

@@ -138,11 +138,9 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
         return MeanSlopes(RoundedSlopes(self.bits, b"".join(scales), b"".join(packed)), rms), outliers
 
     def commit_bytes(self, weights: int) -> int:
-        """Return the bytes of the slopes and their scales."""
         return Rounding(self.bits).total_bytes(weights)
 
     def decoded(self, sketches: PassSketches) -> npt.NDArray[np.float64]:
-        """Return the slopes."""
         return Rounding(self.bits).values(sketches, range(len(sketches.scales)), 1.0).astype(np.float64).reshape(-1)
 
     def rounded_error(self, error: float) -> float:
@@ -240,7 +238,6 @@ class Arrays:
         return table.take(indices, axis=0)
 
     def to_bytes(self, values: Array) -> bytes:
-        """Return the bytes of an array."""
         return bytes(values.tobytes())
 
 
@@ -254,17 +251,14 @@ class TorchArrays(Arrays):
         self._device = device
 
     def put(self, array: Table) -> Array:
-        """Copy an array to the device."""
         return self.library.from_numpy(array.copy()).to(self._device)
 
     def look_up(self, table: Table, indices: Array) -> Array:
-        """Return the rows of a table at flat uint8 indices."""
         if self._device.type == "cpu":  # NumPy is several times faster for rows this short
             return self.library.from_numpy(super().look_up(table, indices.numpy()))
         return self.put(table).index_select(0, indices.int())
 
     def to_bytes(self, values: Array) -> bytes:
-        """Copy a tensor's bytes to the host."""
         return super().to_bytes(values.cpu().numpy())
 
 

@@ -18,8 +18,9 @@ from zoray._core.data.parallel import row_chunks
 from zoray._core.data.source import Cells, Row, read_rows
 from zoray._core.files import File
 from zoray._core.models.source import load_tokenizer
-from zoray._core.schema import CausalLMTask, RunConfig
-from zoray._core.schema.tasks import TaskSection
+from zoray._core.schema import RunConfig
+from zoray._core.schema.tasks.base import TaskSection
+from zoray._core.schema.tasks.supervised import CausalLMTask
 from zoray._core.versions import versioned
 from zoray.errors import ModelError
 

@@ -19,9 +19,10 @@ from zoray._core.data.labels import is_score, label_key
 from zoray._core.data.parallel import row_chunks
 from zoray._core.data.source import CONTINUED, Cells, find_column, find_files, read_rows
 from zoray._core.files import File
-from zoray._core.schema import ClassificationTask, RunConfig
-from zoray._core.schema.tasks import TaskSection, section_of
-from zoray._core.schema.tasks.base import FORM_KEYS
+from zoray._core.schema import RunConfig
+from zoray._core.schema.tasks import section_of
+from zoray._core.schema.tasks.base import FORM_KEYS, TaskSection
+from zoray._core.schema.tasks.supervised import ClassificationTask
 from zoray._core.versions import versioned
 from zoray.errors import ConfigError, DataError, shorten
 
@@ -57,7 +58,6 @@ class Form(NamedTuple):
 
     @property
     def section(self) -> TaskSection:
-        """Return a task that reads this form."""
         return section_of(self.keys).model_construct(**self.keys)
 
 

@@ -24,12 +24,12 @@ from zoray._core.files import File, exists
 from zoray._core.functions import has_module
 from zoray._core.registry import TASKS
 from zoray._core.schema.defaults import rules_for
-from zoray._core.schema.paths import Paths, listed
 from zoray._core.schema.privacy import hiding_key
 from zoray._core.schema.reward_keys import imply_kind
 from zoray._core.schema.run import MAX_DEFAULT_STEPS, RunConfig
+from zoray._core.schema.section import Paths, listed
 from zoray._core.schema.sites import AT_SITES
-from zoray._core.schema.tasks import ClassificationTask, LabelWordsTask
+from zoray._core.schema.tasks.supervised import ClassificationTask, LabelWordsTask
 from zoray.errors import ConfigError, DataError, ModelError, shorten
 
 _log = logging.getLogger(__name__)

@@ -16,14 +16,14 @@ from zoray._core.config.other_trainers.source import THEIR_SECTIONS, Advice, Sou
 from zoray._core.config.other_trainers.table import RULES, VALUE_RULES, advise, rule_for
 from zoray._core.config.recognize import KINDS
 from zoray._core.config.yaml12 import Document, Keys
-from zoray._core.registry import OPTIMIZERS, TRAINABLES
+from zoray._core.registry import OPTIMIZERS, TASKS, TRAINABLES
 from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
 from zoray._core.schema.names import meant
 from zoray._core.schema.privacy import PrivacyConfig
 from zoray._core.schema.reward_keys import GRPO_RUN_KEYS, GRPO_TASK_KEYS
 from zoray._core.schema.run import RunConfig
 from zoray._core.schema.sites import SiteConfig
-from zoray._core.schema.tasks import TASKS, section_of, task_tag
+from zoray._core.schema.tasks import section_of, task_tag
 from zoray._core.schema.templates import TEMPLATES
 from zoray._core.schema.trainables import CORE, LoraConfig, SubspaceConfig
 from zoray.errors import ConfigError

@@ -35,8 +35,8 @@ from zoray._core.forward.score import ACCURACY, F1, Score
 from zoray._core.functions import import_function, source_digests
 from zoray._core.ledger.header import Prompting
 from zoray._core.models.source import padding_id
-from zoray._core.schema.paths import Paths, named
-from zoray._core.schema.tasks import TaskSection
+from zoray._core.schema.section import Paths, named
+from zoray._core.schema.tasks.base import TaskSection
 from zoray.errors import DataError
 
 if TYPE_CHECKING:

@@ -66,7 +66,6 @@ class Examples:
         self._values = {name: tensors[name] for name in self._offsets}
 
     def __len__(self) -> int:
-        """Return the number of examples."""
         return len(next(iter(self._offsets.values()))) - 1
 
     def sizes(self, name: str, examples: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:

@@ -6,7 +6,7 @@ from typing import TypeVar
 
 from zoray._core.data.source import read_rows
 from zoray._core.files import File
-from zoray._core.schema.tasks import TaskSection
+from zoray._core.schema.tasks.base import TaskSection
 from zoray.errors import DataError
 
 _Section = TypeVar("_Section", bound=TaskSection)

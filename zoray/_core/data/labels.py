@@ -10,7 +10,7 @@ from typing import Any
 
 from zoray._core.data.cells import as_texts, sole_item
 from zoray._core.schema.prompt import label_text
-from zoray._core.schema.tasks import LabelWordsTask
+from zoray._core.schema.tasks.supervised import LabelWordsTask
 from zoray._core.versions import versioned
 from zoray.errors import DataError, shorten
 

@@ -29,7 +29,7 @@ from zoray._core.data.tokens import Example
 from zoray._core.files import File, resolved, shown
 from zoray._core.ledger.header import Prompting
 from zoray._core.privacy.rows import HASH_BYTES, RowHashes
-from zoray._core.schema.paths import Paths
+from zoray._core.schema.section import Paths
 from zoray._core.schema.sites import data_section
 from zoray.errors import DataError, ModelError, shorten
 

@@ -42,9 +42,9 @@ from zoray._core.data.readers.json_rows import read_json
 from zoray._core.data.readers.spreadsheet import open_sheets, read_workbook
 from zoray._core.data.readers.streams import open_text, suffix
 from zoray._core.files import File
-from zoray._core.schema.paths import Paths, listed
+from zoray._core.schema.section import Paths, listed
 from zoray._core.schema.sites import AT_SITES
-from zoray._core.schema.tasks import CellKind
+from zoray._core.schema.tasks.base import CellKind
 from zoray._core.versions import versioned
 from zoray.errors import ConfigError, DataError, reason, shorten
 

@@ -14,7 +14,7 @@ from zoray._core.data.source import Row, find_files
 from zoray._core.data.tokens import Example
 from zoray._core.files import File
 from zoray._core.ledger.header import Prompting
-from zoray._core.schema.paths import Paths
+from zoray._core.schema.section import Paths
 
 
 class Split:

@@ -27,7 +27,7 @@ class Engine(EngineRules[RunConfig]):
 
     @cached_property
     def _keys(self) -> EngineKeys:
-        return self.config.engine_keys
+        return EngineKeys.of(self.config)
 
     def load_base(self, labels: Mapping[str, Any]) -> Checkpoint:
         """Load the base model, as far as a replica has it. `labels` are the arguments of `load_checkpoint`."""

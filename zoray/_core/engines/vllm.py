@@ -41,7 +41,6 @@ class _WithServer(Engine):
     has_server = True
 
     def check(self) -> None:
-        """Refuse what vLLM cannot run."""
         config = self.config
         rank = config.trainable_rule.lora_rank
         if rank is None or rank > _MAX_RANK:
@@ -56,7 +55,6 @@ class _WithServer(Engine):
             raise invalid("quantization", "With engine: vllm, vLLM has the weights.", advice)
 
     def processes(self) -> list[psutil.Process]:
-        """Return the processes of this replica's vLLM server."""
         from zoray._core.engines.vllm_server import engine_processes
 
         return engine_processes()

@@ -18,11 +18,11 @@ from zoray._core.directions import Directions
 from zoray._core.engines.vllm_server import VllmServer
 from zoray._core.forward.batch import Batch, count_rows, join_batches, split_batch
 from zoray._core.forward.loss import RowLosses
+from zoray._core.forward.modules import linear_shape
 from zoray._core.forward.slots import Point, Slots
 from zoray._core.memory.blocks import transformer_blocks
 from zoray._core.methods.probes import MeanLoss
 from zoray._core.models.checkpoint import align, load_checkpoint, meta_model
-from zoray._core.models.linear import linear_shape
 from zoray._core.models.quantized import can_dequantize, load_quantized
 from zoray._core.models.quiet import quiet
 from zoray._core.models.source import digest_of_weights

@@ -103,7 +103,6 @@ class ModelLoss:
         return results[0]
 
     def run(self, batch: Batch, with_labels: bool = False) -> Any:
-        """Return the model's output."""
         inputs: dict[str, Any] = {
             name: tensor for name, tensor in batch.items() if name not in _NO_INPUTS and not name.startswith("_")
         }

@@ -1,4 +1,4 @@
-"""What passes need to run a module in another way than its own `forward`."""
+"""Modules of any library: replacing their `forward`, and the shapes and exact products of linear layers."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+import torch
 from torch import nn
 
 
@@ -30,3 +31,18 @@ def is_conv1d(module: nn.Module) -> bool:
     """Return whether a module is GPT-2's `Conv1D`: a linear layer whose weight is stored (in, out)."""
     library = sys.modules.get("transformers.pytorch_utils")  # without transformers there is none
     return library is not None and type(module).forward is library.Conv1D.forward
+
+
+def ordered_product(left: torch.Tensor, right: torch.Tensor) -> torch.Tensor:
+    """Return left @ right, added up term by term. BLAS chooses its order and its fused multiply-adds by the CPU."""
+    total = left.new_zeros(len(left), right.shape[1])
+    for column, row in zip(left.t(), right, strict=True):
+        total += torch.outer(column, row)
+    return total
+
+
+def linear_shape(module: Any) -> tuple[int, int] | None:
+    """Return the shape (out, in) of a linear layer, quantized or not, or None for other modules."""
+    if is_conv1d(module):
+        return module.nf, module.nx
+    return (module.out_features, module.in_features) if hasattr(module, "in_features") else None

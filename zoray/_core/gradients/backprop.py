@@ -70,7 +70,6 @@ class Backprop(Estimator[Samples, Gradient]):
         return prepared
 
     def for_ledger(self, header: Prepared) -> Self:
-        """Return the estimator with the ranks and the packing that the run began with."""
         return replace(self, ranks=recorded_ranks(header), packed=header.get("packed", False))
 
     def measure(self, replica: Replica, work: Work, source: Source[Samples]) -> Gradient:
@@ -106,7 +105,6 @@ class Backprop(Estimator[Samples, Gradient]):
 
     @property
     def has_own_evaluation(self) -> bool:
-        """Return whether the loss has an evaluation of its own."""
         return self.loss.has_own_evaluation
 
     def plain_pass(self, replica: Replica, batches: Sequence[Batch]) -> str:

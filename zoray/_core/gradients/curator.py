@@ -23,7 +23,8 @@ from zoray._core.privacy.budget import Budget
 from zoray._core.privacy.key import read_key
 from zoray._core.privacy.randomness import Secret
 from zoray._core.replica import Replica
-from zoray._core.schema import RunConfig, fixed_keys
+from zoray._core.schema import RunConfig
+from zoray._core.schema.fixed import fixed_keys
 
 Vectors = Callable[[list[Batch]], Iterable[torch.Tensor]]
 """A function from batches of single examples to their vectors, in any order, as matrices (examples, size)."""

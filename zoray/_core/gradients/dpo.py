@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Self
 
 from zoray._core.gradients.losses import Loss, PassLoss, require_adapter
 from zoray._core.rollouts.source import Compared, WithReference
-from zoray._core.schema import MultipleChoiceTask, RunConfig
+from zoray._core.schema import RunConfig
 from zoray._core.schema.section import invalid
+from zoray._core.schema.tasks.supervised import MultipleChoiceTask
 
 if TYPE_CHECKING:
     from zoray._core.forward.batch import Batch
@@ -29,7 +30,6 @@ class Dpo(Loss[Compared]):
 
     @classmethod
     def from_config(cls, config: RunConfig) -> Self:
-        """Return the loss of a run."""
         return cls() if config.beta is None else cls(config.beta)
 
     @classmethod
@@ -54,7 +54,6 @@ class Dpo(Loss[Compared]):
         return Preferences(self.beta)
 
     def source(self) -> WithReference:
-        """Return the source that adds the reference model's scores."""
         return WithReference()
 
     def compute(self, forward: Callable[[Batch], RowLosses], batch: Compared) -> PassLoss:

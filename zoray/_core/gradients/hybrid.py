@@ -44,7 +44,6 @@ class HybridPlan(ExamplePlan):
 
     @property
     def first_rows(self) -> int:
-        """Return the size of `first_batch`."""
         return self.rows
 
     def first_batch(self, task: Task) -> Batch:
@@ -70,12 +69,10 @@ class Hybrid(Estimator[Samples, tuple[Gradient, Probes]]):
         return set(lower_parameters(replica.model, self.upper.blocks, self.upper.model_rules))
 
     def prepare(self, replica: Replica, data: Data, header: Prepared) -> Prepared:
-        """Get ready for both kinds of slopes."""
         replica.run_self_check(data.first(), perturbed=self.unreached(replica))
         return self.upper.prepare(replica, data, header)
 
     def for_ledger(self, header: Prepared) -> Self:
-        """Return the estimator with the ranks that the run began with."""
         return replace(self, upper=self.upper.for_ledger(header))
 
     def measure(self, replica: Replica, work: Work, source: Source[Samples]) -> tuple[Gradient, Probes]:
@@ -84,12 +81,10 @@ class Hybrid(Estimator[Samples, tuple[Gradient, Probes]]):
         return gradient, self.lower.probes(replica, work.step, [work.part], work.batches)
 
     def evaluate(self, replica: Replica, batch: Batch) -> RowLosses:
-        """Evaluate as backprop does."""
         return self.upper.evaluate(replica, batch)
 
     @property
     def has_own_evaluation(self) -> bool:
-        """Return whether the loss has an evaluation of its own."""
         return self.upper.has_own_evaluation
 
     def plain_pass(self, replica: Replica, batches: Sequence[Batch]) -> str:
@@ -107,14 +102,12 @@ class HybridCodec(WrappingCodec[tuple[Gradient, Probes], tuple[StepGradient[Valu
         return replace(PassResult.of(probes), loss=upper.loss, sketches=upper.sketches)
 
     def defect(self, result: PassResult, members: range) -> str | None:
-        """Check both parts."""
         lower = ScalarCodec(1).defect(replace(result, sketches=None), range(1))
         return lower or self.inner.defect(replace(result, slopes=()), members)
 
     def combine(
         self, step: int, results: Sequence[PassResult], shares: Sequence[float] = ()
     ) -> tuple[StepGradient[Values], Probes]:
-        """Combine each part by itself."""
         return self.inner.combine(step, results, shares), ScalarCodec(len(results)).combine(step, results, shares)
 
 
@@ -130,7 +123,6 @@ class HybridOptimizer(Optimizer[tuple[StepGradient[Values], Probes]], Generic[Va
     first_rate: float
 
     def commit(self, step: Step, combined: tuple[StepGradient[Values], Probes]) -> StepUpdate:
-        """Return one commit with both updates."""
         gradient, probes = combined
         upper = self.upper.commit(step._replace(state=()), gradient)
         rate = Curvature.default_learning_rate * step.learning_rate / self.first_rate if self.first_rate else 0.0

@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Self, cast
 from zoray._core.gradients.losses import Loss, PassLoss, require_adapter
 from zoray._core.records import PassResult
 from zoray._core.rollouts.groups import Groups, Rollouts, TrainedRows
-from zoray._core.schema import RewardTask, RunConfig
+from zoray._core.schema import RunConfig
 from zoray._core.schema.section import invalid
+from zoray._core.schema.tasks.reward import RewardTask
 from zoray._core.versions import versioned
 
 if TYPE_CHECKING:
@@ -51,7 +52,6 @@ class PolicyGradient(Loss[Rollouts]):
 
     @classmethod
     def from_config(cls, config: RunConfig) -> Self:
-        """Return the loss of a run."""
         task = cast(RewardTask, config.task)
         scale = config.scale_rewards
         masks = config.mask_truncated_completions
@@ -76,7 +76,6 @@ class PolicyGradient(Loss[Rollouts]):
                 raise invalid("scale_rewards", what, "Set it to group or none, or leave beta out.")
 
     def source(self) -> Groups:
-        """Return the source that samples and scores groups."""
         floor = _SMALLEST_DEVIATION if self.scale_rewards == "group" else None
         return Groups(self.samples, self.temperature, floor, self.mask_truncated_completions, bool(self.beta))
 

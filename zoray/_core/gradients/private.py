@@ -51,7 +51,6 @@ class PrivateExamplePlan(ExamplePlan):
 
     @property
     def passes(self) -> list[range]:
-        """Return the one pass."""
         return [range(self.batch_size)]
 
     def batches(self, task: Task, step: int, part: int) -> list[Batch]:
@@ -66,7 +65,6 @@ class PrivateDirectionPlan(DirectionPlan):
 
     @property
     def passes(self) -> list[range]:
-        """Return the one pass."""
         return [range(self.directions)]
 
     @property
@@ -84,7 +82,6 @@ class PrivateDirectionPlan(DirectionPlan):
         return []
 
     def first_batch(self, task: Task) -> Batch:
-        """Return a few examples."""
         return task.batch(task.first(0, self.rows))
 
 
@@ -121,7 +118,6 @@ class Private(Estimator[Samples, PrivateSum[Measured]]):
         """Return the noised mean of the vectors as the inner estimator's result."""
 
     def narrow(self, model: nn.Module, new: Sequence[str]) -> None:
-        """Freeze what the inner estimator does not train."""
         self.inner.narrow(model, new)
 
     def prepare(self, replica: Replica, data: Data, header: Prepared) -> Prepared:
@@ -154,12 +150,10 @@ class Private(Estimator[Samples, PrivateSum[Measured]]):
         return PrivateSum(curator.budget, secret.name(), self.of_mean(work.step, mean))
 
     def evaluate(self, replica: Replica, batch: Batch) -> RowLosses:
-        """Evaluate public data, as the inner estimator does."""
         return self.inner.evaluate(replica, batch)
 
     @property
     def has_own_evaluation(self) -> bool:
-        """Return whether the loss has an evaluation of its own."""
         return self.inner.has_own_evaluation
 
     def plain_pass(self, replica: Replica, batches: Sequence[Batch]) -> str:
@@ -209,7 +203,6 @@ class PrivateBackprop(Private[Samples, Gradient]):
             yield sketcher.determinism.run(batch_device(batch), run)
 
     def size(self, replica: Replica) -> int:
-        """Return the number of trained weights."""
         return replica.layout.numel
 
     def of_mean(self, step: int, mean: torch.Tensor) -> Gradient:
@@ -233,7 +226,6 @@ class PrivateProbe(PrivateBackprop[Samples]):
         return Private.prepare(self, replica, data, header)
 
     def vectors(self, replica: Replica, source: Source[Samples], examples: Sequence[Batch]) -> Iterator[torch.Tensor]:
-        """Yield the probe's gradients."""
         from zoray._core.forward.batch import join_batches
 
         row_gradients = cast("Callable[[Batch], torch.Tensor]", replica.model.row_gradients)
@@ -257,7 +249,6 @@ class PrivateSpsa(Private["Batch", list[ProbeResult]]):
             yield torch.tensor([[probe.slope for part in probes for probe in part]]) / math.sqrt(self.size(replica))
 
     def size(self, replica: Replica) -> int:
-        """Return the number of directions."""
         return self._config.directions
 
     def of_mean(self, step: int, mean: torch.Tensor) -> list[ProbeResult]:

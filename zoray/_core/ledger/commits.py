@@ -155,7 +155,7 @@ class Commit:
         coefficients: One int8 value per direction of the step.
         previous: Hash of the commit before, or of the ledger's header (32 bytes).
         hash: SHA-256 of `previous` and the record (32 bytes).
-        method_state: The float32 values from which the method continues (see `zoray._core.methods`).
+        method_state: The float32 values from which the method continues.
         sketches: The update from backward passes; None with SPSA.
         slopes: The gradient if the optimizer runs on the replicas, and None otherwise.
     """

@@ -17,7 +17,6 @@ class Mezo(Method):
     """c_k = g_k: plain SGD (Malladi et al. 2023, arXiv 2305.17333). The paper's rates are 1e-7 to 1e-6, by model."""
 
     def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
-        """Return the slopes themselves."""
         return list(slopes.values), ()
 
 

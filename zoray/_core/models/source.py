@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zoray._core.models.bucket import WEIGHT_SUFFIXES, local_name, require_config
-from zoray._core.models.bucket import list_files as list_files
 from zoray._core.models.quiet import quiet
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import SourceKeys

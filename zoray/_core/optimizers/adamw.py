@@ -108,7 +108,6 @@ class SlopeOptimizer(GradientOptimizer[MeanSlopes]):
 
     @classmethod
     def from_config(cls, config: RunConfig) -> Self:
-        """Return the optimizer of a run."""
         return cls(config.slope_bits, config.max_grad_norm, config.seed)
 
     @classmethod
@@ -139,7 +138,6 @@ class SlopeOptimizer(GradientOptimizer[MeanSlopes]):
             raise invalid("trainable", what, "Leave trainable out for LoRA, or set optimizer to muon for all weights.")
 
     def describe(self, budget: int) -> str:
-        """Name the optimizer and the bits."""
         return f"{type(self).__name__} on {self.bits}-bit slopes"
 
     def memory_bytes(self, weights: int) -> int:
@@ -147,7 +145,6 @@ class SlopeOptimizer(GradientOptimizer[MeanSlopes]):
         return 4 * (len(self.moments) + _WORKING_COPIES) * weights
 
     def make_codec(self, budget: int, aggregation: Aggregation, loss: StepScale) -> GradientCodec[MeanSlopes]:
-        """Return the codec of whole gradients."""
         return SlopeCodec(loss=loss, aggregation=aggregation, bits=self.bits, seed=self.seed)
 
     def commit(self, step: Step, combined: StepGradient[MeanSlopes]) -> StepUpdate:
@@ -203,7 +200,6 @@ class AdamW(SlopeOptimizer):
 
     @classmethod
     def from_config(cls, config: RunConfig) -> Self:
-        """Return the optimizer of a run."""
         optimizer = super().from_config(config)
         return replace(optimizer, beta1=config.adam_beta1, beta2=config.adam_beta2, epsilon=config.adam_epsilon)
 
@@ -267,7 +263,6 @@ class Moments(OptimizerState):
         """Accept commits with gradients. Each is checked when it is applied."""
 
     def apply(self, commits: Sequence[Commit], memory: WeightStore) -> None:
-        """Make the steps of consecutive commits."""
         self.update(commits, list(memory.shards()))
 
     def update(self, commits: Sequence[Commit], shards: Sequence[Shard]) -> None:
@@ -289,7 +284,6 @@ class Moments(OptimizerState):
         torch._foreach_copy_(stored, views)
 
     def load(self, moments: Mapping[str, torch.Tensor]) -> None:
-        """Replace the moments by those of a snapshot."""
         super().load(moments)
         self._sizes = self._usual_sizes()
 

@@ -78,11 +78,9 @@ class Muon(GradientOptimizer[SummedSketches]):
         ]
 
     def describe(self, budget: int) -> str:
-        """Name the size of a commit."""
         return f"up to {budget:,} bytes a commit"
 
     def make_codec(self, budget: int, aggregation: Aggregation, loss: StepScale) -> GradientCodec[SummedSketches]:
-        """Return the codec of sketches."""
         return SketchCodec(loss=loss, aggregation=aggregation, budget=budget)
 
     def commit(self, step: Step, combined: StepGradient[SummedSketches]) -> StepUpdate:

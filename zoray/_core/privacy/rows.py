@@ -19,7 +19,6 @@ class RowHashes:
 
     @classmethod
     def joined(cls, parts: Iterable[RowHashes]) -> RowHashes:
-        """Return the rows of all parts together."""
         return cls(b"".join(map(bytes, parts)))
 
     def __len__(self) -> int:

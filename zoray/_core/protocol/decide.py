@@ -10,7 +10,7 @@ from zoray._core.protocol.checks import check_passes, note_unchecked
 from zoray._core.protocol.digests import awaits_digest, compare_digests, keep_digests
 from zoray._core.protocol.messages import Action, AppendCommit, Finish, Kind, Report, StepRecord, Warn
 from zoray._core.protocol.state import Phase, State, open_step
-from zoray._core.records import PassResult
+from zoray._core.records import PassResult, Step
 from zoray.errors import NumericsError
 
 MAX_SKIPPED_STEPS = 5
@@ -28,17 +28,9 @@ def decide(state: State, now: float, actions: list[Action]) -> None:
     passes = sorted(item for item in state.work | state.left_out if item.kind is Kind.PASS)
     payloads = (None if item in state.left_out else state.results[item].payload for item in passes)
     results = [payload if isinstance(payload, PassResult) else None for payload in payloads]
-    make_commit = partial(
-        settings.committer.decide,
-        step,
-        results,
-        learning_rate=settings.learning_rate(step),
-        previous=state.previous,
-        weight_decay=settings.weight_decay,
-        state=state.method_state,
-    )
+    known = Step(step, settings.learning_rate(step), settings.weight_decay, state.previous, state.method_state)
     try:
-        state.update = state.compute(results, make_commit, now, actions)
+        state.update = state.compute(results, partial(settings.committer.commit, known, results), now, actions)
     except NumericsError as error:
         state.end(Finish("numerics", step, error.what, error.advice), actions)
         return

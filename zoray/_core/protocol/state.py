@@ -13,7 +13,7 @@ from zoray._core.evaluation import LOSS, Metric
 from zoray._core.methods.probes import StepUpdate
 from zoray._core.protocol.messages import Action, Compute, Computed, Counters, Event, Finish, Item, Kind, Payload
 from zoray._core.protocol.tolerance import Tolerance
-from zoray._core.records import PassResult
+from zoray._core.records import PassResult, Step
 
 _T = TypeVar("_T")
 
@@ -37,16 +37,7 @@ class Commits(Protocol):
     def defect(self, part: int, result: PassResult) -> str | None:
         """Describe what is malformed in the message of a pass, or return None."""
 
-    def decide(
-        self,
-        step: int,
-        results: Sequence[PassResult | None],
-        *,
-        learning_rate: float,
-        previous: bytes,
-        weight_decay: float,
-        state: tuple[float, ...],
-    ) -> StepUpdate:
+    def commit(self, step: Step, results: Sequence[PassResult | None]) -> StepUpdate:
         """Return the commit of a step. The result of a pass that the step does without is None."""
 
 
@@ -262,7 +253,6 @@ class State:
         return self.owner_durations.get(owner, {})
 
     def end(self, finish: Finish, actions: list[Action]) -> None:
-        """End the run."""
         self.phase = Phase.FINISHED
         actions.append(finish)
 

@@ -106,7 +106,6 @@ class Groups(Source[Rollouts]):
         return Rollouts(rewards, len(used), TrainedRows(rows.batch, rows.advantages, rows.counts, sampled, reference))
 
     def inputs(self, samples: Rollouts) -> Batch:
-        """Return the tokens of the trained rows."""
         return samples.rows.batch if samples.rows else {}
 
     def evaluate(self, replica: Replica, batch: Batch) -> RowLosses:

@@ -42,11 +42,9 @@ class Examples(Source["Batch"]):
     edit: Callable[[Replica, int, Batch], Batch] | None = None
 
     def samples(self, replica: Replica, step: int, batch: Batch) -> Batch:
-        """Return the batch, after `edit`."""
         return self.edit(replica, step, batch) if self.edit else batch
 
     def inputs(self, samples: Batch) -> Batch:
-        """Return the batch."""
         return samples
 
 
@@ -61,11 +59,9 @@ class WithReference(Source[Compared]):
     """The examples, scored by the reference model: the run's model without its adapter."""
 
     def samples(self, replica: Replica, step: int, batch: Batch) -> Compared:
-        """Score the batch."""
         return Compared(batch, reference_losses(replica, batch).sums)
 
     def inputs(self, samples: Compared) -> Batch:
-        """Return the batch."""
         return samples.batch
 
 

@@ -17,7 +17,8 @@ from zoray._core.schema.privacy import PrivacyConfig
 from zoray._core.schema.rules import EstimatorName
 from zoray._core.schema.section import Section, invalid, key, refuse_credentials
 from zoray._core.schema.sites import MAX_SITES, SiteConfig, checked_sites
-from zoray._core.schema.tasks import FUNCTION, TaskConfig
+from zoray._core.schema.tasks import TaskConfig
+from zoray._core.schema.tasks.base import FUNCTION
 from zoray._core.schema.trainables import TrainableConfig
 
 TrackerName = Literal["tensorboard", "wandb", "mlflow", "comet_ml", "aim", "clearml", "dvclive", "swanlab", "trackio"]

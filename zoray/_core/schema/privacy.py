@@ -15,7 +15,9 @@ from zoray._core.schema import section
 from zoray._core.schema.rules import TrainableRules
 from zoray._core.schema.section import Section, invalid, refuse_credentials
 from zoray._core.schema.sites import AT_SITES, held_out_override
-from zoray._core.schema.tasks import ClassificationTask, LabelWordsTask, TaskSection, section_of
+from zoray._core.schema.tasks import section_of
+from zoray._core.schema.tasks.base import TaskSection
+from zoray._core.schema.tasks.supervised import ClassificationTask, LabelWordsTask
 from zoray._core.schema.trainables import trainable_name
 from zoray._core.versions import versioned
 

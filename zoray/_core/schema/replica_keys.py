@@ -1,4 +1,4 @@
-"""The keys that each part of a replica reads. `RunConfig` has a property for each of these records.
+"""The keys that each part of a replica reads. `Keys.of` takes them from a `RunConfig`.
 
 A field has the name and the meaning of the configuration's attribute, so a function that takes a record also works
 with a whole `RunConfig`. To read one more key in a part, add it to that part's record.
@@ -13,7 +13,7 @@ from typing import Any, Self
 from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
 from zoray._core.schema.privacy import PrivacyConfig
 from zoray._core.schema.rules import EngineRules, RecipeRules, StepShape, TrainableRules
-from zoray._core.schema.tasks import TaskSection
+from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.schema.trainables import TrainableConfig
 
 

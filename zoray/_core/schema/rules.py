@@ -178,7 +178,6 @@ class TrainableRules(Generic[_Config]):
 
     @classmethod
     def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Return defaults for the given keys."""
         return {}
 
     def check(self) -> None:

@@ -17,11 +17,10 @@ from zoray._core.registry import ENGINES, ESTIMATORS, TRAINABLES
 from zoray._core.schema import replica_keys
 from zoray._core.schema.defaults import unused_keys, with_defaults, without_unused
 from zoray._core.schema.keys import ONLY_IF_SET, TopLevelKeys
-from zoray._core.schema.paths import listed
 from zoray._core.schema.privacy import check_hidden_data, check_privacy, hiding_key
 from zoray._core.schema.reward_keys import in_their_places
 from zoray._core.schema.rules import EngineRules, RecipeRules, StepShape, TrainableRules
-from zoray._core.schema.section import invalid
+from zoray._core.schema.section import invalid, listed
 from zoray._core.schema.sites import check_sites, with_site_files
 from zoray._core.schema.trainables import trainable_name
 from zoray.errors import ConfigError
@@ -41,7 +40,6 @@ class RunConfig(TopLevelKeys):
 
     @property
     def method_rule(self) -> Method:
-        """Return the method that `method` names."""
         method: Method = METHODS[self.method]
         return method
 
@@ -63,7 +61,6 @@ class RunConfig(TopLevelKeys):
 
     @property
     def trainable_rule(self) -> TrainableRules[RunConfig]:
-        """Return the trainable that `trainable` describes."""
         rules: TrainableRules = TRAINABLES[self.trainable_name].for_run(self)
         return rules
 
@@ -176,31 +173,6 @@ class RunConfig(TopLevelKeys):
         return replica_keys.ModelKeys.of(self)
 
     @property
-    def placement_keys(self) -> replica_keys.PlacementKeys:
-        """Return the keys for placing the weights."""
-        return replica_keys.PlacementKeys.of(self)
-
-    @property
-    def trainable_keys(self) -> replica_keys.TrainableKeys:
-        """Return the keys for choosing the trained parameters."""
-        return replica_keys.TrainableKeys.of(self)
-
-    @property
-    def engine_keys(self) -> replica_keys.EngineKeys:
-        """Return the keys of the engine."""
-        return replica_keys.EngineKeys.of(self)
-
-    @property
-    def load_check_keys(self) -> replica_keys.LoadCheckKeys:
-        """Return the keys of the load check."""
-        return replica_keys.LoadCheckKeys.of(self)
-
-    @property
-    def batch_keys(self) -> replica_keys.BatchKeys:
-        """Return the keys of a replica's batches."""
-        return replica_keys.BatchKeys.of(self)
-
-    @property
     def data_keys(self) -> replica_keys.DataKeys:
         """Return the keys of the task and its encoders."""
         return replica_keys.DataKeys.of(self)
@@ -210,7 +182,6 @@ class RunConfig(TopLevelKeys):
         return RunConfig.model_validate({**self.model_dump(), "site": site}) if site else self
 
     def rate_at(self, step: int) -> float:
-        """Return the learning rate of a step."""
         return learning_rate(
             step, start=self.peak_rate, max_steps=self.max_steps, schedule=self.lr_scheduler_type, warmup=self.warmup
         )

@@ -11,6 +11,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from pydantic_core import PydanticCustomError
 
 from zoray._core.files import has_keys, shown
+from zoray.errors import shorten
 
 
 class Section(BaseModel):
@@ -43,3 +44,25 @@ def refuse_credentials(address: str | None, key: str) -> str | None:
         what = f"The address {shown(address)} contains credentials, which config.yaml and logs would show."
         raise invalid(key, what, "Leave them out: they come from the environment (AWS_ACCESS_KEY_ID, ...) or ~/.aws.")
     return address
+
+
+Paths = str | list[str]
+
+
+def listed(paths: Paths | None) -> list[str]:
+    """Return the paths as a list."""
+    return [paths] if isinstance(paths, str) else paths or []
+
+
+def named(paths: Paths) -> str:
+    """Return the paths as one text, for a message."""
+    return shorten([shown(path) for path in listed(paths)])
+
+
+def check_paths(value: object, key: str, subject: str) -> None:
+    """Raise `invalid` unless a key's value is a path or a list of paths. Messages call it `subject`."""
+    for path in value if isinstance(value, list) and value else [value]:
+        if not isinstance(path, str) or not path:
+            advice = "Write a path, or a list of paths: ['a.jsonl', 'b.csv']."
+            raise invalid(key, f"{subject} has {path!r:.60}, which is no path.", advice)
+        refuse_credentials(path, key)

@@ -10,8 +10,7 @@ from typing import Any
 
 from pydantic import field_validator
 
-from zoray._core.schema.paths import check_paths
-from zoray._core.schema.section import Section, invalid, key
+from zoray._core.schema.section import Section, check_paths, invalid, key
 from zoray.errors import shorten
 
 SITE_LABEL = "zoray.io/site"

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from zoray._core.schema import RunConfig
-from zoray._core.schema.replica_keys import TrainableKeys
+from zoray._core.schema.replica_keys import BatchKeys, TrainableKeys
 from zoray._core.schema.rules import TrainableRules
 from zoray._core.schema.section import invalid
 from zoray.errors import RunError
@@ -34,7 +34,7 @@ class Trainable(TrainableRules[RunConfig]):
 
     @cached_property
     def _keys(self) -> TrainableKeys:
-        return self.config.trainable_keys
+        return TrainableKeys.of(self.config)
 
     # Training
 
@@ -58,7 +58,7 @@ class Trainable(TrainableRules[RunConfig]):
         """Return the batches of the run, for the model that `attach` has returned."""
         from zoray._core.batches import Batches
 
-        return Batches(self.config.batch_keys, task, device)
+        return Batches(BatchKeys.of(self.config), task, device)
 
     def inner_model(self, model: nn.Module) -> nn.Module:
         """Return the model that reads tokens, if `attach` has wrapped it in one that does not."""
@@ -107,13 +107,11 @@ class WithTokenRows(Trainable):
     trains_tokens = True
 
     def make_file(self, runnable_model: Callable[[], nn.Module], task: Task) -> bytes:
-        """Return the tokens whose rows are trained too."""
         from zoray._core.trainables.new_tokens import make_token_file
 
         return make_token_file(self._keys, runnable_model, task)
 
     def attach(self, model: nn.Module, file: bytes) -> nn.Module:
-        """Return the model, with trained rows for those tokens."""
         from zoray._core.trainables.new_tokens import attach_tokens
 
         return attach_tokens(model, file)

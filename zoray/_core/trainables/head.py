@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import BatchKeys
 from zoray._core.schema.section import invalid
 from zoray._core.trainables.base import Logits, Trainable
 from zoray.errors import RunError
@@ -86,10 +87,9 @@ class Head(Trainable):
         """Return the same examples in every step, as features."""
         from zoray._core.batches import CachedFeatures
 
-        return CachedFeatures(self.config.batch_keys, task, device, model.read)
+        return CachedFeatures(BatchKeys.of(self.config), task, device, model.read)
 
     def inner_model(self, model: Any) -> nn.Module:
-        """Return the frozen model."""
         frozen: nn.Module = model.model
         return frozen
 
@@ -166,4 +166,4 @@ class _PrivateHead(Head):
         """Return secret samples, as features."""
         from zoray._core.batches import PrivateFeatures
 
-        return PrivateFeatures(self.config.batch_keys, task, device, model.read)
+        return PrivateFeatures(BatchKeys.of(self.config), task, device, model.read)

@@ -25,9 +25,8 @@ from zoray._core.data.base import Task
 from zoray._core.data.tasks.supervised import alike
 from zoray._core.forward.batch import IGNORED, Batch
 from zoray._core.forward.model_loss import ModelLoss, has_multiple_labels
-from zoray._core.forward.modules import replaced_forwards
+from zoray._core.forward.modules import ordered_product, replaced_forwards
 from zoray._core.models.heads import output_layer
-from zoray._core.models.linear import ordered_product
 from zoray._core.models.outputs import logits_of, moved
 from zoray._core.models.quiet import quiet
 from zoray.errors import ConfigError, DataError, ModelError

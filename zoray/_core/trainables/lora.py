@@ -32,7 +32,6 @@ class Lora(WithTokenRows):
 
     @property
     def lora_rank(self) -> int:
-        """Return the rank of the adapters."""
         return self.settings.r
 
     def check(self) -> None:
@@ -62,7 +61,6 @@ class Lora(WithTokenRows):
         return merge_lora(model)
 
     def save_adapter(self, model: Any, folder: Path, revision: str | None) -> Mapping[str, torch.Tensor]:
-        """Let `peft` write the adapter."""
         from zoray._core.trainables.adapter_files import save_peft_model
 
         return save_peft_model(model, folder, revision, self._keys.task.architecture == "classifier")
@@ -122,4 +120,5 @@ def _wrap(model: Any, settings: Any, rules: int) -> nn.Module:
 
     resolve_targets(model, settings)
     with literal_names(model):
-        return peft.get_peft_model(model, settings, autocast_adapter_dtype=False)
+        adapted: nn.Module = peft.get_peft_model(model, settings, autocast_adapter_dtype=False)
+    return adapted

@@ -26,13 +26,11 @@ from torch.utils.checkpoint import checkpoint
 from zoray._core.data.base import Task, WeightedBatch
 from zoray._core.forward.batch import IGNORED, Batch
 from zoray._core.forward.model_loss import ModelLoss
-from zoray._core.forward.modules import replaced_forwards
+from zoray._core.forward.modules import linear_shape, replaced_forwards
 from zoray._core.forward.self_check.loss import find_loss
 from zoray._core.memory.blocks import text_blocks
-from zoray._core.models.linear import linear_shape
 from zoray._core.models.outputs import moved
-from zoray._core.schema import SubspaceConfig
-from zoray._core.schema.trainables import MAX_SUBSPACE_RANK
+from zoray._core.schema.trainables import MAX_SUBSPACE_RANK, SubspaceConfig
 from zoray._core.trainables.subspace_layers import Bases, add_subspaces, remove_subspaces, subspaces_of
 from zoray._core.trainables.targets import adaptable_layers
 from zoray.errors import ModelError

@@ -13,8 +13,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from zoray._core.forward.modules import is_conv1d
-from zoray._core.models.linear import linear_shape, ordered_product
+from zoray._core.forward.modules import is_conv1d, linear_shape, ordered_product
 from zoray._core.models.peft import merge_adapter
 from zoray._core.schema.trainables import MAX_SUBSPACE_RANK
 from zoray.errors import ConfigError

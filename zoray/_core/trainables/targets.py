@@ -10,9 +10,9 @@ from typing import Any
 from torch import nn
 
 from zoray._core.directions import shape_of
+from zoray._core.forward.modules import linear_shape
 from zoray._core.memory.blocks import routers, text_blocks, text_modules
 from zoray._core.models.bnb import quantized_layers
-from zoray._core.models.linear import linear_shape
 from zoray._core.models.peft import FUSED_EXPERTS, misread_names
 from zoray.errors import ConfigError
 

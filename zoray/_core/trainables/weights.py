@@ -19,7 +19,6 @@ class Weights(WithTokenRows):
     """All weights, or those that are selected by their kind or their name."""
 
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
-        """Freeze the parameters that `trainable` does not select."""
         select(model, str(self._keys.trainable), new, self._keys.model_rules)
         return model
 

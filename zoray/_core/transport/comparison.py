@@ -8,7 +8,8 @@ from dataclasses import replace
 from glob import iglob
 
 from zoray._core.schema import RunConfig
-from zoray._core.schema.paths import named
+from zoray._core.schema.section import named
+from zoray._core.schema.sites import data_section
 from zoray._core.transport.records import HandshakeReply
 from zoray.errors import DataError, LedgerError, ModelError, ZorayError, shorten
 
@@ -58,7 +59,7 @@ def check_training_data(config: RunConfig, digest: str, expected: str) -> None:
         what = f"The training data {named(config.task.train)} have changed since the run began, or the tokenizer has."
         if config.privacy:
             what += " Or privacy.key is not the key that the run began with."
-        key = f"sites.{config.site}.train" if config.site else "task.train"
+        key = f"{data_section(config.site)}.train"
         advice = f"restore them, or resume with {key}=THE_OLD_DATA; other data need a new run"
         raise LedgerError(what, where=key, advice=advice).free_of_data()
 

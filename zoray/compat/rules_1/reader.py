@@ -20,7 +20,7 @@ import pyarrow.parquet
 from zoray._core import files as stores
 from zoray._core.data.readers.columns import Cells
 from zoray._core.files import File
-from zoray._core.schema.tasks import CellKind
+from zoray._core.schema.tasks.base import CellKind
 from zoray.errors import DataError, reason
 
 _COMPRESSED = (".gz", ".bz2", ".zst")

@@ -12,7 +12,7 @@ from zoray._core.config.other_trainers.source import METHODS, Advice, Rule, Sour
 from zoray._core.methods.base import Schedule
 from zoray._core.schema.keys import TrackerName
 from zoray._core.schema.names import meant
-from zoray._core.schema.tasks import FUNCTION
+from zoray._core.schema.tasks.base import FUNCTION
 from zoray._core.schema.tasks.chat import is_jinja
 
 PROMPT_TOKENS = 512

@@ -15,7 +15,8 @@ from zoray._core.config.recognize import from_keys
 from zoray._core.config.yaml12 import Keys, in_yaml
 from zoray._core.registry import OPTIMIZERS
 from zoray._core.schema.defaults import unused_keys
-from zoray._core.schema.tasks import TaskSection, section_of
+from zoray._core.schema.tasks import section_of
+from zoray._core.schema.tasks.base import TaskSection
 
 Effect = Literal["same", "differs", "to do", "refused"]
 """Whether the run learns the same, learns something else, needs more from the user, or cannot be had at all."""
@@ -241,7 +242,6 @@ class Source:
 
     @property
     def lora_rank(self) -> int:
-        """Return the rank of the adapters."""
         return self.count("r", "lora_r", "lora_rank") or self.trainer.lora_rank
 
     @property
@@ -253,7 +253,6 @@ class Source:
 
     @property
     def epochs(self) -> float:
-        """Return the epochs of the run."""
         epochs = self.get("num_train_epochs", "num_epochs", "epochs")
         if is_number(epochs) and epochs > 0:
             return float(epochs)

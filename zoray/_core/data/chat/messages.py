@@ -48,7 +48,6 @@ class Chat:
 
     @property
     def messages(self) -> list[Message]:
-        """Return the messages of the turns."""
         return [turn.message for turn in self.turns]
 
 

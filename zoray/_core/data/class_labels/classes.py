@@ -15,9 +15,9 @@ from zoray._core.data.forms import files_by_form
 from zoray._core.data.labels import integer, is_missing, label_key, no_label, spelling
 from zoray._core.data.source import class_names, find_files
 from zoray._core.models.heads import checkpoint_classes
-from zoray._core.schema import ClassificationTask
-from zoray._core.schema.paths import named
 from zoray._core.schema.prompt import label_text
+from zoray._core.schema.section import named
+from zoray._core.schema.tasks.supervised import ClassificationTask
 from zoray._core.versions import follow_rules, versioned
 from zoray.errors import DataError, shorten
 
@@ -47,7 +47,6 @@ class Classes:
 
     @property
     def count(self) -> int:
-        """Return the number of classes."""
         return len(self.names)
 
     @property

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from zoray._core.data import DataConfig
 from zoray._core.data.encoders.base import Encoder
 from zoray._core.schema import RunConfig
-from zoray._core.schema.tasks import TaskSection
+from zoray._core.schema.tasks.base import TaskSection
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -21,7 +21,7 @@ from zoray._core.data.tokens import Example
 from zoray._core.files import File
 from zoray._core.models.seq2seq import is_seq2seq
 from zoray._core.schema.prompt import columns, evaluate, render, sole_expression
-from zoray._core.schema.tasks import TaskSection
+from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.versions import follow_rules, versioned
 from zoray.errors import DataError
 

@@ -20,8 +20,8 @@ from zoray._core.data.labels import find_label, integer, label_key, number_of_la
 from zoray._core.data.prompting import VARIABLES
 from zoray._core.data.source import Cells, Row, find_files
 from zoray._core.data.tokens import Example, chunks, clipped, common_tokens, cut_to, join, token_ids
-from zoray._core.schema import LabelWordsTask, MultipleChoiceTask
 from zoray._core.schema.prompt import evaluate
+from zoray._core.schema.tasks.supervised import LabelWordsTask, MultipleChoiceTask
 from zoray._core.versions import versioned
 from zoray.errors import DataError
 
@@ -62,7 +62,6 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
         return not self._has_words or super().reads_all_columns
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
-        """Yield an example for each row."""
         # A long prompt is cut to the same length for all label words, even if some have more tokens than others.
         # After a line break, a word has no space before it and may be other tokens.
         words = self.task.label_words.values() if isinstance(self.task, LabelWordsTask) else ()

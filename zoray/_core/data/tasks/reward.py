@@ -18,7 +18,7 @@ from zoray._core.forward.batch import Batch
 from zoray._core.rollouts.generator import Generator
 from zoray._core.rollouts.rewards import Prompt, Rewarded, prompts_and_cells
 from zoray._core.rollouts.sampling import prompt_tokens
-from zoray._core.schema import RewardTask
+from zoray._core.schema.tasks.reward import RewardTask
 from zoray.errors import DataError
 
 if TYPE_CHECKING:
@@ -68,7 +68,6 @@ class Reward(Task[RewardTask]):
         return {**batch, "draws": batch["draws"] + (step + 1) * _SEED_STRIDE * self.train_size}
 
     def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:
-        """Return a row for each index."""
         tokens = examples.lists("tokens", ids)
         indices = torch.tensor(ids)
         sample = torch.arange(len(ids)) % (self._samples if training else 1)

@@ -18,8 +18,8 @@ from zoray._core.data.tokens import Example, common_tokens, join
 from zoray._core.forward.batch import IGNORED, Batch
 from zoray._core.forward.objective import Candidates, Objective, Text
 from zoray._core.rollouts.generator import Generator
-from zoray._core.schema import ClassificationTask, GenerationTask, LabelWordsTask, MultipleChoiceTask
-from zoray._core.schema.tasks import TaskSection
+from zoray._core.schema.tasks.base import TaskSection
+from zoray._core.schema.tasks.supervised import ClassificationTask, GenerationTask, LabelWordsTask, MultipleChoiceTask
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -11,7 +11,7 @@ from pydantic_core import PydanticCustomError
 from zoray._core.registry import TASKS
 from zoray._core.schema.names import find_part, meant
 from zoray._core.schema.section import invalid
-from zoray._core.schema.tasks.base import FUNCTION, CellKind, PromptTask, TaskSection
+from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.schema.tasks.reward import RewardTask, with_prompts_as_train
 from zoray._core.schema.tasks.supervised import (
     CausalLMTask,
@@ -21,24 +21,6 @@ from zoray._core.schema.tasks.supervised import (
     MultipleChoiceTask,
 )
 from zoray._core.schema.templates import TEMPLATES
-
-__all__ = [
-    "FUNCTION",
-    "TASKS",
-    "CausalLMTask",
-    "CellKind",
-    "ClassificationTask",
-    "GenerationTask",
-    "LabelWordsTask",
-    "MultipleChoiceTask",
-    "PromptTask",
-    "RewardTask",
-    "TaskConfig",
-    "TaskSection",
-    "section_of",
-    "task_tag",
-    "with_template",
-]
 
 
 def task_tag(value: Any) -> str | None:

@@ -9,9 +9,8 @@ from pydantic import ValidationError, ValidationInfo, field_validator, model_val
 
 from zoray._core.evaluation import LOSS, Metric
 from zoray._core.methods.base import Method
-from zoray._core.schema.paths import check_paths
 from zoray._core.schema.prompt import columns, optional_columns, syntax_error
-from zoray._core.schema.section import Section, invalid, key
+from zoray._core.schema.section import Section, check_paths, invalid, key
 from zoray._core.schema.templates import TEMPLATES
 
 FUNCTION = r"[A-Za-z_][\w.]*:[A-Za-z_]\w*"
@@ -228,12 +227,10 @@ class PromptTask(TaskSection):
 
     @property
     def optional_columns(self) -> frozenset[str]:
-        """Return the columns that prompts and expressions can do without."""
         return optional_columns("".join(self.expressions)) - self.given
 
     @property
     def expressions(self) -> tuple[str, ...]:
-        """Return the prompts, and expressions in braces."""
         return (self.prompt,)
 
 

@@ -96,17 +96,14 @@ class RewardTask(PromptTask):
 
     @property
     def engine_name(self) -> str:
-        """Return the key `engine`."""
         return self.engine
 
     @property
     def functions(self) -> tuple[str, ...]:
-        """Return the reward functions."""
         return (self.reward,) if isinstance(self.reward, str) else tuple(self.reward)
 
     @property
     def unrecorded(self) -> frozenset[str]:
-        """Return the keys that a ledger leaves out."""
         return super().unrecorded | ({"reward_weights"} if self.reward_weights is None else set())
 
     @classmethod
@@ -119,7 +116,6 @@ class RewardTask(PromptTask):
 
     @classmethod
     def default_loss(cls, given: Mapping[str, Any]) -> str:
-        """Return `policy_gradient`."""
         return "policy_gradient"
 
     @classmethod

@@ -33,18 +33,15 @@ class CausalLMTask(TaskSection):
 
     @property
     def columns(self) -> dict[str, CellKind]:
-        """Return the columns of the prompt, and the text."""
         cells = dict.fromkeys(sorted(columns(self.prompt or "") - self.optional_columns), "value")
         return {**cells, self.text_column: "document" if self.prompt is None else "value"}
 
     @property
     def optional_columns(self) -> frozenset[str]:
-        """Return the columns that the prompt can do without."""
         return optional_columns(self.prompt or "")
 
     @property
     def unrecorded(self) -> frozenset[str]:
-        """Return the keys that a ledger leaves out."""
         return frozenset() if self.chat else frozenset({"chat"})
 
     def check(self, config: RunKeys) -> None:
@@ -87,18 +84,15 @@ class ClassificationTask(TaskSection):
 
     @property
     def architecture(self) -> Literal["causal", "classifier"]:
-        """Ask for a classifier with a head."""
         return "classifier"
 
     @property
     def columns(self) -> dict[str, CellKind]:
-        """Return the columns of the texts and of the label."""
         pair: dict[str, CellKind] = {self.text_pair_column: "text"} if self.text_pair_column else {}
         return {self.text_column: "text", **pair, self.label_column: "value" if self.multi_label else "label"}
 
     @property
     def unrecorded(self) -> frozenset[str]:
-        """Return the keys that a ledger leaves out."""
         unset = frozenset() if self.multi_label else frozenset({"multi_label", "label_separator"})
         return unset if self.labels else unset | {"labels"}
 
@@ -149,7 +143,6 @@ class LabelWordsTask(PromptTask):
 
     @property
     def columns(self) -> dict[str, CellKind]:
-        """Return the columns of the prompt, and the label."""
         return {**super().columns, self.label_column: "value"}
 
     @property
@@ -213,7 +206,6 @@ class MultipleChoiceTask(PromptTask):
 
     @property
     def unrecorded(self) -> frozenset[str]:
-        """Return the keys that a ledger leaves out."""
         return frozenset() if self.chat else frozenset({"chat"})
 
     @property
