@@ -13,7 +13,7 @@ from torch import nn
 
 from zoray._core.backward.sketcher import Sketcher
 from zoray._core.directions import Directions, make_layout, trainable_parameters
-from zoray._core.forward.batch import Batch
+from zoray._core.forward.batch import Batch, batch_device
 from zoray._core.forward.loss import LossFunction, RowLosses
 from zoray._core.forward.objective import Objective
 from zoray._core.forward.prober import Losses, Prober
@@ -194,6 +194,7 @@ class Replica:
         plain = self._unperturbed(batch)
         if self._sketcher is None:
             self._sketcher = Sketcher(self.model, self.memory, plain.run, self.objective)
+            self._sketcher.device = batch_device(batch)
         return self._sketcher
 
     @property

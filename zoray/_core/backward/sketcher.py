@@ -59,11 +59,13 @@ class Sketcher:
         losses: Function that runs the model on a batch.
 
     Attributes:
+        device: Where the replica's batches are, and so its sketches.
         fused: Whether LoRA layers get a faster forward.
         packed: Whether the rows of a batch run as one. `can_pack` must have allowed it.
         as_tree: Whether packed rows compute a shared prefix once.
     """
 
+    device = torch.device("cpu")
     fused = False
     packed = False
     as_tree = False

@@ -16,7 +16,6 @@ from zoray._core.records import Gradient, Work
 from zoray._core.rollouts.source import Samples, Source
 
 if TYPE_CHECKING:
-    import torch
     from torch import nn
 
     from zoray._core.backward.sketcher import Sketcher
@@ -81,20 +80,17 @@ class Backprop(Estimator[Samples, Gradient]):
 
     def gradient(self, replica: Replica, step: int, source: Source[Samples], batch: Batch) -> Gradient:
         """Draw the samples of a batch, and backpropagate their loss."""
-        from zoray._core.forward.batch import batch_device
-
         sketcher = self.set_up(replica.prepared_sketcher)
         samples = source.samples(replica, step, batch)
         inputs = source.inputs(samples)
-        device = batch_device(batch)
         if inputs and self.has_room(sketcher, inputs):
             try:
-                return self._backward(sketcher, step, device, samples, checkpointing=False)
+                return self._backward(sketcher, step, samples, checkpointing=False)
             except (MemoryError, RuntimeError) as error:
                 if not out_of_memory(error):
                     raise
                 sketcher.headroom.did_not_fit(inputs)
-        return self._backward(sketcher, step, device, samples, self.checkpointing)
+        return self._backward(sketcher, step, samples, self.checkpointing)
 
     def evaluate(self, replica: Replica, batch: Batch) -> RowLosses:
         """Let the loss evaluate, with the shortcuts that passes take."""
@@ -126,15 +122,13 @@ class Backprop(Estimator[Samples, Gradient]):
         """Return whether a batch can go without checkpointing."""
         return self.memory_share > 0 and sketcher.headroom.fits(batch, self.memory_share)
 
-    def _backward(
-        self, sketcher: Sketcher, step: int, device: torch.device, samples: Samples, checkpointing: bool
-    ) -> Gradient:
+    def _backward(self, sketcher: Sketcher, step: int, samples: Samples, checkpointing: bool) -> Gradient:
         def run() -> Gradient:
             # Each attempt has new taps, so one that fails adds nothing.
-            with sketcher.recording(step, device, self.ranks, checkpointing) as (forward, taps):
+            with sketcher.recording(step, sketcher.device, self.ranks, checkpointing) as (forward, taps):
                 loss = self.loss.compute(forward, samples)
                 if loss.total.requires_grad or not loss.is_zero:
                     taps.backward(loss.total)
             return Gradient(taps.sketches, loss.reported, loss.targets, loss.is_zero, loss.spread)
 
-        return sketcher.determinism.run(device, run)
+        return sketcher.determinism.run(sketcher.device, run)

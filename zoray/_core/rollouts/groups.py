@@ -100,7 +100,7 @@ class Groups(Source[Rollouts]):
         if not replica.memory.total(len(used)):
             return Rollouts(rewards, 0)
         # All processes of a sharded replica must take part in the backward pass of any.
-        rows = trained_rows(used or episodes[:1], self.temperature, batch["input_ids"].device)
+        rows = trained_rows(used or episodes[:1], self.temperature, replica.prepared_sketcher.device)
         sampled = rows.sampled if scorer.sampler else None
         reference = reference_losses(replica, rows.batch).by_token if self.with_reference else None
         return Rollouts(rewards, len(used), TrainedRows(rows.batch, rows.advantages, rows.counts, sampled, reference))

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from torch import nn
-
-from zoray._core.forward.batch import Batch, batch_device
+from zoray._core.forward.batch import Batch
 from zoray._core.forward.packing import can_pack_length
 from zoray._core.forward.prefix_tree import PrefixTree
-from zoray._core.memory.base import WeightStore
 from zoray._core.replica import Replica
 from zoray._core.rollouts.generator import Completion, Generator, draw_tokens
 from zoray._core.rollouts.rewards import Rewarded
@@ -29,22 +26,21 @@ def sample(replica: Replica, scorer: Rewarded, batch: Batch, temperature: float)
     with sketcher.inference():
         if not sketcher.packed or replica.memory.total(int(is_too_long)):
             return generator.complete(replica.model, batch, temperature)
-        return _in_a_tree(replica.model, replica.memory, generator, batch, temperature)
+        return _in_a_tree(replica, generator, batch, temperature)
 
 
-def _in_a_tree(
-    model: nn.Module, memory: WeightStore, generator: Generator, batch: Batch, temperature: float
-) -> list[Completion]:
+def _in_a_tree(replica: Replica, generator: Generator, batch: Batch, temperature: float) -> list[Completion]:
     """Compute what rows share once, and nothing for a row that has ended."""
+    model = replica.model
     seeds = batch["draws"].tolist()
     end_tokens = generator.end_tokens_of(model)
     tokens: list[list[int]] = [[] for _ in seeds]
     logprobs: list[list[float]] = [[] for _ in seeds]
-    tree = PrefixTree(batch_device(batch), keeps_keys=True)
+    tree = PrefixTree(replica.prepared_sketcher.device, keeps_keys=True)
     unread = dict(enumerate(prompt_tokens(batch)))
     for position in range(generator.max_new_tokens):
         # The processes of a sharded replica gather weights from each other, so each goes on until all have ended.
-        if not memory.total(len(unread)):
+        if not replica.memory.total(len(unread)):
             break
         if not unread:
             model(input_ids=batch["input_ids"][:1, :1], use_cache=False)
