@@ -64,7 +64,7 @@ This is a whole trainer, [plain.py](plain.py):
 {example}```
 """
 
-_DOCSTRING_SECTION = re.compile(r"(Args|Attributes|Returns|Yields|Raises):\n(.*)", re.DOTALL)
+_DOCSTRING_SECTION = re.compile(r"(Args|Attributes|Returns|Yields|Raises|Example):\n(.*)", re.DOTALL)
 
 
 def markdown() -> str:
@@ -171,7 +171,9 @@ def _docstring(definition: ast.Module | ast.ClassDef | ast.FunctionDef | ast.Asy
             continue
         yield f"**{section[1]}**"
         items = re.split(r"\n(?=\S)", textwrap.dedent(section[2]))
-        if section[1] in ("Returns", "Yields"):
+        if section[1] == "Example":
+            yield f"```pycon\n{textwrap.dedent(section[2])}\n```"
+        elif section[1] in ("Returns", "Yields"):
             yield "\n".join(items)
         else:
             yield "\n".join(re.sub(r"^([\w, ]+):", r"- `\1`:", " ".join(item.split())) for item in items)

@@ -46,7 +46,7 @@ def log(
     run: Run,
     as_json: Annotated[bool, typer.Option("--json", help="One JSON object a line, with all coefficients.")] = False,
     parquet: Annotated[Path | None, typer.Option(help="Write a Parquet file.")] = None,
-    last: Annotated[int | None, typer.Option(min=1, help="Only the last so many steps.")] = None,
+    last: Annotated[int | None, typer.Option(min=1, help="Number of steps to show, from the end.")] = None,
     output_dir: Runs = "runs",
 ) -> None:
     """Show the steps in a run's ledger."""

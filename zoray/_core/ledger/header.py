@@ -74,7 +74,7 @@ class Header(Prepared):
         run_seed: Seed of the directions.
         identity: What each replica that joins must match.
         labels: The classes, so that the model can be rebuilt without the training data.
-        mathematics: The keys of the configuration that decide what is computed (`zoray._core.schema.fixed_keys`).
+        mathematics: The keys of the configuration that decide what is computed (`zoray._core.schema.fixed`).
         prompting: What a run on chats needs to be served and exported without the training data.
         scale: SHA-256 (hex) of the run's core.safetensors, if it has one.
         sites: The data of each site. `identity.data` is then a digest of their digests.
