@@ -107,7 +107,7 @@ def train(config, device="cpu"):
         "losses": losses,
         "held_out": [part.loss for part in held_out],
         "change": trained(run) - before,
-        "packed": run.worker.recipe.estimator.packed,
+        "packed": run.header.get("packed", False),
         "devices": {tensor.device.type for tensor in (*run.model.parameters(), *run.replica.moments.values())},
     }
 
