@@ -223,6 +223,7 @@ _DERIVED: dict[str, Any] = {
     "engine is vLLM": property(lambda self: self.task.engine_name == "vllm"),
     "optimizer with moments": property(lambda self: self.optimizer if self.optimizer.fingerprint else None),
     "estimator of the keys": property(lambda self: resolve_name("zoray.compat._estimators:make_estimator")(self)),
+    "folder set aside": lambda self: self.store.set_aside(),
     "rounded sketches": lambda self, step, batch, ranks, checkpointing=True: resolve_name(
         "zoray.compat._optimizers:rounded_pass"
     )(self, step, batch, ranks, checkpointing),
