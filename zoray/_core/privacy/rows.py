@@ -15,17 +15,17 @@ class RowHashes:
     """The rows of some data, in no order. Each is a hash of `HASH_BYTES` bytes."""
 
     def __init__(self, hashes: bytes | bytearray) -> None:
-        self._sorted = np.sort(np.frombuffer(hashes, "<u8"))
+        self.values = np.sort(np.frombuffer(hashes, "<u8"))
 
     @classmethod
     def joined(cls, parts: Iterable[RowHashes]) -> RowHashes:
         return cls(b"".join(map(bytes, parts)))
 
     def __len__(self) -> int:
-        return len(self._sorted)
+        return len(self.values)
 
     def __bytes__(self) -> bytes:
-        return self._sorted.tobytes()
+        return self.values.tobytes()
 
     @property
     def digest(self) -> str:
@@ -35,12 +35,12 @@ class RowHashes:
     @property
     def repeated(self) -> int:
         """Return the number of rows that are equal to another one."""
-        counts = np.unique(self._sorted, return_counts=True)[1]
+        counts = np.unique(self.values, return_counts=True)[1]
         return int(counts[counts > 1].sum())
 
     def found_in(self, other: RowHashes) -> int:
         """Return how many of these rows the other data have too."""
-        return int(np.isin(self._sorted, other._sorted).sum())
+        return int(np.isin(self.values, other.values).sum())
 
     def overlaps(self, other: RowHashes) -> bool:
         """Return whether the two have more rows in common than chance explains.
