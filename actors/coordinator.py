@@ -36,6 +36,7 @@ from actors.storage.handover import HandoverFile, remove_handover
 from zoray._core.config.load import with_memory
 from zoray._core.coordination import protocol_settings
 from zoray._core.identity import check_header
+from zoray._core.ledger.commits import Pace
 from zoray._core.ledger.header import recorded_dtype
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol import messages
@@ -132,10 +133,10 @@ class Coordinator:
         """Do one thing that the state machine has decided."""
         assert self.ledger is not None
         match action:
-            case messages.Assign(replica, items, first):  # hand out passes, and tell the commits before them
+            case messages.Assign(replica, items, first, extent):  # hand out passes, and tell the commits before them
                 step = items[0].step
                 commits = await self._in_store(self.ledger.records, first, step) if first < step else b""
-                self.fleet.assign(replica, items, commits)
+                self.fleet.assign(replica, items, commits, extent)
             case messages.Compute():  # sum the slopes, or compare them
                 self._compute(action)
             case messages.AppendCommit(commit):  # write
@@ -322,6 +323,7 @@ class Coordinator:
             method_state=end.method_state,
             now=time.monotonic(),
             secret=secrets.token_hex(16),
+            pace=end.pace,
         )
         return state if handover is None else handover.continued(state)
 
@@ -347,7 +349,7 @@ class Coordinator:
         await self._in_store(self.journal.rewind, step)
         self.fleet.restart_joining()
         end = await self._in_store(read_end, self.ledger)
-        self.events.put_nowait(messages.Rewound(step, self.ledger.head, end.skipped, end.method_state))
+        self.events.put_nowait(messages.Rewound(step, self.ledger.head, end.skipped, end.method_state, end.pace))
 
     def _failure(self, error: OSError | ZorayError) -> Finish:
         step = self.state.step if self.state is not None else 0
@@ -382,18 +384,19 @@ class LedgerEnd(NamedTuple):
 
     Attributes:
         skipped: Number of null commits in a row, up to the number that ends a run.
-        method_state: The method's state in the last commit.
+        method_state, pace: Those of the last commit.
     """
 
     skipped: int
     method_state: tuple[float, ...]
+    pace: Pace | None = None
 
 
 def read_end(ledger: Ledger) -> LedgerEnd:
     """Read how a ledger ends."""
     last = list(ledger.commits(max(0, ledger.next_step - MAX_SKIPPED_STEPS)))
     skipped = list(takewhile(lambda commit: not commit.applied, reversed(last)))
-    return LedgerEnd(len(skipped), last[-1].method_state if last else ())
+    return LedgerEnd(len(skipped), last[-1].method_state, last[-1].pace) if last else LedgerEnd(0, ())
 
 
 def create_ledger(folder: RunFolder, first: HandshakeReply, trainable_file: bytes) -> Ledger:

@@ -27,8 +27,9 @@ from zoray._core.evaluation import Evaluation
 from zoray._core.identity import check_optimizer, identify, ledger_header
 from zoray._core.ledger.header import Header
 from zoray._core.memory_plan import check_vllm_share, shortage_error
+from zoray._core.pace import Extent
 from zoray._core.protocol.messages import DigestValue, Failed, Item, Kind, Payload, Reply
-from zoray._core.protocol.wire import decode_request, encode_reply, missing_commits
+from zoray._core.protocol.wire import decode_request, encode_reply, extent_of, missing_commits
 from zoray._core.recipe import make_recipe
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import EngineKeys, LoadCheckKeys, PlacementKeys
@@ -283,7 +284,7 @@ class ReplicaActor:
                 applied = time.perf_counter() - started
                 if step != item.step:
                     raise RunError(f"the replica is at step {step}, and the item belongs to step {item.step}")
-                return encode_reply(Reply(self.name, item, self._run_item(item, applied)))
+                return encode_reply(Reply(self.name, item, self._run_item(item, applied, extent_of(request))))
         except Exception as error:
             logging.getLogger(__name__).exception("%s", item)
             # These say nothing about the item, and another replica will run it.
@@ -314,13 +315,12 @@ class ReplicaActor:
             sizes["reserved"] = torch.cuda.memory_reserved()
         return sizes
 
-    def _run_item(self, item: Item, apply_seconds: float) -> Payload:
+    def _run_item(self, item: Item, apply_seconds: float, extent: Extent | None = None) -> Payload:
         assert self.replica is not None
         if item.kind is Kind.PASS:
             started = time.perf_counter()
-            part = item.part % len(self.worker.recipe.plan.passes)  # each site has all passes
             self.task.objective.take_statistics()  # drops those of evaluations
-            result = self.worker.run_pass(item.step, part)
+            result = self.worker.run_pass(item.step, item.part, extent)
             result = replace(result, statistics=self._redaction.statistics(self.task.objective.take_statistics()))
             self._redaction.pad_duration(item.step, time.perf_counter() - started)
             seconds = time.perf_counter() - started
@@ -328,7 +328,7 @@ class ReplicaActor:
             return replace(result, apply_seconds=apply_seconds + deferred, probe_seconds=seconds - deferred)
         if item.kind is Kind.EVAL:
             return self._redaction.evaluation(self._evaluate, item.part, self.task.eval_batches)
-        is_last = item.step >= self.config.max_steps
+        is_last = extent.size == 0 if extent else item.step >= self.config.max_steps
         if item.kind is Kind.SNAPSHOT:
             assert self._uploads is not None
             return DigestValue(self._uploads.save(is_last))

@@ -16,6 +16,7 @@ from actors.cluster.handshake import Handshake
 from actors.reporting.journal import Journal
 from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import Ledger
+from zoray._core.pace import Extent
 from zoray._core.protocol import membership, messages
 from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.messages import Event, Failed, Item, Kind, Reply, replica_owner
@@ -138,11 +139,11 @@ class Fleet:
             self._rebalance(membership.NodesSeen((), time.monotonic()))
         self._rebalance(membership.ScaleRequested(target, self._config.memory.shards))
 
-    def assign(self, name: str, items: tuple[Item, ...], commits: bytes) -> None:
+    def assign(self, name: str, items: tuple[Item, ...], commits: bytes, extent: Extent | None = None) -> None:
         """Send items to a replica, with the commits that it lacks. Its replies become events."""
         # It may have ended a moment ago. That is among the events too.
         if name in self._replicas:
-            self._run(self._work(self._replicas[name], items, commits))
+            self._run(self._work(self._replicas[name], items, commits, extent))
 
     def step_committed(self) -> None:
         """Note that the run makes progress: its replicas can work."""
@@ -272,11 +273,11 @@ class Fleet:
                 error.where = f"{error.where or f'replica {name}'}, on {hosts}"
             self._fail(error)
 
-    async def _work(self, replica: Link, items: tuple[Item, ...], commits: bytes) -> None:
+    async def _work(self, replica: Link, items: tuple[Item, ...], commits: bytes, extent: Extent | None) -> None:
         """Let a replica run items, and report the results, unless it was ended meanwhile."""
         name = replica.name
         try:
-            outcomes = await self._run_items(replica, items, commits)
+            outcomes = await self._run_items(replica, items, commits, extent)
         except ProcessFailed as error:
             self._events.put_nowait(error.outcome)
             self.end(name, str(error), fault=True)
@@ -291,9 +292,11 @@ class Fleet:
             for outcome in outcomes:
                 self._events.put_nowait(outcome)
 
-    async def _run_items(self, replica: Link, items: tuple[Item, ...], commits: bytes) -> list[Reply | Failed]:
+    async def _run_items(
+        self, replica: Link, items: tuple[Item, ...], commits: bytes, extent: Extent | None
+    ) -> list[Reply | Failed]:
         """Ask a replica until it can be reached, or has been ended. Any error means that it cannot go on."""
-        requests = [(item, encode_request(item, commits)) for item in items]
+        requests = [(item, encode_request(item, commits, extent)) for item in items]
         self._journal.exchanged(sent=len(requests[0][1]) * len(replica.nodes))
         while True:
             try:

@@ -13,6 +13,7 @@ from zoray._core.data.base import Task
 from zoray._core.data.examples import sample_ids
 from zoray._core.forward.batch import Batch, Divisible, in_parts, join_batches
 from zoray._core.models.outputs import moved
+from zoray._core.pace import Extent
 from zoray._core.plan import Plan
 from zoray._core.schema.replica_keys import BatchKeys
 
@@ -30,9 +31,9 @@ class Batches:
         """Return the batch of a replica's self-check."""
         return dict(self._on_device(self._plan.first_batch(self.task)))
 
-    def of_pass(self, step: int, number: int) -> list[Batch]:
+    def of_pass(self, step: int, number: int, extent: Extent | None = None) -> list[Batch]:
         """Return the batches of a pass. If directions share one, it is the same object."""
-        batches = self._plan.batches(self.task, step, number)
+        batches = self._plan.at(extent).batches(self.task, step, number)
         placed = {id(batch): self._on_device(batch) for batch in batches}
         return [placed[id(batch)] for batch in batches]
 
@@ -76,13 +77,13 @@ class CachedFeatures(_Features):
         """Return a few examples of the first pass."""
         return self._features(self._examples(0)[: self._config.rows_read])
 
-    def of_pass(self, step: int, number: int) -> list[Batch]:
+    def of_pass(self, step: int, number: int, extent: Extent | None = None) -> list[Batch]:
         if number not in self._training:
             ids = self.task.longest_first(self._examples(number))
             rows = self._config.rows_read
             parts = [self._features(ids[first : first + rows]) for first in range(0, len(ids), rows)]
             self._training[number] = join_batches(parts)
-        return [self._training[number]] * len(self._plan.passes[number])
+        return [self._training[number]] * len(self._plan.at(extent).passes[number])
 
     def _features(self, ids: npt.NDArray[np.int64]) -> Batch:
         return self._read_in_parts(self._on_device(self.task.divisible_batch(ids)))

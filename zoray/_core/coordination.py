@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from zoray._core.files import timeouts_of
 from zoray._core.ledger.header import Header
+from zoray._core.pace import Pacing
 from zoray._core.protocol.state import Settings
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.recipe import make_recipe
@@ -29,6 +30,7 @@ def protocol_settings(config: RunConfig, eval_batches: int, header: Header) -> S
         compiles=config.compiled,
         check_share=config.checked_share,
         tolerance=tolerance(config, header),
+        pacing=Pacing.of(config),
     )
     return with_sites(settings, committer, config, header)
 

@@ -6,13 +6,15 @@ import itertools
 from abc import abstractmethod
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Self
 
 import numpy as np
 import numpy.typing as npt
 
+from zoray._core.ledger.commits import MAX_DIRECTIONS
+from zoray._core.pace import Extent
 from zoray._core.schema.rules import StepShape
 from zoray._core.versions import versioned
 
@@ -23,8 +25,19 @@ if TYPE_CHECKING:
 Indices = npt.NDArray[np.int64]
 
 
+@dataclass(frozen=True)
 class Plan(StepShape):
-    """A pure function from (step, pass) to examples. It is immutable."""
+    """A pure function from (step, pass) to examples.
+
+    Attributes:
+        first: Number of examples that earlier steps have read, in the plan of a single step. None if all are alike.
+    """
+
+    first: int | None = field(default=None, kw_only=True)
+
+    def at(self, extent: Extent | None) -> Self:
+        """Return the plan of a step with this extent."""
+        return replace(self.resized(extent.size), first=extent.first) if extent else self
 
     @abstractmethod
     def batches(self, task: Task, step: int, part: int) -> list[Batch]:
@@ -40,6 +53,12 @@ class Plan(StepShape):
         The processes of a sharded replica gather weights from each other, so they cannot run it beside another pass.
         """
         return False
+
+    def of_step(self, task: Task, seed: int, step: int) -> Indices:
+        """Return the indices of a step's examples."""
+        if self.first is None:
+            return task.of_step(seed, step, self.distinct_examples)
+        return task.following(seed, self.first, self.distinct_examples)
 
 
 @dataclass(frozen=True)
@@ -59,6 +78,10 @@ class ExamplePlan(Plan):
     balanced: bool = False
 
     more_passes = "raise batch_size or lower per_pass_batch_size"
+    size_key = "batch_size"
+
+    def resized(self, size: int) -> Self:
+        return replace(self, batch_size=size, pass_size=self.rows)
 
     @property
     def passes(self) -> list[range]:
@@ -87,7 +110,7 @@ class ExamplePlan(Plan):
 
     def batches(self, task: Task, step: int, part: int) -> list[Batch]:
         """Return one batch. Unless passes are balanced, its examples are of like length, the longest in pass 0."""
-        examples = task.longest_first(task.of_step(self.seed, step, self.batch_size))
+        examples = task.longest_first(self.of_step(task, self.seed, step))
         is_balanced = self.balanced and not task.encoder.seq2seq
         places = _dealt(self.passes) if is_balanced else self.passes
         return step_batches(task, examples, [places[part]], step)
@@ -115,6 +138,11 @@ class DirectionPlan(Plan):
     curvature: bool = False
 
     more_passes = "raise directions or lower directions_per_pass"
+    size_key = "directions"
+    largest_size = MAX_DIRECTIONS
+
+    def resized(self, size: int) -> Self:
+        return replace(self, directions=size, directions_per_pass=min(self.directions, self.directions_per_pass))
 
     @property
     def passes(self) -> list[range]:
@@ -156,7 +184,7 @@ class DirectionPlan(Plan):
         passes = self.passes
         middle = passes[len(passes) // 2]
         order = [*middle, *(k for k in range(self.directions) if k not in middle)]
-        examples = task.longest_first(task.of_step(self.seed, step, self.examples))
+        examples = task.longest_first(self.of_step(task, self.seed, step))
         size = len(examples) // self.directions
         places = [range(order[direction] * size, (order[direction] + 1) * size) for direction in passes[part]]
         return step_batches(task, examples, places, step)
@@ -171,7 +199,7 @@ class SharedBatchPlan(DirectionPlan):
 
     def batches(self, task: Task, step: int, part: int) -> list[Batch]:
         """Return the step's one batch, for each direction."""
-        return [task.divisible_batch(task.of_step(self.seed, step, self.batch_size), step)] * len(self.passes[part])
+        return [task.divisible_batch(self.of_step(task, self.seed, step), step)] * len(self.passes[part])
 
 
 def _groups(count: int, size: int) -> list[range]:

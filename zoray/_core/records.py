@@ -11,9 +11,10 @@ from dataclasses import dataclass, field
 from itertools import compress
 from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar
 
-from zoray._core.ledger.commits import HASH_SIZE, float32
+from zoray._core.ledger.commits import HASH_SIZE, Pace, float32
 from zoray._core.methods.base import State, mean, mean_square
 from zoray._core.methods.probes import ProbeResult, quantize
+from zoray._core.pace import Stride
 
 if TYPE_CHECKING:
     import numpy as np
@@ -156,12 +157,14 @@ class StepGradient(Generic[Values]):
         loss: Mean loss, a float32 value. It is NaN if the step must be skipped.
         outliers: Number of passes that lie far from a robust mean.
         share_left_out: Share of the passes whose loss or gradient was not finite.
+        signal_share: Share of signal in the squared norm of a pass's gradient, or NaN if it was not measured.
     """
 
     values: Values
     loss: float
     outliers: int = 0
     share_left_out: float = 0.0
+    signal_share: float = math.nan
 
 
 class Step(NamedTuple):
@@ -169,6 +172,8 @@ class Step(NamedTuple):
 
     Attributes:
         previous, state: Hash and `method_state` of the commit before.
+        stride: Its size and place, once the batch has changed.
+        gain: Number of steps of the first size whose work it does. `Committer` sets it, and scales rate and decay.
     """
 
     number: int
@@ -176,6 +181,15 @@ class Step(NamedTuple):
     weight_decay: float = 0.0
     previous: bytes = bytes(HASH_SIZE)
     state: State = ()
+    stride: Stride | None = None
+    gain: float = 1.0
+
+    def scaled(self, pace: Pace, rate_factor: float) -> Step:
+        """Return the step with another learning rate, and with the weight decay of all the steps that it replaces."""
+        # (1 - x)^n is about (1 - x) / (1 + (n - 1) x), which stays positive and needs no function of the C library.
+        decay = self.weight_decay * pace.worth / (1 + (pace.worth - 1) * self.learning_rate * self.weight_decay)
+        rate = self.learning_rate * rate_factor
+        return self._replace(learning_rate=rate, weight_decay=decay / rate_factor, gain=pace.gain)
 
     def decay(self, loss: float) -> float:
         """Return the float32 factor of the weights. A step without a loss leaves them alone."""

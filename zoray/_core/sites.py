@@ -18,6 +18,7 @@ from zoray._core.ledger.commits import Commit, make_commit
 from zoray._core.ledger.header import Header
 from zoray._core.methods.base import total
 from zoray._core.methods.probes import StepUpdate
+from zoray._core.pace import Extent
 from zoray._core.protocol.assign import is_open, release
 from zoray._core.protocol.messages import Action, Kind, Warn
 from zoray._core.protocol.state import Commits, Settings, State
@@ -34,6 +35,8 @@ _BITS = 24
 class _OneSite(Commits, Protocol):
     """What `Sites` needs of a `Committer`."""
 
+    def at(self, extent: Extent) -> _OneSite: ...
+
     def commit(self, step: Step, results: Sequence[PassResult | None], shares: Sequence[float] = ()) -> StepUpdate: ...
 
 
@@ -47,6 +50,10 @@ class Sites:
 
     committer: _OneSite
     weights: Mapping[str, float]
+
+    def at(self, extent: Extent) -> Sites:
+        """Return the committer of a step in which each site has this extent."""
+        return replace(self, committer=self.committer.at(extent))
 
     @cached_property
     def passes(self) -> list[range]:
@@ -184,6 +191,7 @@ def with_attendance(commit: Commit, sites: Sequence[str], present: Collection[st
         (*commit.method_state, *masks),
         commit.sketches,
         commit.slopes,
+        commit.pace,
     )
 
 

@@ -5,18 +5,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from itertools import count
 from typing import TYPE_CHECKING, Any
 
 from zoray._core.evaluation import Evaluation
 from zoray._core.gradients.base import Data
-from zoray._core.ledger.commits import HASH_SIZE, Commit
+from zoray._core.ledger.commits import HASH_SIZE, Commit, Pace
 from zoray._core.ledger.header import Prepared
 from zoray._core.methods.base import State
 from zoray._core.methods.probes import StepUpdate
 from zoray._core.optimizers.base import GradientOptimizer
+from zoray._core.pace import Extent, Pacing, progress_at
 from zoray._core.recipe import Recipe, make_recipe, plain_recipe
 from zoray._core.records import PassResult, Step, Work
 from zoray._core.schema import RunConfig
@@ -57,10 +59,12 @@ class Worker:
         """Run passes as a ledger's header records it, whatever `prepare` has found on this replica."""
         self.recipe = self.recipe.for_ledger(header)
 
-    def run_pass(self, step: int, part: int) -> PassResult:
-        """Return the message of a pass. The weights are only read."""
+    def run_pass(self, step: int, part: int, extent: Extent | None = None) -> PassResult:
+        """Return the message of a pass. The weights are only read. Each site has all passes, so `part` wraps around."""
         recipe = self.recipe
-        work = Work(step, part, recipe.plan.passes[part], self.data.of_pass(step, part))  # 1: plan
+        passes = recipe.plan.at(extent).passes
+        part %= len(passes)
+        work = Work(step, part, passes[part], self.data.of_pass(step, part, extent))  # 1: plan
         measured = recipe.estimator.measure(self.replica, work, recipe.source)  # 2 and 3: samples, gradient
         return recipe.codec.encode(self.replica, step, measured)  # 4: codec
 
@@ -76,6 +80,10 @@ class Committer:
     """Turns the messages of a step into its commit. It is the protocol's `Commits`, for a recipe after `for_ledger`."""
 
     recipe: Recipe
+
+    def at(self, extent: Extent) -> Committer:
+        """Return the committer of a step with this extent."""
+        return Committer(replace(self.recipe, plan=self.recipe.plan.at(extent)))
 
     @cached_property
     def passes(self) -> list[range]:
@@ -93,14 +101,25 @@ class Committer:
         Raises:
             NumericsError: The update is too large for float32.
         """
-        combined = self.recipe.codec.combine(step.number, list(filter(None, results)), shares)  # 4: codec
-        return self.recipe.optimizer.commit(step, combined)  # 5: optimizer; `Replica.apply` is its other half
+        codec = self.recipe.codec
+        optimizer = self.recipe.optimizer
+        messages = list(filter(None, results))
+        combined = codec.combine(step.number, messages, shares)  # 4: codec
+        signal_share = codec.signal_share(combined)
+        if step.stride is None:
+            update = optimizer.commit(step, combined)  # 5: optimizer; `Replica.apply` is its other half
+            return replace(update, signal_share=signal_share)
+        pace = step.stride.end(signal_share, len(messages))
+        factor = optimizer.rate_factor(pace.gain)
+        update = optimizer.commit(step.scaled(pace, factor), combined)
+        return replace(update, commit=update.commit.with_pace(pace), signal_share=signal_share, rate_factor=factor)
 
 
 def run_steps(
     workers: Sequence[Worker],
     committer: Committer | Sites,
-    rates: Iterable[float],
+    pacing: Pacing,
+    rate_at: Callable[[float], float],
     weight_decay: float = 0.0,
     previous: bytes = bytes(HASH_SIZE),
 ) -> Iterator[StepUpdate]:
@@ -108,16 +127,25 @@ def run_steps(
 
     Args:
         workers: One for each data set, all on one replica.
-        rates: Learning rate of each step.
+        rate_at: Function from the progress to the learning rate.
         previous: Hash of the ledger's header.
     """
     state: State = ()
-    for step, rate in enumerate(rates):
-        results = [worker.run_pass(step, part) for worker in workers for part in range(len(worker.recipe.plan.passes))]
-        update = committer.commit(Step(step, rate, weight_decay, previous, state), results)
+    pace: Pace | None = None
+    for step in count():
+        progress = progress_at(step, pace)
+        if progress >= pacing.max_steps:
+            return
+        stride = pacing.stride(step, pace)
+        extent = stride.extent if stride else None
+        parts = range(len(workers[0].recipe.plan.at(extent).passes))
+        results = [worker.run_pass(step, part, extent) for worker in workers for part in parts]
+        of_step = committer.at(extent) if extent else committer
+        update = of_step.commit(Step(step, rate_at(progress), weight_decay, previous, state, stride), results)
         workers[0].replica.apply(update.commit)
         previous = update.commit.hash
         state = update.commit.method_state
+        pace = update.commit.pace
         yield update
 
 
@@ -178,8 +206,9 @@ class LocalRun:
 
     def updates(self, previous: bytes = bytes(HASH_SIZE)) -> Iterator[StepUpdate]:
         """Train all steps, and yield each one's commit and figures after it is applied."""
-        rates = map(self.config.rate_at, range(self.config.max_steps))
-        return run_steps(self._prepared[0], self.committer, rates, self.config.weight_decay, previous)
+        config = self.config
+        workers, _ = self._prepared
+        return run_steps(workers, self.committer, Pacing.of(config), config.rate_at, config.weight_decay, previous)
 
     def steps(self) -> Iterator[Commit]:
         """Train all steps, and yield each commit after it is applied."""
@@ -228,7 +257,8 @@ def train_steps(
     recipe = plain_recipe(optimizer, passes, bytes_per_step)
     worker = Worker(recipe, Replica(model, optimizer=recipe.optimizer.make_state), _GivenBatches(batch))
     worker.follow(worker.prepare())
-    for update in run_steps([worker], Committer(worker.recipe), [learning_rate] * max_steps, weight_decay):
+    pacing = Pacing(recipe.plan, max_steps)
+    for update in run_steps([worker], Committer(worker.recipe), pacing, lambda _: learning_rate, weight_decay):
         yield update.commit
 
 
@@ -239,5 +269,5 @@ class _GivenBatches:
     def first(self) -> Batch:
         return self.batch(0, 0)
 
-    def of_pass(self, step: int, number: int) -> list[Batch]:
+    def of_pass(self, step: int, number: int, extent: Extent | None = None) -> list[Batch]:
         return [self.batch(step, number)]

@@ -8,6 +8,7 @@ from zoray._core import batches
 from zoray._core.data.base import Task
 from zoray._core.forward.batch import Batch
 from zoray._core.loading import make_batches
+from zoray._core.pace import Extent
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import BatchKeys
 
@@ -23,9 +24,9 @@ class Batches(batches.Batches):
         """Return the batch of a replica's self-check."""
         return self._batches.first()
 
-    def of_pass(self, step: int, number: int) -> list[Batch]:
+    def of_pass(self, step: int, number: int, extent: Extent | None = None) -> list[Batch]:
         """Return a batch for each direction of a pass."""
-        return self._batches.of_pass(step, number)
+        return self._batches.of_pass(step, number, extent)
 
     def of_evaluation(self, number: int) -> Batch:
         """Return batch `number` of an evaluation."""

@@ -189,8 +189,8 @@ class Estimator(EstimatorRules[RunConfig]):
 
     def commit(self, step: Step, results: Sequence[Any]) -> StepUpdate:
         """Call `decide`, for the state machine."""
-        keywords = step._asdict()
-        return self.decide(keywords.pop("number"), results, **keywords)
+        keywords = {name: getattr(step, name) for name in ("learning_rate", "weight_decay", "previous", "state")}
+        return self.decide(step.number, results, **keywords)
 
     def defect(self, part: int, result: PassResult) -> str | None:
         """Describe what is malformed in a result, or return None. A program's own `decide` may expect anything."""
@@ -367,7 +367,7 @@ class _Given:
     def first(self) -> Batch:
         return self.batches[0]
 
-    def of_pass(self, step: int, number: int) -> list[Batch]:
+    def of_pass(self, step: int, number: int, extent: object = None) -> list[Batch]:
         return list(self.batches)
 
 
@@ -788,7 +788,7 @@ def make_batches(config: RunConfig, task: Task, model: nn.Module, device: str = 
 
     batches = loading.make_batches(config, task, model, device)
     if config.privacy:
-        vars(batches)["of_pass"] = lambda step, number: [_Secret(batches)]
+        vars(batches)["of_pass"] = lambda step, number, extent=None: [_Secret(batches)]
     return batches
 
 

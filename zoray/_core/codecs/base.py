@@ -77,6 +77,10 @@ class Codec(ABC, Generic[_Measured, Combined]):
             shares: Weights that add up to 1, if `results` has all passes once for each of several data sets.
         """
 
+    def signal_share(self, combined: Combined) -> float:
+        """Return the share of signal in the squared norm of a pass's gradient, or NaN if a step does not tell it."""
+        return math.nan
+
     @abstractmethod
     def commit_bytes(self, weights: int) -> int:
         """Return the approximate size of a commit, for a number of trained weights."""
@@ -227,7 +231,38 @@ class GradientCodec(Codec[Gradient, StepGradient[Values]]):
             scale = self.loss.step_scale([weighted.result for weighted in usable], targets, loss)
             scale *= sum(weighted.targets for weighted in voters) / sum(targets)  # the others' gradient is zero
         values, outliers = self.mean(step, voters, scale)
-        return StepGradient(values, loss, outliers, share_left_out=1 - len(usable) / len(results))
+        return StepGradient(values, loss, outliers, 1 - len(usable) / len(results), self._signal_share(usable))
+
+    def signal_share(self, combined: StepGradient[Values]) -> float:
+        return combined.signal_share
+
+    def per_target(self, sketches: PassSketches) -> npt.NDArray[np.float64]:
+        """Return the gradient of a pass's mean loss, flat."""
+        return self.decoded(sketches) / sketches.targets
+
+    @property
+    def rounding_variance(self) -> float:
+        """Return the squared norm that the rounding adds to a gradient, as a share of its own."""
+        return 0.0
+
+    def _signal_share(self, passes: Sequence[Weighted]) -> float:
+        """Return the mean product of two passes' gradients over the mean square of one. Noise cancels in the first."""
+        targets = sum(weighted.targets for weighted in passes)
+        summed: Any = 0.0
+        square = 0.0
+        own_terms = 0.0
+        for weighted in passes:
+            if weighted.sketches.slopes:
+                gradient = self.per_target(weighted.sketches)
+                weight = weighted.targets / targets
+                summed = summed + weight * gradient
+                norm = float(np.square(gradient).sum())
+                square += weight * norm
+                own_terms += weight * weight * norm
+        pairs = 1 - total([(weighted.targets / targets) ** 2 for weighted in passes])
+        if not (square and pairs > 0):
+            return math.nan
+        return (float(np.square(summed).sum()) - own_terms) / pairs / square * (1 + self.rounding_variance)
 
 
 def share_weights(shares: Sequence[float], passes: int) -> list[int]:

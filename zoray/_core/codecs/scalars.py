@@ -46,6 +46,10 @@ class ScalarCodec(Codec[list[ProbeResult], list[ProbeResult]]):
             probes += result.probes(step, len(probes))
         return probes
 
+    def signal_share(self, combined: list[ProbeResult]) -> float:
+        """Return 0. A random direction has one part of signal for each trained weight, so more pay nearly in full."""
+        return 0.0
+
     def commit_bytes(self, weights: int) -> int:
         """Return the size of a commit, which has one byte for each direction."""
         return _RECORD_BYTES + self.directions

@@ -143,6 +143,13 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
     def decoded(self, sketches: PassSketches) -> npt.NDArray[np.float64]:
         return Rounding(self.bits).values(sketches, range(len(sketches.scales)), 1.0).astype(np.float64).reshape(-1)
 
+    def per_target(self, sketches: PassSketches) -> npt.NDArray[np.float64]:
+        return self.decoded(sketches)
+
+    @property
+    def rounding_variance(self) -> float:
+        return _GRIDS[self.bits].variance
+
     def rounded_error(self, error: float) -> float:
         """Return a larger error: a proportional share of the slopes moves to the next level, which is far away."""
         return math.sqrt(error * (error + _LEVEL_CHANGES / 2**self.bits))
@@ -179,18 +186,20 @@ class _Grid(NamedTuple):
         spacing: Distance between two thresholds.
         levels: Integers, so that their product with a rotation is exact.
         unit: 1 / E[level(y) y]. With this factor, the rounded vector is right on average.
+        variance: E[(unit level(y) - y)^2].
     """
 
     spacing: float
     levels: tuple[int, ...]
     unit: float
+    variance: float
 
 
 _GRIDS = {
-    1: _Grid(1.0, (-1, 1), 1.2533),
-    2: _Grid(0.9816, (-10, -3, 3, 10), 0.17113),
-    4: _Grid(0.3352, tuple(range(-15, 16, 2)), 0.16956),
-    8: _Grid(0.0308, tuple(range(-255, 256, 2)), 0.015401),
+    1: _Grid(1.0, (-1, 1), 1.2533, 0.571),
+    2: _Grid(0.9816, (-10, -3, 3, 10), 0.17113, 0.133),
+    4: _Grid(0.3352, tuple(range(-15, 16, 2)), 0.16956, 0.0117),
+    8: _Grid(0.0308, tuple(range(-255, 256, 2)), 0.015401, 0.0001),
 }
 
 

@@ -21,7 +21,7 @@ from typing_extensions import TypeVar
 from zoray._core.data import DataConfig
 from zoray._core.data.encoders import encoder_of_form, make_encoder
 from zoray._core.data.encoders.base import Encoder
-from zoray._core.data.examples import Examples, fingerprint, fixed_sample, open_examples, permutation, sample_ids
+from zoray._core.data.examples import Examples, fingerprint, fixed_sample, ids_after, open_examples, permutation
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.parallel import encode_all
 from zoray._core.data.private_rows import make_split
@@ -157,7 +157,11 @@ class Task(ABC, Generic[_Section]):
 
     def of_step(self, seed: int, step: int, count: int) -> npt.NDArray[np.int64]:
         """Return the indices of the training examples of a step, in a run that reads `count` in each."""
-        return sample_ids(seed, self.train_size, step, count)
+        return self.following(seed, step * count, count)
+
+    def following(self, seed: int, first: int, count: int) -> npt.NDArray[np.int64]:
+        """Return the indices of the `count` training examples that a run reads after its `first` ones."""
+        return ids_after(seed, self.train_size, first, count)
 
     def longest_first(self, ids: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
         """Return the indices of training examples, sorted by their number of tokens."""

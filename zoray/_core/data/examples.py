@@ -203,11 +203,16 @@ def _write(path: Path, examples: Iterable[Example], warnings: Sequence[str], mod
 
 
 def sample_ids(run_seed: int, n_examples: int, batch: int, batch_size: int) -> npt.NDArray[np.int64]:
-    """Return the indices (batch_size,) of the examples in the run's batch number `batch`, each below `n_examples`.
+    """Return the indices of the examples in batch number `batch`, in a run whose batches are equally large."""
+    return ids_after(run_seed, n_examples, batch * batch_size, batch_size)
 
-    A batch may span two epochs; only then can it hold an example twice.
+
+def ids_after(run_seed: int, n_examples: int, first: int, count: int) -> npt.NDArray[np.int64]:
+    """Return the indices (count,) of the examples that a run reads after its `first` ones, each below `n_examples`.
+
+    They may span two epochs; only then can they hold an example twice.
     """
-    epochs, positions = np.divmod(batch * batch_size + np.arange(batch_size), n_examples)
+    epochs, positions = np.divmod(first + np.arange(count), n_examples)
     parts = [permutation(run_seed, n_examples, int(epoch))[positions[epochs == epoch]] for epoch in np.unique(epochs)]
     return np.concatenate(parts)
 

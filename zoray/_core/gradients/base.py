@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Generic, Protocol, Self, TypeVar
 
 from zoray._core.ledger.header import Prepared
+from zoray._core.pace import Extent
 from zoray._core.records import Work
 from zoray._core.rollouts.source import Samples, Source
 
@@ -26,7 +27,7 @@ class Data(Protocol):
     def first(self) -> Batch:
         """Return the batch on which the replica tries its model."""
 
-    def of_pass(self, step: int, number: int) -> list[Batch]:
+    def of_pass(self, step: int, number: int, extent: Extent | None = None) -> list[Batch]:
         """Return the batches of a pass."""
 
 

@@ -110,6 +110,10 @@ class HybridCodec(WrappingCodec[tuple[Gradient, Probes], tuple[StepGradient[Valu
     ) -> tuple[StepGradient[Values], Probes]:
         return self.inner.combine(step, results, shares), ScalarCodec(len(results)).combine(step, results, shares)
 
+    def signal_share(self, combined: tuple[StepGradient[Values], Probes]) -> float:
+        """Return that of the top blocks."""
+        return self.inner.signal_share(combined[0])
+
 
 @dataclass(frozen=True)
 class HybridOptimizer(Optimizer[tuple[StepGradient[Values], Probes]], Generic[Values]):
@@ -122,10 +126,14 @@ class HybridOptimizer(Optimizer[tuple[StepGradient[Values], Probes]], Generic[Va
     upper: Optimizer[StepGradient[Values]]
     first_rate: float
 
+    def rate_factor(self, gain: float) -> float:
+        return self.upper.rate_factor(gain)
+
     def commit(self, step: Step, combined: tuple[StepGradient[Values], Probes]) -> StepUpdate:
         gradient, probes = combined
         upper = self.upper.commit(step._replace(state=()), gradient)
-        rate = Curvature.default_learning_rate * step.learning_rate / self.first_rate if self.first_rate else 0.0
+        scheduled = step.learning_rate / self.rate_factor(step.gain)
+        rate = Curvature.default_learning_rate * scheduled / self.first_rate if self.first_rate else 0.0
         lower_step = step._replace(learning_rate=rate, weight_decay=0.0)
         lower = MethodOptimizer(Curvature()).commit(lower_step, probes).commit
         commit = make_commit(

@@ -18,6 +18,8 @@ learning rate, and the state counts the optimizer's steps. The second bit of its
 coefficients it has:
 
     u8 bits of a slope | u8 scale of each block of 128 slopes | the slopes, packed from the low bits of each byte up
+
+Once the batch of a run has changed, its commits have a `Pace` behind the method's state. The third bit is then set.
 """
 
 from __future__ import annotations
@@ -27,7 +29,8 @@ import math
 import struct
 import zlib
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from zoray.errors import LedgerError
 
@@ -54,9 +57,36 @@ Ranks = tuple[int, int]
 
 _HAS_SKETCHES = 1 << 31
 _HAS_SLOPES = 1 << 30
+_HAS_PACE = 1 << 29
 _HEADER = struct.Struct("<IIQ")
 _FIELDS = struct.Struct("<fffB")
+_PACE = struct.Struct("<IQddffI")
 _MIN_RECORD_SIZE = HEADER_SIZE + _FIELDS.size + HASH_SIZE
+
+
+class Pace(NamedTuple):
+    """The size of a step, and where it leaves its run (see `zoray._core.pace`).
+
+    Attributes:
+        size: Its `batch_size` or `directions`.
+        examples: Number of examples that it and all earlier steps have read.
+        start, progress: The run's progress before and after it, in steps of the first size.
+        gain: Number of steps of the first size that would learn as much, a float32 value.
+        signal_share, samples: Running mean of the share of signal in a pass, a float32 value, and its number of steps.
+    """
+
+    size: int
+    examples: int
+    start: float
+    progress: float
+    gain: float
+    signal_share: float
+    samples: int
+
+    @property
+    def worth(self) -> float:
+        """Return the step's progress. It is the gain, unless the run counts examples."""
+        return self.progress - self.start
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,6 +188,7 @@ class Commit:
         method_state: The float32 values from which the method continues.
         sketches: The update from backward passes; None with SPSA.
         slopes: The gradient if the optimizer runs on the replicas, and None otherwise.
+        pace: The step's size and the run's progress, or None while the batch has not changed.
     """
 
     step: int
@@ -170,6 +201,7 @@ class Commit:
     method_state: tuple[float, ...] = field(default=(), compare=False)
     sketches: SketchUpdate | None = None
     slopes: RoundedSlopes | None = None
+    pace: Pace | None = None
 
     @property
     def applied(self) -> bool:
@@ -184,14 +216,22 @@ class Commit:
     def encode(self) -> bytes:
         """Return the commit as a record. `previous` is left out: the position in the ledger implies it."""
         part = self.sketches or self.slopes
-        packed = struct.pack(f"<{len(self.method_state)}f", *self.method_state) + (part.encode() if part else b"")
+        packed = struct.pack(f"<{len(self.method_state)}f", *self.method_state)
+        packed += _PACE.pack(*self.pace) if self.pace else b""
+        packed += part.encode() if part else b""
         packed += struct.pack(f"<{len(self.coefficients)}b", *self.coefficients)
         length = _MIN_RECORD_SIZE + len(packed)
         if part is not None:
             length |= _HAS_SKETCHES if isinstance(part, SketchUpdate) else _HAS_SLOPES
+        if self.pace:
+            length |= _HAS_PACE
         header = _HEADER.pack(length, _header_crc(length, self.step), self.step)
         fields = _FIELDS.pack(self.eta, self.decay, float32(self.loss), len(self.method_state))
         return header + fields + packed + self.hash
+
+    def with_pace(self, pace: Pace) -> Commit:
+        """Return the commit with a pace, and the hash that follows from it."""
+        return _sealed(replace(self, pace=pace))
 
     @staticmethod
     def decode(data: bytes, previous: bytes) -> Commit:
@@ -211,7 +251,13 @@ class Commit:
         rest = data[state_end:-HASH_SIZE]
         sketches = None
         slopes = None
+        pace = None
         flags = _HEADER.unpack_from(data)[0]
+        if flags & _HAS_PACE:
+            if len(rest) < _PACE.size:
+                raise LedgerError(f"the record of step {step} is too short for its pace")
+            pace = Pace(*_PACE.unpack_from(rest))
+            rest = rest[_PACE.size :]
         if flags & _HAS_SLOPES:
             slopes = RoundedSlopes.decode(rest)
             rest = b""
@@ -221,7 +267,7 @@ class Commit:
             except struct.error:
                 raise LedgerError(f"the record of step {step} is too short for its sketches") from None
         coefficients = struct.unpack(f"<{len(rest)}b", rest)
-        commit = make_commit(step, eta, decay, loss, coefficients, previous, state, sketches, slopes)
+        commit = make_commit(step, eta, decay, loss, coefficients, previous, state, sketches, slopes, pace)
         if commit.hash != digest:
             raise LedgerError(f"the record of step {step} has several encodings of the same values")
         return commit
@@ -237,6 +283,7 @@ def make_commit(
     method_state: Iterable[float] = (),
     sketches: SketchUpdate | None = None,
     slopes: RoundedSlopes | None = None,
+    pace: Pace | None = None,
 ) -> Commit:
     """Make the commit of `step` that follows the commit with the hash `previous`.
 
@@ -264,9 +311,13 @@ def make_commit(
     # The values stay the same, but become Python floats, and all NaNs get the same bits.
     eta, decay, loss = map(float32, (eta, decay, loss))
     state = tuple(map(float32, state))
-    without_hash = Commit(step, eta, decay, loss, values, previous, b"", state, sketches, slopes)
-    digest = hashlib.sha256(previous + without_hash.encode()).digest()
-    return Commit(step, eta, decay, loss, values, previous, digest, state, sketches, slopes)
+    return _sealed(Commit(step, eta, decay, loss, values, previous, b"", state, sketches, slopes, pace))
+
+
+def _sealed(commit: Commit) -> Commit:
+    """Return the commit with its hash."""
+    record = replace(commit, hash=b"").encode()
+    return replace(commit, hash=hashlib.sha256(commit.previous + record).digest())
 
 
 def _require_float32(name: str, value: float, step: int, *, allow_nan: bool = False) -> None:
@@ -301,10 +352,15 @@ def read_header(data: bytes) -> tuple[int, int]:
     length, crc, step = _HEADER.unpack_from(data)
     if crc != _header_crc(length, step):
         raise LedgerError("the header of a record has a wrong checksum")
-    length &= ~(_HAS_SKETCHES | _HAS_SLOPES)
+    length &= ~(_HAS_SKETCHES | _HAS_SLOPES | _HAS_PACE)
     if length < _MIN_RECORD_SIZE:
         raise LedgerError(f"the record of step {step} says it is {length} bytes long, less than any record")
     return length, step
+
+
+def has_pace(header: bytes) -> bool:
+    """Return whether the record with this header has a `Pace`. All records without one are equally long."""
+    return bool(_HEADER.unpack_from(header)[0] & _HAS_PACE)
 
 
 def check_hash(data: bytes, previous: bytes) -> bytes:

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from zoray._core.files import new_files
-from zoray._core.ledger.commits import HASH_SIZE, HEADER_SIZE, Commit, check_hash, read_header
+from zoray._core.ledger.commits import HASH_SIZE, HEADER_SIZE, Commit, check_hash, has_pace, read_header
 from zoray._core.ledger.header import Header
 from zoray.errors import LedgerError
 
@@ -256,18 +256,30 @@ class Ledger(AbstractContextManager["Ledger"]):
         return self._read(0, min(_START.size + length + HASH_SIZE, size))
 
     def _skip_old_records(self) -> None:
-        """Compute the offsets of the records before the tail without reading them, if all have the same length."""
-        start = self._offsets[0]
-        room = self._files.size(self._fd) - _CHECKED_TAIL - start
-        if room < HEADER_SIZE:
+        """Find the offsets of the records before the tail, without reading more than their headers."""
+        tail = self._files.size(self._fd) - _CHECKED_TAIL
+        if tail - self._offsets[0] < HEADER_SIZE:
             return
+        with suppress(LedgerError):
+            self._skip_equal_records(tail)
         with suppress(LedgerError):  # `_check_records` will say what is wrong
-            length, _ = read_header(self._read(start, start + HEADER_SIZE))
-            count = room // length
-            end = start + count * length
-            if read_header(self._read(end, end + HEADER_SIZE)) == (length, count):
-                self._offsets = array("Q", range(start, end + 1, length))
-                self.head = self.hash_before(count)
+            while True:
+                offset = self._offsets[-1]
+                length, step = read_header(self._read(offset, offset + HEADER_SIZE))
+                if step != self.next_step or offset + length > tail - HEADER_SIZE:
+                    break
+                self._offsets.append(offset + length)
+        self.head = self.hash_before(self.next_step)
+
+    def _skip_equal_records(self, tail: int) -> None:
+        """Compute the offsets of the records before `tail`, if the batch has not changed up to there."""
+        start = self._offsets[0]
+        length, _ = read_header(self._read(start, start + HEADER_SIZE))
+        count = (tail - start) // length
+        end = start + count * length
+        header = self._read(end, end + HEADER_SIZE)
+        if read_header(header) == (length, count) and not has_pace(header):
+            self._offsets = array("Q", range(start, end + 1, length))
 
     def _check_records(self, repair: bool) -> None:
         """Find the byte offset of each record, up to the end of the file or the first damaged record."""

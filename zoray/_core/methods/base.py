@@ -51,6 +51,10 @@ class Method(ABC):
     def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
         """Return the coefficient of each direction in `slopes.values`, and the state after this step."""
 
+    def rate_factor(self, gain: float) -> float:
+        """Return the factor of the learning rate in a step that does the work of `gain` steps. SGD's is linear."""
+        return gain
+
     def step_factor(self, state: State) -> float:
         """Return the factor by which the method shortens its steps because the loss has risen, or 1 if it has not."""
         return 1.0
@@ -80,7 +84,7 @@ def mean_square(values: Sequence[float]) -> float:
 Schedule = Literal["linear", "cosine", "constant", "constant_with_warmup"]
 
 
-def learning_rate(step: int, *, start: float, max_steps: int, schedule: Schedule, warmup: int = 0) -> float:
+def learning_rate(step: float, *, start: float, max_steps: int, schedule: Schedule, warmup: int = 0) -> float:
     """Return the learning rate of a step, as the schedulers of transformers do.
 
     It rises from 0 to `start` in `warmup` steps. Then `linear` and `cosine` fall to 0 at `max_steps`.

@@ -110,6 +110,10 @@ class Curvature(Method):
         divisor = curvature / slopes.directions * (_TYPICAL_SIGNAL / share) / history.factor
         return [slope / divisor if divisor else 0.0 for slope in slopes.values], (*averages, *history)
 
+    def rate_factor(self, gain: float) -> float:
+        """Return 1: the coefficients grow with the number of directions."""
+        return 1.0
+
     def step_factor(self, state: State) -> float:
         """Return the factor of the steps, which is halved each time the loss has risen."""
         _, history = _unpack(state)

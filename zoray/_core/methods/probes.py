@@ -88,6 +88,8 @@ class StepUpdate:
         share_left_out: Share of backward passes whose loss or gradient was not finite.
         outliers: Number of backward passes that lie far from a robust mean.
         directions: Their number, if there are too many to list. `slopes` then has only their RMS.
+        signal_share: Share of signal in the squared norm of a pass's gradient, or NaN if it was not measured.
+        rate_factor: Factor by which a changed batch has multiplied the learning rate.
     """
 
     commit: Commit
@@ -97,6 +99,8 @@ class StepUpdate:
     share_left_out: float = 0.0
     outliers: int = 0
     directions: int | None = None
+    signal_share: float = math.nan
+    rate_factor: float = 1.0
 
 
 def decide_commit(

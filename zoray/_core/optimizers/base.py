@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -23,11 +24,18 @@ class Optimizer(ABC, Generic[Combined]):
 
     @abstractmethod
     def commit(self, step: Step, combined: Combined) -> StepUpdate:
-        """Return the commit of a step. It must have the same bits on any machine, and one size in all steps.
+        """Return the commit of a step. It must have the same bits on any machine, and one size for each batch.
 
         Raises:
             NumericsError: The update is too large for float32.
         """
+
+    def rate_factor(self, gain: float) -> float:
+        """Return the factor of the learning rate in a step that does the work of `gain` steps of the first size.
+
+        The root suits an optimizer that normalizes its gradient, as Adam and Muon do (Malladi et al. 2022).
+        """
+        return math.sqrt(gain)
 
     def make_state(self, memory: WeightStore) -> OptimizerState:
         """Return the object that applies commits on a replica, at step 0. It is the `optimizer` of a `Replica`."""
@@ -43,6 +51,9 @@ class MethodOptimizer(Optimizer[list[ProbeResult]]):
     """Lets a method turn the slopes of SPSA into coefficients."""
 
     method: Method
+
+    def rate_factor(self, gain: float) -> float:
+        return self.method.rate_factor(gain)
 
     def commit(self, step: Step, combined: list[ProbeResult]) -> StepUpdate:
         """Commit one coefficient for each direction."""

@@ -70,7 +70,7 @@ def give(state: State, name: str, items: tuple[Item, ...], now: float, actions: 
     del state.idle[name]
     must_read = _keeps_batch(state, items[0]) and state.readers.get((items[0].kind, items[0].part)) != name
     state.members[name] = replace(member, items=items, since=now, timeout=_FIRST_DEADLINE if must_read else 0.0)
-    actions.append(Assign(name, items, min(member.held, items[0].step)))
+    actions.append(Assign(name, items, min(member.held, items[0].step), state.extent))
 
 
 def end_items(state: State, name: str, items: Collection[Item], actions: list[Action]) -> None:

@@ -100,7 +100,7 @@ def _is_due(state: State) -> bool:
     # The square root of a uniform number has the mean 2/3. Any gap may come up, so no step is safe for a liar.
     draw = random.Random(f"{state.secret}/{state.counters.checks}").random()
     gap = 1.5 * math.sqrt(draw) / share
-    return share == 1 or state.rounds_unchecked + 1 >= gap or state.step == state.settings.max_steps - 1
+    return share == 1 or state.rounds_unchecked + 1 >= gap or state.may_be_last
 
 
 def _pair_up(state: State, now: float, actions: list[Action]) -> None:
@@ -110,7 +110,7 @@ def _pair_up(state: State, now: float, actions: list[Action]) -> None:
     that writes a snapshot is left to the next check, if there will be one.
     """
     due = {name for name in state.due if name in state.members and not state.members[name].misses}
-    if state.step < state.settings.max_steps - 1:
+    if not state.may_be_last:
         due = {name for name in due if state.members[name].kind is not Kind.SNAPSHOT}
     idle = sorted(due & state.idle.keys())
     if idle:

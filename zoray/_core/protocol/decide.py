@@ -28,7 +28,8 @@ def decide(state: State, now: float, actions: list[Action]) -> None:
     passes = sorted(item for item in state.work | state.left_out if item.kind is Kind.PASS)
     payloads = (None if item in state.left_out else state.results[item].payload for item in passes)
     results = [payload if isinstance(payload, PassResult) else None for payload in payloads]
-    known = Step(step, settings.learning_rate(step), settings.weight_decay, state.previous, state.method_state)
+    rate = settings.learning_rate(state.progress)
+    known = Step(step, rate, settings.weight_decay, state.previous, state.method_state, state.stride)
     try:
         state.update = state.compute(results, partial(settings.committer.commit, known, results), now, actions)
     except NumericsError as error:
@@ -64,6 +65,7 @@ def committed(state: State, step: int, now: float, actions: list[Action]) -> Non
     state.step = step + 1
     state.previous = commit.hash
     state.method_state = commit.method_state
+    state.pace = commit.pace
     open_step(state, now)
 
 
@@ -118,7 +120,7 @@ def _record(state: State, now: float) -> StepRecord:
     return StepRecord(
         step=state.step,
         update=state.update,
-        learning_rate=state.settings.learning_rate(state.step) if state.update else 0.0,
+        learning_rate=state.settings.learning_rate(state.progress) * state.update.rate_factor if state.update else 0.0,
         evaluation=Evaluation.total(evaluations.values()) if evaluations else None,
         digest=state.agreed,
         replicas=len(state.members),

@@ -12,8 +12,9 @@ from enum import IntEnum
 from typing import Literal, NamedTuple
 
 from zoray._core.evaluation import Evaluation
-from zoray._core.ledger.commits import Commit
+from zoray._core.ledger.commits import Commit, Pace
 from zoray._core.methods.probes import StepUpdate
+from zoray._core.pace import Extent
 from zoray._core.records import PassResult
 from zoray.errors import ConfigError, ResourceError, ZorayError
 
@@ -138,6 +139,7 @@ class Rewound:
     previous: bytes
     skipped: int
     method_state: tuple[float, ...] = ()
+    pace: Pace | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,11 +177,12 @@ Event = ReplicaEvent | Tick | CommitDurable | Rewound | Computed | StopRequested
 
 @dataclass(frozen=True, slots=True)
 class Assign:
-    """Send `items` to `replica`, with the commits of steps `commits_from` up to the items' step."""
+    """Send `items` to `replica`, with the commits of steps `commits_from` up to the items' step, and its extent."""
 
     replica: str
     items: tuple[Item, ...]
     commits_from: int
+    extent: Extent | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -10,7 +10,9 @@ from statistics import median
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from zoray._core.evaluation import LOSS, Metric
+from zoray._core.ledger.commits import Pace
 from zoray._core.methods.probes import StepUpdate
+from zoray._core.pace import Extent, Pacing, Stride, completes_interval, progress_at
 from zoray._core.protocol.messages import Action, Compute, Computed, Counters, Event, Finish, Item, Kind, Payload
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.records import PassResult, Step
@@ -26,6 +28,9 @@ _LEAST_REPLAY = 5.0
 
 class Commits(Protocol):
     """All that the protocol knows of the arithmetic of a step. `zoray._core.step.Committer` is one."""
+
+    def at(self, extent: Extent) -> Commits:
+        """Return the committer of a step with this extent. Only a run with `Settings.pacing` asks for one."""
 
     @property
     def passes(self) -> list[range]:
@@ -46,7 +51,7 @@ class Settings:
     """What the state machine needs of the configuration. Times are in seconds.
 
     Attributes:
-        learning_rate: Function from a step to its learning rate.
+        learning_rate: Function from the progress before a step to its learning rate.
         eval_batches, eval_unit: Number of items in an evaluation, 0 without one, and their name for the user.
         snapshot_timeout: Time before which no snapshot is late. Object stores can be slow.
         keeps_batches: Whether all steps have the same batches, so that a replica which has read one reruns it at once.
@@ -57,11 +62,12 @@ class Settings:
         owners: Owner of each pass, and of each item of an evaluation. All other items have the unnamed owner.
         offloads: Whether results are summed and compared by `Compute` actions, and not within `transition`.
         attend: Function that fits an open step's work to the owners that are present. Default: all work stays.
+        pacing: What decides the size of each step. Without it, all steps are alike.
     """
 
     max_steps: int
     committer: Commits
-    learning_rate: Callable[[int], float]
+    learning_rate: Callable[[float], float]
     weight_decay: float = 0.0
     eval_steps: int | None = None
     eval_batches: int = 0
@@ -78,6 +84,7 @@ class Settings:
     offloads: bool = False
     attend: Callable[[State, float, list[Action]], None] = lambda state, now, actions: None
     eval_unit: str = "batches"
+    pacing: Pacing | None = None
 
     def owner(self, item: Item) -> str:
         """Return the owner whose data an item needs."""
@@ -87,11 +94,25 @@ class Settings:
         """Return whether a replica has the data that an item needs."""
         return self.owner(item) in ("", member.owner)
 
-    def evaluates(self, step: int) -> bool:
-        """Return whether the weights at `step` are evaluated: at the start, at the end, and every `eval_steps`."""
+    def evaluates(self, step: int, last: Pace | None = None) -> bool:
+        """Return whether the weights at `step` are evaluated: at the start, at the end, and every `eval_steps`.
+
+        Args:
+            last: Pace of the commit before. Intervals are of progress.
+        """
         if self.eval_batches == 0:
             return False
-        return step in (0, self.max_steps) or (self.eval_steps is not None and step % self.eval_steps == 0)
+        is_due = self.eval_steps is not None and completes_interval(step, last, self.eval_steps)
+        return step == 0 or is_due or progress_at(step, last) >= self.max_steps
+
+    def at(self, extent: Extent) -> Settings:
+        """Return the settings of a step with this extent. Each owner has equally many passes in it."""
+        committer = self.committer.at(extent)
+        owners = dict(self.owners)
+        if Kind.PASS in owners:
+            names = dict.fromkeys(owners[Kind.PASS])
+            owners[Kind.PASS] = tuple(name for name in names for _ in range(len(committer.passes) // len(names)))
+        return replace(self, committer=committer, owners=owners)
 
 
 class Phase(Enum):
@@ -188,6 +209,8 @@ class State:
         left_out: Items that the step does without, because their owners are away.
         computing, computed: The step's latest computation, and its outcome once that is known.
         postponed: Events that could end the run, and wait until the ledger is written.
+        pace, stride: Those of the last commit and of the step in progress, once the batch has changed.
+        first_settings: The run's settings, if `settings` are those of a step with a stride.
     """
 
     settings: Settings
@@ -237,6 +260,30 @@ class State:
     computing: Compute | None = None
     computed: Computed | None = None
     postponed: tuple[Event, ...] = ()
+    pace: Pace | None = None
+    stride: Stride | None = None
+    first_settings: Settings | None = None
+
+    @property
+    def progress(self) -> float:
+        """Return the number of steps of the first size that the committed steps stand for."""
+        return progress_at(self.step, self.pace)
+
+    @property
+    def is_complete(self) -> bool:
+        """Return whether the run needs no more step."""
+        return self.progress >= self.settings.max_steps
+
+    @property
+    def may_be_last(self) -> bool:
+        """Return whether the step in progress can complete the run."""
+        passes = len(self.settings.committer.passes)
+        return (self.stride.furthest(passes) if self.stride else self.step + 1) >= self.settings.max_steps
+
+    @property
+    def extent(self) -> Extent | None:
+        """Return what replicas are told of the step in progress, once the batch has changed."""
+        return self.stride.extent if self.stride else None
 
     @property
     def is_writing(self) -> bool:
@@ -315,6 +362,7 @@ def initial_state(
     method_state: tuple[float, ...] = (),
     now: float = 0.0,
     secret: str = "",
+    pace: Pace | None = None,
 ) -> State:
     """Return the state of a coordinator that starts or resumes. `State` describes the keywords.
 
@@ -322,7 +370,7 @@ def initial_state(
         next_step: First step that is not in the ledger.
         previous: Hash of the last commit, or of the ledger's header.
     """
-    state = State(settings, next_step, previous, skipped, method_state, started=next_step, secret=secret)
+    state = State(settings, next_step, previous, skipped, method_state, started=next_step, secret=secret, pace=pace)
     open_step(state, now)
     return state
 
@@ -332,11 +380,12 @@ def open_step(state: State, now: float) -> None:
 
     After the last step, and when the run is stopped, there are no passes, and every replica gives its digest.
     """
+    _size_step(state)
     settings = state.settings
     step = state.step
-    closing = state.stopping or step >= settings.max_steps
+    closing = state.stopping or state.is_complete
     items: list[Item] = []
-    if not state.stopping and settings.evaluates(step):
+    if not state.stopping and settings.evaluates(step, state.pace):
         items += [Item(Kind.EVAL, step, batch) for batch in range(settings.eval_batches)]
     saving = not state.stopping and _snapshot_is_due(state)
     if saving:
@@ -368,6 +417,15 @@ def open_step(state: State, now: float) -> None:
     state.computed = None
 
 
+def _size_step(state: State) -> None:
+    """Decide the size of `state.step`, and fit the settings to it."""
+    settings = state.first_settings or state.settings
+    workers = sum(member.width for member in state.members.values())
+    state.stride = settings.pacing.stride(state.step, state.pace, workers) if settings.pacing else None
+    state.first_settings = settings if state.stride else None
+    state.settings = settings.at(state.extent) if state.extent and state.extent.size else settings
+
+
 def has_newcomers(state: State) -> bool:
     """Return whether there is a replica whose weights have not been compared with another's since it joined."""
     unproven = (not member.proven and member.kind is not Kind.DIGEST for member in state.members.values())
@@ -376,14 +434,13 @@ def has_newcomers(state: State) -> bool:
 
 def _snapshot_is_due(state: State) -> bool:
     settings = state.settings
-    step = state.step
     members = state.members.values()
     writing = any(member.kind is Kind.SNAPSHOT for member in members)
     unconfirmed = sum(not member.misses for member in members) < min(2, len(members))  # the others hang
-    if step < settings.max_steps and (writing or unconfirmed or state.expected):
+    if not state.is_complete and (writing or unconfirmed or state.expected):
         return False
     if settings.save_steps is not None:
-        return step > 0 and step % settings.save_steps == 0
+        return completes_interval(state.step, state.pace, settings.save_steps)
     saving = median(state.durations.get(Kind.SNAPSHOT, (0.0,)))
     return state.replay_seconds >= max(_LEAST_REPLAY, 2 * saving)
 

@@ -144,6 +144,8 @@ def _defect(state: State, reply: messages.Reply) -> str | None:
     """
     committer = state.settings.committer
     match reply.item.kind, reply.payload:
+        case Kind.PASS, PassResult() if state.stride and (reply.item.step != state.step or state.stopping):
+            return None  # it was assigned at another size, perhaps, and nothing reads it
         case Kind.PASS, PassResult() as result:
             if reply.item.part not in range(len(committer.passes)):
                 return "a pass that no step has"
@@ -278,6 +280,7 @@ def _rewound(state: State, event: messages.Rewound, now: float) -> None:
     state.previous = event.previous
     state.skipped = event.skipped
     state.method_state = event.method_state
+    state.pace = event.pace
     state.replay_seconds = 0.0
     state.late_digests = {}
     state.unchecked = {name: entry for name, entry in state.unchecked.items() if entry.since < event.step}

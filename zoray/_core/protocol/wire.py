@@ -1,6 +1,7 @@
 """Work items and their results as bytes, little endian, without padding.
 
     request:  u8 kind | u32 step | u32 part | records of the commits that the replica lacks
+        with an extent:    128 is added to the kind, and u32 size, u64 examples before come ahead of the records
     reply:    u8 1 if the item failed, 2 for a backward pass, 3 for a pass with statistics, 4 with an epsilon, else 0
         pass:              f32 scale, loss, noise, curvature; f16 seconds of applying commits, seconds of the pass;
                            i8 slope of each direction, in units of the scale
@@ -26,11 +27,13 @@ from dataclasses import replace
 
 from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.commits import HEADER_SIZE, Commit, float32, read_header
+from zoray._core.pace import Extent
 from zoray._core.protocol.messages import DigestValue, Failed, Item, Kind, Reply
 from zoray._core.records import PassResult, PassSketches
 from zoray.errors import RunError
 
 _ITEM = struct.Struct("<BII")
+_EXTENT = struct.Struct("<IQ")
 _PASS = struct.Struct("<4f2e")
 _SKETCHES = struct.Struct("<3I")
 _MOST_SECONDS = 65504.0  # in 16 bits
@@ -41,17 +44,26 @@ _LONGEST_REASON = 4096
 _RESULT, _FAILED, _BACKWARD, _STATISTICS, _EPSILON = range(5)
 _HAS_RMS = 8
 _HAS_SPREAD = 16
+_HAS_EXTENT = 128
 
 
-def encode_request(item: Item, records: bytes = b"") -> bytes:
+def encode_request(item: Item, records: bytes = b"", extent: Extent | None = None) -> bytes:
     """Encode a request for `item`; `records` are encoded commits, one after the other."""
-    return _ITEM.pack(*item) + records
+    if extent is None:
+        return _ITEM.pack(*item) + records
+    return _ITEM.pack(item.kind + _HAS_EXTENT, item.step, item.part) + _EXTENT.pack(*extent) + records
 
 
 def decode_request(data: bytes) -> tuple[Item, bytes]:
     """Return the item and the records of a request."""
     kind, step, part = _ITEM.unpack_from(data)
-    return Item(Kind(kind), step, part), data[_ITEM.size :]
+    start = _ITEM.size + (_EXTENT.size if kind & _HAS_EXTENT else 0)
+    return Item(Kind(kind & ~_HAS_EXTENT), step, part), data[start:]
+
+
+def extent_of(request: bytes) -> Extent | None:
+    """Return the extent of a request's step, which it has once the batch has changed."""
+    return Extent(*_EXTENT.unpack_from(request, _ITEM.size)) if request[0] & _HAS_EXTENT else None
 
 
 def missing_commits(records: bytes, held: int, head: bytes) -> Iterator[Commit]:

@@ -14,7 +14,7 @@ from zoray._core.methods import METHODS
 from zoray._core.methods.base import Schedule
 from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
 from zoray._core.schema.privacy import PrivacyConfig
-from zoray._core.schema.rules import EstimatorName
+from zoray._core.schema.rules import EstimatorName, Grow
 from zoray._core.schema.section import Section, invalid, key, refuse_credentials
 from zoray._core.schema.sites import MAX_SITES, SiteConfig, checked_sites
 from zoray._core.schema.tasks import TaskConfig
@@ -36,6 +36,9 @@ ONLY_IF_SET = (
     "sites",
     "site",
     "site_timeout",
+    "later_sizes",
+    "grow",
+    "max_batch_size",
 )
 """Keys that are not recorded at their defaults, so that a ledger that lacks them stays valid."""
 
@@ -238,6 +241,9 @@ class TopLevelKeys(Section):
         fixed=True,
         ge=1,
     )
+    later_sizes: tuple[tuple[int, int], ...] = key((), "The schedule in `batch_size` or `directions`.", fixed=True)
+    grow: Grow | None = key(None, "What the batch follows.")
+    max_batch_size: int | None = key(None, "For `grow`: most examples in a step.", ge=1)
     per_pass_batch_size: int = key(
         None,
         "For `backprop`: examples in one backward pass. Lower it if a pass does not fit into memory, or if a step has "

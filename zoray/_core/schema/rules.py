@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Self
 
 from typing_extensions import TypeVar
 
@@ -23,6 +23,9 @@ else:
     EstimatorName = Literal[*ESTIMATORS]
     EngineName = Literal[*ENGINES]
 
+Grow = Literal["replicas", "noise"]
+"""What a growing batch follows."""
+
 _Config = TypeVar("_Config", default=Any)
 """`RunConfig`, which cannot be imported here because it is built on this module."""
 
@@ -32,9 +35,13 @@ class StepShape(ABC):
 
     Attributes:
         more_passes: Advice on how to give a step more passes.
+        size_key: The key whose value is the step's `size`, or None if that cannot change during a run.
+        largest_size: Limit of that size.
     """
 
     more_passes: ClassVar[str]
+    size_key: ClassVar[str | None] = None
+    largest_size: ClassVar[int] = 2**24
 
     @property
     @abstractmethod
@@ -55,6 +62,20 @@ class StepShape(ABC):
     @abstractmethod
     def pass_sizes(self) -> dict[str, int]:
         """Return the keys that make a pass smaller, with their values; the one to lower first comes first."""
+
+    @property
+    def size(self) -> int:
+        """Return the number of directions or examples in all passes of a step."""
+        return self.passes[-1].stop
+
+    @property
+    def pass_width(self) -> int:
+        """Return the number of directions or examples in a whole pass."""
+        return len(self.passes[0])
+
+    def resized(self, size: int) -> Self:
+        """Return a step of another `size`, whose passes are as large as this one's. It needs a `size_key`."""
+        raise NotImplementedError
 
     @property
     def distinct_examples(self) -> int:

@@ -153,6 +153,13 @@ class RunConfig(TopLevelKeys):
         return math.ceil(self.max_steps * (self.warmup_steps or self.warmup_ratio))
 
     @property
+    def counts_examples(self) -> bool:
+        """Return whether the run's length is a number of examples, as with epochs, and not the progress of steps."""
+        if self.expected_examples is None or self.steps_for(self.expected_examples) != self.max_steps:
+            return self.privacy is not None
+        return self.num_train_epochs is not None or self.max_steps < MAX_DEFAULT_STEPS
+
+    @property
     def hides_data(self) -> bool:
         """Return whether no row, token or completion may show in what leaves a replica, or in what the run stores."""
         return hiding_key(vars(self)) is not None
@@ -181,7 +188,8 @@ class RunConfig(TopLevelKeys):
         """Return the configuration of a site's replicas, with the same fixed keys. A run without sites is site ""."""
         return RunConfig.model_validate({**self.model_dump(), "site": site}) if site else self
 
-    def rate_at(self, step: int) -> float:
+    def rate_at(self, step: float) -> float:
+        """Return the learning rate for the first batch, after the progress of a number of such steps."""
         return learning_rate(
             step, start=self.peak_rate, max_steps=self.max_steps, schedule=self.lr_scheduler_type, warmup=self.warmup
         )
@@ -216,6 +224,11 @@ class RunConfig(TopLevelKeys):
     def _fill_in_defaults(cls, value: Any) -> Any:
         if not isinstance(value, dict):
             return value
+        value = dict(value)
+        for name in ("batch_size", "directions"):
+            if isinstance(sizes := value.get(name), dict):
+                pairs = sorted((int(step), size) for step, size in sizes.items())
+                value |= {name: pairs[0][1], "later_sizes": tuple(pairs[1:])}
         return with_defaults(without_unused(in_their_places(with_site_files(value))))
 
     @model_serializer(mode="wrap")
@@ -223,7 +236,10 @@ class RunConfig(TopLevelKeys):
         unused = self.unused_keys
         if self.dtype == "auto" and "epsilon" not in self.model_fields_set:
             unused |= {"epsilon"}  # its default is known once the dtype is
-        return {name: value for name, value in dump(self).items() if name not in unused}
+        keys = {name: value for name, value in dump(self).items() if name not in unused}
+        if keys.pop("later_sizes", None):
+            keys[str(self.plan.size_key)] = {0: self.plan.size, **dict(self.later_sizes)}
+        return keys
 
     @model_validator(mode="after")
     def _parts_fit_each_other(self) -> Self:

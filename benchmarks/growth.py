@@ -1,0 +1,158 @@
+"""What a run learns if its batch grows after a quarter of it: python -m benchmarks.growth DATA [--parts e2e reward].
+
+DATA is that of benchmarks.learning. The baseline is the same run with a fixed batch. Steps are counted, not timed.
+The part `rules` compares AdaScale's gain with the square root of the batch, at a batch near the noise scale.
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from statistics import fmean, stdev
+from typing import Any, NamedTuple
+
+import torch
+
+from benchmarks import learning_tasks, reward
+from benchmarks.common import Row, write_section
+from zoray._core.codecs.base import Codec, WrappingCodec
+from zoray._core.evaluation import Evaluation
+from zoray._core.pace import Extent, Pacing
+from zoray._core.records import PassResult
+from zoray._core.schema import RunConfig
+from zoray._core.step import Committer, LocalRun, Worker, run_steps
+
+E2E = ["optimizer=adamw", "max_steps=256", "per_pass_batch_size=4"]
+E2E_BATCH = 4
+
+
+class Outcome(NamedTuple):
+    """The held-out loss at a run's end, and its steps and examples after the first quarter."""
+
+    loss: float
+    steps: int
+    examples: int
+
+
+class Remembering(Worker):
+    """Takes the passes of the first quarter from an earlier run, whose steps were the same up to there."""
+
+    def __init__(self, worker: Worker, quarter: int, results: dict[tuple[int, int], PassResult]) -> None:
+        super().__init__(worker.recipe, worker.replica, worker.data)
+        self._quarter = quarter
+        self._results = results
+
+    def run_pass(self, step: int, part: int, extent: Extent | None = None) -> PassResult:
+        """Return the message of a pass."""
+        if step >= self._quarter:
+            return super().run_pass(step, part, extent)
+        if (step, part) not in self._results:
+            self._results[step, part] = super().run_pass(step, part, extent)
+        return self._results[step, part]
+
+
+class WithoutNoise(WrappingCodec[Any, Any, Codec[Any, Any]]):
+    """Measures no noise. A step then counts by its examples, and its rate grows with their square root."""
+
+    def encode(self, *arguments: Any) -> PassResult:
+        """Return the inner codec's message."""
+        return self.inner.encode(*arguments)
+
+    def defect(self, *arguments: Any) -> str | None:
+        """Return the inner codec's verdict."""
+        return self.inner.defect(*arguments)
+
+    def combine(self, *arguments: Any) -> Any:
+        """Return the inner codec's sum."""
+        return self.inner.combine(*arguments)
+
+
+@dataclass
+class Family:
+    """Runs that differ in their batch after the first quarter."""
+
+    config: RunConfig
+    results: dict[tuple[int, int], PassResult] = field(default_factory=dict)
+
+    def train(self, growth: int, by_root: bool = False) -> Outcome:
+        """Train a run whose batch grows by a factor."""
+        config = self.config
+        quarter = config.max_steps // 4
+        run = LocalRun(config)
+        recipe = run.worker.recipe
+        committer = Committer(replace(recipe, codec=WithoutNoise(recipe.codec)) if by_root else recipe)
+        pacing = replace(Pacing.of(config), later_sizes=((quarter, growth * config.batch_size),))
+        worker = Remembering(run.worker, quarter, self.results)
+        steps = 0
+        for update in run_steps([worker], committer, pacing, config.rate_at, config.weight_decay):
+            steps += 1
+            print(growth, by_root, steps, f"{update.commit.loss:.3f} {update.signal_share:.3f}", update.commit.pace)
+        batches = map(run.batches.of_evaluation, range(run.task.eval_batches))
+        loss = Evaluation.total(map(run.worker.evaluate, batches)).loss
+        outcome = Outcome(loss, steps - quarter, (steps - quarter) * growth * config.batch_size)
+        print("RESULT", config.seed, growth, by_root, outcome, flush=True)
+        return outcome
+
+
+def e2e(family: Family) -> list[Row]:
+    """Grow the batch 4 times."""
+    fixed = family.train(1)
+    grown = family.train(4)
+    share = grown.steps / fixed.steps
+    return [
+        Row(
+            "E2E, `adamw`, a batch of 4 becomes 16: held-out loss; with the fixed batch",
+            f"{grown.loss:.3f}; {fixed.loss:.3f}",
+            "within 0.01",
+            grown.loss <= fixed.loss + 0.01,
+        ),
+        Row("its steps after the change", f"{share:.2f}; {grown.steps} / {fixed.steps}", "≤ 0.35", share <= 0.35),
+    ]
+
+
+def rules(family: Family) -> list[Row]:
+    """Grow the batch 12 times, by each rule."""
+    rows = []
+    for name, by_root in (("AdaScale's gain", False), ("the square root of the batch", True)):
+        loss, steps, examples = family.train(12, by_root)
+        value = f"{loss:.3f}; {steps}; {examples:,}"
+        rows.append(Row(f"a batch of 4 becomes 48, by {name}: loss; steps; examples", value, "reported", None))
+    return rows
+
+
+def rewards() -> list[Row]:
+    """Grow the batch of the quickstart 4 times, with each seed."""
+    families = [Family(reward.configure("quickstart", f"seed={seed}", "grow=null")) for seed in reward.SEEDS]
+    pairs = [(family.train(1), family.train(4)) for family in families]
+    gains = [fixed.loss - grown.loss for fixed, grown in pairs]
+    fixed_reward, grown_reward = (-fmean(outcome.loss for outcome in side) for side in zip(*pairs, strict=True))
+    share = fmean(grown.steps / fixed.steps for fixed, grown in pairs)
+    error = stdev(gains) / math.sqrt(len(gains))
+    return [
+        Row(
+            "the quickstart, 4 prompts become 16: held-out reward; with the fixed batch. Means of three seeds",
+            f"{grown_reward:.3f}; {fixed_reward:.3f}; standard error of the difference {error:.3f}",
+            "within 0.03",
+            fmean(gains) >= -0.03,
+        ),
+        Row("their steps after the change", f"{share:.2f}", "≤ 0.4", share <= 0.4),
+    ]
+
+
+def main() -> None:
+    """Add rows to the section `growth` of RESULTS.md."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("data", type=Path)
+    parser.add_argument("--parts", nargs="+", choices=["e2e", "rules", "reward"], default=["e2e", "rules", "reward"])
+    args = parser.parse_args()
+    torch.set_num_threads(1)
+    family = Family(learning_tasks.configure(args.data, "e2e", [*E2E, f"batch_size={E2E_BATCH}"]))
+    parts = {"e2e": lambda: e2e(family), "rules": lambda: rules(family), "reward": rewards}
+    for part in args.parts:
+        write_section("growth", "A batch that grows", "python -m benchmarks.growth DATA", parts[part](), add=True)
+
+
+if __name__ == "__main__":
+    main()

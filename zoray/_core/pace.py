@@ -1,0 +1,213 @@
+"""A batch that changes: the size of each step, and how far that step takes the run.
+
+A pass keeps its size, and so its bits. What changes is the number of passes in a step. Its size, which is `batch_size`
+or `directions`, comes from the run file's schedule, from the replicas at work, or from the gradient's noise. From the
+first change on, each commit records a `Pace`, and that is all the state there is.
+
+Progress is counted in steps of the first size. With the noise scale N (McCandlish et al. 2018), a step of size B does
+the work of (1 + N / B0) / (1 + N / B) steps of size B0. That is the gain of AdaScale (Johnson et al. 2020). It depends
+only on the steps since the size last changed, so a schedule of the same sizes gives the same weights.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+from zoray._core.ledger.commits import Pace, float32
+from zoray._core.schema.rules import Grow, StepShape
+
+if TYPE_CHECKING:
+    from zoray._core.ledger.log import Ledger
+    from zoray._core.schema import RunConfig
+
+_LEAST_WEIGHT = 0.05
+"""Weight of a step in the running mean of the signal's share, once that has 20 steps."""
+
+_SAMPLES_BEFORE_DOUBLING = 10
+"""Steps of one size after which `grow: noise` trusts their noise scale."""
+
+_STEPS_AFTER_DOUBLING = 20
+"""Least number of steps that `grow: noise` leaves a run. Fewer updates learn less, however exact they are."""
+
+
+class Extent(NamedTuple):
+    """What a replica must know of a step, once the batch has changed.
+
+    Attributes:
+        size: Its `batch_size` or `directions`. It is 0 behind the run's last step.
+        first: Number of examples that earlier steps have read.
+    """
+
+    size: int
+    first: int
+
+
+class Signal(NamedTuple):
+    """A running mean of the share of signal in the squared norm of a pass's gradient. The rest is noise."""
+
+    share: float = 0.0
+    samples: int = 0
+
+    def plus(self, share: float, passes: int) -> Signal:
+        """Return the mean with one more step. A share of NaN was not measured, and one below 0 is chance."""
+        if math.isnan(share) or passes < 2:
+            return self
+        sample = min(1.0, max(share, -1 / (passes - 1)))
+        weight = max(_LEAST_WEIGHT, 1 / (self.samples + 1))
+        return Signal(float32((1 - weight) * self.share + weight * sample), self.samples + 1)
+
+    @property
+    def noise_scale(self) -> float:
+        """Return the number of passes whose mean has as much noise as signal."""
+        return (1 - self.share) / self.share if self.share > 0 else math.inf
+
+    def gain(self, passes: int, growth: float) -> float:
+        """Return the worth of a step of `passes` passes, in steps that are smaller by the factor `growth`."""
+        signal = max(0.0, self.share)
+        noise = (1 - signal) / passes
+        return (signal + noise * growth) / (signal + noise)
+
+
+@dataclass(frozen=True)
+class Stride:
+    """A step before its results are in.
+
+    Attributes:
+        start: Progress before the step.
+        examples: Number of examples that it reads.
+        growth: Its size, as a multiple of the first.
+        signal: Running mean over the steps of this size before it.
+        examples_per_step: The examples that count as one step of progress, or None if the gain counts.
+    """
+
+    extent: Extent
+    start: float
+    examples: int
+    growth: float
+    signal: Signal
+    examples_per_step: int | None
+
+    def end(self, signal_share: float, passes: int) -> Pace:
+        """Return the step's record, from the share of signal that its passes have measured."""
+        signal = self.signal.plus(signal_share, passes)
+        gain = float32(signal.gain(passes, self.growth))
+        examples = self.extent.first + self.examples
+        progress = examples / self.examples_per_step if self.examples_per_step else self.start + gain
+        return Pace(self.extent.size, examples, self.start, progress, gain, *signal)
+
+    def furthest(self, passes: int) -> float:
+        """Return the most progress that the run can have made after this step."""
+        return max(self.end(share, passes).progress for share in (-1.0, 1.0))
+
+
+@dataclass(frozen=True)
+class Pacing:
+    """Decides the size of each step.
+
+    Attributes:
+        first: Shape of the first step.
+        later_sizes: The schedule after step 0, as ascending pairs of a step and the size from there on.
+        grow, max_batch_size: As in the configuration. A step is never smaller than the schedule says.
+        counts_examples: Whether the run ends after a number of examples, whatever larger steps gain.
+    """
+
+    first: StepShape
+    max_steps: int
+    later_sizes: tuple[tuple[int, int], ...] = ()
+    grow: Grow | None = None
+    max_batch_size: int | None = None
+    counts_examples: bool = False
+
+    @classmethod
+    def of(cls, config: RunConfig) -> Pacing:
+        """Return the pacing of a run."""
+        return cls(
+            first=config.plan,
+            max_steps=config.max_steps,
+            later_sizes=config.later_sizes,
+            grow=config.grow,
+            max_batch_size=config.max_batch_size,
+            counts_examples=config.counts_examples,
+        )
+
+    def stride(self, step: int, last: Pace | None, workers: int = 1) -> Stride | None:
+        """Return a step's stride, or None while all steps have had the first size and nothing needs recording.
+
+        Args:
+            last: Pace of the commit before, if it has one.
+            workers: Number of processes that run passes of one data set.
+        """
+        start = progress_at(step, last)
+        examples = last.examples if last else step * self.first.distinct_examples
+        is_over = start >= self.max_steps
+        size = 0 if is_over else self._within_the_epochs(self._size(step, last, workers), examples)
+        if last is None and (is_over or (size == self.first.size and self.grow != "noise")):
+            return None
+        return Stride(
+            extent=Extent(size, examples),
+            start=start,
+            examples=self.first.resized(size).distinct_examples if size else 0,
+            growth=size / self.first.size,
+            signal=Signal(last.signal_share, last.samples) if last and last.size == size else Signal(),
+            examples_per_step=self.first.distinct_examples if self.counts_examples else None,
+        )
+
+    def scheduled(self, step: int) -> int:
+        """Return the size that the run file gives a step."""
+        return next((size for first, size in reversed(self.later_sizes) if first <= step), self.first.size)
+
+    @property
+    def largest_size(self) -> int:
+        """Return the size beyond which `grow` does not go. It has whole passes."""
+        limit = self.first.largest_size
+        if self.max_batch_size is not None:
+            limit = min(limit, self.max_batch_size * self.first.size // self.first.examples)
+        return limit - limit % self.first.pass_width
+
+    def _size(self, step: int, last: Pace | None, workers: int) -> int:
+        least = self.scheduled(step)
+        if self.grow is None:
+            return least
+        wanted = self._for_workers(least, workers) if self.grow == "replicas" else self._for_noise(last)
+        return max(least, min(wanted, self.largest_size))
+
+    def _for_workers(self, least: int, workers: int) -> int:
+        """Return the smallest size from `least` on at which all workers have equally many passes."""
+        passes = math.ceil(least / self.first.pass_width)
+        idle = -passes % max(1, workers)
+        return (passes + idle) * self.first.pass_width if idle else least
+
+    def _for_noise(self, last: Pace | None) -> int:
+        """Double the size while it stays within the noise scale: the norm test of AdAdaGrad (Lau et al. 2024)."""
+        if last is None:
+            return 0
+        passes = math.ceil(last.size / self.first.pass_width)
+        is_noisy = Signal(last.signal_share).noise_scale >= 2 * passes
+        has_room = self.max_steps - last.progress >= _STEPS_AFTER_DOUBLING * 2 * last.worth
+        doubles = last.samples >= _SAMPLES_BEFORE_DOUBLING and is_noisy and has_room
+        return 2 * passes * self.first.pass_width if doubles else last.size
+
+    def _within_the_epochs(self, size: int, examples: int) -> int:
+        """Cut the last step of a run that counts examples, so that it reads none beyond its end."""
+        left = self.max_steps * self.first.distinct_examples - examples
+        read = self.first.resized(size).distinct_examples if size != self.first.size else self.first.distinct_examples
+        return max(1, size * left // read) if self.counts_examples and read > left else size
+
+
+def progress_at(step: int, last: Pace | None) -> float:
+    """Return the progress before a step, in steps of the first size. The run is complete at `max_steps`."""
+    return last.progress if last else step
+
+
+def completes_interval(step: int, last: Pace | None, interval: int) -> bool:
+    """Return whether the commit before a step has taken the progress to or past a multiple of `interval`."""
+    before = last.start if last else step - 1
+    return step > 0 and progress_at(step, last) // interval > before // interval
+
+
+def pace_before(ledger: Ledger, step: int | None = None) -> Pace | None:
+    """Return the pace of the commit before a step; by default, of the last commit."""
+    step = ledger.next_step if step is None else step
+    return next(ledger.commits(step - 1, step)).pace if step else None
