@@ -1,4 +1,4 @@
-"""What a run learns if its batch grows after a quarter of it: python -m benchmarks.growth DATA [--parts e2e reward].
+"""What a run learns if its batch grows: python -m benchmarks.growth DATA [--parts e2e reward].
 
 DATA is that of benchmarks.learning. The baseline is the same run with a fixed batch. Steps are counted, not timed.
 The part `rules` compares AdaScale's gain with the square root of the batch, at a batch near the noise scale.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import math
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any, NamedTuple
@@ -18,6 +19,7 @@ import torch
 from benchmarks import learning_tasks, reward
 from benchmarks.common import Row, write_section
 from zoray._core.codecs.base import Codec, WrappingCodec
+from zoray._core.config.load import load
 from zoray._core.evaluation import Evaluation
 from zoray._core.pace import Extent, Pacing
 from zoray._core.records import PassResult
@@ -26,6 +28,9 @@ from zoray._core.step import Committer, LocalRun, Worker, run_steps
 
 E2E = ["optimizer=adamw", "max_steps=256", "per_pass_batch_size=4"]
 E2E_BATCH = 4
+SPSA = ["model=sentence-transformers/all-MiniLM-L6-v2", "task.kind=classification", "directions_per_pass=4"]
+SPSA_STEPS = 400
+PARTS = ["e2e", "rules", "reward", "spsa"]
 
 
 class Outcome(NamedTuple):
@@ -141,15 +146,44 @@ def rewards() -> list[Row]:
     ]
 
 
+def spsa(data: Path) -> list[Row]:
+    """Give all steps but the first 8 times the directions. If that ends at a higher loss, try twice its length."""
+    folder = (data / "sst2").resolve()
+    files = [f"task.train={folder / 'train.jsonl'}", f"task.eval={folder / 'validation.jsonl'}"]
+
+    def train(steps: int, directions: str) -> tuple[float, float, int]:
+        keys = [*files, *SPSA, f"max_steps={steps}", f"directions={directions}"]
+        run = LocalRun(load(Path(__file__).with_name("learning.yaml"), keys))
+        before = run.evaluate().loss
+        count = sum(1 for _ in run.steps())
+        result = before, run.evaluate().loss, count
+        print("RESULT", steps, directions, result, flush=True)
+        return result
+
+    before, fixed, steps = train(SPSA_STEPS, "8")
+    for length in (SPSA_STEPS, 2 * SPSA_STEPS - 8):
+        _, loss, count = train(length, "{0: 8, 1: 64}")
+        if loss <= fixed:
+            break
+    value = f"{count / steps:.2f}; from {before:.3f} to {loss:.3f} in {count} steps, and to {fixed:.3f} in {steps}"
+    figure = "SST-2 by SPSA, all of MiniLM's weights: steps to the same loss with 64 directions / with 8"
+    return [Row(figure, value, "≤ 0.25", loss <= fixed and count / steps <= 0.25)]
+
+
 def main() -> None:
     """Add rows to the section `growth` of RESULTS.md."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
-    parser.add_argument("--parts", nargs="+", choices=["e2e", "rules", "reward"], default=["e2e", "rules", "reward"])
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
     args = parser.parse_args()
     torch.set_num_threads(1)
     family = Family(learning_tasks.configure(args.data, "e2e", [*E2E, f"batch_size={E2E_BATCH}"]))
-    parts = {"e2e": lambda: e2e(family), "rules": lambda: rules(family), "reward": rewards}
+    parts = {
+        "e2e": partial(e2e, family),
+        "rules": partial(rules, family),
+        "reward": rewards,
+        "spsa": partial(spsa, args.data),
+    }
     for part in args.parts:
         write_section("growth", "A batch that grows", "python -m benchmarks.growth DATA", parts[part](), add=True)
 

@@ -22,6 +22,8 @@ class Slopes:
         loss: Mean loss of the step.
         noise_share: Share of the slopes' mean square that comes from the choice of examples, or NaN if unknown.
         curvature: z'Hz along the first direction z, where H is the loss's Hessian, or None if it was not measured.
+        gain: Number of steps of the first size that this one stands for.
+        ahead: The run's progress, in such steps, less its number of steps.
     """
 
     values: tuple[float, ...]
@@ -29,6 +31,8 @@ class Slopes:
     loss: float = math.nan
     noise_share: float = math.nan
     curvature: float | None = None
+    gain: float = 1.0
+    ahead: float = 0.0
 
 
 class Method(ABC):

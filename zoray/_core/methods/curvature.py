@@ -101,7 +101,7 @@ class Curvature(Method):
     def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
         """Divide the slopes by the curvature. The result is zeros before the first finite curvature."""
         averages, history = _unpack(state)
-        history = add_loss(history, slopes.loss)
+        history = add_loss(history, slopes.loss, slopes.gain)
         averages = _add_curvature(averages, slopes.curvature)
         averages = _add_signal(averages, slopes)
         curvature = _cautious_curvature(averages, slopes)
@@ -161,7 +161,7 @@ def _curvature_floor(slopes: Slopes) -> float:
 
 def _share_within_budget(slopes: Slopes, curvature: float, samples: float) -> float:
     """Return the largest share s whose noise, s^2 sum g_k^2 / (2 curvature), fits the budget; inf without a budget."""
-    budget = _NOISE_BUDGET * slopes.loss / (samples + _WARMUP_SAMPLES)
+    budget = _NOISE_BUDGET * slopes.loss * slopes.gain / (max(0.0, samples + slopes.ahead) + _WARMUP_SAMPLES)
     squares = len(slopes.values) * mean_square(slopes.values)
     if budget > 0 and curvature and squares:
         return math.sqrt(2 * curvature * budget / squares)
@@ -194,7 +194,7 @@ class LossHistory(NamedTuple):
         recent: Running mean of the loss.
         lowest: Lowest running mean so far.
         last: Loss of the last step.
-        spread: Running mean of half the squared change from step to step: the variance within a step.
+        spread: Running mean of half the squared change from step to step: the variance in a step of the first size.
         steps: Number of steps since the start or the last halving.
         changes: Number of changes in `spread`.
         factor: Factor of the steps.
@@ -209,15 +209,19 @@ class LossHistory(NamedTuple):
     factor: float = 1.0
 
 
-def add_loss(history: LossHistory, loss: float) -> LossHistory:
-    """Return the state after a step with this mean loss; one that is too large for float32 is ignored."""
+def add_loss(history: LossHistory, loss: float, gain: float = 1.0) -> LossHistory:
+    """Return the state after a step with this mean loss; one that is too large for float32 is ignored.
+
+    Args:
+        gain: The step's size, as a multiple of the first.
+    """
     loss = float32(loss)
     if not math.isfinite(float32(loss * loss)):
         return history
     spread = history.spread
     changes = history.changes
     if history.steps or changes:  # there is a last loss
-        spread = float32(_SPREAD_DECAY * spread + (1 - _SPREAD_DECAY) * (loss - history.last) ** 2 / 2)
+        spread = float32(_SPREAD_DECAY * spread + (1 - _SPREAD_DECAY) * (loss - history.last) ** 2 / 2 * gain)
         changes = min(changes + 1, _MAX_SAMPLES)
     weight = max(1 - _DECAY, 1 / (history.steps + 1))  # of this loss; a plain mean at first
     recent = float32((1 - weight) * history.recent + weight * loss)
@@ -225,6 +229,7 @@ def add_loss(history: LossHistory, loss: float) -> LossHistory:
     lowest = min(history.lowest, recent) if steps > _WARMUP_STEPS else recent
     # The variance of the difference between two independent running means.
     variance = spread / (1 - _SPREAD_DECAY**changes) * 2 * weight / (2 - weight) if changes else 0.0
+    variance /= min(1.0, gain)  # not less in larger steps: `lowest` may be the luck of smaller ones
     if recent - lowest > max(_STANDARD_ERRORS * math.sqrt(variance), _MIN_RISE * abs(recent)):
         return LossHistory(last=loss, spread=spread, changes=changes, factor=max(history.factor / 2, _MIN_FACTOR))
     return LossHistory(recent, lowest, loss, spread, steps, changes, history.factor)

@@ -113,12 +113,15 @@ def decide_commit(
     weight_decay: float = 0.0,
     method: Method = _MEZO,
     state: State = (),
+    gain: float = 1.0,
+    ahead: float = 0.0,
 ) -> StepUpdate:
     """Make the commit of `step`, from the results of all its probes in any order. `commit` describes the rest.
 
     Args:
         previous: Hash of the commit before (32 bytes).
         state: The `method_state` of the commit before.
+        gain, ahead: As in `Slopes`.
 
     Raises:
         ZorayError: A result is missing, given twice, or belongs to another step.
@@ -134,7 +137,7 @@ def decide_commit(
     loss = mean([probe.loss for probe in finite])
     noise = noise_share(finite)
     values = tuple(probe.slope for probe in finite)
-    measured = Slopes(values, directions, loss, noise, probes[0].curvature)
+    measured = Slopes(values, directions, loss, noise, probes[0].curvature, gain, ahead)
     method.check(step, measured)
     finite_coefficients, new_state = method.coefficients(measured, state)
     remaining = iter(finite_coefficients)
