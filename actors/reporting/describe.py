@@ -23,6 +23,7 @@ def describe(
     handshakes: Mapping[str, HandshakeReply],
     progress: Progress,
     now: float,
+    grow: str | None = None,
 ) -> RunStatus:
     """Return the status of a run. `state` is None while it starts, and `now` is the coordinator's clock in seconds."""
     faults = asdict(state.counters) if state else {}
@@ -37,6 +38,7 @@ def describe(
         faults=faults,
         text=finish.text if finish else None,
         checks=checks,
+        grow=grow,
     )
 
 

@@ -8,6 +8,9 @@ from zoray._core.evaluation import LOSS, Evaluation, Metric
 
 Points = tuple[tuple[float, float], ...]
 
+_COUNTLESS = 2000
+"""Number of useful replicas from which on no number is given. With SPSA it is often near a million."""
+
 
 @dataclass(frozen=True, slots=True)
 class Split:
@@ -24,7 +27,7 @@ class Progress:
     """Where a run is.
 
     Attributes:
-        step, max_steps: Numbers of the committed steps, and of the steps of the whole run.
+        step, max_steps: Number of committed steps, and the run's length in steps of the first size.
         activity: What the run is doing, in words: "loading the model", "evaluating 5/13 batches", "training", ...
         loss, metric: Loss of the last step, or None before the first, and what it stands for.
         answers: Mean reward and latest completion of the best and of the worst direction.
@@ -43,6 +46,13 @@ class Progress:
         completions: Statistics of the last step's completions, by their columns in the table of steps.
         sites_away: Sites without a replica that replies.
         hides_times: Whether the run is private, so that `split`, `remaining`, `goodput` and the speed stay unset.
+        done: Progress in steps of the first size, at most `max_steps`. None while the batch has never changed.
+        batch_size, passes: Numbers of the last step's examples and passes. Both are 0 before a step.
+        examples_per_second: Training speed of recent steps.
+        noise_scale: Number of examples whose gradient has as much noise as signal, or None while it is not known.
+        useful_replicas: Number of replicas that run this many examples with one pass in each process.
+        noise_is_lower_bound: Whether these two are only known to be at least so large.
+        sites: Number of sites in the last step. Examples, tokens and useful replicas are those of one site.
     """
 
     step: int
@@ -72,6 +82,19 @@ class Progress:
     sites_away: tuple[str, ...] = ()
     site_evaluations: dict[str, Evaluation] = field(default_factory=dict)
     hides_times: bool = False
+    done: float | None = None
+    batch_size: int = 0
+    passes: int = 0
+    examples_per_second: float = 0.0
+    noise_scale: float | None = None
+    useful_replicas: int | None = None
+    noise_is_lower_bound: bool = False
+    sites: int = 0
+
+    @property
+    def completed(self) -> float:
+        """Return how much of `max_steps` is done, whether or not the batch has changed."""
+        return self.step if self.done is None else self.done
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +132,7 @@ class RunStatus:
         faults: Counters by kind.
         text: How it ended, or None while it goes on.
         checks: Number of passes that were repeated to check their slopes.
+        grow: What the batch follows: "replicas", "noise", or None if only its schedule.
     """
 
     run: str
@@ -119,6 +143,7 @@ class RunStatus:
     faults: dict[str, int]
     text: str | None = None
     checks: int = 0
+    grow: str | None = None
 
     def count(self, state: str) -> int:
         """Return the number of replicas in a state: "starting", "active" or "leaving"."""
@@ -134,3 +159,24 @@ def describe_replicas(target: int, active: int, starting: int, refused: bool = F
         awaited = "another attempt" if refused else "a machine"
         parts.append(f"{target - active - starting} waiting for {awaited}")
     return "; ".join(parts)
+
+
+def describe_step(progress: Progress) -> str:
+    """Say how far a run is: "step 12/100", or "step 12, progress 45/100" once its batch has changed."""
+    if progress.done is None:
+        return f"step {progress.step}/{progress.max_steps}"
+    return f"step {progress.step}, progress {int(progress.done)}/{progress.max_steps}"
+
+
+def describe_noise(progress: Progress) -> str:
+    """Say how many replicas a run can use, by its noise scale. The text is empty while that is not known."""
+    replicas = progress.useful_replicas
+    if replicas is None or progress.noise_scale is None:
+        return ""
+    where = " at each site" if progress.sites else ""
+    if replicas >= _COUNTLESS:
+        return f"this run can use thousands of replicas{where}, if its batch grows with them"
+    about = "at least" if progress.noise_is_lower_bound else "about"
+    noun = "replica" if replicas == 1 else "replicas"
+    scale = f"its noise scale is {about} {progress.noise_scale:,.0f} examples"
+    return f"this run can use {about} {replicas:,} {noun}{where}: {scale}"
