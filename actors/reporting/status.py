@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 
 from zoray._core.evaluation import LOSS, Evaluation, Metric
 
@@ -161,11 +162,26 @@ def describe_replicas(target: int, active: int, starting: int, refused: bool = F
     return "; ".join(parts)
 
 
-def describe_step(progress: Progress) -> str:
-    """Say how far a run is: "step 12/100", or "step 12, progress 45/100" once its batch has changed."""
-    if progress.done is None:
-        return f"step {progress.step}/{progress.max_steps}"
-    return f"step {progress.step}, progress {int(progress.done)}/{progress.max_steps}"
+def position(step: int, done: float | None, max_steps: int) -> str:
+    """Say how far a run is: "12/100", or "12 (43%)" once its batch has changed. `done` is as in `Progress`."""
+    if done is None:
+        return f"{step}/{max_steps}"
+    return f"{step} ({min(100, int(100 * done / max_steps))}%)"
+
+
+def with_batch_of(progress: Progress, row: Mapping[str, float]) -> Progress:
+    """Return the progress with the batch and the noise scale that a row of the table of steps has, if any."""
+    replicas = row.get("useful_replicas")
+    return replace(
+        progress,
+        batch_size=int(row.get("batch_size", 0)),
+        passes=int(row.get("passes", 0)),
+        examples_per_second=row.get("examples_per_second", 0.0),
+        noise_scale=row.get("noise_scale"),
+        useful_replicas=None if replicas is None else int(replicas),
+        noise_is_lower_bound=bool(row.get("noise_is_lower_bound")),
+        sites=int(row.get("sites", 0)),
+    )
 
 
 def describe_noise(progress: Progress) -> str:

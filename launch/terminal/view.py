@@ -9,7 +9,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from actors.reporting.status import Progress, RunStatus, describe_replicas
+from actors.reporting.status import Progress, RunStatus, describe_noise, describe_replicas, position
 from launch.terminal.console import clock, size
 from zoray._core.rollouts.statistics import by_function
 
@@ -35,10 +35,13 @@ def line(progress: Progress) -> str:
         return progress.activity + left if progress.loss is None else progress.activity
     if progress.loss is None:
         return f"first step{left}" if left else ""
-    where = f"step {progress.step}/{progress.max_steps}"
+    where = f"step {position(progress.step, progress.done, progress.max_steps)}"
     figure = " ".join(_main_figure(progress, progress.loss))
     details = "".join(f"  {text}" for _, text in _completions(progress))
     speed = "" if progress.hides_times else f"  {progress.split.total:.3g} s per step"
+    if progress.done is not None:  # the time of a step alone would not show what more replicas have gained
+        details += f"  batch {progress.batch_size}"
+        speed += f"  {_rounded(progress.examples_per_second)} examples/s" if progress.examples_per_second else ""
     return f"{where}  {figure}{details}{speed}{left}"
 
 
@@ -47,17 +50,20 @@ def view(status: RunStatus, width: int) -> RenderableType:
     progress = status.progress
     doing = status.state if status.state == "stopping" else progress.activity
     grid = Table.grid(padding=(0, 2))
-    grid.add_row(Text("progress", "dim"), ProgressBar(total=progress.max_steps, completed=progress.step, width=60))
+    bar = ProgressBar(total=progress.max_steps, completed=progress.completed, width=60)
+    grid.add_row(Text("progress", "dim"), bar)
     active = status.count("active")
     replicas = describe_replicas(status.target, active, status.count("starting"), bool(progress.refusal))
-    grid.add_row(Text("cluster", "dim"), Text(replicas))
+    follows = f"; the batch follows the {status.grow}" if status.grow else ""
+    grid.add_row(Text("cluster", "dim"), Text(replicas + follows))
     if progress.refusal and active < status.target:
         grid.add_row(Text("refused", "dim"), Text(progress.refusal, overflow="fold", no_wrap=False))
     for label, value in facts(progress):
         grid.add_row(Text(label, "dim"), Text(value))
     curve = [(step, progress.metric.value(loss)) for step, loss in progress.curve]
+    where = position(progress.step, progress.done, progress.max_steps).replace("/", " of ")
     return Group(
-        Text(f"{status.run}: {doing}, step {progress.step} of {progress.max_steps}", "bold"),
+        Text(f"{status.run}: {doing}, step {where}", "bold"),
         grid,
         *(Text(row, "cyan", no_wrap=True) for row in chart(curve, min(width, 80))),
         _replicas(status),
@@ -82,6 +88,7 @@ def facts(progress: Progress) -> list[tuple[str, str]]:
         if not progress.hides_times:
             rows.append(("step", f"{split.total:.3f} s: {parts}" + (f"; {speed:,.0f} tokens/s" if speed else "")))
         rows.append(("exchanged", exchanged(progress)))
+    rows += batch_facts(progress)
     if progress.goodput is not None:
         rows.append(("goodput", f"{progress.goodput:.1%}"))
     for label, (reward, text) in zip(("best answer", "worst answer"), progress.answers, strict=False):
@@ -89,6 +96,24 @@ def facts(progress: Progress) -> list[tuple[str, str]]:
     if progress.metrics_url:
         rows.append(("metrics", progress.metrics_url))
     return rows
+
+
+def batch_facts(progress: Progress) -> list[tuple[str, str]]:
+    """Return the label and value of the last step's batch, and of the noise scale, as far as they are known."""
+    rows = []
+    if progress.batch_size:
+        examples = "1 example" if progress.batch_size == 1 else f"{progress.batch_size:,} examples"
+        where = " at each site," if progress.sites else ""
+        passes = "1 pass" if progress.passes == 1 else f"{progress.passes:,} passes"
+        speed = f"; {_rounded(progress.examples_per_second)} examples/s" if progress.examples_per_second else ""
+        rows.append(("batch", f"{examples}{where} in {passes}{speed}"))
+    if noise := describe_noise(progress):
+        rows.append(("scaling", noise))
+    return rows
+
+
+def _rounded(speed: float) -> str:
+    return f"{speed:,.0f}" if speed >= 100 else f"{speed:.3g}"
 
 
 def _main_figure(progress: Progress, loss: float) -> tuple[str, str]:
