@@ -142,6 +142,11 @@ def check_privacy(config: Any) -> None:
         raise invalid("check_share", "A private sum is computed once, so it cannot be checked.", "Leave the key out.")
     if config.aggregation != "mean":
         raise invalid("aggregation", f"No clip bounds a row's effect on a {config.aggregation}.", "Leave the key out.")
+    if config.grow is not None:
+        what = "A private run's batch cannot grow by itself: its noise is chosen for sizes that are known beforehand."
+        raise invalid("grow", what, "Leave grow out. Replicas share a private step as it is.")
+    if config.later_sizes:
+        raise invalid(config.plan.size_key, "A private run takes no schedule.", "Give one size.")
     config.recipe_rules.check_private(config)
 
 
