@@ -116,6 +116,9 @@ class Redaction:
     def pad_duration(self, step: int, seconds: float) -> None:
         """Wait until a pass that has taken `seconds` may reply."""
 
+    def clean_up(self) -> None:
+        """Delete what an unfinished step has left of the data, because the run ends."""
+
 
 class _HiddenData(Redaction):
     """Lets out no row, token or completion."""

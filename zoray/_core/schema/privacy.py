@@ -42,6 +42,11 @@ _BACKPROP_BATCH_SIZE = 1024
 _PROBE_RATE = 0.2
 """Learning rate of a probe, whose features have a norm near 1. On TREC, half or twice it is within a point."""
 
+_LEAST_PART = {"batch_size": 128, "per_direction_batch_size": 8}
+"""Least number of examples in a part by default, by the key of the sample's size. Each part writes a whole gradient."""
+
+_MOST_DEFAULT_PARTS = 16
+
 _NOT_FOR_A_PROBE = ("backprop_blocks", "trainable_tokens", "num_train_epochs")
 
 
@@ -59,6 +64,14 @@ class PrivacyConfig(Section):
         fixed=True,
         min_length=1,
     )
+    parts: int = section.key(
+        1,
+        "Number of replicas that can share a step, at each site. Default: one for each 128 of `batch_size` or 8 of "
+        "`per_direction_batch_size`, up to 16; with `pass_seconds`, 1.",
+        fixed=True,
+        ge=1,
+        le=256,
+    )
     key: str | None = section.key(
         None, "Folder or bucket with the secret key and its spent budget, from `zoray keygen`.", min_length=1
     )
@@ -70,7 +83,7 @@ class PrivacyConfig(Section):
     @property
     def unrecorded(self) -> frozenset[str]:
         """Return the keys that a ledger leaves out."""
-        return frozenset() if self.unit else frozenset({"unit"})
+        return frozenset(name for name, usual in (("unit", None), ("parts", 1)) if getattr(self, name) == usual)
 
     @field_validator("key")
     @classmethod
@@ -81,6 +94,36 @@ class PrivacyConfig(Section):
 def private_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the defaults that privacy calls for with any estimator."""
     return {} if given.get("privacy") is None else _DEFAULTS
+
+
+def with_default_parts(given: dict[str, Any]) -> dict[str, Any]:
+    """Return the keys of a run, which have all other defaults, with that of `privacy.parts`."""
+    privacy = given.get("privacy")
+    if not isinstance(privacy, Mapping) or privacy.get("parts") is not None:
+        return given
+    return given | {"privacy": {**privacy, "parts": _default_parts(given, privacy.get("pass_seconds"))}}
+
+
+def _default_parts(given: Mapping[str, Any], pass_seconds: object) -> int:
+    key = "per_direction_batch_size" if given.get("estimator") == "spsa" else "batch_size"
+    size = given.get(key)
+    if pass_seconds is not None or not isinstance(size, int):
+        return 1  # each part would wait for a time that was chosen for a whole step
+    return max(1, min(_MOST_DEFAULT_PARTS, size // _LEAST_PART[key]))
+
+
+def stored_privacy(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the section `privacy` of a config.yaml, if it has one. A run that names no parts began with one."""
+    privacy = stored.get("privacy")
+    return {"privacy": {"parts": 1, **privacy}} if isinstance(privacy, Mapping) else {}
+
+
+def begun_privacy(begun: Any, config: Any) -> dict[str, PrivacyConfig]:
+    """Return the section `privacy` of a `RunConfig` with the parts that its run began with, in place of the default."""
+    privacy = config.privacy
+    if privacy is None or begun.privacy is None or privacy.parts != _default_parts(vars(config), privacy.pass_seconds):
+        return {}
+    return {"privacy": privacy.model_copy(update={"parts": begun.privacy.parts})}
 
 
 @versioned("rules", rules_3="_private_training:no_defaults")
