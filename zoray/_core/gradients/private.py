@@ -11,7 +11,7 @@ import math
 from abc import abstractmethod
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Generic, NamedTuple, Self, cast
 
@@ -22,7 +22,7 @@ from zoray._core.gradients.losses import Likelihood
 from zoray._core.gradients.spsa import Spsa
 from zoray._core.ledger.header import Prepared
 from zoray._core.methods.probes import ProbeResult
-from zoray._core.plan import DirectionPlan, ExamplePlan
+from zoray._core.plan import DirectionPlan, ExamplePlan, Plan
 from zoray._core.records import Gradient, PassResult, PassSketches, Work
 from zoray._core.rollouts.source import Samples, Source
 from zoray._core.schema import RunConfig
@@ -42,6 +42,13 @@ if TYPE_CHECKING:
 
 _ONE_PASS = "a private step has one pass, so further replicas are spares"
 _PROBE_ROWS = 128
+
+
+def private_plan(plan: Plan, config: RunConfig) -> Plan:
+    """Return the private form of a run's plan."""
+    if isinstance(plan, DirectionPlan):
+        return PrivateDirectionPlan(**vars(plan))
+    return PrivateExamplePlan(**vars(plan))
 
 
 class PrivateExamplePlan(ExamplePlan):
@@ -257,8 +264,11 @@ class PrivateSpsa(Private["Batch", list[ProbeResult]]):
         return [ProbeResult(step, k, slope, 0.0) for k, slope in enumerate(slopes)]
 
 
+@dataclass(frozen=True)
 class PrivateCodec(WrappingCodec[PrivateSum[Measured], Combined, Codec[Measured, Combined]]):
     """Records each message in the key's store before it is sent, so that a repeated step releases nothing new."""
+
+    parts: int = 1
 
     def encode(self, replica: Replica, step: int, measured: PrivateSum[Measured]) -> PassResult:
         """Return the message that the key has recorded, with the epsilon that is spent."""

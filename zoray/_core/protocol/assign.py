@@ -1,4 +1,8 @@
-"""Which replica runs what: assigning items, taking them back, and covering for stragglers."""
+"""Which replica runs what: assigning items, taking them back, and covering for stragglers.
+
+A pass without examples or directions of its own is a *joining pass*. It completes what its owner's other passes have
+begun, and so waits for their results.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,9 @@ from statistics import median_low
 
 from zoray._core.protocol.messages import Action, Assign, Item, Kind, Release, Rewind, Warn
 from zoray._core.protocol.state import Member, Phase, State
+
+AT_STOP = 1
+"""The `part` of a digest that is asked for because the run stops. Its replica gets no further work."""
 
 _RECENT = 31
 """Number of recent durations over which the median is taken, for each kind of item."""
@@ -35,7 +42,7 @@ def assign_work(state: State, now: float, actions: list[Action]) -> None:
     if state.comparing:
         for name in tuple(state.idle):
             if _must_give_digest(state, name):
-                give(state, name, (Item(Kind.DIGEST, state.step),), now, actions)
+                give(state, name, (Item(Kind.DIGEST, state.step, AT_STOP if state.stopping else 0),), now, actions)
     for name in tuple(state.idle):
         if state.queue and (items := _next_items(state, name, now)):
             state.queue = _without(state.queue, items)
@@ -69,7 +76,8 @@ def give(state: State, name: str, items: tuple[Item, ...], now: float, actions: 
     member = state.members[name]
     del state.idle[name]
     must_read = _keeps_batch(state, items[0]) and state.readers.get((items[0].kind, items[0].part)) != name
-    state.members[name] = replace(member, items=items, since=now, timeout=_FIRST_DEADLINE if must_read else 0.0)
+    is_unusual = must_read or _joins(state, items[0])  # the time of other passes says nothing of it
+    state.members[name] = replace(member, items=items, since=now, timeout=_FIRST_DEADLINE if is_unusual else 0.0)
     actions.append(Assign(name, items, min(member.held, items[0].step), state.extent))
 
 
@@ -182,14 +190,31 @@ def note_reader(state: State, name: str, item: Item) -> None:
 
 
 def _keeps_batch(state: State, item: Item) -> bool:
-    """Return whether replicas keep a batch for this item."""
-    return state.settings.keeps_batches and item.kind in (Kind.PASS, Kind.EVAL)
+    """Return whether replicas keep a batch for this item. Passes that are joined get other examples in each step."""
+    settings = state.settings
+    if not settings.keeps_batches:
+        return False
+    return item.kind is Kind.EVAL or (item.kind is Kind.PASS and bool(settings.committer.passes[-1]))
+
+
+def _joins(state: State, item: Item) -> bool:
+    """Return whether an item of this step is a joining pass."""
+    return item.kind is Kind.PASS and not state.settings.committer.passes[item.part]
+
+
+def _must_wait(state: State, item: Item) -> bool:
+    """Return whether an item is a joining pass, and another pass of its owner has no result yet."""
+    if not _joins(state, item):
+        return False
+    owner = state.settings.owner
+    others = (other for other in state.work if other.kind is Kind.PASS and other != item)
+    return any(owner(other) == owner(item) and other not in state.results for other in others)
 
 
 def _next_items(state: State, name: str, now: float) -> tuple[Item, ...]:
     """Return what an idle replica runs next: first what it has read, then what nobody has, or whose reader is late."""
     member = state.members[name]
-    queue = (item for item in state.queue if state.settings.may_run(member, item))
+    queue = (item for item in state.queue if state.settings.may_run(member, item) and not _must_wait(state, item))
     if not state.settings.keeps_batches:
         return _front_items(state, tuple(islice(queue, member.width)))
     readers = {item: state.members.get(state.readers.get((item.kind, item.part), "")) for item in queue}
