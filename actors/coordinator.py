@@ -22,6 +22,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from actors.cluster._demand import replicas_for_noise
 from actors.cluster._ray_transport import RayTransport
 from actors.cluster.fleet import Events, Fleet
 from actors.cluster.pool import ReplicaPool
@@ -31,7 +32,7 @@ from actors.reporting.exporter import Exporter
 from actors.reporting.journal import Journal
 from actors.reporting.status import Progress, RunStatus
 from actors.reporting.trackers import Trackers, require
-from actors.storage._scaling import record_scaling
+from actors.storage._scaling import record_scaling, was_scaled, with_growth
 from actors.storage.handover import HandoverFile, remove_handover
 from zoray._core.config.load import with_memory
 from zoray._core.coordination import protocol_settings
@@ -48,6 +49,7 @@ from zoray._core.protocol.state import State, initial_state
 from zoray._core.protocol.state_machine import transition
 from zoray._core.runs import RunFolder, storage_error
 from zoray._core.schema import RunConfig
+from zoray._core.schema.rules import Grow
 from zoray._core.store.base import R
 from zoray._core.store.lock import Term
 from zoray._core.transport.records import HandshakeReply
@@ -64,10 +66,14 @@ class Coordinator:
         path: Path or URI of the run.
         embedded: Whether Ray runs on this machine for this run alone.
         pool: Source of the replicas' processes, which may keep them for other runs. By default they end with this one.
+
+    Attributes:
+        grow: What the batch follows now. `scale` changes it, and leaves `config` as it is.
     """
 
     def __init__(self, config: RunConfig, path: str, embedded: bool = False, pool: ReplicaPool | None = None) -> None:
         self.config = config
+        self.grow: Grow | None = config.grow
         self.folder = RunFolder(path)
         self.lock = self.folder.store.lock()
         self.term = self.lock.term
@@ -90,6 +96,7 @@ class Coordinator:
         self.finish: Finish | None = None
         self._frontend = Frontend(self)
         self._handover_file: HandoverFile | None = None
+        self._was_scaled = False
         self._waits_for_store = False
         self._thread = ThreadPoolExecutor(1, "compute")  # one, so that an obsolete sum does not double the memory
         self._computing: asyncio.Task[None] | None = None
@@ -213,6 +220,7 @@ class Coordinator:
                 self.fleet.trainable_file = await self._in_store(self.folder.read_trainable_file, self.ledger)
                 self.fleet.dtype = recorded_dtype(self.ledger.header)  # a takeover may be given `auto`
                 self.fleet.expect(self.ledger.header)
+                self._was_scaled |= await self._in_store(was_scaled, self.folder)
             self._frontend.start_relay()
             first = await self.fleet.start(self.term, handover)
             self.term.check()
@@ -225,7 +233,7 @@ class Coordinator:
                 )
             await self._in_store(self._frontend.announce, self.ledger, first, self.fleet.members.target, resume)
             self.state = await self._in_store(self._first_state, self.ledger, first.eval_batches, handover)
-            self.fleet.admit(self.ledger)
+            self.fleet.admit(self.ledger, self.state.workers)
         except BaseException as error:
             if isinstance(error, ZorayError) and not isinstance(error, StoppedAtStart):
                 await self._frontend.export_failure("failed")
@@ -242,24 +250,28 @@ class Coordinator:
         self._hand_over(stopping=True)
         self.fleet.stop_start()
 
-    def scale(self, target: int, memory: str | None = None) -> RunStatus:
+    def scale(self, target: int, memory: str | None = None, grow: bool | None = None) -> RunStatus:
         """Change the number of replicas while the run goes on, and return the status from before.
 
         Args:
             target: Number of replicas, including those that run already.
             memory: The section `memory`, as YAML, of the replicas that start from now on. None keeps it.
+            grow: Whether the batch follows the replicas from the next step on. False ends any growth. None keeps it.
 
         Raises:
-            ConfigError: The run cannot have this number of replicas, or there is no such memory.
+            ConfigError: The run cannot have this number of replicas, this memory, or a batch that grows.
         """
         before = self.status()
         config = None if memory is None else with_memory(self.config, memory)
         check_target(target)
+        if grow is not None:
+            self._set_growth(grow)
+        self._was_scaled = True
         if memory and self._handover_file is not None:
             self._handover_file.memory = memory
         self.fleet.scale(target, config)
-        record_scaling(self.folder, before.progress.step, target, memory)
-        self._frontend.warn_of_idle_replicas(target)
+        record_scaling(self.folder, before.progress.step, target, memory, grow)
+        self._frontend.warn_of_idle_replicas(target, before.progress.step)
         return before
 
     def progress(self) -> Progress:
@@ -279,6 +291,7 @@ class Coordinator:
             self.fleet.handshakes,
             self.progress(),
             time.monotonic(),
+            self.grow,
         )
 
     async def report(self, record: messages.StepRecord) -> None:
@@ -286,11 +299,29 @@ class Coordinator:
         self.term.check()
         self.journal.report(record)
         self.fleet.step_committed()
+        if self.grow == "noise" and not self._was_scaled:
+            self._follow_noise()
         self.folder.store.note_status(self.status)
         if record.evaluation is not None:  # no successor would repeat it
             await self._in_store(self.folder.store.flush)
         if record.update is not None and not record.update.commit.applied:
             self.fleet.ask_for_reports()  # they may know why nothing was learned
+
+    def _set_growth(self, grow: bool) -> None:
+        """Turn growth on or off, or raise a `ConfigError` before anything has changed."""
+        self.grow = with_growth(self.config, grow).grow
+        self.events.put_nowait(messages.GrowthRequested(self.grow))
+        if self._handover_file is not None:
+            self._handover_file.grow = grow
+
+    def _follow_noise(self) -> None:
+        """Ask for as many replicas as the step in progress has work for."""
+        assert self.state is not None
+        before = self.fleet.members
+        if (target := replicas_for_noise(self.state, before.shards)) > before.target:
+            self.fleet.scale_up(target)
+        if (target := self.fleet.members.target) > before.target:
+            self.journal.say(f"the run asks for {target} replicas for its larger batch; `zoray scale` overrides that")
 
     def _inherit(self, resume: bool) -> Handover | None:
         """Return what the last coordinator of this job has left. From now on, the same is left for the next."""
@@ -303,6 +334,8 @@ class Coordinator:
             return None
         if not resume:  # without a ledger, nothing says what the replicas have been told
             handover = replace(handover, leaving=tuple(handover.replicas))
+        if self._handover_file.grow is not None:
+            self._set_growth(self._handover_file.grow)
         memory = self._handover_file.memory
         self.fleet.inherit(handover, self.config if memory is None else with_memory(self.config, memory))
         self.exporter.count_faults(handover.counters)  # before the first scrape, or they would seem to happen again
@@ -314,7 +347,9 @@ class Coordinator:
 
     def _first_state(self, ledger: Ledger, eval_batches: int, handover: Handover | None) -> State:
         end = read_end(ledger)
-        of_run = protocol_settings(self.config, eval_batches, ledger.header)
+        of_run = protocol_settings(self.config.model_copy(update={"grow": self.grow}), eval_batches, ledger.header)
+        paces = (end.pace, end.pace_before)
+        workers = self.fleet.workforce.first_workers(self.fleet.members, of_run.pacing, ledger.next_step, *paces)
         state = initial_state(
             replace(of_run, offloads=True),
             ledger.next_step,
@@ -324,6 +359,7 @@ class Coordinator:
             now=time.monotonic(),
             secret=secrets.token_hex(16),
             pace=end.pace,
+            workers=workers,
         )
         return state if handover is None else handover.continued(state)
 
@@ -385,18 +421,22 @@ class LedgerEnd(NamedTuple):
     Attributes:
         skipped: Number of null commits in a row, up to the number that ends a run.
         method_state, pace: Those of the last commit.
+        pace_before: That of the commit before it.
     """
 
     skipped: int
     method_state: tuple[float, ...]
     pace: Pace | None = None
+    pace_before: Pace | None = None
 
 
 def read_end(ledger: Ledger) -> LedgerEnd:
     """Read how a ledger ends."""
     last = list(ledger.commits(max(0, ledger.next_step - MAX_SKIPPED_STEPS)))
+    if not last:
+        return LedgerEnd(0, ())
     skipped = list(takewhile(lambda commit: not commit.applied, reversed(last)))
-    return LedgerEnd(len(skipped), last[-1].method_state, last[-1].pace) if last else LedgerEnd(0, ())
+    return LedgerEnd(len(skipped), last[-1].method_state, last[-1].pace, last[-2].pace if len(last) > 1 else None)
 
 
 def create_ledger(folder: RunFolder, first: HandshakeReply, trainable_file: bytes) -> Ledger:

@@ -3,19 +3,20 @@
 Example::
 
     run = control.Run("sst2-7f3a")
-    run.scale(12)
+    run.scale(12, grow=True)
     print(run.status().progress.step)
 """
 
 from __future__ import annotations
 
+import json
 import time
 from typing import TYPE_CHECKING
 
 from launch.runtime._scheduled import how_to_continue
 from launch.summary import in_progress, summarize
 from zoray._core.runs import RunFolder
-from zoray._core.store.base import NoReply
+from zoray._core.store.base import NoReply, Request
 from zoray.errors import ResourceError, RunError, ZorayError
 
 if TYPE_CHECKING:
@@ -55,24 +56,33 @@ class Run:
         """
         return self._ask("/status")
 
-    def scale(self, replicas: int, memory: str | None = None) -> RunStatus:
+    def scale(self, replicas: int, memory: str | None = None, grow: bool | None = None) -> RunStatus:
         """Change the number of replicas while the run goes on. Return the status before.
 
         Args:
             memory: The section `memory` for replicas that start from now on, as YAML.
+            grow: Whether the batch follows the replicas from now on, as with `grow: replicas`. False ends any growth,
+                and returns the batch to the size in the run file. None changes nothing.
 
         Raises:
-            ConfigError: An argument is invalid.
-            RunError, ResourceError: As in `status`.
+            ConfigError: An argument is invalid, or the run cannot grow.
+            RunError, ResourceError: As in `status`; or the run is in progress under a release without growth.
         """
+        from actors.storage._scaling import with_growth
         from zoray._core.config.load import with_memory
         from zoray._core.protocol.membership import check_target
 
         check_target(replicas)
-        if memory is None:
-            return self._ask("/scale", replicas=replicas)
-        with_memory(self.folder.config(), memory)
-        return self._ask("/scale", replicas=replicas, memory=memory)
+        query: dict[str, object] = {"replicas": replicas}
+        if memory is not None:
+            with_memory(self.folder.config(), memory)
+            query["memory"] = memory
+        if grow is not None:
+            with_growth(self.folder.config(), grow)
+            query["grow"] = grow
+        if grow:
+            self._require_growth()
+        return self._ask("/scale", **query)
 
     def stop(self) -> None:
         """End the run at its last committed step; called twice, without comparing weights. It can be resumed.
@@ -82,17 +92,27 @@ class Run:
         """
         self._ask("/stop")
 
+    def _require_growth(self) -> None:
+        """Refuse a coordinator of a release without growth, which would ignore the argument."""
+        if "grow" not in json.loads(self._request({"path": "/status"})):
+            what = f"{self.folder.name} is in progress under an earlier release of Zoray, whose batch cannot grow."
+            run = self.folder.reference
+            advice = f"run `zoray stop {run}`, then `zoray resume {run}` with this release, and scale it again"
+            raise RunError(what, where=self.folder.address, advice=advice)
+
     def _ask(self, path: str, **query: object) -> RunStatus:
-        """Ask the coordinator. While one takes over from another, ask again."""
         from pydantic import TypeAdapter
 
         from actors.reporting.status import RunStatus
 
+        return TypeAdapter(RunStatus).validate_json(self._request({"path": path, **query}))
+
+    def _request(self, request: Request) -> bytes:
+        """Return the coordinator's reply. While one takes over from another, ask again."""
         deadline = time.monotonic() + _TIMEOUT
         while True:
             try:
-                reply = self.folder.store.ask({"path": path, **query}, _REQUEST_TIMEOUT)
-                return TypeAdapter(RunStatus).validate_json(reply)
+                return self.folder.store.ask(request, _REQUEST_TIMEOUT)
             except NoReply as error:
                 if not error.retry or time.monotonic() > deadline or not in_progress(self.folder):
                     raise self._unavailable(str(error)) from error

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
 from itertools import count
 from typing import Any
@@ -18,6 +18,7 @@ from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import Ledger
 from zoray._core.pace import Extent
 from zoray._core.protocol import membership, messages
+from zoray._core.protocol.growth import Workforce
 from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.messages import Event, Failed, Item, Kind, Reply, replica_owner
 from zoray._core.protocol.wire import encode_request
@@ -47,6 +48,7 @@ class Fleet:
 
     Attributes:
         members: What is known of the replicas and their machines.
+        workforce: The processes that a growing batch follows.
         handshakes: Handshakes of the replicas that have loaded the model, by name.
         trainable_file: The run's core.safetensors, if it has one.
         dtype: The run's dtype. It is `auto` until `start` has returned, unless the run file or the ledger names one.
@@ -59,6 +61,7 @@ class Fleet:
     ) -> None:
         sites = tuple(config.sites or ())
         self.members = membership.Membership(config.replicas, shards=config.memory.shards, sites=sites)
+        self.workforce = Workforce()
         self.handshakes: dict[str, HandshakeReply] = {}
         self.trainable_file = b""
         self.dtype: str = config.dtype
@@ -122,8 +125,14 @@ class Fleet:
         if self._tasks and not self._handshake.first.done():
             self._fail(StoppedAtStart("stopped while it was starting"))
 
-    def admit(self, ledger: Ledger) -> None:
-        """Let replicas that have loaded the model replay this ledger and join the run."""
+    def admit(self, ledger: Ledger, workers: Mapping[str, int] | None = None) -> None:
+        """Let replicas that have loaded the model replay this ledger and join the run.
+
+        Args:
+            workers: Those that the first step was made for. Each change of them becomes an event.
+        """
+        self.workforce = Workforce.beginning_with(workers or {}, time.monotonic())
+        self._count_processes()
         self._handshake.ledger.set_result(ledger)
 
     def scale(self, target: int, config: RunConfig | None = None) -> None:
@@ -138,6 +147,14 @@ class Fleet:
             self._config = config
             self._rebalance(membership.NodesSeen((), time.monotonic()))
         self._rebalance(membership.ScaleRequested(target, self._config.memory.shards))
+
+    def scale_up(self, target: int) -> None:
+        """Raise the number of replicas. A run on one machine gets only those that have GPUs of their own there."""
+        if not self._transport.is_local:
+            self.scale(max(target, self.members.target))
+        elif self._config.gpus_per_replica:
+            while self.members.target < target and membership.has_room(self.members, time.monotonic()):
+                self.scale(self.members.target + 1)
 
     def assign(self, name: str, items: tuple[Item, ...], commits: bytes, extent: Extent | None = None) -> None:
         """Send items to a replica, with the commits that it lacks. Its replies become events."""
@@ -344,6 +361,10 @@ class Fleet:
         replaced = self.members.replaced()
         places = (place for name, place in self.members.replicas.items() if name not in replaced)
         self._journal.count_processes(sum(len(place.nodes) for place in places))
+        before = self.workforce
+        self.workforce = before.following(self.members, time.monotonic())
+        if before.has_begun and before.workers != self.workforce.workers:
+            self._events.put_nowait(messages.WorkersCounted(self.workforce.workers))
 
     def _launch(self, name: str, nodes: tuple[str, ...]) -> None:
         self._term.check()

@@ -2,9 +2,9 @@
 
 The HTTP server is for Prometheus and for `zoray status`, `scale` and `stop`:
 
-    /metrics, /status                open to everybody
-    /scale?replicas=12&memory=...    needs the run's token
-    /stop                            needs the run's token
+    /metrics, /status                          open to everybody
+    /scale?replicas=12&memory=...&grow=true    needs the run's token
+    /stop                                      needs the run's token
 
 The reply is a `RunStatus` as JSON, from before the change. The token is in the run's folder, in a file that only the
 owner of the run can read. A bucket has no token, because all its readers could use it: requests go through its relay.
@@ -34,10 +34,12 @@ from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 from actors.reporting.exporter import Exporter
 from actors.reporting.journal import Journal
 from actors.reporting.status import RunStatus
+from actors.storage._scaling import idle_warning
 from zoray._core.ledger.header import shares_forwards
 from zoray._core.ledger.log import Ledger
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig
+from zoray._core.schema.rules import Grow
 from zoray._core.store.base import Request
 from zoray._core.store.lock import Term
 from zoray._core.transport.records import HandshakeReply
@@ -49,11 +51,14 @@ _PORT_TIMEOUT = 15.0
 _SCRAPE_TIMEOUT = 35.0
 """Seconds from one scrape to the next, at most, of a Prometheus that watches the run."""
 
+_FLAGS = {"true": True, "false": False}
+
 
 class Controlled(Protocol):
     """The part of `actors.coordinator.Coordinator` that this module uses."""
 
     config: RunConfig
+    grow: Grow | None
     folder: RunFolder
     term: Term
     exporter: Exporter
@@ -61,7 +66,7 @@ class Controlled(Protocol):
 
     def status(self) -> RunStatus: ...
 
-    def scale(self, target: int, memory: str | None = None) -> RunStatus: ...
+    def scale(self, target: int, memory: str | None = None, grow: bool | None = None) -> RunStatus: ...
 
     def stop(self) -> None: ...
 
@@ -106,10 +111,10 @@ class Frontend:
         # With a linear probe, only the first step reads text, and no rate can be given.
         examples = 0 if config.trainable_rule.is_linear_probe else config.plan.examples
         tokens = examples * first.tokens_per_example
-        journal.begin(ledger.next_step, self._url, tokens, first.weights, first.trainable, first.eval_digest)
         journal.ledger = ledger
+        journal.begin(ledger.next_step, self._url, tokens, first.weights, first.trainable, first.eval_digest)
         journal.warn(*ledger.warnings)
-        self.warn_of_idle_replicas(replicas)
+        self.warn_of_idle_replicas(replicas, ledger.next_step)
         if self._coordinator.term.is_takeover:
             journal.say(f"taken over on {socket.gethostname()} at step {ledger.next_step}")
         else:
@@ -119,11 +124,10 @@ class Frontend:
                 journal.say("self-check on the first batch: all directions of a pass can share one forward")
         self.write_state("running", metrics_url=self._url)
 
-    def warn_of_idle_replicas(self, replicas: int) -> None:
-        config = self._coordinator.config
-        if replicas > (passes := len(config.passes)):
-            text = f"at most {passes} of {replicas} replicas work at a time, one on each pass"
-            self._coordinator.journal.warn(f"{text}; in a new run, {config.plan.more_passes}")
+    def warn_of_idle_replicas(self, replicas: int, step: int) -> None:
+        config = self._coordinator.config.model_copy(update={"grow": self._coordinator.grow})
+        if text := idle_warning(config, replicas, step):
+            self._coordinator.journal.warn(text)
 
     def write_state(self, state: str, **more: object) -> None:
         """Tell other processes who runs this run and where, or how it ended."""
@@ -154,7 +158,7 @@ class Frontend:
             if request["path"] == "/stop":
                 self._coordinator.stop()
             else:
-                self._coordinator.scale(request["replicas"], request.get("memory"))
+                self._coordinator.scale(request["replicas"], request.get("memory"), request.get("grow"))
         except ConfigError as error:
             self._coordinator.journal.warn(f"the run is not scaled: {error.what}")
 
@@ -218,7 +222,11 @@ class Server:
         except (KeyError, ValueError):
             raise web.HTTPBadRequest(text="Give the number of replicas, as in /scale?replicas=12.") from None
         try:
-            self._coordinator.scale(replicas, request.query.get("memory"))
+            options = {"grow": _FLAGS[request.query["grow"].lower()]} if "grow" in request.query else {}
+        except KeyError:
+            raise web.HTTPBadRequest(text="Give grow as true or false, as in /scale?replicas=12&grow=true.") from None
+        try:
+            self._coordinator.scale(replicas, request.query.get("memory"), **options)
         except ConfigError as error:
             raise web.HTTPBadRequest(text=str(error)) from None
         return before

@@ -6,27 +6,62 @@ never makes the coordinator wait for a bucket.
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Collection
 from typing import Any
 
-from zoray._core.config.load import with_memory
+from zoray._core.config.load import validate_keys, with_memory
+from zoray._core.config.yaml12 import Document
+from zoray._core.pace import Pacing
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig
+from zoray.errors import ConfigError
 
-_KEYS = ("replicas", "memory")
+_KEYS = ("replicas", "memory", "grow")
 
 
-def record_scaling(folder: RunFolder, step: int, replicas: int, memory: str | None) -> None:
+def with_growth(config: RunConfig, grow: bool) -> RunConfig:
+    """Return the configuration with `grow: replicas` or without growth, or raise a `ConfigError`."""
+    keys = {**config.model_dump(mode="json"), "grow": "replicas" if grow else None}
+    return validate_keys(Document("the configuration", keys))
+
+
+def idle_warning(config: RunConfig, replicas: int, step: int = 0) -> str | None:
+    """Return the warning that a step has no work for some replicas, with the remedy, or None if it has."""
+    pacing = Pacing.of(config)
+    size = max(pacing.scheduled(step), pacing.largest_size if config.grow else 0)
+    passes = math.ceil(size / pacing.first.pass_width)
+    if replicas <= passes:
+        return None
+    text = f"at most {passes} of {replicas} replicas work at a time, one on each pass"
+    if config.grow:
+        return f"{text}; " + ("resume with a larger max_batch_size" if config.max_batch_size else "no step has more")
+    try:
+        with_growth(config, True)
+    except ConfigError:
+        return f"{text}; in a new run, {config.plan.more_passes}"
+    return f"{text}; `zoray scale RUN {replicas} --grow` lets the batch grow with the replicas"
+
+
+def record_scaling(folder: RunFolder, step: int, replicas: int, memory: str | None, grow: bool | None = None) -> None:
     """Record a request of `zoray scale`.
 
     Args:
         memory: The section `memory` as YAML, or None if the request keeps it.
+        grow: Whether the batch follows the replicas, or None if the request keeps that.
     """
     row: dict[str, object] = {"step": step, "replicas": replicas}
     if memory:
         row["memory"] = memory
+    if grow is not None:
+        row["grow"] = grow
     folder.append("scaling", row)
+
+
+def was_scaled(folder: RunFolder) -> bool:
+    """Return whether the run's number of replicas is one that `zoray scale` has set."""
+    return "replicas" in _remembered(folder)
 
 
 def scaled(folder: RunFolder, config: RunConfig, given: Collection[str] = ()) -> RunConfig:
@@ -41,6 +76,8 @@ def scaled(folder: RunFolder, config: RunConfig, given: Collection[str] = ()) ->
     values = {key: value for key, value in _remembered(folder).items() if key not in replaced}
     if "memory" in values:
         config = with_memory(config, values["memory"])
+    if "grow" in values:
+        config = with_growth(config, values["grow"])
     return config.model_copy(update={"replicas": values.get("replicas", config.replicas)})
 
 

@@ -26,11 +26,13 @@ class Stored:
     Attributes:
         job: `Term.job`. The note of another job says nothing of this one's replicas.
         memory: The section `memory` that `zoray scale` has set for new replicas, as YAML.
+        grow: Whether `zoray scale` has turned growth on or off, or None if it has done neither.
     """
 
     job: str
     handover: Handover
     memory: str | None = None
+    grow: bool | None = None
 
 
 _JSON = TypeAdapter(Stored)
@@ -43,11 +45,12 @@ class HandoverFile:
         target: Number of replicas of a new run.
 
     Attributes:
-        memory: `Stored.memory` of the next `update`.
+        memory, grow: Those of `Stored` in the next `update`.
     """
 
     def __init__(self, term: Term, target: int) -> None:
         self.memory: str | None = None
+        self.grow: bool | None = None
         self._term = term
         self._empty = Handover(target)
         self._stored: Stored | None = None
@@ -58,6 +61,7 @@ class HandoverFile:
         if self._stored is None:
             return None
         self.memory = self._stored.memory
+        self.grow = self._stored.grow
         return self._stored.handover
 
     def update(self, members: Membership, state: State | None, stopping: bool) -> None:
@@ -68,7 +72,7 @@ class HandoverFile:
             handover = handover.with_state(state)
         if stopping:
             handover = replace(handover, stopping=True)
-        stored = Stored(self._term.job, handover, self.memory)
+        stored = Stored(self._term.job, handover, self.memory, self.grow)
         if stored != self._stored:
             write_handover(self._term, stored)
             self._stored = stored

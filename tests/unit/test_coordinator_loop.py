@@ -23,7 +23,7 @@ def train(tmp_path, disturb):
     async def run(ledger):
         coordinator = Coordinator(config, str(folder.path), embedded=True)
 
-        def assign(replica, items, commits):
+        def assign(replica, items, commits, extent):
             (item,) = items
             payload = m.PassResult((1,), 1.0, 1.0) if item.kind is m.Kind.PASS else m.DigestValue(7)
             coordinator.events.put_nowait(m.Reply(replica, item, payload))

@@ -2,6 +2,7 @@
 
 `state_machine.transition` decides what is computed, and by which replica. `membership.rebalance` decides how many
 replicas there are, and on which machines. The coordinator (`actors.coordinator`) carries out the actions of both.
+`growth` counts the processes that a growing batch follows.
 
 Every item and every replica has an owner, the holder of a data set. A replica runs its owner's items, and those of the
 unnamed owner "", which need no data of a particular one. A run with one data set has only that owner.

@@ -325,6 +325,11 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
     return state, tuple(actions)
 
 
+def has_room(state: Membership, now: float) -> bool:
+    """Return whether all replicas have a machine, and one more would have one at once."""
+    return not state.unfilled() and all(_choose_machines(state, owner, now) for owner in state.owners)
+
+
 def _is_failing(state: Membership, node: str, now: float) -> bool:
     """Return whether no replica that was started on a machine after its last failure has worked for a while."""
     worked = any(

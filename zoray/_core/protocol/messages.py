@@ -6,7 +6,7 @@ also twice or late.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Literal, NamedTuple
@@ -14,8 +14,9 @@ from typing import Literal, NamedTuple
 from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.commits import Commit, Pace
 from zoray._core.methods.probes import StepUpdate
-from zoray._core.pace import Extent
+from zoray._core.pace import Extent, Pacing
 from zoray._core.records import PassResult
+from zoray._core.schema.rules import Grow
 from zoray.errors import ConfigError, ResourceError, ZorayError
 
 
@@ -159,6 +160,20 @@ class RemoveReplica:
     replica: str
 
 
+@dataclass(frozen=True, slots=True)
+class WorkersCounted:
+    """From the next step on, `grow: replicas` follows these numbers of processes, by owner (see `growth`)."""
+
+    workers: Mapping[str, int]
+
+
+@dataclass(frozen=True, slots=True)
+class GrowthRequested:
+    """From the next step on, the batch follows this. None returns it to the size that the run file gives."""
+
+    grow: Grow | None
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class Computed:
     """The function of a `Compute` has returned a value, or raised an error."""
@@ -169,7 +184,8 @@ class Computed:
 
 
 ReplicaEvent = ReplicaReady | ReplicaLost | Reply | Failed
-Event = ReplicaEvent | Tick | CommitDurable | Rewound | Computed | StopRequested | RemoveReplica
+SizeEvent = WorkersCounted | GrowthRequested
+Event = ReplicaEvent | SizeEvent | Tick | CommitDurable | Rewound | Computed | StopRequested | RemoveReplica
 
 
 # Actions
@@ -266,6 +282,8 @@ class StepRecord:
         decided, durable: Time when all results were in, and time when the commit was on disk.
         probe_seconds, apply_seconds: Sums over all passes.
         statistics, epsilons: `PassResult.statistics` and `PassResult.epsilon` of each pass that has them.
+        passes: Number of passes of each owner that took part.
+        pacing: What has decided the step's size.
     """
 
     step: int
@@ -284,6 +302,8 @@ class StepRecord:
     statistics: tuple[tuple[float, ...], ...] = ()
     site_evaluations: dict[str, Evaluation] = field(default_factory=dict)
     epsilons: tuple[float, ...] = ()
+    passes: dict[str, int] = field(default_factory=dict)
+    pacing: Pacing | None = None
 
 
 @dataclass(frozen=True, slots=True)

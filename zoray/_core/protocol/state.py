@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from enum import Enum
 from operator import attrgetter
@@ -210,7 +210,8 @@ class State:
         computing, computed: The step's latest computation, and its outcome once that is known.
         postponed: Events that could end the run, and wait until the ledger is written.
         pace, stride: Those of the last commit and of the step in progress, once the batch has changed.
-        first_settings: The run's settings, if `settings` are those of a step with a stride.
+        first_settings: Those of the next step before it is sized, if `settings` were fitted to the step in progress.
+        workers: Number of processes of each owner that `grow: replicas` follows. They need not all be alive.
     """
 
     settings: Settings
@@ -263,6 +264,12 @@ class State:
     pace: Pace | None = None
     stride: Stride | None = None
     first_settings: Settings | None = None
+    workers: Mapping[str, int] = field(default_factory=dict)
+
+    @property
+    def run_settings(self) -> Settings:
+        """Return the settings of the run, whose committer has the first size."""
+        return self.first_settings or self.settings
 
     @property
     def progress(self) -> float:
@@ -277,7 +284,7 @@ class State:
     @property
     def may_be_last(self) -> bool:
         """Return whether the step in progress can complete the run."""
-        passes = len(self.settings.committer.passes)
+        _, passes = self.progress_of(Kind.PASS)  # the gain depends on how many take part
         return (self.stride.furthest(passes) if self.stride else self.step + 1) >= self.settings.max_steps
 
     @property
@@ -363,6 +370,7 @@ def initial_state(
     now: float = 0.0,
     secret: str = "",
     pace: Pace | None = None,
+    workers: Mapping[str, int] | None = None,
 ) -> State:
     """Return the state of a coordinator that starts or resumes. `State` describes the keywords.
 
@@ -371,16 +379,22 @@ def initial_state(
         previous: Hash of the last commit, or of the ledger's header.
     """
     state = State(settings, next_step, previous, skipped, method_state, started=next_step, secret=secret, pace=pace)
+    state.workers = workers or {}
     open_step(state, now)
     return state
 
 
 def open_step(state: State, now: float) -> None:
-    """Set out the work of `state.step`: evaluation and snapshot first, because they take longest.
+    """Decide the size of `state.step`, and set out its work. The size stays until the step is committed or cut."""
+    _size_step(state)
+    set_out_work(state, now)
+
+
+def set_out_work(state: State, now: float) -> None:
+    """Queue the items of `state.step`: evaluation and snapshot first, because they take longest.
 
     After the last step, and when the run is stopped, there are no passes, and every replica gives its digest.
     """
-    _size_step(state)
     settings = state.settings
     step = state.step
     closing = state.stopping or state.is_complete
@@ -419,11 +433,16 @@ def open_step(state: State, now: float) -> None:
 
 def _size_step(state: State) -> None:
     """Decide the size of `state.step`, and fit the settings to it."""
-    settings = state.first_settings or state.settings
-    workers = sum(member.width for member in state.members.values())
-    state.stride = settings.pacing.stride(state.step, state.pace, workers) if settings.pacing else None
+    settings = state.run_settings
+    state.stride = settings.pacing.stride(state.step, state.pace, _fewest_workers(state)) if settings.pacing else None
     state.first_settings = settings if state.stride else None
     state.settings = settings.at(state.extent) if state.extent and state.extent.size else settings
+
+
+def _fewest_workers(state: State) -> int:
+    """Return the workers of the owner that has the fewest, among those that took part in the step before."""
+    absent = {state.settings.owner(item) for item in state.left_out if item.kind is Kind.PASS}
+    return min((count for owner, count in state.workers.items() if count and owner not in absent), default=1)
 
 
 def has_newcomers(state: State) -> bool:

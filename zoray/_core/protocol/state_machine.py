@@ -2,7 +2,8 @@
 
 Time decides only who runs what, never which numbers make a commit. So every schedule of crashes, delays and losses ends
 in the same ledger. `tests/simulation` checks that over thousands of schedules.
-The one exception is an owner that stays away for too long: see `Settings.attend`.
+There are two exceptions, which the ledger records: an owner that stays away for too long (`Settings.attend`), and a
+batch that follows the number of replicas (`growth`).
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from zoray._core.protocol.checks import take_vote
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS, close, committed, decide, give_up
 from zoray._core.protocol.digests import compare_late_digests
 from zoray._core.protocol.messages import Action, DigestValue, Event, Finish, Kind, Release, Warn, replica_owner
-from zoray._core.protocol.state import Member, Phase, Result, State, has_newcomers, open_step
+from zoray._core.protocol.state import Member, Phase, Result, State, has_newcomers, open_step, set_out_work
 from zoray._core.records import PassResult
 
 _OVERDUE_FACTOR = 2.0
@@ -89,6 +90,10 @@ def _handle(state: State, event: Event, now: float, actions: list[Action]) -> No
             assign.end_items(state, name, (), actions)
         case messages.Rewound():
             _rewound(state, event, now)
+        case messages.WorkersCounted(workers):
+            state.workers = workers
+        case messages.GrowthRequested(grow) if pacing := state.run_settings.pacing:
+            state.first_settings = replace(state.run_settings, pacing=replace(pacing, grow=grow))
         case messages.Computed() if event.request is state.computing:  # any other is obsolete
             state.computed = event
 
@@ -144,8 +149,8 @@ def _defect(state: State, reply: messages.Reply) -> str | None:
     """
     committer = state.settings.committer
     match reply.item.kind, reply.payload:
-        case Kind.PASS, PassResult() if state.stride and (reply.item.step != state.step or state.stopping):
-            return None  # it was assigned at another size, perhaps, and nothing reads it
+        case Kind.PASS, PassResult() if state.stride and reply.item.step != state.step:
+            return None  # its step may have had another size, and nothing reads it
         case Kind.PASS, PassResult() as result:
             if reply.item.part not in range(len(committer.passes)):
                 return "a pass that no step has"
@@ -272,7 +277,7 @@ def _stop(state: State, now: float, actions: list[Action]) -> None:
         state.end(Finish("stopped", state.step, text), actions)
         return
     state.stopping = True
-    open_step(state, now)
+    set_out_work(state, now)
 
 
 def _rewound(state: State, event: messages.Rewound, now: float) -> None:

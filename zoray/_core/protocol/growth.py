@@ -1,0 +1,89 @@
+"""How many processes a batch with `grow: replicas` is made for: its workers.
+
+A process counts from when its replica works, and for as long as it or a successor has a machine. So a kill, a rollback
+and a slow start change no step's size. Without a machine it counts for two more minutes, unless the user has asked for
+fewer replicas. A new run counts the replicas that are starting too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+
+from zoray._core.ledger.commits import Pace
+from zoray._core.pace import Pacing
+from zoray._core.protocol.membership import Membership, Placement, ReplicaPhase
+from zoray._core.protocol.messages import replica_owner
+
+GRACE_PERIOD = 120.0
+"""Seconds for which a process without a machine still counts. A pod or a spare machine is there sooner."""
+
+_MAX_ATTEMPTS = 3
+"""Failures in a row on a machine, after which a replica that starts there is not expected to work."""
+
+
+@dataclass(frozen=True, slots=True)
+class Workforce:
+    """The processes that count.
+
+    Attributes:
+        last_placed: For each owner, the last time at which each of its processes had a machine, latest first.
+        has_begun: Whether the coordinator has opened a step.
+    """
+
+    last_placed: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
+    has_begun: bool = False
+
+    @classmethod
+    def beginning_with(cls, workers: Mapping[str, int], now: float) -> Workforce:
+        """Return the workforce of a coordinator that has made its first step for these workers."""
+        return cls({owner: (now,) * count for owner, count in workers.items()}, has_begun=True)
+
+    @property
+    def workers(self) -> dict[str, int]:
+        """Return the number of each owner's processes."""
+        return {owner: len(times) for owner, times in self.last_placed.items()}
+
+    def following(self, members: Membership, now: float) -> Workforce:
+        """Return the workforce after any change of the membership. Time alone changes it too."""
+        return replace(self, last_placed={owner: self._of_owner(members, owner, now) for owner in members.owners})
+
+    def first_workers(
+        self, members: Membership, pacing: Pacing | None, step: int, last: Pace | None, before_last: Pace | None
+    ) -> dict[str, int]:
+        """Return the workers of a coordinator's first step, which is opened before any replica works.
+
+        These are as many as the ledger's last step was made for, if the run still wants that many.
+
+        Args:
+            step: First step that is not in the ledger.
+            last, before_last: Paces of the last two commits.
+        """
+        if step == 0 or pacing is None or pacing.first.size_key is None:
+            return self.workers
+        following = replace(pacing, grow="replicas")
+        for count in range(members.target * members.shards, 0, -1):
+            stride = following.stride(step - 1, before_last, count)
+            if (stride.extent.size if stride else None) == (last.size if last else None):
+                return dict.fromkeys(members.owners, count)
+        return self.workers
+
+    def _of_owner(self, members: Membership, owner: str, now: float) -> tuple[float, ...]:
+        places = [
+            place
+            for name, place in members.staying().items()
+            if replica_owner(name) == owner and _is_dependable(members, place)
+        ]
+        placed = sum(len(place.nodes) for place in places)
+        working = sum(len(place.nodes) for place in places if place.phase is ReplicaPhase.ACTIVE)
+        wanted = placed + (members.target - len(places)) * members.shards
+        counted = self.last_placed.get(owner, ())[:wanted]
+        present = max(working, min(placed, len(counted))) if self.has_begun else placed
+        return (now,) * present + tuple(time for time in counted[present:] if now - time < GRACE_PERIOD)
+
+
+def _is_dependable(members: Membership, place: Placement) -> bool:
+    """Return whether a replica works or can be expected to. One that cannot be reached may have a successor already."""
+    if place.phase is ReplicaPhase.STARTING:
+        return all(members.failing[node].failures <= _MAX_ATTEMPTS for node in place.nodes if node in members.failing)
+    return place.is_reachable
