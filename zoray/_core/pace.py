@@ -168,7 +168,7 @@ class Pacing:
 
     def _size(self, step: int, last: Pace | None, workers: int) -> int:
         least = self.scheduled(step)
-        if self.grow is None:
+        if self.grow is None or step == 0:  # a schedule says by its step 0 what the first size is
             return least
         wanted = self._for_workers(least, workers) if self.grow == "replicas" else self._for_noise(last)
         return max(least, min(wanted, self.largest_size))

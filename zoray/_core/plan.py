@@ -170,6 +170,10 @@ class DirectionPlan(Plan):
         """Return two for each direction of a pass, and one for the curvature."""
         return 2 * len(self.passes[0]) + self.curvature
 
+    def least_noise_scale(self, weights: int) -> float:
+        """Return the passes that have one direction for each weight. A random one has that much more noise."""
+        return weights / self.pass_width
+
     def runs_alone(self, part: int) -> bool:
         """Return whether a pass measures the curvature, or is a last one with fewer directions."""
         return (self.curvature and part == 0) or (part + 1) * self.directions_per_pass > self.directions
