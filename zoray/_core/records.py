@@ -148,6 +148,9 @@ class PassResult:
 NOT_FINITE = PassResult((), 0.0, math.nan, sketches=PassSketches(0, b"", b""))
 """The message of a backward pass whose loss or gradient is not finite."""
 
+AWAITED = PassResult((), 0.0, math.nan)
+"""The placeholder for a pass whose message has not arrived yet."""
+
 
 @dataclass(frozen=True, slots=True)
 class StepGradient(Generic[Values]):

@@ -95,6 +95,13 @@ class Committer:
     def defect(self, part: int, result: PassResult) -> str | None:
         return self.recipe.codec.defect(result, self.passes[part])
 
+    @property
+    def adds_early(self) -> bool:
+        return self.recipe.codec.adds_early
+
+    def add_early(self, results: Sequence[PassResult | None], shares: Sequence[float] = ()) -> None:
+        self.recipe.codec.add_early(list(filter(None, results)), shares)
+
     def commit(self, step: Step, results: Sequence[PassResult | None], shares: Sequence[float] = ()) -> StepUpdate:
         """Return the commit of a step. A pass that it does without is None, and `Codec.combine` describes `shares`.
 

@@ -192,6 +192,11 @@ class Estimator(EstimatorRules[RunConfig]):
         keywords = {name: getattr(step, name) for name in ("learning_rate", "weight_decay", "previous", "state")}
         return self.decide(step.number, results, **keywords)
 
+    adds_early: ClassVar[bool] = False
+
+    def add_early(self, results: Sequence[Any]) -> None:
+        """Do nothing: `decide` gets all results at once."""
+
     def defect(self, part: int, result: PassResult) -> str | None:
         """Describe what is malformed in a result, or return None. A program's own `decide` may expect anything."""
         return None

@@ -77,6 +77,18 @@ class Codec(ABC, Generic[_Measured, Combined]):
             shares: Weights that add up to 1, if `results` has all passes once for each of several data sets.
         """
 
+    @property
+    def adds_early(self) -> bool:
+        """Return whether `add_early` does anything."""
+        return False
+
+    def add_early(self, results: Sequence[PassResult], shares: Sequence[float] = ()) -> None:
+        """Do some of the work of `combine` while passes are still `AWAITED`. It must not change any result.
+
+        The coordinator calls it in the thread that calls `combine`, as passes arrive. It skips calls while that thread
+        is busy, and a later call may lack messages of an earlier one.
+        """
+
     def signal_share(self, combined: Combined) -> float:
         """Return the share of signal in the squared norm of a pass's gradient, or NaN if a step does not tell it."""
         return math.nan

@@ -8,13 +8,22 @@ from functools import partial
 from zoray._core.evaluation import LOSS, Evaluation
 from zoray._core.protocol.checks import check_passes, note_unchecked
 from zoray._core.protocol.digests import awaits_digest, compare_digests, keep_digests
-from zoray._core.protocol.messages import Action, AppendCommit, Finish, Kind, Report, StepRecord, Warn
+from zoray._core.protocol.messages import Action, AppendCommit, Finish, Item, Kind, Report, StepRecord, Warn
 from zoray._core.protocol.state import Phase, State, open_step
-from zoray._core.records import PassResult, Step
+from zoray._core.records import AWAITED, PassResult, Step
 from zoray.errors import NumericsError
 
 MAX_SKIPPED_STEPS = 5
 """Steps in a row without a finite loss that end the run."""
+
+
+def add_early(state: State, now: float, actions: list[Action]) -> None:
+    """Have the passes that are in added beside the loop, so that little is left to do after the last one."""
+    committer = state.settings.committer
+    if state.settings.offloads and committer.adds_early:
+        results = _pass_results(state)
+        # The first input tells this computation from the commit, which may have the same results.
+        state.compute([add_early, *results], partial(committer.add_early, results), now, actions)
 
 
 def decide(state: State, now: float, actions: list[Action]) -> None:
@@ -25,9 +34,7 @@ def decide(state: State, now: float, actions: list[Action]) -> None:
         return
     settings = state.settings
     step = state.step
-    passes = sorted(item for item in state.work | state.left_out if item.kind is Kind.PASS)
-    payloads = (None if item in state.left_out else state.results[item].payload for item in passes)
-    results = [payload if isinstance(payload, PassResult) else None for payload in payloads]
+    results = _pass_results(state)
     rate = settings.learning_rate(state.progress)
     known = Step(step, rate, settings.weight_decay, state.previous, state.method_state, state.stride)
     try:
@@ -109,6 +116,16 @@ def give_up(state: State, actions: list[Action]) -> None:
             f"`zoray export --step {step - skipped - 1}` gives the last weights that had a finite loss"
         )
     state.end(Finish("numerics", step, text, advice), actions)
+
+
+def _pass_results(state: State) -> list[PassResult | None]:
+    """Return the step's messages in the order of their passes, with None for those that it does without."""
+    results: dict[Item, PassResult | None] = {item: AWAITED for item in state.work if item.kind is Kind.PASS}
+    results |= {item: None for item in state.left_out if item.kind is Kind.PASS}
+    results |= {
+        item: result.payload for item, result in state.results.items() if isinstance(result.payload, PassResult)
+    }
+    return [results[item] for item in sorted(results)]
 
 
 def _record(state: State, now: float) -> StepRecord:
