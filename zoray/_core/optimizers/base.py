@@ -66,6 +66,8 @@ class MethodOptimizer(Optimizer[list[ProbeResult]]):
             weight_decay=step.weight_decay,
             method=self.method,
             state=step.state,
+            gain=step.gain,
+            ahead=step.stride.start - step.number if step.stride else 0.0,
         )
 
 

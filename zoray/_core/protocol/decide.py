@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from functools import partial
 
 from zoray._core.evaluation import LOSS, Evaluation
@@ -134,6 +135,7 @@ def _record(state: State, now: float) -> StepRecord:
     passes = [payload for payload in payloads.values() if isinstance(payload, PassResult)]
     evaluations = {item.part: payload for item, payload in payloads.items() if isinstance(payload, Evaluation)}
     owners = state.settings.owners.get(Kind.EVAL, ())
+    by_owner = Counter(state.settings.owner(item) for item in state.results if item.kind is Kind.PASS)
     return StepRecord(
         step=state.step,
         update=state.update,
@@ -151,4 +153,6 @@ def _record(state: State, now: float) -> StepRecord:
         statistics=tuple(result.statistics for result in passes if result.statistics),
         epsilons=tuple(result.epsilon for result in passes if result.epsilon is not None),
         site_evaluations={owner: evaluations[part] for part, owner in enumerate(owners) if part in evaluations},
+        passes=dict(by_owner),
+        pacing=state.settings.pacing,
     )
