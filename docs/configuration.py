@@ -30,6 +30,9 @@ Keys marked **fixed** decide what is computed, so they cannot change when a run 
 **fixed content** may be moved, but not changed. With `lr_scheduler_type: constant` a run can be resumed
 with a larger `max_steps`.
 
+`batch_size` and `directions` also take a [schedule](scaling.md). On the command line, `'batch_size={0: 16, 200: 64}'`
+or a number replaces the file's value, `batch_size.200=64` sets one entry, and `batch_size.200=null` removes it.
+
 Relative paths of the model and the data are looked up beside the file first, then in the working directory. For
 paths on the command line it is the other way round. `output_dir` starts in the working directory, and `snapshot_dir`
 in it.

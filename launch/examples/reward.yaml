@@ -10,4 +10,5 @@ task:
   max_new_tokens: 6
   max_length: 128
 optimizer: adamw
+grow: replicas                     # more replicas make a larger batch, and so a shorter run
 max_steps: 12

@@ -6,6 +6,7 @@ All examples are made of the same messages to a customer service.
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import textwrap
 from collections.abc import Callable, Iterable
@@ -23,6 +24,8 @@ _HELD_OUT = 24
 
 _MODULES = {"reward": ["rewards.py"]}
 """The Python files of the examples that have any."""
+
+_GROW_COMMENT = "more replicas make a larger batch, and so a shorter run"
 
 _WIDTH = 116
 """Width of the report of a conversion."""
@@ -107,7 +110,8 @@ def _converted(source: Path, folder: Path) -> tuple[str, str]:
     conversion = convert(source, folder)
     lines = [_printable(f"Converted from {source.name}, read as {conversion.title}."), "", *_report(conversion)]
     comment = "".join(f"# {line}".rstrip() + "\n" for line in lines[:-1])
-    return f"{comment}\n{dump_yaml(conversion.keys)}", "".join(f"{line}\n" for line in lines)
+    keys = re.sub("(?m)^grow: replicas$", rf"\g<0>   # {_GROW_COMMENT}", dump_yaml(conversion.keys))
+    return f"{comment}\n{keys}", "".join(f"{line}\n" for line in lines)
 
 
 def _report(conversion: Conversion) -> list[str]:

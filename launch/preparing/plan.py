@@ -19,6 +19,7 @@ from launch.terminal.console import size
 from zoray._core.config.load import RunFile
 from zoray._core.config.yaml12 import in_yaml
 from zoray._core.memory_plan import Needs, Shapes, ledger_bytes, needs, shapes_of
+from zoray._core.pace import Pacing
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, ResourceError
 
@@ -84,6 +85,9 @@ def plan(
             "processes_per_replica": config.memory.shards,
             "machine": asdict(machine),
             "ledger_bytes": ledger_bytes(config, shapes),
+            "steps": {"least": _least_steps(config), "most": _steps(config, longest=True)},
+            "passes": len(config.passes),
+            "grow": config.grow,
             "machines_per_replica": machines,
             "replicas_per_machine": replicas,
             "changes": changes,
@@ -167,6 +171,46 @@ def _print(config: RunConfig, shapes: Shapes, need: Needs, machine: Machine, rep
     machines = machine.needed(config, need)
     if machines and not replicas:
         console.print(f"A replica spreads over {machines} such machines, which need a fast network.")
+    for line in _batch_lines(config):
+        console.print(line, markup=False)
     ledger = ledger_bytes(config, shapes)
-    per_step = size(ledger // config.max_steps)
-    console.print(f"The ledger grows by {per_step} a step, to {size(ledger)} at the end.", markup=False)
+    most = _steps(config, longest=True)
+    when = "at the end" if _least_steps(config) == most else "at most"
+    console.print(f"The ledger grows by {size(ledger // most)} a step, to {size(ledger)} {when}.", markup=False)
+
+
+def _steps(config: RunConfig, longest: bool) -> int:
+    return sum(span.steps for span in config.spans(longest))
+
+
+def _least_steps(config: RunConfig) -> int | None:
+    """Return the number of steps that the run has at least, or None if growth decides."""
+    return None if config.grow else _steps(config, longest=False)
+
+
+def _batch_lines(config: RunConfig) -> Iterator[str]:
+    """Yield sentences on the passes of a step, which limit the replicas that can work, and on how they change."""
+    plan = config.plan
+    passes = len(plan.passes)
+    for key, sizes in config.scheduled_keys.items():
+        entries = (f"{value} from step {step} ({_passes(plan.passes_at(value))})" for step, value in sizes.items())
+        yield f"{key} is {', '.join(entries)}."
+    if config.grow:
+        follows = "the replicas at work" if config.grow == "replicas" else "the gradient's noise"
+        limit = "max_batch_size would limit them"
+        if config.max_batch_size is not None:
+            largest = max(plan.size, Pacing.of(config).largest_size)
+            limit = f"max_batch_size allows {plan.passes_at(largest)}"
+        yield f"The first batch has {_passes(passes)}. Their number follows {follows}; {limit}."
+    elif config.later_sizes:
+        counts = dict.fromkeys(_steps(config, longest) for longest in (False, True))
+        yield f"So the run has {' to '.join(map(str, counts))} steps, for a max_steps of {config.max_steps}."
+    elif config.can_grow:
+        yield f"A step has {_passes(passes)}, whatever the machines. With grow=replicas, each replica gets one or more."
+    if config.grow or config.later_sizes:
+        length = "reads the same examples" if config.counts_examples else "ends when it has made the same progress"
+        yield f"A pass keeps its size, and so its memory. With another batch, the run {length}."
+
+
+def _passes(count: int) -> str:
+    return "1 pass" if count == 1 else f"{count} passes"

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import math
+
 from launch.terminal.console import plain_console
 from zoray._core.config.load import within_upload
 from zoray._core.files import exists
+from zoray._core.ledger.commits import Pace
+from zoray._core.pace import progress_at
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig
+from zoray._core.schema.batch_schedule import LARGEST_SIZES
 from zoray._core.schema.fixed import changed
 from zoray.errors import DataError, RunError, shorten
 
@@ -20,8 +25,9 @@ def lengthened(begun: RunConfig, config: RunConfig, has_rate: bool) -> RunConfig
     if (begun.estimator, begun.method) != (config.estimator, config.method):
         return config  # another run, whose rate means something else
     rate = config.learning_rate if has_rate else begun.learning_rate
-    # Epochs have been turned into `max_steps`, and the ledger records those of the start.
-    kept = config.model_copy(update={"learning_rate": rate, "num_train_epochs": begun.num_train_epochs})
+    # Epochs have been turned into `max_steps`. The ledger records those of the start, and has counted progress by them.
+    epochs = {"num_train_epochs": begun.num_train_epochs, "expected_examples": begun.expected_examples}
+    kept = config.model_copy(update={"learning_rate": rate, **epochs})
     if config.learning_rate not in (None, kept.peak_rate) and not changed(begun, kept):
         default = f"a new run of {config.max_steps} steps would have {config.peak_rate:g}"
         plain_console(stderr=True).print(f"note: the run keeps its learning_rate of {kept.peak_rate:g}; {default}")
@@ -29,7 +35,9 @@ def lengthened(begun: RunConfig, config: RunConfig, has_rate: bool) -> RunConfig
 
 
 def length_advice(folder: RunFolder, key: str) -> str:
-    """Return what to add to the refusal of another value of a key, if that key is the run's length."""
+    """Return what to add to the refusal of another value of a key, if that is the length of the run or of a step."""
+    if key in LARGEST_SIZES and folder.config().can_grow:
+        return f". {key} and its schedule are fixed, but with grow=replicas the batch follows the replicas"
     if key not in ("max_steps", "num_train_epochs"):
         return ""
     return (
@@ -38,12 +46,19 @@ def length_advice(folder: RunFolder, key: str) -> str:
     )
 
 
-def check_length(config: RunConfig, committed: int) -> None:
-    """Raise a `RunError` if the run has more steps already than it is to have."""
-    if config.max_steps < committed:
-        what = f"max_steps is {config.max_steps}, but {committed} steps are committed."
-        advice = f"it is the run's total: for {config.max_steps} more, give max_steps={committed + config.max_steps}"
-        raise RunError(what, where="max_steps", advice=advice)
+def check_length(config: RunConfig, committed: int, last: Pace | None = None) -> None:
+    """Raise a `RunError` if the run has a step already that it would not have begun with this `max_steps`.
+
+    Args:
+        last: Pace of the last commit, if it has one. A large step may end beyond `max_steps`.
+    """
+    if (last.start if last else committed - 1) < config.max_steps:
+        return
+    done = math.ceil(progress_at(committed, last))
+    worth = f", which count as {done} of the first size" if last else ""
+    what = f"max_steps is {config.max_steps}, but {committed} steps are committed{worth}."
+    advice = f"it is the run's total: for {config.max_steps} more, give max_steps={done + config.max_steps}"
+    raise RunError(what, where="max_steps", advice=advice)
 
 
 def check_upload(config: RunConfig) -> None:

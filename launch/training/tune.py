@@ -105,7 +105,7 @@ def tune(
 
 
 def _load(path: str, overrides: Sequence[str]) -> tuple[RunConfig, float | None]:
-    """Return the configuration, and the learning rate to search around if there is one."""
+    """Return the configuration of the trials, and the learning rate to search around if there is one."""
     # Some methods have no default, and the search needs none. The user's overrides come later, and win.
     in_file = read_document(Path(path)).data.get("learning_rate") is not None
     try:
@@ -115,7 +115,8 @@ def _load(path: str, overrides: Sequence[str]) -> tuple[RunConfig, float | None]
             raise
         config = RunFile(path, ["learning_rate=0", *overrides]).complete()
     policy_of(config).check_tuning()
-    return config, config.peak_rate or None
+    # `learning_rate` is that of the first batch, and trials must be comparable whatever the machines.
+    return config.with_fixed_batch(), config.peak_rate or None
 
 
 def _numbers(text: str | None, option: str) -> list[float]:

@@ -77,6 +77,14 @@ def test_sft_of_trl_keeps_the_defaults_of_trl():
     assert config.task.max_length == 1024
 
 
+def test_the_batch_follows_the_replicas_as_it_follows_their_devices(capsys):
+    assert converted(TRL).grow == "replicas" and "grow: replicas" in capsys.readouterr().out
+    assert re.search("(?m)^grow: replicas +# ", Path("ours/run.yaml").read_text())
+    for extra in ("grow: false\n", "privacy: {epsilon: 3}\nmax_steps: 2\n"):
+        Path("theirs.yaml").write_text(TRL + extra)
+        assert not convert(Path("theirs.yaml"), Path()).keys.get("grow")
+
+
 def test_texts_beside_labels_stay_texts():
     Path("reviews.csv").write_text("text,label\ngood,1\nbad,0\n")
     theirs = TRL.replace("texts.jsonl", "reviews.csv") + "dataset_text_field: text\nmax_steps: 2\n"

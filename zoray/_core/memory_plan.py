@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache
 from math import ceil, prod
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -64,6 +65,9 @@ _VLLM_SAVINGS = ("--quantization", "-q", "--cpu-offload-gb")
 
 _GPU_WITHOUT_BFLOAT16 = 16 * _GIB
 """The memory of a T4."""
+
+_PACE_BYTES = 40
+"""Bytes that a commit has more once the batch has changed."""
 
 _BYTES_PER_NUMBER = {"float32": 4, "bfloat16": 2, "float16": 2, "auto": 2}
 
@@ -196,11 +200,16 @@ def _vllm_on_gpu(config: EngineKeys, weights: int, in_torch: int) -> dict[str, i
 
 
 def ledger_bytes(config: RunConfig, shapes: Shapes | None = None) -> int:
-    """Return about how large the run's ledger will be. The model's shapes are read if they matter and are not given."""
-    codec = make_recipe(config).codec
-    commit = codec.commit_bytes(0)
-    commit = commit or codec.commit_bytes(_trained_weights(config, shapes or shapes_of(config.model_keys)))
-    return config.max_steps * commit
+    """Return about how large the run's ledger will be, at most. The model's shapes are read if needed and not given."""
+    weights = 0
+    if not make_recipe(config).codec.commit_bytes(weights):
+        weights = _trained_weights(config, shapes or shapes_of(config.model_keys))
+
+    @cache
+    def commit_bytes(size: int) -> int:
+        return make_recipe(config.with_fixed_batch(size) if config.later_sizes else config).codec.commit_bytes(weights)
+
+    return sum(span.steps * (commit_bytes(span.size) + (_PACE_BYTES if span.first else 0)) for span in config.spans())
 
 
 def _trained_weights(config: RunConfig, shapes: Shapes) -> int:

@@ -164,7 +164,8 @@ class BackpropRecipes(Recipes):
             model_rules=config.model_rules,
         )
         codec = optimizer.make_codec(config.bytes_per_step, config.aggregation, loss)
-        text = f"backprop on {config.batch_size} examples per step, {optimizer.describe(config.bytes_per_step)}"
+        text = f"backprop on {config.batch_size} examples {_per_step(config)}"
+        text += f", {optimizer.describe(config.bytes_per_step)}"
         if config.privacy:
             noised = private.PrivateProbe if config.trainable_rule.is_linear_probe else private.PrivateBackprop
             return Recipe(plan, source, noised(estimator, config), private.PrivateCodec(codec), optimizer, text)
@@ -234,6 +235,8 @@ class BackpropRecipes(Recipes):
         if config.aggregation != "mean" and len(config.passes) < 3:
             what = f"aggregation {config.aggregation} needs 3 passes or more, and a step has {len(config.passes)}."
             raise invalid("aggregation", what, "Raise batch_size, or lower per_pass_batch_size.")
+        if config.aggregation != "mean":
+            _check_later_passes(config)
         if config.lower_blocks == "spsa" and config.backprop_blocks is None:
             what = "lower_blocks is spsa, but the backward pass goes through all blocks."
             raise invalid("lower_blocks", what, "Set backprop_blocks to the number of top blocks.")
@@ -276,9 +279,10 @@ class SpsaRecipes(Recipes):
             if config.privacy:
                 advice = "Give one that `zoray tune` has found on public data. Or set optimizer to adamw."
             raise invalid("learning_rate", what, advice)
-        if config.directions < method.min_directions:
-            what = f"Method {config.method} compares the directions of a step."
-            raise invalid("directions", what, f"Use at least {method.min_directions} directions.")
+        for step, directions in ((0, config.directions), *config.later_sizes):
+            if directions < method.min_directions:
+                what = f"Method {config.method} compares the directions of a step."
+                raise invalid(f"directions.{step}", what, f"Use at least {method.min_directions} directions.")
         if method.estimator == "two_sided_with_curvature" and config.objective != "loss":
             what = f"Method {config.method} needs the curvature of the loss, and the objective is {config.objective}."
             raise invalid("method", what, "Set method to mezo or fzoo, and give a learning_rate.")
@@ -306,7 +310,7 @@ class TwoSidedRecipes(SpsaRecipes):
         estimator = replace(cls.spsa, epsilon=config.epsilon, compiled=config.compiled)
         codec = ScalarCodec(config.directions)
         optimizer = MethodOptimizer(config.method_rule)
-        text = f"{config.directions} directions × {config.per_direction_batch_size} examples per step"
+        text = f"{config.directions} directions × {config.per_direction_batch_size} examples {_per_step(config)}"
         if config.privacy:
             return Recipe(
                 plan, Examples(), private.PrivateSpsa(estimator, config), private.PrivateCodec(codec), optimizer, text
@@ -325,6 +329,21 @@ class OneSidedRecipes(TwoSidedRecipes):
 
     plan_class = SharedBatchPlan
     spsa = Spsa(one_sided=True)
+
+
+def _per_step(config: RunConfig) -> str:
+    return "per step at first" if config.later_sizes or config.grow else "per step"
+
+
+def _check_later_passes(config: RunConfig) -> None:
+    """Refuse an entry of the schedule with too few passes for a robust mean, unless it is the rest of the epochs."""
+    plan = config.plan
+    *earlier, last = config.spans()
+    for span in earlier if config.counts_examples and last.steps == 1 else [*earlier, last]:
+        if (passes := plan.passes_at(span.size)) < 3:
+            what = f"aggregation {config.aggregation} needs 3 passes or more, and step {span.first} has {passes}."
+            advice = f"Raise its batch_size to {2 * plan.pass_width + 1} or more, or lower per_pass_batch_size."
+            raise invalid(f"batch_size.{span.first}", what, advice)
 
 
 def _variant(config: RunConfig) -> type[Recipes]:
@@ -365,5 +384,7 @@ def memory_share(config: RunConfig) -> float:
         return 0.0
     if config.gpus_per_replica:
         return min(1.0, config.gpus_per_replica)  # a GPU that runs out raises an error, and the pass is repeated
-    passes = math.ceil(config.batch_size / config.per_pass_batch_size)
-    return 1 / (1 + min(passes, max(config.replicas, os.cpu_count() or 1)))
+    at_once = max(config.replicas, os.cpu_count() or 1)
+    if config.grow is None and not config.later_sizes:
+        at_once = min(at_once, math.ceil(config.batch_size / config.per_pass_batch_size))
+    return 1 / (1 + at_once)

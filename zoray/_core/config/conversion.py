@@ -76,6 +76,9 @@ def convert(path: Path, folder: Path) -> Conversion:
         advised.append((name, advice))
     _move_paths(data, path.parent, folder)
     _check(data, source, document)
+    # In the other trainers a batch is that of one device, so theirs follows the machines too.
+    if source.is_foreign and "grow" not in data and _can_grow(data, source, document):
+        data["grow"] = defaults["grow"] = "replicas"
     ordered = {name: data[name] for name in (*_FIRST, *RunConfig.model_fields, *data) if name in data}
     return Conversion(f"{source.method.name} with {source.trainer.name}", ordered, advised, defaults)
 
@@ -227,6 +230,14 @@ def _move_paths(data: dict[str, Any], old: Path, new: Path) -> None:
     data["model"] = moved(data["model"])
     for name in task.keys() & {"train", "prompts", "eval", "chat_template", "functions_dir"}:
         task[name] = moved(task[name])
+
+
+def _can_grow(data: dict[str, Any], source: Source, document: Document) -> bool:
+    try:
+        _check(data | {"grow": "replicas"}, source, document)
+    except ConfigError:
+        return False
+    return True
 
 
 def _check(data: dict[str, Any], source: Source, document: Document) -> None:

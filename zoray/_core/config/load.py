@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import re
 from collections.abc import Sequence
@@ -15,9 +16,10 @@ from pydantic_core import ErrorDetails
 
 from zoray._core.config.other_trainers.table import follow
 from zoray._core.config.recognize import fill_in_stand_ins, recognize
-from zoray._core.config.validation_errors import config_error, error_keys, wrong_keys
+from zoray._core.config.validation_errors import SCHEDULED_KEYS, config_error, error_keys, wrong_keys
 from zoray._core.config.yaml12 import Document, Keys, dump_yaml, parse, read_document
 from zoray._core.files import exists
+from zoray._core.schema.batch_schedule import LARGEST_SIZES, STEP
 from zoray._core.schema.fixed import UNRECORDED, fixed_keys
 from zoray._core.schema.replica_keys import SourceKeys
 from zoray._core.schema.reward_keys import other_names
@@ -25,6 +27,8 @@ from zoray._core.schema.run import MAX_DEFAULT_STEPS, RunConfig
 from zoray._core.schema.tasks.chat import is_jinja
 from zoray._core.schema.trainables import CORE
 from zoray.errors import ConfigError, ModelError, reason
+
+_log = logging.getLogger(__name__)
 
 _PATHS: tuple[Keys, ...] = (
     ("model",),
@@ -67,8 +71,7 @@ class RunFile:
             ConfigError: A key cannot be inferred from the data, or the file's keys do not fit the data.
             DataError: The data cannot be read.
         """
-        _recognize(self._document, self._folders)
-        return validate_keys(self._document)
+        return _completed(self._document, self._folders)
 
 
 def load(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, stored: bool = False) -> RunConfig:
@@ -101,10 +104,21 @@ def from_document(document: Document, folder: Path, overrides: Sequence[str], *,
     folders = _apply(document, folder, overrides)
     _refuse_wrong_keys(document, folders)
     if not complete:
-        _recognize(document, folders)
-    elif document.data.get("max_steps") is None or ("max_steps",) not in document.overrides:
+        return _completed(document, folders)
+    if document.data.get("max_steps") is None or ("max_steps",) not in document.overrides:
         _keep_or_count_steps(document, steps, epochs)
     return validate_keys(document)
+
+
+def _completed(document: Document, folders: Sequence[Path]) -> RunConfig:
+    """Return the configuration of a new run, and log what in it has no effect."""
+    if ("max_steps",) in document.overrides and ("expected_examples",) not in document.overrides:
+        document.data.pop("expected_examples", None)  # it is behind the file's length, as in another run's config.yaml
+    _recognize(document, folders)
+    config = validate_keys(document)
+    for warning in config.schedule_warnings():
+        _log.warning("%s", warning)
+    return config
 
 
 def _keep_or_count_steps(document: Document, steps: Any, epochs: Any) -> None:
@@ -185,7 +199,7 @@ def with_memory(config: RunConfig, text: str) -> RunConfig:
 
 def dump(config: RunConfig) -> str:
     """Return the configuration as YAML, with every settled key. `load` reads it back to an equal configuration."""
-    return dump_yaml(config.model_dump(mode="json"))
+    return dump_yaml(config.model_dump(mode="json") | config.scheduled_keys)  # in JSON, steps are texts
 
 
 def validate_keys(document: Document) -> RunConfig:
@@ -256,6 +270,8 @@ def _override(document: Document, text: str) -> None:
     as_typed = is_template or is_name or is_separator
     document.forget(keys)
     section[keys[-1]] = value if as_typed else parse(value, f"the command line, {text}", document, keys)
+    if keys[0] in LARGEST_SIZES and len(keys) == 2 and section[keys[-1]] is None:
+        del section[keys[-1]]  # `batch_size.200=null` removes an entry
     document.lines = {known: line for known, line in document.lines.items() if known[: len(keys)] != keys}
     document.overrides[keys] = text
 
@@ -281,6 +297,9 @@ def _section_of(document: Document, keys: Keys, subject: str, where: str) -> tup
     section = document.data
     if keys[0] == "trainable" and len(keys) > 1:
         keys = _open_trainable(section, keys)
+    if keys[0] in LARGEST_SIZES and len(keys) > 1 and type(section.get(keys[0])) is int:
+        section[keys[0]] = {"0": section[keys[0]]}  # `batch_size.200=64` goes on from the file's number
+        document.forget(keys[:1])
     for depth, key in enumerate(keys[:-1], start=1):
         if section.get(key) is None:  # config.yaml has `quantization: null`
             section[key] = {}
@@ -290,6 +309,8 @@ def _section_of(document: Document, keys: Keys, subject: str, where: str) -> tup
             outer = ".".join(keys[:depth])
             what = f"{subject} sets a key inside {outer}, which is {inner!r} and has no keys."
             advice = f"Give the whole of it: {outer}='{{{'.'.join(keys[depth:])}: ...}}'."
+            if STEP.fullmatch(keys[depth]) and type(inner) in (int, float) and keys[0] not in LARGEST_SIZES:
+                advice = SCHEDULED_KEYS
             raise ConfigError(what, where=f"{where}, and {document.where(keys[:depth])}", advice=advice)
         section = inner
     return section, keys

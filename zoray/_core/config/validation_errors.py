@@ -17,6 +17,7 @@ from zoray._core.config.other_trainers.table import RULES, VALUE_RULES, advise, 
 from zoray._core.config.recognize import KINDS
 from zoray._core.config.yaml12 import Document, Keys
 from zoray._core.registry import OPTIMIZERS, TASKS, TRAINABLES
+from zoray._core.schema.batch_schedule import LARGEST_SIZES, STEP
 from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
 from zoray._core.schema.names import meant
 from zoray._core.schema.privacy import PrivacyConfig
@@ -64,6 +65,9 @@ REMOVED_KEYS = {
     "trainable.lora.init_lora_weights": "Leave it out.",
 }
 """Advice for each `key` or `key=value` that only earlier releases had."""
+
+SCHEDULED_KEYS = f"Write a single value: only {' and '.join(LARGEST_SIZES)} take a schedule."
+"""Advice for a schedule in any other key."""
 
 _UNION_TAGS = ("name", "list", "str", "list[str]", "bool")
 """Elements that pydantic adds to an error's location for members of a union. They are not keys of the file."""
@@ -183,6 +187,8 @@ def _type_advice(kind: str, value: Any) -> str | None:
         return f"Write {_BOOLEANS[str(value).lower()]}, without quotes."
     if kind in ("int_type", "float_type") and isinstance(value, str) and re.search(r"\d", value):
         return _number_advice(value, kind)
+    if kind in ("int_type", "float_type") and isinstance(value, dict) and any(map(STEP.fullmatch, map(str, value))):
+        return SCHEDULED_KEYS
     if kind in ("int_type", "float_type", "bool_type") and isinstance(value, str | dict):
         return "Write a single value, without quotes."
     return None

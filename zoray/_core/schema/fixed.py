@@ -37,6 +37,8 @@ def fixed_keys(config: RunConfig) -> dict[str, Any]:
     if config.trainable_name == "head":
         flat["trainable"] = CORE
     flat |= recorded_sites(config.sites)
+    for name, sizes in config.scheduled_keys.items():
+        flat[name] = {str(step): size for step, size in sizes.items()}
     # A later release may have another default.
     flat["learning_rate"] = config.peak_rate
     warmup_is_a_share = config.warmup and config.warmup_steps < 1
@@ -52,13 +54,16 @@ def changed(old: RunConfig, new: RunConfig) -> list[tuple[str, Any, Any]]:
     """
     if old.estimator != new.estimator:
         return [("estimator", old.estimator, new.estimator)]
-    before = UNRECORDED | fixed_keys(old)
-    after = UNRECORDED | fixed_keys(new)
+    before = UNRECORDED | fixed_keys(old) | old.scheduled_keys
+    after = UNRECORDED | fixed_keys(new) | new.scheduled_keys
     if "max_steps" in before or "max_steps" in after:
         before["max_steps"] = old.max_steps
         after["max_steps"] = new.max_steps
     keys = dict.fromkeys([*before, *after])
-    return [(key, before.get(key), after.get(key)) for key in keys if before.get(key) != after.get(key)]
+    differences = [(key, before.get(key), after.get(key)) for key in keys if before.get(key) != after.get(key)]
+    if not differences and (old.later_sizes or old.grow or new.grow) and old.counts_examples != new.counts_examples:
+        return [("expected_examples", old.expected_examples, new.expected_examples)]
+    return differences
 
 
 def _flatten(section: BaseModel, prefix: str) -> dict[str, Any]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from typing import Annotated, Literal
+from typing import Annotated, Literal, get_args
 
 from pydantic import Discriminator, Tag, ValidationInfo, field_validator
 
@@ -12,7 +12,9 @@ from zoray._core.files import bucket_fault
 from zoray._core.ledger.commits import MAX_DIRECTIONS
 from zoray._core.methods import METHODS
 from zoray._core.methods.base import Schedule
+from zoray._core.schema.batch_schedule import LARGEST_SIZES, first_size
 from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
+from zoray._core.schema.names import meant
 from zoray._core.schema.privacy import PrivacyConfig
 from zoray._core.schema.rules import EstimatorName, Grow
 from zoray._core.schema.section import Section, invalid, key, refuse_credentials
@@ -36,7 +38,6 @@ ONLY_IF_SET = (
     "sites",
     "site",
     "site_timeout",
-    "later_sizes",
     "grow",
     "max_batch_size",
 )
@@ -182,7 +183,8 @@ class TopLevelKeys(Section):
     lr_scheduler_type: Schedule = key("linear", "`linear` and `cosine` fall to 0 at `max_steps`.", fixed=True)
     warmup_steps: float = key(
         0,
-        "For `backprop`: steps in which the learning rate rises from 0; below 1, a share of `max_steps`.",
+        "For `backprop`: steps in which the learning rate rises from 0, counted as in `max_steps`; below 1, a share of "
+        "`max_steps`.",
         fixed=True,
         ge=0,
     )
@@ -206,23 +208,31 @@ class TopLevelKeys(Section):
     seed: int = key(0, "Seed of the directions, the data order and new weights.", fixed=True, ge=0, le=2**63 - 1)
     max_steps: int = key(
         ...,
-        "Steps of the run; -1 is the same as leaving it out. Default: one epoch, at most 1,000 steps; 100 with `head` "
-        "and `subspace`.",
+        "Length of the run, in steps of the first batch. A larger batch counts as the steps whose work it does, so the "
+        "run then has fewer (docs/scaling.md). -1 is the same as leaving it out. Default: one epoch, at most 1,000 "
+        "steps; 100 with `head` and `subspace`.",
         fixed=True,
         ge=1,
         lt=2**32,
     )
     num_train_epochs: float | None = key(
-        None, "Epochs of the run, from which `max_steps` is computed unless it is given.", fixed=True, gt=0
+        None,
+        "Epochs of the run, whatever the batch becomes. `max_steps` is computed from them, unless it is given.",
+        fixed=True,
+        gt=0,
     )
     expected_examples: int | None = key(
         None,
         "Filled in with a computed `max_steps`: the number of examples behind it. The run checks it against the "
-        "tokenized data.",
+        "tokenized data. It also marks a length in epochs, which a changed batch counts in examples.",
         ge=1,
     )
     directions: int = key(
-        16, "For `spsa`: directions per step, whatever the number of replicas.", fixed=True, ge=1, le=MAX_DIRECTIONS
+        16,
+        "For `spsa`: directions per step, on all replicas together. Or a schedule of them, as in `batch_size`.",
+        fixed=True,
+        ge=1,
+        le=MAX_DIRECTIONS,
     )
     # A direction's gain per example goes as 1 / (batch + gradient noise), so small batches learn most per forward pass:
     # 4 reach MeZO's loss in 0.6 to 0.8 of the passes that 16 take. 1 learns no more, and is slower on short examples.
@@ -236,19 +246,29 @@ class TopLevelKeys(Section):
     )
     batch_size: int = key(
         16,
-        "For `backprop`: examples per step, whatever the number of replicas. With rewards: prompts, by default 4. "
-        "With `privacy`: 1,024.",
+        "For `backprop`: examples per step, on all replicas together. Or a schedule, with the size from each step of "
+        "the ledger on: `{0: 16, 200: 64}`. The learning rate and the run's end follow it (docs/scaling.md). With "
+        "rewards: prompts, by default 4. With `privacy`: 1,024.",
         fixed=True,
         ge=1,
     )
-    later_sizes: tuple[tuple[int, int], ...] = key((), "The schedule in `batch_size` or `directions`.", fixed=True)
-    grow: Grow | None = key(None, "What the batch follows.")
-    max_batch_size: int | None = key(None, "For `grow`: most examples in a step.", ge=1)
     per_pass_batch_size: int = key(
         None,
         "For `backprop`: examples in one backward pass. Lower it if a pass does not fit into memory, or if a step has "
         "fewer passes than there are replicas. Default: 8 with GPUs, 4 on CPUs; with rewards, 2.",
         fixed=True,
+        ge=1,
+    )
+    grow: Grow | None = key(
+        None,
+        "Let `batch_size` or `directions` grow. `replicas` (or `true`): so that all replicas at work have equally many "
+        "passes; the result then depends on the machines. `noise`: with the gradient's noise scale, whatever the "
+        "machines. Default: the batch is what the run file says (docs/scaling.md).",
+    )
+    max_batch_size: int | None = key(
+        None,
+        "For `grow` and `zoray scale --grow`: the batch grows to at most this many examples, at each site. With `spsa` "
+        "they are `directions` × `per_direction_batch_size`. It does not limit a schedule.",
         ge=1,
     )
     bytes_per_step: int = key(
@@ -278,7 +298,10 @@ class TopLevelKeys(Section):
         "resident weights and more memory. `auto` decides for each pass by the free memory. All give the same ledger.",
     )
     replicas: int = key(
-        2, "Copies of the model that work on the run, as far as machines have room. `zoray scale` changes it.", ge=1
+        2,
+        "Copies of the model that work on the run, as far as machines have room. `zoray scale` changes it. Those "
+        "beyond a step's passes make the run faster only with `grow`.",
+        ge=1,
     )
     threads_per_replica: int = key(1, "CPU threads of each process.", ge=1)
     gpus_per_replica: float = key(
@@ -299,7 +322,8 @@ class TopLevelKeys(Section):
     )
     eval_steps: int | None = key(
         None,
-        "Steps between evaluations; below 1, a share of `max_steps`. Default: only at the start and the end.",
+        "Steps between evaluations, counted as in `max_steps`; below 1, a share of `max_steps`. Default: only at the "
+        "start and the end.",
         ge=1,
     )
     max_eval_samples: int | None = key(
@@ -311,7 +335,10 @@ class TopLevelKeys(Section):
         "loss or reward, and not the last one. Needs `eval_steps`.",
     )
     save_steps: int | None = key(
-        None, "Steps between snapshots; below 1, a share of `max_steps`. Default: when one saves replay time.", ge=1
+        None,
+        "Steps between snapshots, counted as in `max_steps`; below 1, a share of `max_steps`. Default: when one saves "
+        "replay time.",
+        ge=1,
     )
     snapshot_dir: str | None = key(
         None, "Folder or object store (`s3://...`) for snapshots. Default: the run's own folder.", min_length=1
@@ -333,6 +360,22 @@ class TopLevelKeys(Section):
             return value
         steps = info.data.get("max_steps", 1)  # if it is wrong, it has an error of its own
         return max(1, math.ceil(round(value * steps, 6)))  # in floats, 0.07 * 100 is above 7
+
+    @field_validator(*LARGEST_SIZES, mode="before", json_schema_input_type=int | dict[int, int])
+    @classmethod
+    def _first_size(cls, value: object, info: ValidationInfo) -> object:
+        return first_size(str(info.field_name), value)  # `RunConfig` keeps the later ones
+
+    @field_validator("grow", mode="before")
+    @classmethod
+    def _is_a_way_to_grow(cls, value: object) -> object:
+        if isinstance(value, bool):
+            return "replicas" if value else None
+        if value not in (None, *get_args(Grow)):
+            close = meant(value, get_args(Grow))
+            advice = f"Did you mean {close}?" if close else "null turns it off, and max_batch_size limits it."
+            raise invalid("grow", f"grow is {value!r:.60}; it must be replicas or noise.", advice)
+        return value
 
     @field_validator("sites")
     @classmethod

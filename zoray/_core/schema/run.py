@@ -7,14 +7,22 @@ that class.
 from __future__ import annotations
 
 import math
+from fractions import Fraction
 from typing import Any, Self
 
-from pydantic import SerializerFunctionWrapHandler, model_serializer, model_validator
+from pydantic import (
+    ModelWrapValidatorHandler,
+    SerializerFunctionWrapHandler,
+    ValidationError,
+    model_serializer,
+    model_validator,
+)
 
 from zoray._core.methods import METHODS
 from zoray._core.methods.base import Method, learning_rate
 from zoray._core.registry import ENGINES, ESTIMATORS, TRAINABLES
 from zoray._core.schema import replica_keys
+from zoray._core.schema.batch_schedule import BatchSchedule, Span, schedules_in, spans
 from zoray._core.schema.defaults import unused_keys, with_defaults, without_unused
 from zoray._core.schema.keys import ONLY_IF_SET, TopLevelKeys
 from zoray._core.schema.privacy import check_hidden_data, check_privacy, hiding_key
@@ -37,6 +45,28 @@ _COMPILED_FROM = 2000
 
 class RunConfig(TopLevelKeys):
     """The validated keys of a run, with their defaults filled in (docs/configuration.md)."""
+
+    # `batch_size` and `directions` are the first size. A field for the later ones would be a key of run files.
+    _schedule: BatchSchedule | None = None
+
+    @property
+    def later_sizes(self) -> tuple[tuple[int, int], ...]:
+        """Return the schedule after step 0, as ascending pairs of a step and the size from there on."""
+        return self._schedule.sizes[1:] if self._schedule else ()
+
+    @property
+    def scheduled_keys(self) -> dict[str, dict[int, int]]:
+        """Return the key that has a schedule, if one has, with its value as a run file spells it."""
+        return {self._schedule.key: dict(self._schedule.sizes)} if self._schedule else {}
+
+    @property
+    def can_grow(self) -> bool:
+        """Return whether `grow: replicas` is valid in this run."""
+        try:
+            RunConfig.model_validate({**self.model_dump(), "grow": "replicas"})
+        except ValidationError:
+            return False
+        return True
 
     @property
     def method_rule(self) -> Method:
@@ -155,9 +185,11 @@ class RunConfig(TopLevelKeys):
     @property
     def counts_examples(self) -> bool:
         """Return whether the run's length is a number of examples, as with epochs, and not the progress of steps."""
-        if self.expected_examples is None or self.steps_for(self.expected_examples) != self.max_steps:
+        if self.expected_examples is None:
             return self.privacy is not None
-        return self.num_train_epochs is not None or self.max_steps < MAX_DEFAULT_STEPS
+        # It does not depend on `max_steps`, so a run that is lengthened goes on counting as it did.
+        is_one_epoch = self.expected_examples <= MAX_DEFAULT_STEPS * self.plan.distinct_examples
+        return self.num_train_epochs is not None or is_one_epoch or self.privacy is not None
 
     @property
     def hides_data(self) -> bool:
@@ -215,6 +247,45 @@ class RunConfig(TopLevelKeys):
             f"the run with max_steps={steps}."
         ]
 
+    def spans(self, longest: bool = True) -> list[Span]:
+        """Return the steps of each entry of the schedule, without `grow`, in the longest or the shortest possible run.
+
+        The two differ where the gradient's noise decides: a step's gain is between 1 and its size over the first.
+        """
+        plan = self.plan
+        is_measured = self.recipe_rules.backpropagates
+
+        def worth(size: int) -> Fraction:
+            if size == plan.size:
+                return Fraction(1)
+            if self.counts_examples:
+                return Fraction(plan.resized(size).distinct_examples, plan.distinct_examples)
+            gains = [Fraction(size, plan.size), *([Fraction(1)] if is_measured else [])]
+            return min(gains) if longest else max(gains)
+
+        return spans({0: plan.size, **dict(self.later_sizes)}, self.max_steps, worth)
+
+    def schedule_warnings(self) -> list[str]:
+        """Return a warning if the run is sure to end before an entry of its schedule."""
+        if self._schedule is None:
+            return []
+        entries = self.spans()
+        unreached = [span.first for span in entries if not span.steps]
+        if not unreached:
+            return []
+        return [
+            f"{self._schedule.key} never changes at step {unreached[0]}{' or later' * (len(unreached) > 1)}: the run "
+            f"has at most {sum(span.steps for span in entries)} steps. A schedule counts the steps that are made, and "
+            "a larger batch needs fewer than max_steps"
+        ]
+
+    def with_fixed_batch(self, size: int | None = None) -> RunConfig:
+        """Return the configuration without `grow`, and with one size in place of a schedule; by default, the first."""
+        keys = {name: size or sizes[0] for name, sizes in self.scheduled_keys.items()}
+        fixed = self.model_copy(update={"grow": None, "max_batch_size": None, **keys})
+        fixed._schedule = None
+        return fixed
+
     def with_dtype(self, dtype: str) -> RunConfig:
         """Return the configuration with this dtype in place of `auto`, and with the defaults that depend on it."""
         return RunConfig.model_validate({**self.model_dump(), "dtype": dtype}) if self.dtype == "auto" else self
@@ -224,22 +295,27 @@ class RunConfig(TopLevelKeys):
     def _fill_in_defaults(cls, value: Any) -> Any:
         if not isinstance(value, dict):
             return value
-        value = dict(value)
-        for name in ("batch_size", "directions"):
-            if isinstance(sizes := value.get(name), dict):
-                pairs = sorted((int(step), size) for step, size in sizes.items())
-                value |= {name: pairs[0][1], "later_sizes": tuple(pairs[1:])}
         return with_defaults(without_unused(in_their_places(with_site_files(value))))
+
+    # Validators of the whole model run in the order of their definitions, and those below read the schedule.
+    @model_validator(mode="wrap")
+    @classmethod
+    def _keep_the_schedule(cls, value: Any, validate: ModelWrapValidatorHandler[Self]) -> Self:
+        config = validate(value)
+        for schedule in schedules_in(value) if isinstance(value, dict) else ():
+            if schedule.key != config.plan.size_key:
+                what = f"With estimator {config.estimator}, {schedule.key} cannot change during this run."
+                raise invalid(schedule.key, what, "Give one number.")
+            config._schedule = schedule
+        return config
 
     @model_serializer(mode="wrap")
     def _leave_out_unused_keys(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
         unused = self.unused_keys
         if self.dtype == "auto" and "epsilon" not in self.model_fields_set:
             unused |= {"epsilon"}  # its default is known once the dtype is
-        keys = {name: value for name, value in dump(self).items() if name not in unused}
-        if keys.pop("later_sizes", None):
-            keys[str(self.plan.size_key)] = {0: self.plan.size, **dict(self.later_sizes)}
-        return keys
+        scheduled = self.scheduled_keys
+        return {name: scheduled.get(name, value) for name, value in dump(self).items() if name not in unused}
 
     @model_validator(mode="after")
     def _parts_fit_each_other(self) -> Self:
@@ -250,6 +326,23 @@ class RunConfig(TopLevelKeys):
         self.task.check(self)
         check_hidden_data(vars(self), self.task, self.trainable_rule)
         check_sites(self.sites, self.aggregation, self.lower_blocks)
+        return self
+
+    @model_validator(mode="after")
+    def _batch_can_grow(self) -> Self:
+        if self.grow is None and self.max_batch_size is None:
+            return self
+        plan = self.plan
+        if plan.size_key is None:
+            name = "grow" if self.grow else "max_batch_size"
+            what = f"With estimator {self.estimator}, the steps of this run have one size."
+            raise invalid(name, what, f"Leave {name} out. {name}=null removes it from a file's keys.")
+        if self.max_batch_size is not None and self.max_batch_size < plan.examples:
+            what = f"max_batch_size is {self.max_batch_size}, and the first step has {plan.examples} examples."
+            raise invalid("max_batch_size", what, f"Raise it to {plan.examples} or more, or lower {plan.size_key}.")
+        if self.grow == "noise" and len(plan.passes) < 2:
+            what = "grow: noise measures how the passes of a step differ, and the first step has one."
+            raise invalid("grow", what, f"Set grow to replicas, or {plan.more_passes}.")
         return self
 
     @model_validator(mode="after")

@@ -61,11 +61,16 @@ class Head(Trainable):
         return dict(cls._form(given.get("privacy")).default_keys)
 
     def check(self) -> None:
-        """Refuse backpropagation, weights that are not resident, and objectives other than the loss."""
+        """Refuse backpropagation, weights that are not resident, objectives other than the loss, and fewer examples."""
         self._require_spsa_and_resident_weights()
         if self.config.objective != "loss":
             what = f"A linear probe learns from the loss alone, and objective is {self.config.objective}."
             raise invalid("objective", what, "Leave objective out, or use trainable: full or lora.")
+        first = self.config.directions
+        for step, directions in self.config.later_sizes:
+            if directions < first:
+                what = f"A linear probe has the same examples in all steps, and step {step} would leave some out."
+                raise invalid(f"directions.{step}", what, f"Give it at least the {first} directions of step 0.")
 
     def select(self, model: nn.Module, new: Sequence[str]) -> nn.Module:
         """Freeze everything. The probe comes with `attach`, when there are data."""
