@@ -21,6 +21,7 @@ from zoray._core.config.yaml12 import in_yaml
 from zoray._core.memory_plan import Needs, Shapes, ledger_bytes, needs, shapes_of
 from zoray._core.pace import Pacing
 from zoray._core.schema import RunConfig
+from zoray._core.schema.rules import StepShape
 from zoray.errors import ConfigError, ResourceError
 
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([KMGT]?)(i?)B?", re.IGNORECASE)
@@ -191,26 +192,26 @@ def _least_steps(config: RunConfig) -> int | None:
 def _batch_lines(config: RunConfig) -> Iterator[str]:
     """Yield sentences on the passes of a step, which limit the replicas that can work, and on how they change."""
     plan = config.plan
-    passes = len(plan.passes)
     for key, sizes in config.scheduled_keys.items():
-        entries = (f"{value} from step {step} ({_passes(plan.passes_at(value))})" for step, value in sizes.items())
+        entries = (f"{value} from step {step} ({_passes(plan.resized(value))})" for step, value in sizes.items())
         yield f"{key} is {', '.join(entries)}."
     if config.grow:
         follows = "the replicas at work" if config.grow == "replicas" else "the gradient's noise"
         limit = "max_batch_size would limit them"
         if config.max_batch_size is not None:
             largest = max(plan.size, Pacing.of(config).largest_size)
-            limit = f"max_batch_size allows {plan.passes_at(largest)}"
-        yield f"The first batch has {_passes(passes)}. Their number follows {follows}; {limit}."
+            limit = f"max_batch_size allows {_passes(plan.resized(largest))}"
+        yield f"The first batch has {_passes(plan)}. Their number follows {follows}; {limit}."
     elif config.later_sizes:
         counts = dict.fromkeys(_steps(config, longest) for longest in (False, True))
         yield f"So the run has {' to '.join(map(str, counts))} steps, for a max_steps of {config.max_steps}."
     elif config.can_grow:
-        yield f"A step has {_passes(passes)}, whatever the machines. With grow=replicas, each replica gets one or more."
+        yield f"A step has {_passes(plan)}, whatever the machines. With grow=replicas, each replica gets one or more."
     if config.grow or config.later_sizes:
         length = "reads the same examples" if config.counts_examples else "ends when it has made the same progress"
         yield f"A pass keeps its size, and so its memory. With another batch, the run {length}."
 
 
-def _passes(count: int) -> str:
+def _passes(step: StepShape) -> str:
+    count = len(step.passes)
     return "1 pass" if count == 1 else f"{count} passes"

@@ -137,15 +137,10 @@ class BackpropRecipes(Recipes):
 
     @classmethod
     def plan(cls, config: RunConfig) -> Plan:
-        kind = (
-            private.PrivateExamplePlan
-            if config.privacy
-            else HybridPlan
-            if config.lower_blocks == "spsa"
-            else ExamplePlan
-        )
+        kind = HybridPlan if config.lower_blocks == "spsa" else ExamplePlan
         balanced = optimizer_class(vars(config)).fast_passes and config.task.architecture == "causal"
-        return kind(config.batch_size, config.per_pass_batch_size, config.seed, balanced)
+        plan = kind(config.batch_size, config.per_pass_batch_size, config.seed, balanced)
+        return private.private_plan(plan, config) if config.privacy else plan
 
     @classmethod
     def recipe(cls, config: RunConfig) -> Recipe:
@@ -168,7 +163,8 @@ class BackpropRecipes(Recipes):
         text += f", {optimizer.describe(config.bytes_per_step)}"
         if config.privacy:
             noised = private.PrivateProbe if config.trainable_rule.is_linear_probe else private.PrivateBackprop
-            return Recipe(plan, source, noised(estimator, config), private.PrivateCodec(codec), optimizer, text)
+            in_parts = private.PrivateCodec(codec, config.privacy.parts)
+            return Recipe(plan, source, noised(estimator, config), in_parts, optimizer, text)
         if config.lower_blocks == "spsa":
             hybrid = Hybrid(estimator, Spsa(config.epsilon, curvature=True))
             text += f", {len(plan.passes)} directions below the top {config.backprop_blocks} blocks"
@@ -299,9 +295,9 @@ class TwoSidedRecipes(SpsaRecipes):
 
     @classmethod
     def plan(cls, config: RunConfig) -> Plan:
-        kind = private.PrivateDirectionPlan if config.privacy else cls.plan_class
         sizes = config.directions, config.directions_per_pass, config.per_direction_batch_size
-        return kind(*sizes, config.seed, cls.spsa.curvature)
+        plan = cls.plan_class(*sizes, config.seed, cls.spsa.curvature)
+        return private.private_plan(plan, config) if config.privacy else plan
 
     @classmethod
     def recipe(cls, config: RunConfig) -> Recipe:
@@ -312,9 +308,8 @@ class TwoSidedRecipes(SpsaRecipes):
         optimizer = MethodOptimizer(config.method_rule)
         text = f"{config.directions} directions × {config.per_direction_batch_size} examples {_per_step(config)}"
         if config.privacy:
-            return Recipe(
-                plan, Examples(), private.PrivateSpsa(estimator, config), private.PrivateCodec(codec), optimizer, text
-            )
+            in_parts = private.PrivateCodec(codec, config.privacy.parts)
+            return Recipe(plan, Examples(), private.PrivateSpsa(estimator, config), in_parts, optimizer, text)
         return Recipe(plan, Examples(), estimator, codec, optimizer, text)
 
 
@@ -340,7 +335,7 @@ def _check_later_passes(config: RunConfig) -> None:
     plan = config.plan
     *earlier, last = config.spans()
     for span in earlier if config.counts_examples and last.steps == 1 else [*earlier, last]:
-        if (passes := plan.passes_at(span.size)) < 3:
+        if (passes := len(plan.resized(span.size).passes)) < 3:
             what = f"aggregation {config.aggregation} needs 3 passes or more, and step {span.first} has {passes}."
             advice = f"Raise its batch_size to {2 * plan.pass_width + 1} or more, or lower per_pass_batch_size."
             raise invalid(f"batch_size.{span.first}", what, advice)

@@ -21,6 +21,7 @@ from zoray._core.config.yaml12 import Document, Keys, dump_yaml, parse, read_doc
 from zoray._core.files import exists
 from zoray._core.schema.batch_schedule import LARGEST_SIZES, STEP
 from zoray._core.schema.fixed import UNRECORDED, fixed_keys
+from zoray._core.schema.privacy import stored_privacy
 from zoray._core.schema.replica_keys import SourceKeys
 from zoray._core.schema.reward_keys import other_names
 from zoray._core.schema.run import MAX_DEFAULT_STEPS, RunConfig
@@ -91,6 +92,7 @@ def load(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, stored:
     document = read_document(Path(path))
     if stored:
         document.data.update(UNRECORDED | follow_upload(document.data))
+        document.data.update(stored_privacy(document.data))
     return from_document(document, Path(path).resolve().parent, overrides, complete=stored)
 
 

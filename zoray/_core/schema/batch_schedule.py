@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from fractions import Fraction
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -60,6 +61,15 @@ class BatchSchedule(NamedTuple):
         entries = sorted(sizes.items())
         changes = [entry for before, entry in pairwise(entries) if entry[1] != before[1]]
         return cls(key, (entries[0], *changes))
+
+
+def with_first_sizes(given: dict[str, Any]) -> dict[str, Any]:
+    """Return a run file's keys with the first size in place of each schedule, since defaults follow from that."""
+    first = {}
+    for key in LARGEST_SIZES.keys() & given.keys():
+        with suppress(PydanticCustomError):  # the key's own check reports it, together with the faults of other keys
+            first[key] = first_size(key, given[key])
+    return given | first
 
 
 def first_size(key: str, value: object) -> object:

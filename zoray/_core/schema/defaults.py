@@ -9,7 +9,7 @@ from typing import Any
 from pydantic_core import PydanticCustomError
 
 from zoray._core.registry import ESTIMATORS, LOSSES, OPTIMIZERS, TRAINABLES
-from zoray._core.schema.privacy import private_defaults
+from zoray._core.schema.privacy import private_defaults, with_default_parts
 from zoray._core.schema.rules import RecipeRules
 from zoray._core.schema.section import invalid
 from zoray._core.schema.tasks import section_of
@@ -49,7 +49,8 @@ def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
     if given.get("method") not in (None, defaults.get("method")):
         defaults.pop("learning_rate", None)  # it belongs to the default method
     defaults |= estimator.defaults(given) | {"estimator": _estimator_name(given)}
-    return defaults | {key: value for key, value in given.items() if value is not None or key not in defaults}
+    chosen = {key: value for key, value in given.items() if value is not None or key not in defaults}
+    return with_default_parts(defaults | chosen)
 
 
 def rules_for(given: Mapping[str, Any]) -> type[RecipeRules]:

@@ -6,6 +6,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
+from zoray._core.schema.privacy import begun_privacy
 from zoray._core.schema.run import RunConfig
 from zoray._core.schema.sites import recorded_sites
 from zoray._core.schema.tasks.chat import CHAT_KEYS
@@ -17,7 +18,8 @@ UNRECORDED = {"data_rules": 1, "model_rules": 1, "revision": None}
 
 def with_rules_of(begun: RunConfig, config: RunConfig) -> RunConfig:
     """Return the configuration with what was settled when a run began: the versions of the rules, and `dtype: auto`."""
-    return config.with_dtype(begun.dtype).model_copy(update={name: getattr(begun, name) for name in UNRECORDED})
+    settled = {name: getattr(begun, name) for name in UNRECORDED} | begun_privacy(begun, config)
+    return config.with_dtype(begun.dtype).model_copy(update=settled)
 
 
 def fixed_keys(config: RunConfig) -> dict[str, Any]:

@@ -77,10 +77,6 @@ class StepShape(ABC):
         """Return a step of another `size`, whose passes are as large as this one's. It needs a `size_key`."""
         raise NotImplementedError
 
-    def passes_at(self, size: int) -> int:
-        """Return the number of passes in a step of another `size`."""
-        return -(-size // self.pass_width)
-
     def least_noise_scale(self, weights: int) -> float:
         """Return the number of passes that the noise scale has at least, whatever the data, with this many weights."""
         return 0.0

@@ -22,7 +22,7 @@ from zoray._core.methods import METHODS
 from zoray._core.methods.base import Method, learning_rate
 from zoray._core.registry import ENGINES, ESTIMATORS, TRAINABLES
 from zoray._core.schema import replica_keys
-from zoray._core.schema.batch_schedule import BatchSchedule, Span, schedules_in, spans
+from zoray._core.schema.batch_schedule import BatchSchedule, Span, schedules_in, spans, with_first_sizes
 from zoray._core.schema.defaults import unused_keys, with_defaults, without_unused
 from zoray._core.schema.keys import ONLY_IF_SET, TopLevelKeys
 from zoray._core.schema.privacy import check_hidden_data, check_privacy, hiding_key
@@ -295,7 +295,7 @@ class RunConfig(TopLevelKeys):
     def _fill_in_defaults(cls, value: Any) -> Any:
         if not isinstance(value, dict):
             return value
-        return with_defaults(without_unused(in_their_places(with_site_files(value))))
+        return with_defaults(without_unused(in_their_places(with_site_files(with_first_sizes(value)))))
 
     # Validators of the whole model run in the order of their definitions, and those below read the schedule.
     @model_validator(mode="wrap")
