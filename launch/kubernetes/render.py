@@ -16,6 +16,7 @@ from typing import NamedTuple
 from launch._bucket_inputs import with_inputs_in_bucket
 from launch._policy import policy_of
 from launch.kubernetes import templates
+from launch.kubernetes._growth import default_max_replicas, scaling_notes, size_head
 from launch.kubernetes._options import check_options, give_credentials
 from launch.kubernetes.sizing import avoid_spot, pods_for, prefer_spot, replicas_on, size_workers, worker_memory
 from launch.kubernetes.templates import METRICS_PORT, VOLUME, Object, container, head_group, worker_group
@@ -100,6 +101,9 @@ def render(
     job = templates.read_ray_job(name, image, claim or storage.claim)
     labels = dict(job["metadata"]["labels"])
     _fill_pods(job, config, memory or worker_memory(local, pods_per_replica), pods_per_replica, spot)
+    max_replicas = config.replicas if queue else max_replicas or default_max_replicas(config)
+    limit = None if plain else max_replicas
+    size_head(head_group(job), local, limit)
     for group in (head_group(job), worker_group(job)):
         give_credentials(group["template"], service_account, image_pull_secret)
     objects = [_config_map(name, config)]
@@ -109,7 +113,7 @@ def render(
         objects += plain_objects(job, auth=auth, retries=retries, ttl=ttl, pods_per_replica=pods_per_replica)
     else:
         _fill_ray_job(job, config, auth, retries, ttl)
-        _limit_replicas(job, config, max_replicas or config.replicas, pods_per_replica)
+        _limit_replicas(job, config, max_replicas, pods_per_replica)
         if queue:
             _put_in_queue(job, queue)
         job["spec"]["rayClusterSpec"]["workerGroupSpecs"] = policy.worker_groups(worker_group(job))
@@ -118,6 +122,8 @@ def render(
         described["metadata"]["namespace"] = namespace
         described["metadata"].setdefault("labels", labels)
     print(dump_manifests(objects), end="")
+    for note in scaling_notes(local, limit, autoscales=not (plain or queue)):
+        print(f"note: {note}", file=sys.stderr)
     _print_notes(local, storage, config_path, overrides)
 
 
@@ -182,11 +188,12 @@ def _fill_ray_job(job: Object, config: RunConfig, auth: bool, retries: int, ttl:
 
 
 def _limit_replicas(job: Object, config: RunConfig, replicas: int, pods_per_replica: int) -> None:
-    """Let the autoscaler add pods for up to `replicas` replicas, and tell `zoray scale` on the head."""
+    """Let the autoscaler add pods for up to `replicas` replicas, and tell `zoray scale` and the coordinator."""
     pods = pods_for(config.model_copy(update={"replicas": replicas}), pods_per_replica)
     worker_group(job)["maxReplicas"] = pods
-    limit = {"name": "ZORAY_MAX_REPLICAS", "value": str(replicas_on(pods, config, pods_per_replica))}
-    container(head_group(job)["template"])["env"].append(limit)
+    limit = str(replicas_on(pods, config, pods_per_replica))
+    for group in (head_group(job), worker_group(job)):
+        container(group["template"])["env"].append({"name": "ZORAY_MAX_REPLICAS", "value": limit})
 
 
 def _put_in_queue(job: Object, queue: str) -> None:
@@ -206,9 +213,6 @@ def _print_notes(config: RunConfig, storage: _Storage, config_path: str, overrid
     notes = policy_of(config).cluster_notes()
     if not config.gpus_per_replica:
         notes.append("the replicas use CPUs; add gpus_per_replica=1 for GPUs")
-    passes = len(config.passes)
-    if config.replicas > passes:
-        notes.append(f"only {passes} of {config.replicas} replicas work at a time: {config.plan.more_passes}")
     files = local_files(config, config_path)
     outside = [path for path in files if not (VOLUME / path).is_relative_to(storage.root)]
     upload = shlex.join(["zoray", "upload", config_path, *overrides])

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -17,11 +19,14 @@ from typer.testing import CliRunner
 from launch.cli import app
 from launch.kubernetes.volume_pod import VolumePod
 from zoray._core.config.load import load
+from zoray._core.pace import Pacing
 from zoray._core.schema import RunConfig
+from zoray._core.schema.fixed import changed
 from zoray.errors import ConfigError, DataError
 
 ROOT = Path(__file__).resolve().parents[2]
 Write = Callable[..., str]
+TWO_PASSES = {"replicas": 2, "directions": 4, "directions_per_pass": 2, "per_direction_batch_size": 4}
 
 
 @pytest.fixture
@@ -161,6 +166,7 @@ def test_the_first_run_is_the_quickstart() -> None:
     config = load(ROOT / "k8s" / "overlays" / "cpu" / "run.yaml")
     job = yaml.safe_load((ROOT / "k8s" / "base" / "run" / "rayjob.yaml").read_text())
     assert (config.run_name, config.replicas) == (job["metadata"]["name"], workers(job)["maxReplicas"])
+    assert config.grow == "replicas"
     shipped = load(ROOT / "configs" / "quickstart.yaml")
     placed = {"model", "task", "run_name", "metrics_port"}
     assert config.model_dump(exclude=placed) == shipped.model_dump(exclude=placed)
@@ -200,6 +206,72 @@ def test_a_job_can_grow_beyond_its_first_replicas(write: Write) -> None:
         with pytest.raises(ConfigError) as raised:
             objects(*words, *wrong.split())
         assert raised.value.where == "--max-replicas"
+
+
+@pytest.mark.parametrize(
+    ("words", "pods"),
+    [
+        ("", 2),
+        ("grow=replicas", 64),
+        ("grow=replicas --max-replicas=5", 5),
+        ("grow=replicas max_batch_size=48", 6),
+        ("grow=replicas --queue=team", 2),  # Kueue starts all of them at once
+        ("grow=noise", 2),  # it would ask for pods by itself
+        ("grow=noise max_batch_size=48", 6),
+        ("grow=noise --max-replicas=5", 5),
+    ],
+)
+def test_the_autoscaler_may_add_the_pods_that_a_growing_batch_can_use(write: Write, words: str, pods: int) -> None:
+    job, _ = render(write(**TWO_PASSES), "--memory=1Gi", *words.split())
+    assert workers(job)["maxReplicas"] == pods
+    for group in (job["spec"]["rayClusterSpec"]["headGroupSpec"], workers(job)):  # either may have the coordinator
+        assert environment(group["template"])["ZORAY_MAX_REPLICAS"] == str(pods)
+
+
+@pytest.mark.parametrize(
+    ("words", "note"),
+    [
+        ("replicas=3", "only 2 of 3 .*grow=replicas"),
+        ("--max-replicas=9", "only 2 of 9 .*grow=replicas"),
+        ("--plain", "at most 2 .*grow=replicas"),
+        ("replicas=5 'directions={0: 4, 3: 8}'", "only 4 of 5 "),
+        ("replicas=9 grow=replicas max_batch_size=48", "only 6 of 9 .*max_batch_size"),
+        ("grow=noise", "up to 2 .*--max-replicas"),
+        ("grow=noise --plain", "gets no pods"),
+        ("", None),
+        ("replicas=9 grow=replicas --plain", None),
+    ],
+)
+def test_a_note_says_what_keeps_more_pods_from_doing_more(write: Write, words: str, note: str | None) -> None:
+    notes = CliRunner().invoke(app, ["render", write(**TWO_PASSES), "--memory=1Gi", *shlex.split(words)]).stderr
+    assert re.search(note, notes) if note else "pods" not in notes and "at a time" not in notes
+
+
+@pytest.mark.parametrize("form", [[], ["--plain"]])
+def test_every_head_reads_the_schedule_and_the_growth(write: Write, form: list[str]) -> None:
+    path = Path(write(directions={0: 4, 2: 8, 10: 6}, grow="replicas", max_batch_size=4096, max_steps=20))
+    given = load(path)
+    path.write_text(objects(str(path), "--memory=1Gi", *form)["ConfigMap"]["data"]["run.yaml"])
+    assert Pacing.of(load(path)) == Pacing.of(given) and given.later_sizes == ((2, 8), (10, 6))
+    assert not changed(given, load(path))
+
+
+def test_the_head_has_room_for_the_messages_of_many_replicas(write: Write) -> None:
+    path = write(estimator="backprop", bytes_per_step=2**22)
+
+    def head(*words: str) -> tuple[int, dict[str, Any]]:
+        group = render(path, "--memory=1Gi", *words)[0]["spec"]["rayClusterSpec"]["headGroupSpec"]
+        return int(group["rayStartParams"]["object-store-memory"]), group["template"]["spec"]["containers"][0]
+
+    store, few = head()
+    assert (store, few["resources"]["limits"]["memory"]) == (100 * 2**20, "4Gi")
+    store, many = head("grow=replicas")
+    assert store == 64 * 2 * 2**22
+    assert many["resources"]["requests"]["memory"] == many["resources"]["limits"]["memory"] == "5120Mi"
+    (plain,) = objects(path, "--memory=1Gi", "grow=replicas", "--plain")["Job"]["spec"]["template"]["spec"][
+        "containers"
+    ]
+    assert plain["resources"] == many["resources"] and f"--ray=--object-store-memory={store}" in plain["command"]
 
 
 def test_a_run_is_closed_unless_it_is_opened(write: Write) -> None:

@@ -55,7 +55,7 @@ spec:
       rayStartParams:          # all values are strings
         num-cpus: "0"          # no replica runs on the head
         dashboard-host: 0.0.0.0
-        object-store-memory: "104857600"
+        object-store-memory: "104857600" # for the commits and passes of a step; `zoray render` raises it for many
         # A raylet waits 15 s for its agents to report a port that it was not given, and then aborts. Ray 2.60 does not
         # give it the last of these, so on an overloaded node a start can still fail. The pod is then replaced.
         metrics-export-port: "8080"
@@ -176,7 +176,7 @@ spec:
       - groupName: workers
         replicas: 1
         minReplicas: 1
-        maxReplicas: 2         # replicas in run.yaml, or more for `zoray scale`
+        maxReplicas: 2         # replicas in run.yaml, or more for `zoray scale` and `grow: noise`
         rayStartParams:
           num-cpus: "1"        # threads_per_replica in run.yaml
           object-store-memory: "104857600"

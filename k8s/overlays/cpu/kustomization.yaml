@@ -15,6 +15,14 @@ generatorOptions:
   disableNameSuffixHash: true
   immutable: true # a changed run.yaml would else fail only at the next head
 patches:
+  # Lets `zoray scale` add pods, whose replicas `grow: replicas` gives work.
+  - target:
+      kind: RayJob
+      name: first-run
+    patch: |-
+      - op: replace
+        path: /spec/rayClusterSpec/workerGroupSpecs/0/maxReplicas
+        value: 64
   # The volumes of kind and minikube belong to one machine. Leave this out on other clusters.
   - target:
       kind: PersistentVolumeClaim

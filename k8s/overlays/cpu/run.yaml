@@ -12,3 +12,4 @@ trainable: head
 layers: 20
 per_direction_batch_size: 128
 replicas: 2
+grow: replicas
