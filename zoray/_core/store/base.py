@@ -129,6 +129,11 @@ class RunStore(ABC):
     def remove(self, name: str) -> None:
         """Delete a file, if it exists."""
 
+    def clear(self, folder: str) -> None:
+        """Delete the files of a folder that has no folders, and those that writers have not finished."""
+        for name in self.names(folder):
+            self.remove(f"{folder}/{name}")
+
     @abstractmethod
     def local_file(self, name: str) -> AbstractContextManager[Path]:
         """Yield a file or a copy of it, for a reader that needs a path. Errors of the block name the original."""

@@ -105,6 +105,11 @@ class FolderStore(RunStore):
     def remove(self, name: str) -> None:
         (self.path / name).unlink(missing_ok=True)
 
+    def clear(self, folder: str) -> None:
+        for path in (self.path / folder).glob("*"):  # with the drafts
+            if not path.name.startswith(".nfs"):  # deleted already, and still open
+                path.unlink(missing_ok=True)
+
     def local_file(self, name: str) -> nullcontext[Path]:
         return nullcontext(self.path / name)
 
