@@ -16,7 +16,6 @@ from zoray._core.config.yaml12 import Document
 from zoray._core.pace import Pacing
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig
-from zoray.errors import ConfigError
 
 _KEYS = ("replicas", "memory", "grow")
 
@@ -27,21 +26,25 @@ def with_growth(config: RunConfig, grow: bool) -> RunConfig:
     return validate_keys(Document("the configuration", keys))
 
 
-def idle_warning(config: RunConfig, replicas: int, step: int = 0) -> str | None:
+def idle_warning(config: RunConfig, replicas: int, step: int = 0, run: str = "RUN") -> str | None:
     """Return the warning that a step has no work for some replicas, with the remedy, or None if it has."""
-    pacing = Pacing.of(config)
-    size = max(pacing.scheduled(step), pacing.largest_size if config.grow else 0)
-    passes = math.ceil(size / pacing.first.pass_width)
-    if replicas <= passes:
+    busy = math.ceil(_most_passes(Pacing.of(config), step) / config.memory.shards)
+    if replicas <= busy:
         return None
-    text = f"at most {passes} of {replicas} replicas work at a time, one on each pass"
+    text = f"at most {busy} of {replicas} replicas work at a time, one on each pass"
     if config.grow:
         return f"{text}; " + ("resume with a larger max_batch_size" if config.max_batch_size else "no step has more")
-    try:
-        with_growth(config, True)
-    except ConfigError:
-        return f"{text}; in a new run, {config.plan.more_passes}"
-    return f"{text}; `zoray scale RUN {replicas} --grow` lets the batch grow with the replicas"
+    if config.can_grow:
+        return f"{text}; `zoray scale {run} {replicas} --grow` lets the batch grow with the replicas"
+    return f"{text}; in a new run, {config.plan.more_passes}"
+
+
+def _most_passes(pacing: Pacing, step: int) -> int:
+    """Return the number of passes that can run at the same time in a step. An empty pass waits for the others."""
+    size = max(pacing.scheduled(step), pacing.largest_size if pacing.grow else 0)
+    if size == pacing.first.size:
+        return sum(map(bool, pacing.first.passes))
+    return math.ceil(size / pacing.first.pass_width)
 
 
 def record_scaling(folder: RunFolder, step: int, replicas: int, memory: str | None, grow: bool | None = None) -> None:

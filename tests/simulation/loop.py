@@ -32,6 +32,7 @@ class SteppedCoordinator(Coordinator):
         self.state = state
         self.finish = None
         self.term = process.term
+        self.grow = None  # the simulated fleet asks for no machines
         self.fleet = process
         self.events = Events(process)
         self.ledger = CheckedLedger(process)
@@ -114,6 +115,7 @@ class CheckedLedger:
 
     def append(self, commit: Commit) -> None:
         self.process.assert_current()
+        self.world.before_append(commit)
         self.process.ledger.append(commit)
         self.world.acknowledged = self.next_step
 

@@ -15,6 +15,7 @@ from zoray._core.methods import METHODS
 from zoray._core.methods.base import Method
 from zoray._core.methods.probes import MeanLoss, ProbeResult, decide_commit, one_sided_probe, two_sided_probe
 from zoray._core.optimizers.base import MethodOptimizer
+from zoray._core.pace import Extent
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS
 from zoray._core.protocol.messages import DigestValue, Item, Kind, Payload
 from zoray._core.protocol.state import Settings
@@ -64,7 +65,7 @@ class Problem:
     def method(self) -> Method:
         return self.settings.committer.recipe.optimizer.method
 
-    def run(self, weight: float, item: Item) -> Payload:
+    def run(self, weight: float, item: Item, extent: Extent | None = None) -> Payload:
         """The result of an item: a pure function of the weights and the item."""
         if item.kind in (Kind.SNAPSHOT, Kind.DIGEST):
             return DigestValue(digest(weight))
@@ -82,8 +83,8 @@ class Problem:
         directions = self.directions(number)
         return PassResult.of([self.probe(weight, step, k) for k in directions]).probes(step, directions.start)
 
-    def probe(self, weight: float, step: int, k: int) -> ProbeResult:
-        data = _hash(step, k) % 256 / 256
+    def probe(self, weight: float, step: int, k: int, example: int | None = None) -> ProbeResult:
+        data = (_hash(step, k) if example is None else _hash(0, example)) % 256 / 256
         epsilon = 0.01
         broken = step in self.nan_steps or (self.nan_every and _hash(step, k) % self.nan_every == 0)
 

@@ -18,15 +18,24 @@ from types import SimpleNamespace
 from actors.coordinator import read_end
 from tests.simulation.disk import FOLDER, Disk, PowerCutError
 from tests.simulation.loop import InvariantError, SteppedCoordinator
-from tests.simulation.model import START, Problem, apply, digest, spsa, undisturbed
+from tests.simulation.model import START, Problem, Undisturbed, apply, digest, spsa, undisturbed
 from zoray._core.ledger.commits import Commit
 from zoray._core.ledger.log import Ledger
 from zoray._core.methods import METHODS
+from zoray._core.pace import Extent
 from zoray._core.protocol import membership
 from zoray._core.protocol import messages as m
+from zoray._core.protocol.growth import Workforce
 from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.state import Settings, State, initial_state
-from zoray._core.protocol.wire import decode_reply, decode_request, encode_reply, encode_request, missing_commits
+from zoray._core.protocol.wire import (
+    decode_reply,
+    decode_request,
+    encode_reply,
+    encode_request,
+    extent_of,
+    missing_commits,
+)
 from zoray._core.store.folder_lock import FolderTerm
 from zoray.errors import LedgerError
 
@@ -62,6 +71,7 @@ class Faults:
     machines: str = "abc"
     computing: float = 0.0
     reply_malformed: float = 0.0
+    longest_start: float = 60.0
 
 
 def draw(rng: random.Random) -> tuple[Problem, Faults]:
@@ -149,7 +159,7 @@ class Simulation:
         drawn = draw(self.rng)
         self.problem = problem or drawn[0]
         self.faults = faults or drawn[1]
-        self.expected = undisturbed(self.problem)
+        self.expected = self.expect()
         self.corrupt = dict(corrupt or {})
         self.disk_fault = disk_fault
         self.power_cut_at = power_cut
@@ -177,6 +187,12 @@ class Simulation:
     @property
     def stormy(self) -> bool:
         return self.now < CALM_AFTER
+
+    def expect(self) -> Undisturbed:
+        return undisturbed(self.problem)
+
+    def before_append(self, commit: Commit) -> None:
+        """Do nothing: what is expected does not depend on the commits."""
 
     def run(self) -> Simulation:
         """Play the schedule to its end.
@@ -306,24 +322,31 @@ class Process:
     def __init__(self, world: Simulation, ledger: Ledger) -> None:
         self.world = world
         self.ledger = ledger
+        settings = world.problem.settings
+        self.replicas: dict[str, Replica] = {}
+        self.handover = world.handover or Handover(world.faults.replicas)
+        self.members = replace(self.handover.members(world.faults.shards, world.now), sites=settings.sites)
+        # A real coordinator has looked at the machines, and started replicas, before it opens its first step.
+        placed, _ = membership.rebalance(self.members, self._look(), world.now)
         end = read_end(ledger)
+        workforce = Workforce().following(placed, world.now)
+        workers = workforce.first_workers(placed, settings.pacing, ledger.next_step, end.pace, end.pace_before)
+        self.workforce = Workforce.beginning_with(workers, world.now)
         state = initial_state(
-            replace(world.problem.settings, offloads=True),
+            replace(settings, offloads=True),
             ledger.next_step,
             ledger.head,
             skipped=end.skipped,
             method_state=end.method_state,
             now=world.now,
             secret=str(world.rng.random()),
+            pace=end.pace,
+            workers=workers,
         )
-        self.members = membership.Membership(world.faults.replicas, shards=world.faults.shards)
-        self.replicas: dict[str, Replica] = {}
         self.term = FolderTerm(world.lock, world.lock.read_bytes(), "job", world.epoch)
         self.frozen_until = 0.0
-        self.handover = world.handover or Handover(world.faults.replicas)
         if world.handover is not None:
             state = self.handover.continued(state)
-            self.members = self.handover.members(world.faults.shards, world.now)
         self.loop = SteppedCoordinator(self, state)
 
     @property
@@ -379,10 +402,14 @@ class Process:
 
     def tick(self) -> None:
         self.feed(m.Tick())
-        used = Counter(node for replica in self.replicas.values() for node in replica.nodes)
-        nodes = tuple(membership.NodeView(node, 4 - used[node]) for node in self.world.faults.machines)
-        self.rebalance(membership.NodesSeen(nodes, self.world.now))
+        self.rebalance(self._look())
         self.later(self.world.tick, self.tick)
+
+    def _look(self) -> membership.NodesSeen:
+        used = Counter(node for replica in self.replicas.values() for node in replica.nodes)
+        sites = self.members.sites
+        nodes = tuple(membership.NodeView(node, 4 - used[node], sites=sites) for node in self.world.faults.machines)
+        return membership.NodesSeen(nodes, self.world.now)
 
     def feed(self, event: m.Event) -> None:
         """Give the loop an event, and judge the run if that ends it."""
@@ -405,6 +432,7 @@ class Process:
         self.write()
         if actions or not isinstance(event, membership.NodesSeen):
             self.world.handover = self.handover = self.handover.with_members(self.members).with_state(self.state)
+        self._count_workers()
         for action in actions:
             match action:
                 case membership.Launch(name, node, others):
@@ -412,13 +440,21 @@ class Process:
                         raise InvariantError(f"{name} is started twice, or on a machine that is avoided")
                     self.world.happened["spread replicas"] += len({node, *others}) > 1
                     replica = self.replicas[name] = self.world.replicas[name] = Replica(self, name, (node, *others))
-                    self.later(self.world.rng.uniform(5.0, 60.0), replica.join)
+                    self.later(self.world.rng.uniform(5.0, self.world.faults.longest_start), replica.join)
                 case membership.Leave(name):
                     self.feed(m.RemoveReplica(name))
                 case membership.Cancel(name):
                     self.later(0.0, lambda name=name: self.end(name, "not needed", fault=False))  # type: ignore[misc]
                 case membership.GiveUp(text):
                     self.world.judge(m.Finish("failed", self.state.step, text))
+
+    def _count_workers(self) -> None:
+        if self.state.settings.pacing is None:
+            return
+        before = self.workforce.workers
+        self.workforce = self.workforce.following(self.members, self.world.now)
+        if self.workforce.workers != before:
+            self.later(0.0, lambda: self.feed(m.WorkersCounted(self.workforce.workers)))
 
     def end(self, name: str, reason: str, *, fault: bool) -> None:
         if name in self.replicas:
@@ -443,11 +479,11 @@ class Process:
 
         self.later(self.world.rng.uniform(0, longest_notice), notice)
 
-    def assign(self, name: str, items: tuple[m.Item, ...], commits: bytes) -> None:
+    def assign(self, name: str, items: tuple[m.Item, ...], commits: bytes, extent: Extent | None) -> None:
         if name in self.replicas:
             self._check_items(name, items)
             replica = self.replicas[name]
-            requests = [encode_request(item, commits) for item in items]
+            requests = [encode_request(item, commits, extent) for item in items]
             self.world.send(lambda: replica.receive(self, requests))
 
     def step_committed(self) -> None:
@@ -500,7 +536,7 @@ class Process:
         alone = problem.method.estimator == "two_sided_with_curvature" and first in items
         together = {item.kind for item in items} in ({m.Kind.PASS}, {m.Kind.EVAL}) and not alone
         if items[0].kind is m.Kind.PASS:
-            together &= len({len(problem.directions(item.part)) for item in items}) == 1
+            together &= len({len(self.state.settings.committer.passes[item.part]) for item in items}) == 1
         if len(set(items)) > self.replicas[name].width or not (len(items) == 1 or together):
             raise InvariantError(f"{name} with {self.replicas[name].width} processes gets {items}")
 
@@ -573,7 +609,7 @@ class Replica:
         requests = [decode_request(data) for data in encoded]
         item, records = requests[0]
         self._apply(missing_commits(records, self.step, self.head))
-        outcomes = [self._run(each) for each, _ in requests]
+        outcomes = [self._run(each, extent_of(encoded[0])) for each, _ in requests]
         # What keeps one process from its item keeps the others waiting, and is reported once.
         sent = [each for each in outcomes if not isinstance(each, m.Reply)][:1] or outcomes
         answers = [(each.item, encode_reply(each)) for each in sent]
@@ -582,12 +618,12 @@ class Replica:
         seconds = self.speed * self.world.rng.uniform(5.0, 15.0) * (0.01 if item.kind is m.Kind.DIGEST else 1.0)
         self.world.at(self.world.now + seconds, lambda: self._answer(sender, answers))
 
-    def _run(self, item: m.Item) -> m.Reply | m.Failed:
+    def _run(self, item: m.Item, extent: Extent | None) -> m.Reply | m.Failed:
         if self.step != item.step:
             return m.Failed(self.name, item, f"the replica is at step {self.step}")
         if self.world.stormy and self.world.rng.random() < self.world.faults.item_fails:
             return m.Failed(self.name, item, "RuntimeError: it broke")
-        payload = self.world.problem.run(self.weight, item)
+        payload = self.world.problem.run(self.weight, item, extent)
         lies_from = min(self.world.liars.get(who, NEVER) for who in (self.name, *self.nodes))
         if isinstance(payload, m.PassResult) and item.step >= lies_from:
             self.world.wrong = True

@@ -37,6 +37,8 @@ class _OneSite(Commits, Protocol):
 
     def at(self, extent: Extent) -> _OneSite: ...
 
+    def add_early(self, results: Sequence[PassResult | None], shares: Sequence[float] = ()) -> None: ...
+
     def commit(self, step: Step, results: Sequence[PassResult | None], shares: Sequence[float] = ()) -> StepUpdate: ...
 
 
@@ -71,14 +73,26 @@ class Sites:
     def defect(self, part: int, result: PassResult) -> str | None:
         return self.committer.defect(part % len(self.committer.passes), result)
 
+    @property
+    def adds_early(self) -> bool:
+        return self.committer.adds_early
+
+    def add_early(self, results: Sequence[PassResult | None]) -> None:
+        """Add the passes with the shares that they have unless a site leaves or comes back."""
+        self.committer.add_early(results, list(self._shares(results).values()))
+
     def commit(self, step: Step, results: Sequence[PassResult | None]) -> StepUpdate:
         """Commit the weighted results of the sites that took part. The passes of the others are None."""
         sites = list(self.weights)
-        present = list(dict.fromkeys(site for site, result in zip(self.owners, results, strict=True) if result))
+        shares = self._shares(results)
+        update = self.committer.commit(step._replace(state=own_state(step.state, sites)), results, [*shares.values()])
+        return replace(update, commit=with_attendance(update.commit, sites, shares))
+
+    def _shares(self, results: Sequence[PassResult | None]) -> dict[str, float]:
+        """Return the share of each site that takes part."""
+        present = dict.fromkeys(site for site, result in zip(self.owners, results, strict=True) if result)
         whole = total([self.weights[site] for site in present])
-        shares = [self.weights[site] / whole for site in present]
-        update = self.committer.commit(step._replace(state=own_state(step.state, sites)), results, shares)
-        return replace(update, commit=with_attendance(update.commit, sites, present))
+        return {site: self.weights[site] / whole for site in present}
 
 
 def site_configs(config: RunConfig) -> list[RunConfig]:

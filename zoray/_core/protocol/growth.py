@@ -59,7 +59,8 @@ class Workforce:
             step: First step that is not in the ledger.
             last, before_last: Paces of the last two commits.
         """
-        if step == 0 or pacing is None or pacing.first.size_key is None:
+        # Step 0 has the first size whatever the workers, so it tells nothing of them.
+        if step <= 1 or pacing is None or pacing.first.size_key is None:
             return self.workers
         following = replace(pacing, grow="replicas")
         for count in range(members.target * members.shards, 0, -1):

@@ -30,7 +30,11 @@ class Kind(IntEnum):
 
 
 class Item(NamedTuple):
-    """One unit of work. `part` is the number of a pass within its step, or of an evaluation's batch, else 0."""
+    """One unit of work.
+
+    `part` is the number of a pass within its step, or of an evaluation's batch, else 0. A digest's may be
+    `assign.AT_STOP`.
+    """
 
     kind: Kind
     step: int

@@ -42,6 +42,13 @@ class Commits(Protocol):
     def defect(self, part: int, result: PassResult) -> str | None:
         """Describe what is malformed in the message of a pass, or return None."""
 
+    @property
+    def adds_early(self) -> bool:
+        """Return whether `add_early` does anything."""
+
+    def add_early(self, results: Sequence[PassResult | None]) -> None:
+        """Do some of the work of `commit` while passes are still `AWAITED`. It changes no commit."""
+
     def commit(self, step: Step, results: Sequence[PassResult | None]) -> StepUpdate:
         """Return the commit of a step. The result of a pass that the step does without is None."""
 

@@ -14,7 +14,7 @@ from dataclasses import replace
 from zoray._core.evaluation import Evaluation
 from zoray._core.protocol import assign, messages
 from zoray._core.protocol.checks import take_vote
-from zoray._core.protocol.decide import MAX_SKIPPED_STEPS, close, committed, decide, give_up
+from zoray._core.protocol.decide import MAX_SKIPPED_STEPS, add_early, close, committed, decide, give_up
 from zoray._core.protocol.digests import compare_late_digests
 from zoray._core.protocol.messages import Action, DigestValue, Event, Finish, Kind, Release, Warn, replica_owner
 from zoray._core.protocol.state import Member, Phase, Result, State, has_newcomers, open_step, set_out_work
@@ -109,6 +109,8 @@ def _proceed(state: State, now: float, actions: list[Action]) -> None:
         close(state, now, actions)
     elif state.missing == 0:
         decide(state, now, actions)
+    else:
+        add_early(state, now, actions)
     if state.takes_results:
         assign.assign_work(state, now, actions)
 
