@@ -27,6 +27,7 @@ _OF_REWARDS = re.compile(r"zoray_(\w*reward|answer|completion)")
 _OF_GROUPS = re.compile(r"zoray_(groups_without|cut_completions|entropy)")
 _OF_HIDDEN_DATA = re.compile(r"zoray_(site|privacy)_")
 _OF_LOSSES = re.compile(r"zoray_(loss|eval_loss|gradient_noise)")
+_OF_NOISE = re.compile(r"zoray_(noise_scale|useful_replicas)")
 _OF_SCORES = re.compile(r"zoray_eval_(accuracy|score)")
 
 Series = tuple[dict[str, str], list[tuple[float, float]]]
@@ -91,10 +92,11 @@ class Api:
             return json.load(reply)["data"]
 
 
-def unanswered(api: Api, run: str, window: str, rewards: bool = False) -> list[tuple[str, str]]:
+def unanswered(api: Api, run: str, window: str, rewards: bool = False, noise: bool = False) -> list[tuple[str, str]]:
     """Title and expression of each query of the dashboards that should have a finite value for a run, and has none.
 
-    Left out are the queries for sites, privacy, the other estimator, scores, and for losses or for `rewards`.
+    Left out are the queries for sites, privacy, the other estimator, scores, and for losses or for `rewards`. So are
+    those for the noise scale, which takes some steps of two passes, unless `noise` asks for them.
     """
     missing = []
     estimators = {labels["estimator"] for labels, _ in api.now(f'zoray_run_info{{run="{run}"}}')}
@@ -104,6 +106,8 @@ def unanswered(api: Api, run: str, window: str, rewards: bool = False) -> list[t
                 if _OF_SCORES.search(expression) or (_OF_LOSSES if rewards else _OF_REWARDS).search(expression):
                     continue
                 if _OF_GROUPS.search(expression) and not (rewards and "backprop" in estimators):
+                    continue
+                if _OF_NOISE.search(expression) and not noise:
                     continue
                 named = re.findall(r'estimator="(\w+)"', expression)
                 if _OF_HIDDEN_DATA.search(expression) or not estimators.issuperset(named):

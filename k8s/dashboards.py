@@ -60,6 +60,11 @@ def quantiles(metric: str) -> list[Query]:
     return [(f"{percent}th percentile", f"histogram_quantile(0.{percent}, {buckets})") for percent in (50, 95)]
 
 
+def progress(by: str = "run") -> str:
+    """Return the share of a run that is done. Runs of earlier releases report only their steps, which are all alike."""
+    return f"({latest('progress_steps', by)} or {latest('committed_steps', by)}) / {latest('max_steps', by)}"
+
+
 def only(estimator: str, expression: str) -> str:
     """An expression by run, for the runs that have this estimator."""
     return f'({expression}) and on (run) zoray_run_info{{{CHOSEN},estimator="{estimator}"}}'
@@ -171,13 +176,32 @@ def overview_panels() -> list[Panel]:
     estimator = number("Estimator", latest("run_info", "estimator"), legend="{{estimator}}")
     return [
         number("Steps committed", latest("committed_steps")),
-        number("Progress", f"{latest('committed_steps')} / {latest('max_steps')}", "percentunit"),
+        number("Progress", progress(), "percentunit"),
         number("Time left", latest("remaining_seconds"), "s"),
         number("Loss", latest("loss")).decimals(4),
         number("Held-out loss", latest("eval_loss")).decimals(4),
         number("Active replicas", latest("replicas", more=ACTIVE)),
         number("Takeovers", latest("faults_total", more=TAKEOVERS)),
         estimator.text_mode(styles.BigValueTextMode.NAME),
+    ]
+
+
+def scaling_panels() -> list[Panel]:
+    """Return the panels of what replicas buy: the batch, the speed and the noise scale."""
+    return [
+        stairs(
+            "Replicas at work",
+            ("active", latest("replicas", more=ACTIVE)),
+            ("passes in a step", latest("step_passes")),
+        ),
+        graph("Examples per second", ("examples", rate("examples_total"))),
+        logarithmic("This run can use", ("{{bound}} so many replicas", latest("useful_replicas", "bound"))),
+        logarithmic(
+            "Batch and noise scale",
+            ("examples in a step", latest("step_examples")),
+            ("noise scale, {{bound}}", latest("noise_scale_examples", "bound")),
+        ).span(12),
+        graph("Gain of a step", ("steps of the first size that learn as much", latest("step_gain"))).span(12),
     ]
 
 
@@ -315,6 +339,7 @@ def run() -> dict[str, Any]:
     rows = {
         "Overview": overview_panels(),
         "Learning": learning_panels(),
+        "Scaling": scaling_panels(),
         "Estimator: SPSA": spsa_panels(),
         "Estimator: backprop": backprop_panels(),
         "Rewards": reward_panels(),
@@ -339,17 +364,19 @@ def fleet() -> dict[str, Any]:
     since_commit = f"time() - {latest('last_commit_timestamp_seconds', EACH_RUN)}"
     active = latest("replicas", EACH_RUN, ACTIVE)
     tokens = rate("tokens_total", EACH_RUN)
-    progress = f"{latest('committed_steps', EACH_RUN)} / {latest('max_steps', EACH_RUN)}"
     failures = f"max by ({EACH_RUN}) (max_over_time(zoray_failure_timestamp_seconds{{{CHOSEN}}}[1h]))"
     name = "{{namespace}} {{run}}"
     columns = {
         "step": ("none", latest("committed_steps", EACH_RUN)),
+        "done": ("percentunit", progress(EACH_RUN)),
+        "batch": ("none", latest("step_examples", EACH_RUN)),
         "loss": ("none", latest("loss", EACH_RUN)),
         "held-out loss": ("none", latest("eval_loss", EACH_RUN)),
         "reward": ("none", latest("reward", EACH_RUN)),
         "held-out reward": ("none", latest("eval_reward", EACH_RUN)),
         "replicas": ("none", active),
         "wanted": ("none", latest("target_replicas", EACH_RUN)),
+        "can use": ("short", latest("useful_replicas", EACH_RUN)),
         "goodput": ("percentunit", latest("goodput_ratio", EACH_RUN)),
         "takeovers": ("none", latest("faults_total", EACH_RUN, TAKEOVERS)),
         "checks": ("none", latest("checks_total", EACH_RUN)),
@@ -366,7 +393,7 @@ def fleet() -> dict[str, Any]:
             run_table("Runs", latest("run_info", f"{EACH_RUN}, model, estimator, version"), columns),
         ],
         "Learning": [
-            graph("Progress", (name, progress), unit="percentunit"),
+            graph("Progress", (name, progress(EACH_RUN)), unit="percentunit"),
             graph("Loss, mean of 5 minutes", (name, smooth("loss", EACH_RUN))),
             graph("Held-out loss", (name, latest("eval_loss", EACH_RUN))),
             graph("Reward, mean of 5 minutes", (name, smooth("reward", EACH_RUN))),
@@ -375,6 +402,8 @@ def fleet() -> dict[str, Any]:
         ],
         "Replicas and faults": [
             stairs("Active replicas", (name, active)),
+            graph("Examples per second", (name, rate("examples_total", EACH_RUN))),
+            stairs("Examples in a step", (name, latest("step_examples", EACH_RUN))),
             stairs("Takeovers so far", (name, latest("faults_total", EACH_RUN, TAKEOVERS))),
             bars("Faults", (name, increase("faults_total", EACH_RUN))),
         ],

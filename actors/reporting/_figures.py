@@ -12,7 +12,9 @@ from statistics import fmean, median_low
 
 import numpy as np
 
+from actors.reporting._forecast import steps_ahead
 from actors.reporting.status import Points, Progress, Split
+from zoray._core.ledger.commits import Pace
 from zoray._core.protocol.messages import StepRecord
 from zoray._core.rollouts.statistics import CompletionSums, step_columns
 
@@ -72,16 +74,18 @@ class StepTimes:
         self._recent: deque[Split] = deque(maxlen=RECENT)
         self._processes: int | None = None
         self._outdated = False
+        self._batch_size = 0
 
-    def add(self, split: Split, processes: int) -> None:
+    def add(self, split: Split, processes: int, batch_size: int = 0) -> None:
         """Note a step, and the number of replica processes at its end.
 
         When that number changes, the times so far are dropped, but only after a whole step with the new number. So is
-        the time of the first step, which warms the replicas up.
+        the time of the first step, which warms the replicas up. Times of another batch are dropped at once.
         """
         changed = processes != self._processes
-        if self._outdated and not changed:
+        if batch_size != self._batch_size or (self._outdated and not changed):
             self._recent.clear()
+        self._batch_size = batch_size
         self._outdated = changed
         self._processes = processes
         self._recent.append(split)
@@ -104,6 +108,15 @@ class Figures(ABC):
         """Return what is wrong with the recent steps. The journal says each text once."""
         return []
 
+    def notes(self) -> list[str]:
+        """Return new lines for the log."""
+        return []
+
+
+def pace_of(record: StepRecord) -> Pace | None:
+    """Return the pace of a step's commit, or None while the batch has never changed."""
+    return record.update.commit.pace if record.update else None
+
 
 class Speed(Figures):
     """The time left, and the goodput: the share of the replicas' time that went into committed passes.
@@ -111,9 +124,13 @@ class Speed(Figures):
     Both times are in seconds of one process, and each row has the run's totals so far. A replica counts from its
     launch, so loading a model after a fault is lost time. The clock stands while the run is stopped, and until its
     first replica has the model.
+
+    Attributes:
+        next_step_seconds: Time that the next step should take, or None before a step and after the last.
     """
 
     def __init__(self) -> None:
+        self.next_step_seconds: float | None = None
         self._step_times = StepTimes()
         self._first_step = 0
         self._useful = 0.0
@@ -139,25 +156,46 @@ class Speed(Figures):
         self._processes = processes
 
     def add(self, record: StepRecord, split: Split, row: dict[str, float], progress: Progress) -> Progress:
-        """Add the goodput, and estimate the time left."""
+        """Add the goodput and the speed, and estimate the time left."""
         self._count_time()
         self._useful += record.probe_seconds + record.apply_seconds
         row["useful_seconds"] = round(self._useful, 3)
         row["replica_seconds"] = round(self._total, 3)
         # Passes report their times in 16 bits, so the share can exceed 1.
         row["goodput"] = round(min(1.0, self._useful / self._total), 4) if self._total else 0.0
-        self._step_times.add(split, record.processes)
+        self._step_times.add(split, record.processes, progress.batch_size)
         mean = self._step_times.usual()
+        steps_per_second = 1 / mean.total if mean.total else 0.0
+        row["examples_per_second"] = float(f"{progress.batch_size * steps_per_second:.4g}")
+        ahead = _times_ahead(record, progress, mean.total)
+        self.next_step_seconds = ahead[0][1] if ahead else None
         is_warm = record.step > self._first_step  # the first step is slower than the others
-        remaining = (progress.max_steps - record.step - 1) * mean.total if is_warm else None
-        speed = row["tokens"] / mean.total if mean.total else 0.0
-        return replace(progress, tokens_per_second=speed, split=mean, remaining=remaining, goodput=row["goodput"])
+        return replace(
+            progress,
+            tokens_per_second=row["tokens"] * steps_per_second,
+            examples_per_second=row["examples_per_second"],
+            split=mean,
+            remaining=math.fsum(steps * seconds for steps, seconds in ahead) if is_warm else None,
+            goodput=row["goodput"],
+        )
 
     def _count_time(self) -> None:
         if self._counted_until is not None:
             now = time.monotonic()
             self._total += self._processes * (now - self._counted_until)
             self._counted_until = now
+
+
+def _times_ahead(record: StepRecord, progress: Progress, seconds: float) -> list[tuple[int, float]]:
+    """Return the steps after one that took `seconds`, as pairs of their number and the time of each."""
+    pacing = record.pacing
+    if pacing is None:
+        return [(progress.max_steps - record.step - 1, seconds)]
+    data_sets = max(1, len(record.passes))
+    workers = max(1, record.processes // data_sets)
+    rounds = max(1, math.ceil(progress.passes / data_sets / workers))
+    stretches = steps_ahead(pacing, record.step + 1, pace_of(record), progress)
+    return [(stretch.steps, seconds * math.ceil(stretch.passes / workers) / rounds) for stretch in stretches]
 
 
 class Completions(Figures):

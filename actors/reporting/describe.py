@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, replace
 from statistics import median_low
 
+from actors.reporting._forecast import Stretch, steps_ahead
 from actors.reporting.status import Progress, ReplicaStatus, RunStatus
 from zoray._core.protocol.membership import Membership
 from zoray._core.protocol.messages import Finish, Kind
@@ -61,16 +62,28 @@ def first_estimate(state: State, progress: Progress) -> float | None:
     """Estimate a run's seconds from the passes of its first step. Return None if there are none to go by."""
     settings = state.settings
     durations = state.durations.get(Kind.PASS, ())
-    if settings.keeps_batches:  # the first step reads the examples, and the others take no time beside it
-        steps = 1 if progress.loss is None else 0
-    else:
-        steps = settings.max_steps - state.step
-        durations = durations[len(state.members) :]  # a replica's first pass warms it up, and may compile
-    if state.phase is not Phase.PROBING or not durations or not steps:
-        return None
     done, total = state.progress_of(Kind.PASS)
-    at_once = min(total, max(1, len(state.members)))
-    return median_low(durations) * (total * steps - done) / at_once
+    if settings.keeps_batches:  # the first step reads the examples, and the others take no time beside it
+        ahead = [Stretch(1, total)] if progress.loss is None else []
+    else:
+        ahead = _ahead(state, progress, total)
+        durations = durations[len(state.members) :]  # a replica's first pass warms it up, and may compile
+    if state.phase is not Phase.PROBING or not durations or not ahead or not total:
+        return None
+    members = max(1, len(state.members))
+    rounds = sum(stretch.steps * max(1.0, stretch.passes / members) for stretch in ahead)
+    return median_low(durations) * (rounds - done / min(total, members))
+
+
+def _ahead(state: State, progress: Progress, passes: int) -> list[Stretch]:
+    """Return the steps from the one in progress on, with the passes of all data sets. That step has `passes`."""
+    pacing = state.settings.pacing
+    if pacing is None:
+        return [Stretch(state.settings.max_steps - state.step, passes)]
+    size = state.extent.size if state.extent else 0
+    grown = size if size > pacing.scheduled(state.step) else 0
+    ahead = steps_ahead(pacing, state.step, state.pace, progress, grown)
+    return [Stretch(stretch.steps, stretch.passes * passes // ahead[0].passes) for stretch in ahead]
 
 
 def _activity(state: State, progress: Progress) -> str:

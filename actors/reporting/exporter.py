@@ -11,7 +11,7 @@ from typing import Any
 import psutil
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics
 
-from actors.reporting.status import Split
+from actors.reporting.status import Progress, Split
 from zoray._core import __version__
 from zoray._core.evaluation import LOSS, CompletionReport, Evaluation, Metric
 from zoray._core.protocol.membership import Membership, ReplicaPhase
@@ -45,6 +45,9 @@ _OF_COLUMNS = {
     "cut_share": "cut_completions_ratio",
     "no_signal_share": "groups_without_signal_ratio",
     "entropy": "entropy",
+    "batch_size": "step_examples",
+    "passes": "step_passes",
+    "gain": "step_gain",
 }
 """The gauge of each column that a step's row may have."""
 
@@ -66,15 +69,21 @@ _GAUGES = {
     "gradient_noise_ratio": "Share of noise of the batches in the last step's projected gradients, squared.",
     "step_factor": "By how much steps are shortened because the loss has risen; 1 if it has not.",
     "goodput_ratio": "Share of the replicas' time that went into committed passes, over the whole run.",
-    "max_steps": "Steps of the run.",
+    "step_examples": "Examples in the last step; with sites, at each.",
+    "step_passes": "Passes in the last step.",
+    "step_gain": "Steps of the first size that would learn as much as the last step.",
+    "max_steps": "Length of the run, in steps of its first size.",
+    "progress_steps": "Progress in steps of the first size. The run is complete at max_steps.",
     "committed_steps": "Steps in the ledger.",
     "remaining_seconds": "Estimated time that the remaining steps will take.",
+    "next_step_seconds": "Estimated time of the next step.",
     "target_replicas": "Replicas there should be.",
     "last_commit_timestamp_seconds": "When the latest step was committed; at first, when the run began or went on.",
     "coordinator_memory_bytes": "Memory of the coordinator.",
 }
 _TOTALS = {
     "tokens_total": "Training tokens.",
+    "examples_total": "Training examples; with sites, of each.",
     "directions_total": "Directions probed.",
     "data_parallel_bytes_total": "Bytes that data-parallel training would have sent for the same steps.",
     "nonfinite_directions_total": "Directions left out because a loss was not finite.",
@@ -112,6 +121,8 @@ class Exporter:
         self._functions = make(Gauge, "function_reward", "Mean of a reward function in the last step.", "function")
         self._samples = make(Gauge, "sample_reward", "Reward of a recent completion.", "rank", "completion")
         self._samples_updated = -_SAMPLE_INTERVAL
+        self._noise_scale = make(Gauge, "noise_scale_examples", "Batch with as much noise as signal.", "bound")
+        self._useful_replicas = make(Gauge, "useful_replicas", "Replicas that the run can use, by its noise.", "bound")
         self._replicas = make(Gauge, "replicas", "Replicas by state.", "state")
         self._lag = make(Gauge, "replica_lag_steps", "Committed steps a replica is not known to hold.", "replica")
         self._memory = make(Gauge, "replica_memory_bytes", "Memory of a replica, by kind.", "replica", "kind")
@@ -130,7 +141,8 @@ class Exporter:
         ):
             for value in values:
                 counter.labels(run, value)  # a counter that starts at 0 shows its first increase
-        self._set(max_steps=max_steps, committed_steps=0, last_commit_timestamp_seconds=time.time())
+        self._set(max_steps=max_steps, committed_steps=0, progress_steps=0)
+        self._set(last_commit_timestamp_seconds=time.time())
         self._gauges["coordinator_memory_bytes"].labels(run).set_function(lambda: psutil.Process().memory_info().rss)
 
     def update(self, members: Membership, state: State) -> None:
@@ -170,6 +182,20 @@ class Exporter:
     def estimated(self, remaining: float) -> None:
         """Record how many seconds the remaining steps will take."""
         self._set(remaining_seconds=remaining)
+
+    def expects_step(self, seconds: float) -> None:
+        """Record how long the next step should take. With a larger batch that is longer than the steps so far."""
+        self._set(next_step_seconds=seconds)
+
+    def advanced(self, progress: Progress) -> None:
+        """Record the run's progress and its noise scale, which has no series while it is not known."""
+        self._set(progress_steps=progress.completed)
+        bound = "at least" if progress.noise_is_lower_bound else "about"
+        values = {self._noise_scale: progress.noise_scale, self._useful_replicas: progress.useful_replicas}
+        for gauge, value in values.items():
+            gauge.clear()
+            if value is not None:
+                gauge.labels(self._run, bound).set(value)
 
     def begin(self, step: int) -> None:
         """Record that the run goes on from this step."""
@@ -240,6 +266,7 @@ class Exporter:
         self._set(committed_steps=record.step + 1, last_commit_timestamp_seconds=now)
         self._append_seconds.observe(split.commit)
         self._totals["tokens_total"].inc(row["tokens"])
+        self._totals["examples_total"].inc(row.get("batch_size", 0))
         self._totals["directions_total"].inc(row["directions"])
         self._totals["nonfinite_directions_total"].inc(row["nonfinite"])
         self._totals["outlier_passes_total"].inc(record.update.outliers)

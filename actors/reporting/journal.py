@@ -4,21 +4,26 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, fields, replace
 from typing import Any
 
 import numpy as np
 
-from actors.reporting._figures import Completions, Curve, Figures, Speed
+from actors.reporting._batch import Batch
+from actors.reporting._figures import RECENT, Completions, Curve, Figures, Speed
+from actors.reporting._noise import Noise
+from actors.reporting._price import Price
 from actors.reporting._privacy import Budget
 from actors.reporting.exporter import Exporter
-from actors.reporting.status import Progress, Split
+from actors.reporting.status import Progress, Split, with_batch_of
 from actors.reporting.trackers import Trackers
 from actors.storage.run_log import file_logger
 from zoray._core.evaluation import LOSS, CompletionReport, Evaluation, Metric
 from zoray._core.ledger.log import Ledger
 from zoray._core.methods.probes import StepUpdate
+from zoray._core.pace import pace_before
 from zoray._core.protocol.messages import Finish, StepRecord
 from zoray._core.runs import RunFolder
 from zoray._core.store.lock import Term
@@ -42,7 +47,8 @@ class Journal:
         private: Whether passes report the epsilon that is spent. Then no loss and no time of a step is recorded.
 
     Attributes:
-        ledger: The run's ledger, once it is open. A store may record its hash beside a digest.
+        ledger: The run's ledger, once it is open. It tells the progress at `begin` and `rewind`, and a store may record
+            its hash beside a digest.
     """
 
     def __init__(
@@ -61,7 +67,11 @@ class Journal:
         self._trackers = trackers
         self._curve = Curve()
         self._speed = Speed()
-        self._figures: list[Figures] = [Budget(folder)] if private else [Completions(functions), self._speed]
+        self._batch = Batch()
+        self._noise = Noise()
+        self._price = Price()
+        measured: list[Figures] = [Budget(folder)] if private else [Completions(functions), self._noise, self._speed]
+        self._figures = [self._batch, *measured, self._price]
         self._samples: dict[str, str] = {}
         self._is_takeover = False
         self._eval_digest = ""
@@ -90,7 +100,7 @@ class Journal:
 
         Args:
             metrics_url: Address at which Prometheus finds the run.
-            tokens: Number of training tokens in a step.
+            tokens: Number of training tokens in a step of the first size.
             weights, trainable: Numbers of the model's weights, and of those that are trained.
             eval_digest: Digest of the held-out data.
         """
@@ -116,10 +126,17 @@ class Journal:
         self.folder.forget("steps", step - 1)
         for table in ("evaluations", "digests"):  # those at `step` are of weights that stay
             self.folder.forget(table, step)
-        self._curve = Curve.of((int(row["step"]), row["loss"]) for row in self.folder.scan("steps"))
-        self.progress = replace(self.progress, step=step, curve=self._curve.points)
-        self._speed.rewind(self.folder.last("steps") or {})
+        recent: deque[dict[str, Any]] = deque(maxlen=RECENT)
+        self._curve = Curve.of(self._read_losses(recent))
+        last = recent[-1] if recent else {}
+        pace = None if self.ledger is None else pace_before(self.ledger, step)  # the table may lack its last rows
+        progress = replace(with_batch_of(self.progress, last), step=step, curve=self._curve.points)
+        self.progress = self._batch.rewind(step, pace, progress)
+        self._noise.rewind(recent)
+        self._price.rewind(pace)
+        self._speed.rewind(last)
         self.exporter.begin(step)
+        self.exporter.advanced(self.progress)
         self._trackers.begin(step)
 
     def say(self, text: str) -> None:
@@ -195,6 +212,12 @@ class Journal:
         for handler in self._log.handlers:
             handler.close()
 
+    def _read_losses(self, recent: deque[dict[str, Any]]) -> Iterator[tuple[int, float]]:
+        """Yield each step with its loss, and leave the last rows in `recent`. The table is read only once."""
+        for row in self.folder.scan("steps"):
+            recent.append(row)
+            yield int(row["step"]), row["loss"]
+
     def _evaluated(self, evaluation: Evaluation) -> None:
         self.progress = replace(self.progress, first=self.progress.first or evaluation, last=evaluation)
         self.exporter.evaluated(evaluation, self.progress.metric)
@@ -237,7 +260,11 @@ class Journal:
         row = self._step_row(record, update, split)
         for figures in self._figures:
             self.progress = figures.add(record, split, row, self.progress)
+            for text in figures.notes():
+                self.say(text)
             self.warn(*figures.warnings())
+        if self._speed.next_step_seconds is not None:
+            self.exporter.expects_step(self._speed.next_step_seconds)
         if self.progress.remaining is not None:
             self.exporter.estimated(self.progress.remaining)
         self.folder.append("steps", row | {name: text[:_SAMPLE_LENGTH] for name, text in self._samples.items()})
@@ -252,6 +279,7 @@ class Journal:
             replica_steps=self.progress.replica_steps + record.replicas,
             curve=self._curve.points,
         )
+        self.exporter.advanced(self.progress)
 
     def _warn_of_update(self, step: int, update: StepUpdate) -> None:
         if update.step_factor < self._step_factor:

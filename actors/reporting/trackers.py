@@ -42,6 +42,8 @@ _MEANS = {
     "train/gradient_noise_ratio": "gradient_noise",
     "train/step_factor": "step_factor",
     "train/nonfinite_directions": "nonfinite",
+    "train/batch_size": "batch_size",
+    "train/gain": "gain",
     "time/step_seconds": "seconds",
     "time/probe_seconds": "probe_seconds",
     "time/commit_seconds": "commit_seconds",
@@ -118,7 +120,10 @@ class Trackers:
         """Log the means of the steps since the last time."""
         if self._rows:
             values = {name: self._mean(column) for name, column in _MEANS.items()}
-            values["train/tokens_per_second"] = self._mean("tokens") / (self._mean("seconds") or math.nan)
+            seconds = self._mean("seconds") or math.nan
+            values["train/tokens_per_second"] = self._mean("tokens") / seconds
+            values["train/examples_per_second"] = self._mean("batch_size") / seconds
+            values |= _latest(self._rows[-1])
             columns = {column for row in self._rows for column in row if is_of_completions(column)}
             values |= {f"train/{column.replace(':', '.')}": self._mean(column) for column in columns}
             values |= {f"faults/{kind}": float(count) for kind, count in asdict(self._counters).items() if count}
@@ -198,6 +203,18 @@ class Trackers:
                 new_id = tracker.run.id if name == "wandb" else tracker.active_run.info.run_id
                 self._folder.store.write(id_file, new_id.encode())
         return tracker
+
+
+def _latest(row: Mapping[str, float]) -> dict[str, float]:
+    """Return the values of a row that are totals, or means already. A lower bound has a curve of its own."""
+    bound = "_at_least" if row.get("noise_is_lower_bound") else ""
+    names = {
+        "train/progress": "progress",
+        "train/examples": "examples",
+        f"train/noise_scale{bound}": "noise_scale",
+        f"cluster/useful_replicas{bound}": "useful_replicas",
+    }
+    return {name: float(row[column]) for name, column in names.items() if column in row}
 
 
 def installed(name: TrackerName) -> bool:

@@ -61,6 +61,8 @@ def job(state: str, namespace: str = "n") -> dict[str, str]:
 
 RAYJOB = 'kuberay_job_deployment_status{{namespace="n",name="{}",uid="u",deployment_status="{}"}}'
 JOB = 'kube_job_failed{{namespace="n",job_name="{}",condition="{}"}}'
+TEN_MINUTES = ("0+60x10 600+0x80", "0+60x90", "0+60x90", "0+1x10 10+0x80")
+"""Arguments of `stalled` for a run with steps of a second, whose last commit is in the tenth minute."""
 
 CASES = (
     Case("ZorayRunFailed", False, 9, failed("_")),
@@ -87,6 +89,12 @@ CASES = (
     # A step a second until the tenth minute, then none.
     Case("ZorayRunStalled", True, 30, stalled("0+60x10 600+0x80", "0+60x90", "0+60x90", "0+1x10 10+0x80")),
     Case("ZorayRunStalled", False, 20, stalled("0+60x10 600+0x80", "0+60x90", "0+60x90", "0+1x10 10+0x80")),
+    # A grown batch has completed the run in ten steps; a shrunken one has not in as many as max_steps.
+    Case("ZorayRunStalled", False, 30, stalled(*TEN_MINUTES) | {"zoray_progress_steps": "0+10x10 100+0x80"}),
+    Case("ZorayRunStalled", True, 30, stalled(*TEN_MINUTES, "10+0x90") | {"zoray_progress_steps": "5+0x90"}),
+    # The schedule makes the next step 200 times as long as those so far.
+    Case("ZorayRunStalled", False, 30, stalled(*TEN_MINUTES) | {"zoray_next_step_seconds": "200+0x90"}),
+    Case("ZorayRunStalled", True, 50, stalled(*TEN_MINUTES) | {"zoray_next_step_seconds": "200+0x90"}),
     # Never a step: there is no mean to compare with, and the first one has an hour.
     Case("ZorayRunStalled", False, 50, stalled("0+0x90", "0+0x90", "0+0x90", "0+0x90")),
     Case("ZorayRunStalled", True, 70, stalled("0+0x90", "0+0x90", "0+0x90", "0+0x90")),

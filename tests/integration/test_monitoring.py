@@ -102,7 +102,8 @@ def test_every_panel_has_data_of_a_live_run_and_its_failure_raises_an_alert(
 ) -> None:
     monkeypatch.setattr("actors.reporting.exporter._REPLICA_INTERVAL", 0.0)
     prompts = task(inputs, "variety")
-    keys = KEYS if kind == "backprop" else {"task": {**prompts, "eval": prompts["prompts"]}}
+    grows = kind == "backprop"
+    keys = KEYS | {"batch_size": {0: 8, 2: 12}} if grows else {"task": {**prompts, "eval": prompts["prompts"]}}
     if kind == "policy gradients":
         keys |= POLICY
     config = inputs.config(
@@ -115,8 +116,10 @@ def test_every_panel_has_data_of_a_live_run_and_its_failure_raises_an_alert(
         coordinator.fleet.ask_for_reports()
         await asyncio.to_thread(wait_for, monitored, f'zoray_committed_steps{{run="a"}} >= {record.step}')
         if record.step >= 3:
-            missing[:] = await asyncio.to_thread(unanswered, monitored, "a", "5m", rewards=kind != "backprop")
+            missing[:] = await asyncio.to_thread(unanswered, monitored, "a", "5m", rewards=not grows, noise=grows)
         if not missing:
+            has_grown = await asyncio.to_thread(monitored.now, "zoray_progress_steps > zoray_committed_steps")
+            assert bool(has_grown) == grows
             assert await asyncio.to_thread(monitored.now, FAILED) == []
             raise OSError(errno.ENOSPC, "No space left on device")
 
