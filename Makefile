@@ -132,7 +132,7 @@ format: .venv/.stamp ## let ruff fix what it can
 
 bench: .venv/.stamp ## measure the figures of benchmarks/RESULTS.md that need no data set
 	for name in spsa cluster checks throughput; do $(BIN)/python -m benchmarks.$$name || exit 1; done
-	$(BIN)/python -m benchmarks.elastic takeover liar shards
+	$(BIN)/python -m benchmarks.elastic picture takeover liar shards
 
 docs: .venv/.stamp ## write the generated pages (configuration, CLI, API), and build the manual in site/
 	$(BIN)/python -m docs.generate

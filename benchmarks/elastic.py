@@ -1,12 +1,14 @@
 """Disturb runs on several raylets, and compare their ledgers with an undisturbed run's, byte for byte.
 
-    python -m benchmarks.elastic takeover   # scaling and kills, timed; writes docs/elastic.svg. Needs an idle machine
+    python -m benchmarks.elastic picture    # a batch that follows the replicas; writes docs/elastic.svg. Needs 4 GiB
+    python -m benchmarks.elastic takeover   # scaling and kills, timed. This and `picture` need an idle machine
     python -m benchmarks.elastic pause      # the cheapest part of that: a coordinator is killed three times
     python -m benchmarks.elastic liar       # one of four replicas negates its slopes
     python -m benchmarks.elastic shards     # four shards on two machines, with both estimators
     python -m benchmarks.elastic soak       # half an hour of random kills and freezes
 
-Each part adds its rows to the section `elastic` of RESULTS.md. The runs are those of benchmarks/elastic.yaml.
+Each part adds its rows to the section `elastic` of RESULTS.md. The runs are those of benchmarks/elastic.yaml, but for
+the picture: eight replicas on a few cores must sleep in place of computing, so it has the small model of the tests.
 """
 
 from __future__ import annotations
@@ -27,11 +29,12 @@ import psutil
 import ray
 
 from actors.worker.yielding import serving_request
+from benchmarks.bucket import SLOW_LOSS
 from benchmarks.commands import ROOT, rows, zoray
 from benchmarks.common import Row, small_run, write_section
 from benchmarks.liar import corrupt
 from benchmarks.raylets import Job, Raylets
-from benchmarks.timeline import draw
+from benchmarks.timeline import draw, speeds
 from launch.control import Run
 from zoray._core.ledger.log import Ledger
 
@@ -97,6 +100,57 @@ def pause(folder: Path) -> Iterator[Row]:
     yield longest_pause(rows(job.path), kills, "coordinator killed", 3)
 
 
+def picture(folder: Path) -> Iterator[Row]:
+    """Scale a run with `grow: replicas` up, kill a machine and the coordinator, and scale it down."""
+    (folder / "slow.py").write_text(SLOW_LOSS)
+    keys = [*small_run(folder), "estimator=backprop", "optimizer=adamw", "trainable={lora: {r: 2}}"]
+    keys += ["loss=slow:Slow", f"task.functions_dir={folder}", "max_steps=100000", "lr_scheduler_type=constant"]
+    keys += ["batch_size=8", "per_pass_batch_size=4", "grow=replicas", "replicas=2"]
+    happened: list[tuple[float, str]] = []
+
+    def note(event: str) -> None:
+        happened.append((time.time(), event))
+
+    def work_with(replicas: int, steps: int) -> None:
+        job.until(lambda: len(job.active()) == replicas)
+        job.go_on(steps)
+
+    with Raylets() as cluster:
+        cluster.add(cpus=6)
+        job = Job(folder, "picture", keys)
+        work_with(2, steps=1)
+        doomed = cluster.add(cpus=2)
+        job.go_on(5)
+        note("scale to 8")
+        Run(str(job.path)).scale(8)
+        work_with(8, steps=8)
+        note("kill a machine")
+        cluster.kill(doomed)
+        work_with(6, steps=2)
+        note("add a machine")
+        cluster.add(cpus=2)
+        work_with(8, steps=6)
+        note("kill the coordinator")
+        psutil.Process(job.coordinator).kill()
+        job.go_on(7)
+        note("scale to 4")
+        Run(str(job.path)).scale(4)
+        work_with(4, steps=7)
+        job.stop()
+    steps = rows(job.path)
+    caption = "grow: replicas, on one machine. The model is tiny, and each pass of 4 examples sleeps for 2 s."
+    draw(steps, happened, ROOT / "docs" / "elastic.svg", caption)
+
+    def usual_speed(replicas: int) -> float:
+        pairs = zip(steps[1:], speeds(steps), strict=True)
+        return statistics.median(speed for row, speed in pairs if row["replicas"] == replicas)
+
+    ratio = usual_speed(8) / usual_speed(2)
+    yield Row(
+        "`grow: replicas`, passes that sleep: examples a second, 8 replicas / 2", f"{ratio:.1f}", "reported", None
+    )
+
+
 def takeover(folder: Path) -> Iterator[Row]:
     """Kill and freeze coordinators, the machine of one, and a replica."""
     keys = settings(folder)
@@ -133,7 +187,6 @@ def takeover(folder: Path) -> Iterator[Row]:
         job.go_on(8)
         job.stop()
     steps = rows(job.path)
-    draw(steps, happened, ROOT / "docs" / "elastic.svg")
     times = {event: [at for at, kind in happened if kind == event] for _, event in happened}
     yield Row("a step of two replicas", f"{usual_step(steps):.1f} s", "reported", None)
     yield longest_pause(steps, times["kill coordinator"], "coordinator killed", 3)
@@ -259,7 +312,7 @@ def strike(cluster: Raylets, job: Job, chance: random.Random) -> str:
 
 def main() -> None:
     """Run some parts."""
-    parts = {part.__name__: part for part in (takeover, pause, liar, shards, soak)}
+    parts = {part.__name__: part for part in (picture, takeover, pause, liar, shards, soak)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="+", choices=parts)
     parser.add_argument("--keep", type=Path, help="a folder for the runs; by default they are deleted")
