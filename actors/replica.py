@@ -28,6 +28,7 @@ from zoray._core.identity import check_optimizer, identify, ledger_header
 from zoray._core.ledger.header import Header
 from zoray._core.memory_plan import check_vllm_share, shortage_error
 from zoray._core.pace import Extent
+from zoray._core.protocol.assign import AT_STOP
 from zoray._core.protocol.messages import DigestValue, Failed, Item, Kind, Payload, Reply
 from zoray._core.protocol.wire import decode_request, encode_reply, extent_of, missing_commits
 from zoray._core.recipe import make_recipe
@@ -334,6 +335,8 @@ class ReplicaActor:
             return DigestValue(self._uploads.save(is_last))
         if is_last and self._uploads is not None:
             self._uploads.finish()
+        if is_last or item.part == AT_STOP:
+            self._redaction.clean_up()
         return DigestValue(self.replica.digest())
 
     def _evaluate(self, number: int) -> Evaluation:

@@ -28,6 +28,7 @@ from launch.watching.status import show_summary
 from zoray._core.config.load import RunFile
 from zoray._core.files import expanded
 from zoray._core.models.source import needs_download, pin_revision
+from zoray._core.pace import pace_before, progress_at
 from zoray._core.recipe import make_recipe
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig
@@ -119,9 +120,10 @@ def continue_run(
             for text in ledger.warnings:
                 plain_console(stderr=True).print(f"warning: {text}")
             step = ledger.next_step
-        check_length(config, step)
+            pace = pace_before(ledger)
+        check_length(config, step, pace)
         summary = summarize(folder)
-        if summary.state == "done" and (summary.step or 0) >= config.max_steps:
+        if summary.state == "done" and progress_at(step, pace) >= config.max_steps:
             remove_start_error(folder)
             show_summary(summary, f"{folder.name} is finished: {summary.text}")
             return
