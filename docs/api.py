@@ -20,6 +20,7 @@ _PAGE = {
         "zoray.AdamW": "",
         "zoray.Muon": "",
         "zoray.Commit": "*",
+        "zoray.Pace": "*",
     },
     "Single probes and commits": {
         "zoray.Replica": "probe run_pass run_self_check adopt_self_check losses center_loss sketcher loss_function "

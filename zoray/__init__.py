@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from zoray._core.gradients.losses import Loss as Loss
     from zoray._core.gradients.losses import PassLoss as PassLoss
     from zoray._core.ledger.commits import Commit as Commit
+    from zoray._core.ledger.commits import Pace as Pace
     from zoray._core.ledger.log import Ledger as Ledger
     from zoray._core.methods.probes import ProbeResult as ProbeResult
     from zoray._core.methods.probes import commit as commit
@@ -41,6 +42,7 @@ _HOMES = {
     "Loss": "zoray._core.gradients.losses:Loss",
     "Metric": "zoray._core.evaluation:Metric",
     "Muon": "zoray._core.optimizers.muon:Muon",
+    "Pace": "zoray._core.ledger.commits:Pace",
     "PassLoss": "zoray._core.gradients.losses:PassLoss",
     "ProbeResult": "zoray._core.methods.probes:ProbeResult",
     "Replica": "zoray._core.replica:Replica",

@@ -48,11 +48,14 @@ def log(
     parquet: Annotated[Path | None, typer.Option(help="Write a Parquet file.")] = None,
     last: Annotated[int | None, typer.Option(min=1, help="Number of steps to show, from the end.")] = None,
     output_dir: Runs = "runs",
+    schedule: Annotated[
+        bool, typer.Option("--schedule", help="Only the schedule of batch sizes that gives the same weights again.")
+    ] = False,
 ) -> None:
     """Show the steps in a run's ledger."""
     import launch.watching.log
 
-    launch.watching.log.log(run, as_json, parquet, last, output_dir)
+    launch.watching.log.log(run, as_json, parquet, last, output_dir, schedule)
 
 
 def plot(

@@ -7,6 +7,9 @@ from collections.abc import Sequence
 from launch.results.stored import base_replica, open_run
 from launch.terminal.console import plain_console
 from zoray._core.identity import check_base
+from zoray._core.ledger.commits import Commit
+from zoray._core.pace import Pacing
+from zoray._core.pace_history import PaceCheck
 from zoray._core.runs import RunFolder
 from zoray.errors import LedgerError, NumericsError
 
@@ -14,8 +17,10 @@ from zoray.errors import LedgerError, NumericsError
 def verify(run: str, output_dir: str, overrides: Sequence[str] = ()) -> None:
     """Check all hashes, then replay from the base model, without snapshots, to every recorded digest.
 
+    If the batch has changed, each step's size, examples and progress must also follow from the step before.
+
     Raises:
-        LedgerError: The ledger is damaged, belongs to another model, or has lost its last commits.
+        LedgerError: The ledger is damaged, belongs to another model, has a wrong pace, or has lost its last commits.
         NumericsError: Replay gives other weights than the replicas had.
         RunError: There is no such run.
     """
@@ -27,9 +32,12 @@ def verify(run: str, output_dir: str, overrides: Sequence[str] = ()) -> None:
     console.print(f"all hashes of {end} commits are right; replaying them")
     replica = base_replica(folder, config, ledger)
     check_base(ledger.header, replica, str(ledger.path))
+    may_be_lengthened = "max_steps" not in ledger.header["mathematics"]
+    paces = PaceCheck(Pacing.of(config), len(config.sites or ()) or 1, may_be_lengthened)
     wrong_steps = []
     for step in [*sorted(step for step in recorded if step < end), end]:
         for commits in ledger.chunks(replica.step, step):
+            _check_paces(paces, commits, str(ledger.path))
             replica.apply(commits)
         digest = f"{replica.digest():016x}"
         if step not in recorded:
@@ -52,4 +60,14 @@ def verify(run: str, output_dir: str, overrides: Sequence[str] = ()) -> None:
             where=str(ledger.path),
             advice=f"restore the file from a copy, or compute them again with `zoray resume {folder.reference}`",
         )
+    if paces.last is not None:
+        examples = f"{paces.last.examples:,} examples"
+        console.print(f"the sizes of all steps fit their progress, and none of {examples} was skipped or repeated")
     console.print("verified" if recorded else "the ledger is whole; no digest was recorded to compare the weights with")
+
+
+def _check_paces(paces: PaceCheck, commits: Sequence[Commit], where: str) -> None:
+    for commit in commits:
+        if defect := paces.defect(commit):
+            advice = "restore the ledger and config.yaml from a copy; if neither was changed, report this"
+            raise LedgerError(f"Step {commit.step} {defect}.", where=where, advice=advice)

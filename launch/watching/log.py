@@ -14,30 +14,49 @@ from rich.table import Table
 from launch.summary import in_progress, to_json
 from launch.terminal.console import plain_console
 from zoray._core.codecs.slopes import commit_integers
+from zoray._core.ledger.commits import Commit
+from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import Ledger
+from zoray._core.pace import pace_before
 from zoray._core.runs import RunFolder
 from zoray._core.sites import site_columns
-from zoray.errors import RunError
+from zoray.errors import ConfigError, RunError
 
 _SHOWN = ("step", "loss", "learning_rate", "gradient_rms", "norm", "seconds")
+_SHOWN_OF_PACE = ("size", "progress")
 _METRICS = ("learning_rate", "gradient_rms", "seconds")
 _ROWS_AT_ONCE = 256
 _TERMS_AT_ONCE = 1 << 24
 
 
-def log(run: str, as_json: bool, parquet: Path | None, last: int | None, output_dir: str) -> None:
+def log(
+    run: str, as_json: bool, parquet: Path | None, last: int | None, output_dir: str, schedule: bool = False
+) -> None:
     """Show the commits of a run, with the metrics of their steps if there are any.
 
-    Neither the model nor the data nor config.yaml are needed.
+    Neither the model nor the data are needed, and config.yaml only for `schedule`.
+
+    Args:
+        schedule: Whether to show the schedule of the steps' sizes instead.
 
     Raises:
+        ConfigError: The options do not go together.
         RunError: There is no such run, or the Parquet file cannot be written.
         LedgerError: Its ledger is damaged.
     """
+    if schedule and (parquet is not None or last is not None):
+        what = "--parquet and --last are for the table of steps, and a schedule covers the whole run."
+        raise ConfigError(what, where="--schedule", advice="leave them out")
     folder = RunFolder.find(run, output_dir)
     console = plain_console()
     ledger = open_ledger(folder)
-    rows = _rows(ledger, max(0, ledger.next_step - last) if last else 0, folder)
+    if schedule:
+        from launch.watching._schedule import show_schedule
+
+        show_schedule(folder, ledger, as_json)
+        return
+    has_paces = pace_before(ledger) is not None
+    rows = _rows(ledger, max(0, ledger.next_step - last) if last else 0, folder, has_paces)
     if parquet is not None:
         console.print(f"{_write_parquet(rows, parquet)} commits: {parquet}")
     elif as_json:
@@ -45,9 +64,10 @@ def log(run: str, as_json: bool, parquet: Path | None, last: int | None, output_
             print(to_json({**row, "coefficients": row["coefficients"].tolist()}))
     else:
         lists = site_columns(ledger.header)
-        table = Table(*_SHOWN, "hash", *lists, box=None, pad_edge=False)
+        shown = _SHOWN + _SHOWN_OF_PACE if has_paces else _SHOWN
+        table = Table(*shown, "hash", *lists, box=None, pad_edge=False)
         for row in rows:
-            numbers = (_cell(row[name]) for name in _SHOWN)
+            numbers = (_cell(row[name]) for name in shown)
             table.add_row(*numbers, row["hash"][:12], *(" ".join(row[name]) for name in lists))
         console.print(table)
 
@@ -68,8 +88,8 @@ def open_ledger(folder: RunFolder, quick: bool = True) -> Ledger:
     return ledger
 
 
-def _rows(ledger: Ledger, start: int, folder: RunFolder) -> Iterator[dict[str, Any]]:
-    """Yield the row of each commit from `start` on."""
+def _rows(ledger: Ledger, start: int, folder: RunFolder, has_paces: bool) -> Iterator[dict[str, Any]]:
+    """Yield the row of each commit from `start` on. All rows have the same columns."""
     lists = site_columns(ledger.header)
     metrics = {int(row["step"]): row for row in folder.rows("steps")}
     is_private = "privacy.epsilon" in ledger.header.get("mathematics", {})
@@ -77,6 +97,7 @@ def _rows(ledger: Ledger, start: int, folder: RunFolder) -> Iterator[dict[str, A
         coefficients = commit_integers(commit)
         yield {
             "step": commit.step,
+            **(_pace_columns(commit, ledger.header) if has_paces else {}),
             "loss": math.nan if is_private else commit.loss,
             "eta": commit.eta,
             **commit.columns(),
@@ -89,6 +110,17 @@ def _rows(ledger: Ledger, start: int, folder: RunFolder) -> Iterator[dict[str, A
             "coefficients": coefficients,
             "hash": commit.hash.hex(),
         }
+
+
+def _pace_columns(commit: Commit, header: Header) -> dict[str, float]:
+    """Return a step's size, its gain and the progress after it, also if the batch has changed only later."""
+    if commit.pace is not None:
+        return {"size": commit.pace.size, "gain": commit.pace.gain, "progress": commit.pace.progress}
+    size = len(commit.coefficients)
+    if commit.sketches or commit.slopes:
+        sizes = header["mathematics"]["batch_size"]
+        size = sizes["0"] if isinstance(sizes, dict) else sizes
+    return {"size": size, "gain": 1.0, "progress": commit.step + 1.0}
 
 
 def _write_parquet(rows: Iterator[dict[str, Any]], path: Path) -> int:
