@@ -6,7 +6,9 @@ from dataclasses import dataclass
 
 import pydantic_core
 
+from actors.reporting.status import Progress, position, with_batch_of
 from zoray._core.evaluation import LOSS, Metric
+from zoray._core.pace import pace_before
 from zoray._core.runs import RunFolder, StorageError
 from zoray.errors import ZorayError
 
@@ -19,13 +21,16 @@ class Summary:
         name, path, reference: Name and path of its folder, and what to call it in a command.
         state: "starting", "running", or its end: "done", "stopped", "failed", "numerics", "storage". It is "lost" if
             its job was killed, and "damaged" if its folder cannot be used as it is.
-        step, max_steps: Numbers of the committed steps and of the steps of the whole run, or None if unknown.
+        step, max_steps: Number of committed steps, and the run's length in steps of the first size; None if unknown.
         loss, metric: Loss of the last step, and what it stands for.
         held_out_loss, held_out_accuracy, held_out_step: Figures of the last evaluation.
         text: How it ended, or what is damaged.
         adapter_only: Whether only an adapter can be exported, because an external engine has the base model.
         goodput: Share of the replicas' time that went into committed passes, if the run has recorded it.
         epsilon: Privacy budget that a private run has spent.
+        done: Progress in steps of the first size, at most `max_steps`. None if the batch has never changed.
+        batch_size, passes, examples_per_second, noise_scale, useful_replicas, noise_is_lower_bound, sites: Those of
+            the last step, as in `actors.reporting.status.Progress`.
     """
 
     name: str
@@ -43,6 +48,19 @@ class Summary:
     goodput: float | None = None
     held_out_step: int | None = None
     epsilon: float | None = None
+    done: float | None = None
+    batch_size: int = 0
+    passes: int = 0
+    examples_per_second: float = 0.0
+    noise_scale: float | None = None
+    useful_replicas: int | None = None
+    noise_is_lower_bound: bool = False
+    sites: int = 0
+
+
+def stored_position(step: int | None, done: float | None, max_steps: int | None) -> str:
+    """Say how far a run is, from the fields of its `Summary`. The length of a damaged run may be unknown."""
+    return position(step or 0, done, max_steps) if max_steps else f"{step}/?"
 
 
 def in_progress(folder: RunFolder) -> bool:
@@ -67,6 +85,7 @@ def summarize(folder: RunFolder) -> Summary:
             text = "it ended before its first step; remove its folder, and start it anew"
     last = folder.last("steps") or {}
     step = last.get("step", -1) + 1
+    done = None if last.get("progress", step) == step else last["progress"]
     try:
         config = folder.config()
         max_steps = config.max_steps
@@ -75,12 +94,15 @@ def summarize(folder: RunFolder) -> Summary:
         if not alive and folder.store.has_ledger():
             with folder.store.open_ledger(quick=True) as ledger:
                 step = ledger.next_step
+                pace = pace_before(ledger)
+            done = pace.progress if pace else None
     except StorageError:
         raise  # an outage says nothing about the run
     except ZorayError as error:
         state = "damaged"
         text = error.what.rstrip(".") + (f" ({error.where})" if error.where else "")
     evaluation = folder.last("evaluations") or {}
+    batch = with_batch_of(Progress(step, max_steps or 0), last)
     return Summary(
         name=folder.name,
         path=folder.address,
@@ -97,6 +119,14 @@ def summarize(folder: RunFolder) -> Summary:
         adapter_only=adapter_only,
         goodput=last.get("goodput"),
         epsilon=last.get("epsilon"),
+        done=min(done, max_steps) if done and max_steps else done,
+        batch_size=batch.batch_size,
+        passes=batch.passes,
+        examples_per_second=batch.examples_per_second,
+        noise_scale=batch.noise_scale,
+        useful_replicas=batch.useful_replicas,
+        noise_is_lower_bound=batch.noise_is_lower_bound,
+        sites=batch.sites,
     )
 
 

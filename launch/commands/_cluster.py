@@ -79,7 +79,8 @@ def render(
     service_account: shared.ServiceAccount = None,
     image_pull_secret: shared.PullSecret = None,
     max_replicas: Annotated[
-        int | None, typer.Option(min=1, help="Up to how many replicas `zoray scale` gets pods; by default `replicas`.")
+        int | None,
+        typer.Option(min=1, help="Most replicas that get pods; by default `replicas`, and more if the batch grows."),
     ] = None,
 ) -> None:
     """Print a run as Kubernetes objects, by default a RayJob for KubeRay. Pipe them into `kubectl apply -f -`."""

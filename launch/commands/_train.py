@@ -65,13 +65,22 @@ def scale(
     ] = None,
     output_dir: Runs = "runs",
     address: Address = None,
+    grow: Annotated[
+        bool | None,
+        typer.Option(
+            "--grow/--no-grow",
+            help="Whether the batch follows the replicas from now on, so that all have work. By default as before.",
+        ),
+    ] = None,
 ) -> None:
-    """Change the number of replicas while a run goes on. Its result stays the same."""
+    """Change the number of replicas while a run goes on. Its result stays the same, unless its batch grows."""
     words = ["--memory", memory] if memory else []
+    if grow is not None:
+        words.append("--grow" if grow else "--no-grow")
     if not on_cluster(address, output_dir, "scale", run, str(replicas), *words):
         import launch.watching.status
 
-        launch.watching.status.scale(run, replicas, output_dir, memory)
+        launch.watching.status.scale(run, replicas, output_dir, memory, grow)
 
 
 def stop(run: Run, output_dir: Runs = "runs", address: Address = None) -> None:

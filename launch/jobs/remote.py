@@ -7,9 +7,11 @@ import re
 import shlex
 import sys
 
+from actors.reporting.status import position
 from launch._status import show_starting, show_status
 from launch.jobs._live_status import fetch
 from launch.jobs.job_client import ENDED, Job, JobServer
+from launch.summary import stored_position
 from zoray.errors import ResourceError
 
 _JOB_STATES = {"starting": "running", "done": "succeeded", "numerics": "failed", "storage": "failed"}
@@ -19,7 +21,7 @@ _COMMAND = re.compile(r"`(zoray (\w+) [^`]+)`|^  (zoray (\w+) .+)$", re.MULTILIN
 """A command that a message advises: in backticks, or indented on a line of its own."""
 
 _WITH_ADDRESS = ("resume", "stop", "scale", "status", "watch", "logs")
-_ON_THE_HEAD = ("export", "eval", "verify", "migrate")
+_ON_THE_HEAD = ("export", "eval", "verify", "migrate", "log")
 
 
 def logs(run: str, address: str | None, follow: bool = False) -> None:
@@ -98,7 +100,8 @@ def _latest_activity(server: JobServer, job: Job) -> str:
     """Return what a job's run is doing, or else its last line of progress or error."""
     status = fetch(server, job)
     if status is not None and status.progress.activity != "training":
-        return f"step {status.progress.step}/{status.progress.max_steps}  {status.progress.activity}"
+        progress = status.progress
+        return f"step {position(progress.step, progress.done, progress.max_steps)}  {progress.activity}"
     output = server.output(job["submission_id"])
     lines = [line for line in output if line.startswith(("step ", "error: ", "stopped "))] or output
     if lines:
@@ -114,7 +117,7 @@ def _stored_runs(server: JobServer, output_dir: str) -> dict[str, dict[str, str]
     rows = {}
     # Libraries may print warnings before and after the line of JSON.
     for run in json.loads(next(line for line in output.splitlines() if line.startswith(("[{", "[]")))):
-        steps = f"step {run['step']}/{run['max_steps'] or '?'}"
+        steps = f"step {stored_position(run['step'], run.get('done'), run['max_steps'])}"
         text = f"{steps}  {run['text']}" if run["text"] else steps
         rows[run["name"]] = {"name": run["name"], "state": _JOB_STATES.get(run["state"], run["state"]), "text": text}
     return rows

@@ -25,6 +25,7 @@ from zoray._core.data.prompting import for_request, own_template, with_stops
 from zoray._core.engines.vllm_server import VllmServer
 from zoray._core.ledger.header import Prompting
 from zoray._core.models.source import load_tokenizer
+from zoray._core.pace import pace_before, progress_at
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import EngineKeys
 from zoray._core.trainables.adapter_files import save_adapter
@@ -54,7 +55,7 @@ class Served:
         if self._generates and (config.task.architecture != "causal" or config.trainable_rule.is_linear_probe):
             advice = "`zoray export` writes it as a model for other servers"
             raise RunError("This run's model is a classifier, and generates no text.", where=run, advice=advice)
-        is_finished = ledger.next_step >= config.max_steps
+        is_finished = progress_at(ledger.next_step, pace_before(ledger)) >= config.max_steps
         self._fixed_step = step_to_load(self._folder, config, ledger.next_step) if is_finished else None
         self._replica = restore(self._folder, config, ledger, self._fixed_step)
         self.name = self._folder.name

@@ -50,6 +50,7 @@ def plot(run: str, to: Path | None, output_dir: str) -> None:
         _draw_epsilon(axes[1, 1], steps)
     else:
         _draw_time(axes[1, 1], steps)
+    _draw_batch(axes[1, 1], steps)
     figure.suptitle(f"{folder.name}: {steps[-1]['step'] + 1} steps", fontweight="bold")
     path = to or Path(local_or(folder.store.locate("plot.png"), f"{folder.name}.png"))
     try:
@@ -109,6 +110,17 @@ def _draw_evaluations(axis: Any, rows: list[dict[str, Any]], metric: str) -> Non
         share = [100 * row["correct"] / row["count"] for row in rows]
         twin.plot(x, share, color="#f58518", linestyle="--", marker="s", markersize=3)
         twin.set_ylabel("accuracy, % (dashed)", color="#f58518")
+        twin.tick_params(axis="y", colors="#f58518")
+
+
+def _draw_batch(axis: Any, rows: list[dict[str, Any]]) -> None:
+    """Draw the batch, if it has changed. It explains a jump in the steps' time and in the noise of the other curves."""
+    sizes = {row["step"]: row["batch_size"] for row in rows if "batch_size" in row}
+    if len(set(sizes.values())) > 1:
+        twin = axis.twinx()
+        twin.step(list(sizes), list(sizes.values()), where="post", color="#f58518", linestyle="--")
+        twin.set_ylim(0, 1.3 * max(sizes.values()))
+        twin.set_ylabel("examples per step (dashed)", color="#f58518")
         twin.tick_params(axis="y", colors="#f58518")
 
 

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-import os
+import math
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from rich.table import Table
 
+from actors.reporting.status import Progress, with_batch_of
 from launch._status import show_starting, show_status
 from launch.control import Run
 from launch.runtime._scheduled import how_to_continue, job_of
-from launch.summary import Summary, in_progress, summarize, to_json
+from launch.summary import Summary, in_progress, stored_position, summarize, to_json
 from launch.terminal._best_step import better_than_last
 from launch.terminal.console import plain_console
 from launch.terminal.display import Display
 from launch.terminal.outcome import outcome
+from launch.terminal.view import batch_facts
 from launch.watching._start_error import explaining_absence, read_start_error
 from zoray._core.runs import RunFolder
 from zoray.errors import ResourceError, RunError
@@ -42,7 +44,7 @@ def listing(as_json: bool, output_dir: str) -> None:
             held_out = f"{run.held_out_accuracy:.1%} right"
         if run.held_out_step not in (None, run.step):
             held_out += f" at step {run.held_out_step}"
-        table.add_row(run.name, run.state, f"{run.step}/{run.max_steps or '?'}", loss, held_out, reason)
+        table.add_row(run.name, run.state, stored_position(run.step, run.done, run.max_steps), loss, held_out, reason)
     plain_console().print(table)
 
 
@@ -81,14 +83,26 @@ def show_summary(summary: Summary, end: str | None = None, folder: RunFolder | N
     if summary.state != "damaged":
         for text in outcome(folder, summary.step or 0, summary.metric):
             console.print(text)
+        for label, text in batch_facts(with_batch_of(Progress(0, 0), folder.last("steps") or {})):
+            console.print(f"{label}: {text}")
     if summary.epsilon is not None:
         console.print(f"privacy: epsilon {summary.epsilon:g} is spent")
     if summary.goodput is not None:
         console.print(f"goodput: {summary.goodput:.1%} of the replicas' time went into committed passes")
-    left = max(0, (summary.max_steps or 0) - (summary.step or 0))
-    console.print(end or f"{summary.name}: {summary.text}" + (f"; {left} steps are left" if left else ""))
+    console.print(end or f"{summary.name}: {summary.text}{_what_is_left(summary)}")
     for command in next_commands(summary, folder):
         console.print(f"  {command}")
+
+
+def _what_is_left(summary: Summary) -> str:
+    """Return the end of a sentence about a run. Once its batch has changed, the number of its steps is not known."""
+    length = summary.max_steps or 0
+    left = length - ((summary.step or 0) if summary.done is None else summary.done)
+    if left <= 0:
+        return ""
+    if summary.done is None:
+        return f"; {left} steps are left"
+    return f"; {math.ceil(100 * left / length)}% of the run is left"
 
 
 def next_commands(summary: Summary, folder: RunFolder | None = None) -> list[str]:
@@ -143,28 +157,17 @@ def show_until_end(run: Run, display: Display, signals: Sequence[Callable[[], ob
         time.sleep(_POLL_SECONDS)
 
 
-def scale(run: str, replicas: int, output_dir: str, memory: str | None = None) -> None:
-    """Change how many replicas a run should have, and the memory of those that are started from now on.
+def scale(run: str, replicas: int, output_dir: str, memory: str | None = None, grow: bool | None = None) -> None:
+    """Change how many replicas a run should have, the memory of new ones, and whether the batch follows them.
 
     Raises:
         RunError, ResourceError, ConfigError: As in `launch.control.Run.scale`.
     """
+    from launch.watching._scale import report_scaling, requested
+
     control = Run(run, output_dir)
-    before = control.scale(replicas, memory)
-    config = control.folder.config()
-    earlier = f" at each site, {before.target // len(config.sites)}" if config.sites else f", {before.target}"
-    plain_console().print(f"{before.run}: {replicas} replicas wanted{earlier} before")
-    warn = plain_console(stderr=True).print
-    if replicas > len(config.passes):
-        advice = f"in a new run, {config.plan.more_passes}"
-        warn(f"warning: at most {len(config.passes)} of {replicas} replicas work at a time, one on each pass; {advice}")
-    limit = os.environ.get("ZORAY_MAX_REPLICAS", "")
-    if limit.isdecimal() and replicas > int(limit):
-        warn(
-            f"warning: this cluster began with pods for at most {limit} replicas. Unless you have done so, raise "
-            "`maxReplicas` with `kubectl edit raycluster`; for the clusters of later retries and suspensions, also "
-            f"apply the run again with `--max-replicas {replicas}`"
-        )
+    before = control.scale(replicas, memory, grow)
+    report_scaling(control.folder, requested(control.folder, memory, grow), before, replicas)
 
 
 def stop(run: str, output_dir: str) -> None:
