@@ -49,12 +49,13 @@ def configure(data: Path, folder: Path, overrides: Sequence[str]) -> RunConfig:
 def without_privacy(run: LocalRun) -> float:
     """Train the run's probe anew with torch's AdamW, and return its accuracy in percent."""
     config = run.config
-    (curator,) = run.batches.of_pass(0, 0)
     weight = run.model.core.weight
     weight.data.zero_()
     optimizer = torch.optim.AdamW([weight], weight_decay=0.0)
     for step in range(config.max_steps):
-        batch = join_batches([curator._example(row) for row in run.task.of_step(config.seed, step, config.batch_size)])
+        batch = join_batches(
+            [run.batches.example(row) for row in run.task.of_step(config.seed, step, config.batch_size)]
+        )
         optimizer.param_groups[0]["lr"] = config.rate_at(step)
         optimizer.zero_grad()
         torch.nn.functional.cross_entropy(run.model(batch["hidden"], batch["logits"]), batch["labels"]).backward()
@@ -71,12 +72,11 @@ def measure(data: Path, overrides: Sequence[str]) -> list[Row]:
         with TemporaryDirectory() as folder:
             started = time.process_time()
             run = LocalRun(configure(data, Path(folder), overrides))
-            (curator,) = run.batches.of_pass(0, 0)
-            curator._features = features
+            run.batches._training = features
             list(run.steps())
             seconds.append(time.process_time() - started)
             accuracies.append(100 * run.evaluate().accuracy)
-            terms = curator.budget.terms
+            terms = run.worker.recipe.estimator.curator.budget.terms
     model = run.config.model.rpartition("/")[2]
     each = ", ".join(f"{accuracy:.1f}" for accuracy in accuracies)
     steps = f"{terms.steps} steps of {terms.batch_size:,}, noise multiplier {terms.multiplier:.2f}"

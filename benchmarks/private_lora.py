@@ -21,7 +21,7 @@ from opacus.optimizers import DPOptimizer
 
 from benchmarks.common import Ratio, Row, cpu_seconds, write_section
 from benchmarks.learning_tasks import configure
-from zoray._core.gradients.curator import noised_sum
+from zoray._core.gradients.curator import with_noise
 from zoray._core.privacy.accounting import Terms
 from zoray._core.privacy.budget import make_key
 from zoray._core.privacy.randomness import Secret
@@ -77,11 +77,12 @@ class Opacus:
 
 def measure(data: Path, key: str, keys: list[str]) -> list[Row]:
     """Train both sides, and a few steps without privacy."""
-    section = f"privacy={{epsilon: 6, public_eval: true, key: {key}}}"
+    section = f"privacy={{epsilon: 6, parts: 1, public_eval: true, key: {key}}}"
     ours = LocalRun(configure(data, "trec-roberta", [*keys, section]))
     theirs = LocalRun(ours.config)
     plain = LocalRun(configure(data, "trec-roberta", keys))
-    (curator,) = ours.batches.of_pass(0, 0)
+    curator = ours.worker.recipe.estimator.curator
+    base_digest = ours.replica.base_digest()
     terms = curator.budget.terms
     opacus = Opacus(theirs, terms)
     assert ours.header and plain.header  # so that preparing them is not timed
@@ -89,8 +90,8 @@ def measure(data: Path, key: str, keys: list[str]) -> list[Row]:
     to_opacus = Ratio([], [])
     to_plain = Ratio([], [])
     for step in range(terms.steps):
-        secret = curator.secret_of(ours.replica)
-        noise = noised_sum([], ours.replica.layout.numel, 1.0, terms.multiplier, secret.derive("noise"))
+        secret = curator.draw(ours.replica, base_digest).secret
+        noise = with_noise([], ours.replica.layout.numel, 1.0, terms.multiplier, secret.derive("noise"))
         to_opacus.a.append(cpu_seconds(our_step))
         to_opacus.b.append(cpu_seconds(partial(opacus.step, step, secret, noise)))
         if step in PLAIN_STEPS:

@@ -225,7 +225,7 @@ class _Private(_HiddenData):
         """Log the true duration on this machine, and wait until it is a multiple of `privacy.pass_seconds`."""
         assert self._config.privacy is not None
         fixed = self._config.privacy.pass_seconds
-        text = f"the pass of step {step} took {seconds:.3f} s"
+        text = f"a pass of step {step} took {seconds:.3f} s"
         if fixed is None:
             _keep_here(text)
             return
@@ -234,6 +234,19 @@ class _Private(_HiddenData):
             text += ", more than privacy.pass_seconds, which others can see: raise it"
         _keep_here(text)
         time.sleep(max(0.0, end - time.perf_counter()))
+
+    def clean_up(self) -> None:
+        """Delete the parts of sums, which have no noise. A key that is out of reach does not fail the run's end."""
+        from zoray._core.privacy.key import read_key
+        from zoray._core.privacy.parts import delete_parts
+        from zoray._core.privacy.sites import SiteFiles
+
+        assert self._config.privacy is not None
+        site = self._config.site
+        try:
+            delete_parts(SiteFiles(read_key(self._config.privacy.key, site).store, site))
+        except ZorayError as error:
+            _keep_here(f"parts of a sum may be left in the key's folder: {error}")
 
 
 class _PrivateAtSite(_Private, _AtSite):

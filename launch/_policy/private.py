@@ -100,9 +100,12 @@ class PrivatePolicy(DataPolicy):
         facts = self._noise()
         lines = [f"note: {note}" for note in facts["notes"]]
         if "epsilon" in facts:
+            rates = f"{facts['sampling_rate']:.5g}"
+            if "schedule" in facts:
+                rates = ", then ".join(f"{part['sampling_rate']:.5g} for {part['sums']}" for part in facts["schedule"])
             summary = (
                 f"Privacy: {facts['sums']} sums with noise multiplier {facts['noise_multiplier']:.5g} and sampling "
-                f"rate {facts['sampling_rate']:.5g}, and a noised count of {facts['count']} with deviation "
+                f"rate {rates}, and a noised count of {facts['count']} with deviation "
                 f"{facts['count_deviation']:.5g}, spend epsilon {facts['epsilon']:.3g} at delta {facts['delta']:g}."
             )
             lines.insert(0, summary)
@@ -215,16 +218,17 @@ def _mechanisms(header: Header) -> str:
     """Return a table from which epsilon can be computed. A ledger of release 0.3.0 lacks its values."""
     records = {site: facts.get("privacy") for site, facts in header.get("sites", {}).items()}
     rows = [
-        f"| {data} | {record['noise_multiplier']} | {record['sampling_rate']} | {record['sums']} | {record['count']} "
+        f"| {data} | {record['noise_multiplier']} | {part['sampling_rate']} | {part['sums']} | {record['count']} "
         f"| {record['count_deviation']} |\n"
         for data, record in (records or {"all": header.get("privacy")}).items()
         if record
+        for part in record.get("schedule", [record])
     ]
     if not rows:
         return ""
     return (
-        "\nThe budget pays for one Gaussian count, and for these subsampled Gaussian sums. A run that ended early has "
-        "made fewer.\n\n"
+        "\nThe budget pays for one Gaussian count of each data set, and for these subsampled Gaussian sums. A run that "
+        "ended early has made fewer.\n\n"
         "| data | noise multiplier | sampling rate | sums | noised count | deviation of the count |\n"
         "|---|---|---|---|---|---|\n" + "".join(rows)
     )

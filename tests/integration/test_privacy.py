@@ -24,12 +24,14 @@ def test_kills_a_resume_and_shards_give_one_ledger_within_the_budget(inputs, lau
     data.write_text("".join(json.dumps({"text": "a fine film " * (1 + row % 9)}) + "\n" for row in range(200)))
     key = tmp_path / "key"
     task = {"kind": "causal_lm", "prompt": "the film", "train": str(data), "max_length": 16}
-    keys = {**KEYS, "task": task, "replicas": 1, "max_steps": 8, "privacy": {"epsilon": 3, "key": make_key(str(key))}}
+    privacy = {"epsilon": 3, "parts": 3, "key": make_key(str(key))}
+    keys = {**KEYS, "task": task, "replicas": 1, "max_steps": 10, "batch_size": {0: 8, 6: 16}, "privacy": privacy}
     config = inputs.config(**keys)
     stopped = launch(config, at=after({1: grow_to(2), 3: lambda run: kill(run, "r0"), 5: lambda run: run.stop()}))
+    assert not list((key / "sums.parts").iterdir())
     ran = launch(config, stopped.folder)
     assert ran.finish.reason == "done", ran.log
-    assert len(list((key / "charges").iterdir())) == 8
+    assert len(list((key / "charges").iterdir())) == 8 and not list((key / "sums.parts").iterdir())
 
     rows = list(ran.folder.rows("steps"))
     spent = [row["epsilon"] for row in rows]

@@ -142,7 +142,7 @@ def test_spsa_commits_slopes_with_that_noise(tmp_path):
 def test_repeated_sums_are_free_and_all_others_are_charged(tmp_path, monkeypatch):
     first = list(islice(LocalRun(configure(tmp_path)).steps(), 3))
     with monkeypatch.context() as patch:  # as a copy or a repaired run, perhaps on other hardware
-        patch.delattr("zoray._core.gradients.curator.noised_sum")
+        patch.delattr("zoray._core.gradients.curator.with_noise")
         assert list(islice(LocalRun(configure(tmp_path)).steps(), 3)) == first
 
     rolled_back = LocalRun(configure(tmp_path))

@@ -19,7 +19,7 @@ from tests.unit.families import check_exports, exported
 from tests.unit.private_runs import alone, vectors
 from tests.unit.run_builder import build_run, write_config
 from zoray._core.config.load import dump, load
-from zoray._core.gradients.curator import RADIUS, clipped_sum, noised_sum
+from zoray._core.gradients.curator import RADIUS, clipped_sum, with_noise
 from zoray._core.loading import load_model, make_trainable_file
 from zoray._core.privacy.budget import make_key
 from zoray._core.privacy.randomness import Secret
@@ -89,9 +89,9 @@ def test_the_noise_is_drawn_while_the_gradients_are_computed() -> None:
 
     def gradients() -> Iterator[torch.Tensor]:
         assert is_drawing.wait(60)
-        yield torch.tensor([[3.0, 0.0, 4.0]])
+        yield clipped_sum([torch.tensor([[3.0, 0.0, 4.0]])], 3, 10.0)
 
-    noised = noised_sum(gradients(), 3, 10.0, 0.5, Watched(bytes(32)))
+    noised = with_noise(gradients(), 3, 10.0, 0.5, Watched(bytes(32)))
     noise = torch.from_numpy(Secret(bytes(32)).gaussian(3, 0.5 * RADIUS)) * (10.0 / RADIUS)
     assert (noised - noise).tolist() == pytest.approx([2.985, 0.0, 3.98], abs=1e-4)
 

@@ -13,7 +13,7 @@ import torch
 from launch.preparing.preview import preview
 from tests.unit.private_runs import configure, curator_of, notes, run_file, vectors, write_rows
 from zoray._core.data.private_rows import PrivateRows
-from zoray._core.gradients.curator import RADIUS, clipped_sum
+from zoray._core.gradients.curator import RADIUS, Draw, clipped_sum
 from zoray._core.privacy.key import make_key
 from zoray._core.privacy.randomness import Secret
 from zoray._core.schema.fixed import fixed_keys
@@ -119,6 +119,12 @@ def test_a_row_without_one_unit_is_refused(folder, cells):
             read(config)
 
 
+def sampled_vectors(curator, step, data, vectors):
+    """Return what is clipped of a sample, in all its parts."""
+    draw = Draw(Secret(bytes(32)).derive(step), curator.budget.terms.batch_size, SimpleNamespace(count=2))
+    return [vector for members in curator._sample(draw) for vector in curator._vectors(members, data, vectors)]
+
+
 def test_a_sample_has_all_rows_of_a_unit_or_none(folder):
     curator = curator_of(configure(folder, {"unit": "patient"}, {"train": "data"}))
     data = SimpleNamespace(example=int)
@@ -128,9 +134,7 @@ def test_a_sample_has_all_rows_of_a_unit_or_none(folder):
         sampled.append(rows)
         yield torch.tensor(rows)[:, None].float()
 
-    means = [
-        float(mean) for step in range(200) for mean in curator._sampled(Secret(bytes(32)).derive(step), data, numbers)
-    ]
+    means = [float(mean) for step in range(200) for mean in sampled_vectors(curator, step, data, numbers)]
     assert all(rows == [rows[0], rows[0] + 1, rows[0] + 2] and rows[0] % 3 == 0 for rows in sampled)
     assert means == [rows[1] for rows in sampled]
     assert len(sampled) == pytest.approx(200 * 100 * curator.budget.terms.rate, rel=0.1)
@@ -148,7 +152,7 @@ def test_a_unit_with_many_rows_moves_a_sum_by_at_most_the_clip(folder, keys):
         run = LocalRun(configure(folder, privacy, **keys))
         curator = run.worker.recipe.estimator.curator
         assert curator.budget.terms.rate == 1
-        sampled = list(curator._sampled(Secret(bytes(32)), run.batches, partial(vectors, run)))
+        sampled = sampled_vectors(curator, 0, run.batches, partial(vectors, run))
         totals.append(clipped_sum(sampled, sampled[0].shape[1], 1e-6))
     assert 0.99 * RADIUS < (totals[1] - totals[0]).double().norm() <= RADIUS
     assert next(run.steps()).applied

@@ -163,9 +163,13 @@ class Task(ABC, Generic[_Section]):
         """Return the indices of the `count` training examples that a run reads after its `first` ones."""
         return ids_after(seed, self.train_size, first, count)
 
+    def lengths(self, ids: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+        """Return the number of tokens of each of these training examples."""
+        return self._train.sizes("tokens", ids)
+
     def longest_first(self, ids: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
         """Return the indices of training examples, sorted by their number of tokens."""
-        return ids[np.argsort(-self._train.sizes("tokens", ids), kind="stable")]
+        return ids[np.argsort(-self.lengths(ids), kind="stable")]
 
     def first(self, start: int, count: int) -> npt.NDArray[np.int64]:
         """Return `count` indices from `start` on, of a shuffle of the training data that every run shares."""

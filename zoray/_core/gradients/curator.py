@@ -5,10 +5,12 @@ The Gaussian mechanism works on integers, so that no rounding lets one example c
 
 from __future__ import annotations
 
+import heapq
 import json
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import cached_property, reduce
+from functools import cached_property, partial, reduce
+from typing import NamedTuple
 
 import torch
 
@@ -18,10 +20,12 @@ from zoray._core.data.private_rows import PrivateRows, PrivateSplit
 from zoray._core.forward.batch import Batch
 from zoray._core.ledger.header import RecordedPrivacy
 from zoray._core.privacy.account import Account
-from zoray._core.privacy.accounting import Request, Terms
+from zoray._core.privacy.accounting import Request, refusal
 from zoray._core.privacy.budget import Budget
 from zoray._core.privacy.key import read_key
-from zoray._core.privacy.randomness import Secret
+from zoray._core.privacy.parts import Parts
+from zoray._core.privacy.randomness import Integers, Secret
+from zoray._core.privacy.schedule import step_sizes, terms_of
 from zoray._core.replica import Replica
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import fixed_keys
@@ -34,6 +38,31 @@ RADIUS = 1 << 22
 
 _MARGIN = 0.995
 """Margin for float32's rounding: of the clip, and of the other examples that share a backward pass."""
+
+
+class Summands(NamedTuple):
+    """What is added up in a step.
+
+    Attributes:
+        size: Length of each vector.
+    """
+
+    data: Batches
+    vectors: Vectors
+    size: int
+
+
+class Draw(NamedTuple):
+    """One release of the mechanism.
+
+    Attributes:
+        secret: Source of its sample and its noise. Its name is that of the sum.
+        sample_size: Expected size of the sample.
+    """
+
+    secret: Secret
+    sample_size: int
+    parts: Parts
 
 
 class Curator:
@@ -84,46 +113,98 @@ class Curator:
         assert isinstance(split, PrivateSplit)
         return split.audit
 
-    def secret_of(self, replica: Replica, base_digest: int) -> Secret:
-        """Return the source of a step's sample and noise. Other weights, as after a rollback, get another one."""
-        keys = json.dumps(fixed_keys(self._config), sort_keys=True)
-        return self.budget.secret.derive("sum", keys, base_digest, replica.step, replica.digest())
+    @cached_property
+    def _sizes(self) -> list[int]:
+        return list(step_sizes(self._config))
 
-    def charge(self, replica: Replica, secret: Secret) -> bytes | None:
+    def size_at(self, step: int) -> int:
+        """Return the `batch_size` or `directions` that this replica's configuration gives a step."""
+        return self._sizes[min(step, len(self._sizes) - 1)]
+
+    def check_size(self, step: int, size: int) -> None:
+        """Raise a `ConfigError` if the coordinator asks for a step of another size than the configuration has."""
+        if size != self.size_at(step):
+            key = str(self._config.plan.size_key)
+            what = f"Step {step} is asked for with {key} {size}, and the budget was planned for {self.size_at(step)}."
+            raise refusal(what, where=key, advice="Keep the schedule and the max_steps that the run began with.")
+
+    def draw(self, replica: Replica, base_digest: int) -> Draw:
+        """Return the release of the replica's step. Other weights, as after a rollback, get another one."""
+        keys = fixed_keys(self._config)
+        keys.pop("privacy.parts", None)  # they only divide the work
+        run = (json.dumps(keys, sort_keys=True), base_digest)
+        sample_size = self.budget.account.request.terms.size_at(replica.step)
+        # Where a run ends decides the size of its last step, and is not always a fixed key.
+        resized = () if sample_size == self.budget.terms.batch_size else (sample_size,)
+        secret = self.budget.secret.derive("sum", *run, replica.step, replica.digest(), *resized)
+        run_name = self.budget.secret.derive("run", *run).name()
+        parts = Parts(self.budget.account.files, secret.name(), run_name, replica.step, self._privacy.parts)
+        return Draw(secret, sample_size, parts)
+
+    def charge(self, replica: Replica, draw: Draw) -> bytes | None:
         """Pay for the sum of the replica's step, once. Return what was sent of it, or None if it must be computed."""
         budget = self.budget
-        name = secret.name()
+        name = draw.secret.name()
         earlier = 0 if self._config.site else replica.step  # a site may have missed steps
-        replica.memory.together(lambda: budget.charge(name, earlier))
+        replica.memory.together(lambda: budget.charge(name, earlier, draw.sample_size))
         content = budget.released(name)
         return None if replica.memory.total(int(content is None)) else content  # the shards compute together
 
-    def noised_mean(self, secret: Secret, data: Batches, size: int, vectors: Vectors) -> torch.Tensor:
+    def store_part(self, replica: Replica, draw: Draw, part: int, summands: Summands) -> None:
+        """Compute a part of a sum that is charged, and leave it in the key's place, unless that has no need of it."""
+        memory = replica.memory
+        if memory.total(int(memory.together(partial(draw.parts.begin, part)))):
+            total = self._part(self._sample(draw)[part], summands)
+            memory.together(lambda: draw.parts.put(part, total.numpy()) if memory.rank == 0 else None)
+
+    def noised_mean(self, replica: Replica, draw: Draw, summands: Summands) -> torch.Tensor:
         """Return the noised sum of a Poisson sample's clipped vectors, divided by the sample's expected size."""
         terms = self.budget.terms
-        sampled = self._sampled(secret.derive("sample"), data, vectors)
-        noised = noised_sum(sampled, size, self._privacy.clip, terms.multiplier, secret.derive("noise"))
-        return noised.to(data.device) / (terms.rate * terms.rows)
+        totals = self._totals(replica, draw, summands)
+        noised = with_noise(totals, summands.size, self._privacy.clip, terms.multiplier, draw.secret.derive("noise"))
+        return noised.to(summands.data.device) / (terms.rate_of(draw.sample_size) * terms.rows)
 
-    def _sampled(self, secret: Secret, data: Batches, vectors: Vectors) -> Iterator[torch.Tensor]:
-        """Yield the vectors to clip, as rows of matrices: that of each sampled row, or each sampled unit's mean."""
-        rate = self.budget.terms.rate
+    def _totals(self, replica: Replica, draw: Draw, summands: Summands) -> Iterator[torch.Tensor]:
+        """Yield the clipped sum of each part: as it is stored, or else computed here."""
+        memory = replica.memory
+        for part, members in enumerate(self._sample(draw)):
+            stored = memory.together(partial(draw.parts.read, part, summands.size))
+            if memory.total(int(stored is None)):
+                yield self._part(members, summands)
+            else:
+                yield torch.tensor(stored)
+
+    def _sample(self, draw: Draw) -> list[Integers]:
+        """Return the sampled rows or units of each part."""
+        task = self._task
+        rate = self.budget.terms.rate_of(draw.sample_size)
+        secret = draw.secret.derive("sample")
+        if self._privacy.unit:
+            members = secret.poisson(len(task.units), rate)
+            lengths = [int(task.lengths(task.units[number]).sum()) for number in members]
+        else:
+            members = secret.poisson(task.train_size, rate)
+            lengths = task.lengths(members).tolist()
+        return [members[hand] for hand in dealt(lengths, draw.parts.count)]
+
+    def _part(self, members: Integers, summands: Summands) -> torch.Tensor:
+        return clipped_sum(self._vectors(members, summands.data, summands.vectors), summands.size, self._privacy.clip)
+
+    def _vectors(self, members: Integers, data: Batches, vectors: Vectors) -> Iterator[torch.Tensor]:
+        """Yield the vectors to clip, as rows of matrices: that of each of these rows, or the mean of each unit."""
         if not self._privacy.unit:
-            yield from vectors([data.example(index) for index in secret.poisson(self._task.train_size, rate)])
+            yield from vectors([data.example(index) for index in members])
             return
         units = self._task.units
-        for number in secret.poisson(len(units), rate):
+        for number in members:
             sums = (matrix.sum(0, keepdim=True) for matrix in vectors([data.example(index) for index in units[number]]))
             yield reduce(torch.add, sums) / len(units[number])
 
 
 def request_of(config: RunConfig, rows: PrivateRows) -> Request:
     """Return what a private run asks of its key."""
-    privacy = config.privacy
-    assert privacy is not None
-    batch_size = config.plan.distinct_examples
     return Request(
-        terms=Terms(privacy.epsilon, privacy.delta, batch_size, config.max_steps, unit=privacy.unit),
+        terms=terms_of(config),
         site=config.site,
         sites=sorted(config.sites or ()),
         digest=rows.digest,
@@ -133,6 +214,20 @@ def request_of(config: RunConfig, rows: PrivateRows) -> Request:
         columns=rows.columns,
         has_old_rules=config.data_rules < 4,
     )
+
+
+def dealt(lengths: Sequence[int], parts: int) -> list[list[int]]:
+    """Deal the places of a sample to parts with nearly equal sums of lengths, the longest first.
+
+    So the parts end together, and their times tell little that the time of the whole does not.
+    """
+    hands: list[list[int]] = [[] for _ in range(parts)]
+    loads = [(0, part) for part in range(parts)]
+    for place in sorted(range(len(lengths)), key=lambda place: -lengths[place]):
+        load, part = loads[0]
+        hands[part].append(place)
+        heapq.heapreplace(loads, (load + lengths[place], part))
+    return [sorted(hand) for hand in hands]
 
 
 def clipped_sum(vectors: Iterable[torch.Tensor], size: int, clip: float) -> torch.Tensor:
@@ -150,14 +245,14 @@ def clipped_sum(vectors: Iterable[torch.Tensor], size: int, clip: float) -> torc
     return total.cpu()
 
 
-def noised_sum(
-    vectors: Iterable[torch.Tensor], size: int, clip: float, multiplier: float, secret: Secret
+def with_noise(
+    totals: Iterable[torch.Tensor], size: int, clip: float, multiplier: float, secret: Secret
 ) -> torch.Tensor:
-    """Return a `clipped_sum` plus noise of `multiplier` clips, as float32 in the vectors' own units.
+    """Add up results of `clipped_sum` and noise of `multiplier` clips. Return float32, in the vectors' own units.
 
-    A thread draws the noise while the vectors are computed: for millions of weights it takes seconds.
+    A thread draws the noise while the totals are computed or read: for millions of weights it takes seconds.
     """
     with ThreadPoolExecutor(1, "noise") as thread:
         noise = thread.submit(secret.gaussian, size, multiplier * RADIUS)
-        total = clipped_sum(vectors, size, clip)
+        total = reduce(torch.add, totals, torch.zeros(size, dtype=torch.int64))
     return (total + torch.from_numpy(noise.result())).float() * (clip / RADIUS)

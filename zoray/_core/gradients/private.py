@@ -1,6 +1,8 @@
-"""The stages of a private run. A step has one pass, which samples, clips and adds noise by itself.
+"""The stages of a private run. A step samples once, clips each example, and adds one noise to their sum.
 
-Noise for each of several passes would cost accuracy, and sums without noise must not leave a replica.
+Noise for each of several passes would cost accuracy, and sums without noise must not reach the coordinator. So with
+`privacy.parts`, each pass leaves its part of the sum in the key's place and replies only that it is done. A joining
+pass then adds the parts and the noise. With one part, the step's only pass does all of it.
 """
 
 from __future__ import annotations
@@ -38,41 +40,60 @@ if TYPE_CHECKING:
     from zoray._core.forward.loss import RowLosses
     from zoray._core.gradients.curator import Curator
     from zoray._core.privacy.budget import Budget
+    from zoray._core.privacy.parts import Parts
     from zoray._core.replica import Replica
 
-_ONE_PASS = "a private step has one pass, so further replicas are spares"
 _PROBE_ROWS = 128
 
+_DONE = PassResult((), 0.0, 0.0)
+"""The message of a pass that has computed a part."""
 
-def private_plan(plan: Plan, config: RunConfig) -> Plan:
+_MORE_PARTS = "raise privacy.parts, the number of replicas that share a private step"
+
+
+def private_plan(plan: ExamplePlan | DirectionPlan, config: RunConfig) -> Plan:
     """Return the private form of a run's plan."""
-    if isinstance(plan, DirectionPlan):
-        return PrivateDirectionPlan(**vars(plan))
-    return PrivateExamplePlan(**vars(plan))
+    assert config.privacy is not None
+    kind = PrivateDirectionPlan if isinstance(plan, DirectionPlan) else PrivateExamplePlan
+    return kind(**vars(plan), parts=config.privacy.parts)
 
 
-class PrivateExamplePlan(ExamplePlan):
-    """One pass, whose examples depend on a secret. `pass_size` of them run at a time."""
+@dataclass(frozen=True, kw_only=True)
+class _PrivatePlan(Plan):
+    """Passes whose examples depend on a secret. Each part may have any of the step's."""
 
-    more_passes = _ONE_PASS
+    parts: int = 1
 
-    @property
-    def passes(self) -> list[range]:
-        return [range(self.batch_size)]
+    more_passes = _MORE_PARTS
 
     def batches(self, task: Task, step: int, part: int) -> list[Batch]:
         """Return none: the estimator samples."""
         return []
 
+    def runs_alone(self, part: int) -> bool:
+        """Return True: the number of a part's forwards depends on the sample."""
+        return True
 
-class PrivateDirectionPlan(DirectionPlan):
-    """One pass, with all directions on one secret sample."""
+    def _passes(self, size: int) -> list[range]:
+        return [range(size)] if self.parts == 1 else [*[range(size)] * self.parts, range(size, size)]
 
-    more_passes = _ONE_PASS
+
+@dataclass(frozen=True)
+class PrivateExamplePlan(_PrivatePlan, ExamplePlan):
+    """One secret sample, of which `pass_size` examples run at a time."""
 
     @property
     def passes(self) -> list[range]:
-        return [range(self.directions)]
+        return self._passes(self.batch_size)
+
+
+@dataclass(frozen=True)
+class PrivateDirectionPlan(_PrivatePlan, DirectionPlan):
+    """All directions on one secret sample."""
+
+    @property
+    def passes(self) -> list[range]:
+        return self._passes(self.directions)
 
     @property
     def distinct_examples(self) -> int:
@@ -84,10 +105,6 @@ class PrivateDirectionPlan(DirectionPlan):
         """Return the rows of evaluations and of the self-check. A pass runs one example at a time."""
         return min(4, self.batch_size)
 
-    def batches(self, task: Task, step: int, part: int) -> list[Batch]:
-        """Return none: the estimator samples."""
-        return []
-
     def first_batch(self, task: Task) -> Batch:
         return task.batch(task.first(0, self.rows))
 
@@ -96,16 +113,16 @@ class PrivateSum(NamedTuple, Generic[Measured]):
     """A sum that is charged to a budget.
 
     Attributes:
-        name: Its name in the key's store.
+        parts: Its parts in the key's store, and its name there.
         value: The noised gradient, or the bytes that were sent of it when the step ran before.
     """
 
     budget: Budget
-    name: str
+    parts: Parts
     value: Measured | bytes
 
 
-class Private(Estimator[Samples, PrivateSum[Measured]]):
+class Private(Estimator[Samples, PrivateSum[Measured] | None]):
     """Clips a vector for each example of a secret sample, and adds noise to their sum. It serves one replica."""
 
     def __init__(self, inner: Estimator[Samples, Measured], config: RunConfig) -> None:
@@ -145,16 +162,20 @@ class Private(Estimator[Samples, PrivateSum[Measured]]):
 
         return Curator(self._config, self._data.task)
 
-    def measure(self, replica: Replica, work: Work, source: Source[Samples]) -> PrivateSum[Measured]:
-        """Charge the step's sum, and compute it unless it was sent before."""
+    def measure(self, replica: Replica, work: Work, source: Source[Samples]) -> PrivateSum[Measured] | None:
+        """Charge the step's sum, and compute it unless it was sent before. A pass that computes a part returns None."""
+        from zoray._core.gradients.curator import Summands
+
         curator = self.curator
-        secret = curator.secret_of(replica, self._base_digest)
-        sent = curator.charge(replica, secret)
-        if sent is not None:
-            return PrivateSum(curator.budget, secret.name(), sent)
-        vectors = partial(self.vectors, replica, source)
-        mean = curator.noised_mean(secret, self._data, self.size(replica), vectors)
-        return PrivateSum(curator.budget, secret.name(), self.of_mean(work.step, mean))
+        curator.check_size(replica.step, work.members.stop)
+        draw = curator.draw(replica, self._base_digest)
+        sent = curator.charge(replica, draw)
+        summands = Summands(self._data, partial(self.vectors, replica, source), self.size(replica))
+        if draw.parts.count > 1 and work.members:
+            curator.store_part(replica, draw, work.part, summands)
+            return None
+        value = sent or self.of_mean(work.step, curator.noised_mean(replica, draw, summands))
+        return PrivateSum(curator.budget, draw.parts, value)
 
     def evaluate(self, replica: Replica, batch: Batch) -> RowLosses:
         return self.inner.evaluate(replica, batch)
@@ -213,7 +234,7 @@ class PrivateBackprop(Private[Samples, Gradient]):
         return replica.layout.numel
 
     def of_mean(self, step: int, mean: torch.Tensor) -> Gradient:
-        """Return the sum over a batch of the expected size, with a loss of 0: the true one stays unknown."""
+        """Return the mean as the sum over a batch of the first size, with a loss of 0: the true one stays unknown."""
         return Gradient((mean * self._config.batch_size).float(), 0.0, self._config.batch_size)
 
 
@@ -250,13 +271,13 @@ class PrivateSpsa(Private["Batch", list[ProbeResult]]):
         """Yield each example's slopes, scaled so that their norm estimates that of its gradient."""
         import torch
 
-        forwards = DirectionPlan(self._config.directions, self._config.directions_per_pass).passes
+        forwards = DirectionPlan(self.size(replica), self._config.directions_per_pass).passes
         for example in examples:
             probes = [self.inner.probes(replica, replica.step, part, [example] * len(part)) for part in forwards]
             yield torch.tensor([[probe.slope for part in probes for probe in part]]) / math.sqrt(self.size(replica))
 
     def size(self, replica: Replica) -> int:
-        return self._config.directions
+        return self.curator.size_at(replica.step)
 
     def of_mean(self, step: int, mean: torch.Tensor) -> list[ProbeResult]:
         """Return the slopes, with a loss of 0: the true one stays unknown."""
@@ -265,26 +286,40 @@ class PrivateSpsa(Private["Batch", list[ProbeResult]]):
 
 
 @dataclass(frozen=True)
-class PrivateCodec(WrappingCodec[PrivateSum[Measured], Combined, Codec[Measured, Combined]]):
+class PrivateCodec(WrappingCodec[PrivateSum[Measured] | None, Combined, Codec[Measured, Combined]]):
     """Records each message in the key's store before it is sent, so that a repeated step releases nothing new."""
 
     parts: int = 1
 
-    def encode(self, replica: Replica, step: int, measured: PrivateSum[Measured]) -> PassResult:
-        """Return the message that the key has recorded, with the epsilon that is spent."""
-        budget, name, value = measured
+    def encode(self, replica: Replica, step: int, measured: PrivateSum[Measured] | None) -> PassResult:
+        """Return the message that the key has recorded, with the epsilon that is spent. That of a part is empty."""
+        if measured is None:
+            return _DONE
+        budget, parts, value = measured
+        is_first = False
         if not isinstance(value, bytes):
-            value = budget.release(name, _as_bytes(self.inner.encode(replica, step, value)))
+            content = _as_bytes(self.inner.encode(replica, step, value))
+            is_first = budget.released(parts.name) is None  # else the parts of the next step may be there already
+            value = budget.release(parts.name, content)
+        parts.delete(everything=is_first)
         return replace(_from_bytes(value), epsilon=budget.epsilon)
 
     def defect(self, result: PassResult, members: range) -> str | None:
-        """Require an epsilon too."""
+        """Require an epsilon too, and nothing of a part."""
+        if self.parts > 1 and members:
+            is_empty = result.epsilon is None and result.sketches is None and not result.slopes
+            return None if is_empty else "a result for a part of a sum"
         has_epsilon = result.epsilon is not None and is_size(result.epsilon)
-        return self.inner.defect(result, members) if has_epsilon else "no valid epsilon"
+        return self.inner.defect(result, members or range(members.stop)) if has_epsilon else "no valid epsilon"
 
     def combine(self, step: int, results: Sequence[PassResult], shares: Sequence[float] = ()) -> Combined:
-        """Combine the messages, which are private already."""
-        return self.inner.combine(step, results, shares)
+        """Combine the message of each data set's last pass. They are private already."""
+        passes = 1 if self.parts == 1 else self.parts + 1
+        return self.inner.combine(step, results[passes - 1 :: passes], shares)
+
+    def signal_share(self, combined: Combined) -> float:
+        """Return NaN. Replicas plan the sizes of all steps on that, and a noised sum would measure its own noise."""
+        return math.nan
 
 
 def _as_bytes(result: PassResult) -> bytes:

@@ -28,14 +28,26 @@ class Prompting(TypedDict):
     chat_template_kwargs: dict[str, Any]
 
 
+class SampledSums(TypedDict):
+    """A number of sums over Poisson samples of one rate."""
+
+    sampling_rate: float
+    sums: int
+
+
 class Mechanisms(TypedDict):
-    """What a privacy budget pays for: one Gaussian count of the rows or units, and Poisson-subsampled Gaussian sums."""
+    """What a privacy budget pays for: one Gaussian count of the rows or units, and Poisson-subsampled Gaussian sums.
+
+    Attributes:
+        schedule: The sums in their order, if their rate changes. `sampling_rate` is then the highest.
+    """
 
     noise_multiplier: float
     sampling_rate: float
     sums: int
     count: int
     count_deviation: float
+    schedule: NotRequired[list[SampledSums]]
 
 
 class RecordedPrivacy(Mechanisms):

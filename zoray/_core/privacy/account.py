@@ -63,7 +63,10 @@ class Account:
         with explained(self.key.store):
             if self.files.record() is None:
                 self.others.claim()
-                self.files.create(TERMS, json.dumps({**asdict(terms), "data": digest}).encode())
+                fields = {**asdict(terms), "data": digest}
+                if not terms.later_sizes:
+                    del fields["later_sizes"]  # so that earlier releases can read it
+                self.files.create(TERMS, json.dumps(fields).encode())
             elif self.is_old and (not self.has_old_run or self._counted(terms, secret)):
                 self.files.create(DATA, json.dumps(digest).encode())
             record = self.files.record()  # another replica may have been faster
@@ -92,7 +95,7 @@ class Account:
     def _check(self, record: Record) -> None:
         wanted = self.request.terms
         terms = record.terms
-        if replace(wanted, steps=max(wanted.steps, terms.steps)) != replace(terms, rows=0, multiplier=0.0):
+        if not terms.covers(wanted):
             what = f"The key pays for {terms}, and the run asks for {wanted}."
             raise refusal(what, advice=f"Keep those values. {NEW_KEY}")
         if self.has_old_run:

@@ -6,9 +6,9 @@ import math
 import warnings
 from dataclasses import dataclass, replace
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 
-from zoray._core.ledger.header import Mechanisms
+from zoray._core.ledger.header import Mechanisms, SampledSums
 from zoray._core.privacy.rows import RowHashes
 from zoray.errors import ConfigError
 
@@ -20,15 +20,23 @@ _LEAST_NOISE = 0.35
 _MOST_NOISE = 1e4
 
 
+class Phase(NamedTuple):
+    """Consecutive steps whose samples have one expected size."""
+
+    steps: range
+    size: int
+
+
 @dataclass(frozen=True)
 class Terms:
     """What a key's budget pays for: one noised count of the rows, and `steps` noised sums.
 
     Attributes:
-        batch_size: Expected size of a Poisson sample.
+        batch_size: Expected size of the first Poisson sample.
         rows: The noised count.
         multiplier: Standard deviation of a sum's noise, in units of the clip norm.
         unit: The column whose values are counted, sampled and protected in place of rows.
+        later_sizes: Ascending pairs of a step and the expected size from there on. All sums have one multiplier.
     """
 
     epsilon: float
@@ -38,10 +46,33 @@ class Terms:
     rows: int = 0
     multiplier: float = 0.0
     unit: str | None = None
+    later_sizes: tuple[tuple[int, int], ...] = ()
 
     def __str__(self) -> str:
         sampled = f"units of {self.unit!r}" if self.unit else "rows"
-        return f"{self.steps} steps of {self.batch_size} {sampled} at epsilon {self.epsilon:g} and delta {self.delta:g}"
+        steps = ", then ".join(f"{len(phase.steps)} steps of {phase.size}" for phase in self.phases)
+        return f"{steps} {sampled} at epsilon {self.epsilon:g} and delta {self.delta:g}"
+
+    @property
+    def phases(self) -> list[Phase]:
+        """Return all steps, by the size of their samples."""
+        sizes = {0: self.batch_size, **dict(self.later_sizes)}
+        ends = [*list(sizes)[1:], self.steps]
+        return [Phase(range(first, end), sizes[first]) for first, end in zip(sizes, ends, strict=True)]
+
+    def size_at(self, step: int) -> int:
+        """Return the expected size of a step's sample."""
+        return next((size for first, size in reversed(self.later_sizes) if first <= step), self.batch_size)
+
+    def covers(self, wanted: Terms) -> bool:
+        """Return whether a run's terms are these, or those of the same run with an earlier end."""
+        names = ("epsilon", "delta", "unit", "batch_size")
+        if any(getattr(wanted, name) != getattr(self, name) for name in names) or wanted.steps > self.steps:
+            return False
+        last = wanted.steps - 1  # its sample may be cut
+        changes = [first for first, _ in (*self.later_sizes, *wanted.later_sizes) if first < last]
+        is_same = all(wanted.size_at(step) == self.size_at(step) for step in changes)
+        return is_same and wanted.size_at(last) <= self.size_at(last)
 
     @property
     def count_deviation(self) -> float:
@@ -50,19 +81,28 @@ class Terms:
 
     @property
     def rate(self) -> float:
-        """Return the probability that a step samples a row."""
-        return min(1.0, self.batch_size / self.rows)
+        """Return the highest probability that a step samples a row."""
+        return self.rate_of(max(phase.size for phase in self.phases))
+
+    def rate_of(self, size: int) -> float:
+        """Return the probability that a sample of this expected size has a row."""
+        return min(1.0, size / self.rows)
 
     @property
     def published(self) -> Mechanisms:
         """Return all that an accountant needs."""
-        return Mechanisms(
+        mechanisms = Mechanisms(
             noise_multiplier=self.multiplier,
             sampling_rate=self.rate,
             sums=self.steps,
             count=self.rows,
             count_deviation=self.count_deviation,
         )
+        if self.later_sizes:
+            mechanisms["schedule"] = [
+                SampledSums(sampling_rate=self.rate_of(phase.size), sums=len(phase.steps)) for phase in self.phases
+            ]
+        return mechanisms
 
     @property
     def safe_delta(self) -> str:
@@ -129,7 +169,7 @@ def accountant() -> Any:
 
 @cache
 def spent(terms: Terms, sums: int, *others: tuple[Terms, int]) -> float:
-    """Return an upper bound on the epsilon of the count and a number of sums.
+    """Return an upper bound on the epsilon of the count and the first `sums` sums.
 
     Args:
         others: Further terms with their numbers of sums, which were released of the same rows.
@@ -137,8 +177,9 @@ def spent(terms: Terms, sums: int, *others: tuple[Terms, int]) -> float:
     history = accountant()
     for part, count in ((terms, sums), *others):
         history.history.append((part.count_deviation, 1.0, 1))
-        if count:
-            history.history.append((part.multiplier, part.rate, count))
+        for phase in part.phases:
+            if made := len(range(phase.steps.start, min(phase.steps.stop, count))):
+                history.history.append((part.multiplier, part.rate_of(phase.size), made))
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # of log(0) at a rate of 1, and of the RDP bound that sizes its grid
         return float(history.get_epsilon(terms.delta))

@@ -1,6 +1,9 @@
 """Charges each sum to a key, and records it there. `zoray._core.privacy.sites` lists the files.
 
 So no rollback, repair or copy of a run resets the count. A sum that is asked for again is sent as it was, for free.
+
+The budget has one slot for each step of its terms. A slot pays for any sum whose sample is no larger than that step's,
+so rollbacks and steps that a site has missed need no order.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ import math
 from zoray._core.privacy.account import Account
 from zoray._core.privacy.accounting import NEW_KEY, Terms, refusal, spent
 from zoray._core.privacy.key import explained, make_key
-from zoray._core.privacy.sites import SiteFiles
+from zoray._core.privacy.sites import SUMS, SiteFiles
 from zoray.errors import ConfigError
 
 __all__ = ["Budget", "make_key"]
@@ -37,9 +40,11 @@ class Budget:
         self._store = account.key.store
         self._files = account.files
         self._digest = digest
-        self._charges: dict[bytes, int] = {}
+        self._charged: set[bytes] = set()
         self.secret = account.secret_of(account.request.site, digest)
         self.terms = account.open(self.secret)
+        self._free = self.terms.phases  # the slots of each that are not known to be used
+        self._reach = 0  # number of slots up to the last used one
         with explained(self._store):
             self._old_accounts = account.others.old_accounts() if account.is_old else {}
         self._spent_elsewhere: tuple[tuple[Terms, int], ...] = ()
@@ -49,31 +54,28 @@ class Budget:
         """Return what the user should know of the key. It has no exact fact of the data."""
         return self.terms.warnings + self.account.others.warnings(self._old_accounts)
 
-    def charge(self, name: str, at_least: int = 0) -> None:
+    def charge(self, name: str, at_least: int = 0, size: int | None = None) -> None:
         """Pay for the sum of this name, unless that was done.
 
         Args:
             at_least: A number of sums that are known to have been released before it.
+            size: Expected size of its sample. Default: that of the first step.
         """
         own = name.encode()
         with explained(self._store):
-            while len(self._charges) < self.terms.steps:
-                number = len(self._charges)
-                slot = self._files.path(f"charges/{number}")
-                if (content := self._store.read(slot)) is not None:
-                    self._charges[content if content not in self._charges else slot.encode()] = number
-                elif own in self._charges:
-                    break
-                elif number < at_least:
-                    what = f"The run has {at_least} steps, and its key records only {number}."
+            charges = self._read_charges()
+            while own not in self._charged:
+                if charges < min(at_least, self.terms.steps):
+                    what = f"The run has {at_least} steps, and its key records only {charges}."
                     advice = "Give all replicas the key's one folder: not a copy on each machine, and no backup."
                     raise refusal(what, advice=advice)
-                elif self._has_room(number + 1):
-                    self._store.create(slot, own)
-                else:
+                slot = self._free_slot(size or self.terms.batch_size)
+                if slot is None or not self._has_room(max(self._reach, slot + 1)):
                     break
+                self._files.create(f"charges/{slot}", own)
+                charges = self._read_charges()
             # Another account may have charged at the same time.
-            is_paid = own in self._charges and (self._has_room(len(self._charges)) or self.released(name) is not None)
+            is_paid = own in self._charged and (self._has_room(self._reach) or self.released(name) is not None)
         if not is_paid:
             raise self._exhausted()
 
@@ -81,22 +83,39 @@ class Budget:
     def epsilon(self) -> float:
         """Return an upper bound on what all runs of the key had spent at the last `charge`."""
         if self._spent_elsewhere:
-            return spent(self.terms, len(self._charges), *self._spent_elsewhere)
+            return spent(self.terms, self._reach, *self._spent_elsewhere)
         every = math.ceil(self.terms.steps / _REPORTS)
-        return spent(self.terms, min(self.terms.steps, math.ceil(len(self._charges) / every) * every))
+        return spent(self.terms, min(self.terms.steps, math.ceil(self._reach / every) * every))
 
     def released(self, name: str) -> bytes | None:
         """Return the sum of this name, if a replica has computed it."""
         with explained(self._store):
-            return self._files.read(f"sums/{name}")
+            return self._files.read(f"{SUMS}/{name}")
 
     def release(self, name: str, content: bytes) -> bytes:
         """Record a sum, and return the one that was recorded first. Two roundings with one noise would leak."""
         with explained(self._store):
-            self._files.create(f"sums/{name}", content)
+            self._files.create(f"{SUMS}/{name}", content)
         first = self.released(name)
         assert first is not None
         return first
+
+    def _read_charges(self) -> int:
+        """Take in the charges that replicas have made. Return the number of all."""
+        for number, phase in enumerate(self._free):
+            for slot in phase.steps:
+                content = self._files.read(f"charges/{slot}")
+                if content is None:
+                    break
+                self._charged.add(content)
+                self._free[number] = phase._replace(steps=range(slot + 1, phase.steps.stop))
+                self._reach = max(self._reach, slot + 1)
+        return self.terms.steps - sum(len(phase.steps) for phase in self._free)
+
+    def _free_slot(self, size: int) -> int | None:
+        """Return the cheapest slot that pays for a sample of this size. Replicas that share a sum find the same."""
+        fitting = [phase for phase in self._free if phase.steps and phase.size >= size]
+        return min(fitting, key=lambda phase: phase.size).steps.start if fitting else None
 
     def _has_room(self, sums: int) -> bool:
         """Return whether the budget pays for these sums, beside what was spent on the rows under other names."""
@@ -110,6 +129,8 @@ class Budget:
 
     def _exhausted(self) -> ConfigError:
         what = f"The privacy budget is spent: this key has paid for {self.terms}, in all its runs."
+        if any(phase.steps for phase in self._free):
+            what += " What is left pays only for smaller samples."
         if self._spent_elsewhere:
             what = (
                 f"The privacy budget of {self.terms.epsilon:g} is spent: with what this key has released under other "

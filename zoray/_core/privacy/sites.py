@@ -11,8 +11,10 @@ SITE/files.bin      those of its whole files
 SITE/units.bin      those of its units, if the sites have one key
 [SITE/]terms.json   what the budget pays for, and for which data. It is fixed at the first use
 [SITE/]data.json    those data, if the terms are from release 0.3.0
-[SITE/]charges/N    the name of the Nth sum. It is created only if absent, before the sum is computed
+[SITE/]charges/N    the name of the sum that has used the budget's Nth. It is created only if absent, before any work
 [SITE/]sums/NAME    the sum as it was sent
+[SITE/]sums.parts/  the parts of a sum, without noise, until it is recorded (`zoray._core.privacy.parts`)
+[SITE/]sums.done/   an empty receipt for each part of a run's latest steps
 """
 
 from __future__ import annotations
@@ -30,6 +32,9 @@ from zoray.errors import ConfigError, shorten
 KEY = "key.json"
 TERMS = "terms.json"
 DATA = "data.json"
+SUMS = "sums"
+PARTS = "sums.parts"  # no site's name has a dot
+RECEIPTS = "sums.done"
 _SITES = "sites.json"
 _ROWS = "rows.bin"
 _FILES = "files.bin"
@@ -62,6 +67,14 @@ class SiteFiles:
         """Write a file, as `RunStore.create` does."""
         return self.store.create(self.path(name), content)
 
+    def names(self, folder: str) -> list[str]:
+        """Return the names in a folder."""
+        return self.store.names(self.path(folder))
+
+    def remove(self, name: str) -> None:
+        """Delete a file, if it exists."""
+        self.store.remove(self.path(name))
+
     def read_key(self) -> bytes | None:
         """Return the file of the site's own key, or else of the place's. Refuse a place with other sites' keys only."""
         content = self.read(KEY)
@@ -85,7 +98,8 @@ class SiteFiles:
             return None
         fields = dict(json.loads(content))
         digest = fields.pop("data", None)
-        return Record(Terms(**fields), digest)
+        later_sizes = tuple((first, size) for first, size in fields.pop("later_sizes", ()))
+        return Record(Terms(**fields, later_sizes=later_sizes), digest)
 
     def old_digest(self) -> str | None:
         """Return the digest of the data that an account of release 0.3.0 has since been bound to, if any."""

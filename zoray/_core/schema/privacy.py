@@ -187,9 +187,8 @@ def check_privacy(config: Any) -> None:
         raise invalid("aggregation", f"No clip bounds a row's effect on a {config.aggregation}.", "Leave the key out.")
     if config.grow is not None:
         what = "A private run's batch cannot grow by itself: its noise is chosen for sizes that are known beforehand."
-        raise invalid("grow", what, "Leave grow out. Replicas share a private step as it is.")
-    if config.later_sizes:
-        raise invalid(config.plan.size_key, "A private run takes no schedule.", "Give one size.")
+        advice = "Leave grow out: replicas share a step as it is. A schedule works, as batch_size: {0: 512, 20: 1024}."
+        raise invalid("grow", what, advice)
     config.recipe_rules.check_private(config)
 
 
