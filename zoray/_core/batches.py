@@ -78,12 +78,13 @@ class CachedFeatures(_Features):
         return self._features(self._examples(0)[: self._config.rows_read])
 
     def of_pass(self, step: int, number: int, extent: Extent | None = None) -> list[Batch]:
-        if number not in self._training:
-            ids = self.task.longest_first(self._examples(number))
+        group = number % len(self._plan.passes)  # a larger step tries more directions on the same examples
+        if group not in self._training:
+            ids = self.task.longest_first(self._examples(group))
             rows = self._config.rows_read
             parts = [self._features(ids[first : first + rows]) for first in range(0, len(ids), rows)]
-            self._training[number] = join_batches(parts)
-        return [self._training[number]] * len(self._plan.at(extent).passes[number])
+            self._training[group] = join_batches(parts)
+        return [self._training[group]] * len(self._plan.at(extent).passes[number])
 
     def _features(self, ids: npt.NDArray[np.int64]) -> Batch:
         return self._read_in_parts(self._on_device(self.task.divisible_batch(ids)))
