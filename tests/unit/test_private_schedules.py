@@ -10,6 +10,7 @@ import pytest
 from tests.unit.private_runs import configure, curator_of, notes, write_rows
 from zoray._core.pace import Extent
 from zoray._core.privacy.key import make_key
+from zoray._core.privacy.randomness import Secret
 from zoray._core.privacy.schedule import terms_of
 from zoray._core.step import LocalRun
 from zoray.errors import ConfigError
@@ -47,21 +48,26 @@ def test_the_terms_have_every_step_and_the_last_is_cut(folder):
 def test_each_step_has_the_rate_and_the_noise_that_the_header_gives_an_accountant(folder, monkeypatch):
     from opacus.accountants import PRVAccountant
 
-    from zoray._core.privacy.randomness import Secret
-
     rates = []
     poisson = Secret.poisson
     monkeypatch.setattr(Secret, "poisson", lambda self, rows, rate: rates.append(rate) or poisson(self, rows, rate))
     run = LocalRun(configure(folder, trainable={"lora": {"r": 16}}, **SCHEDULE))
+    squares = []
+    apply = run.replica.apply
+
+    def measure_and_apply(commit):
+        squares.append(float(run.replica.optimizer.gradient(commit).square().sum()) / run.replica.layout.numel)
+        apply(commit)
+
+    monkeypatch.setattr(run.replica, "apply", measure_and_apply)
     updates = list(run.updates())
     curator = run.worker.recipe.estimator.curator
     record = curator.record
     assert rates == [size / record["count"] for size in SIZES]
     assert rates == [part["sampling_rate"] for part in record["schedule"] for _ in range(part["sums"])]
     assert (record["sampling_rate"], record["sums"]) == (max(rates), 5)
-    for update, size in zip(updates, SIZES, strict=True):
-        square = float(run.replica.optimizer.gradient(update.commit).square().mean())
-        assert square == pytest.approx((record["noise_multiplier"] / size) ** 2, rel=0.15)
+    assert squares == pytest.approx([(record["noise_multiplier"] / size) ** 2 for size in SIZES], rel=0.15)
+    for update in updates:
         pace = update.commit.pace
         assert math.isnan(update.signal_share) and (pace is None or pace.signal_share == pace.samples == 0)
 
