@@ -98,6 +98,20 @@ def test_a_run_keeps_its_size_until_the_user_gives_another(stopped, run_file, st
     assert start(*repeat).memory.kind == "resident"
 
 
+def test_a_run_keeps_growing_until_the_user_says_otherwise(stopped, run_file, start):
+    repeat = ("train", "--or-resume", run_file)
+    resume = ("resume", stopped.address)
+    record_scaling(stopped, 0, 4, None, grow=True)
+    record_scaling(stopped, 0, 5, None)
+    assert [start(*words).grow for words in (repeat, resume, repeat)] == ["replicas"] * 3
+    assert start(*resume, "grow=null").grow is None
+    assert start(*resume).grow is None
+
+    assert start(*repeat, "grow=noise").grow == "noise"
+    record_scaling(stopped, 0, 5, None, grow=False)
+    assert start(*repeat, "grow=noise").grow is None
+
+
 def test_a_row_that_a_crash_has_cut_short_spoils_no_later_one(stopped, start):
     stopped.store.append("metrics/scaling.jsonl", '{"step": 0, "repl')
     assert start("resume", stopped.address).replicas == 1

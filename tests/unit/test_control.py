@@ -28,8 +28,8 @@ class Coordinator:
     def status(self) -> RunStatus:
         return RunStatus("r", "running", 2, (), Progress(3, 9), {})
 
-    def scale(self, target: int, memory: str | None) -> None:
-        self.asked.append((target, memory))
+    def scale(self, target: int, memory: str | None, **options: bool) -> None:
+        self.asked.append((target, memory, *options.items()))
 
     def stop(self) -> None:
         self.asked.append("stop")
@@ -58,7 +58,10 @@ def test_only_the_owner_of_a_run_can_change_it(tmp_path: Path) -> None:
         for path in ("/stop", "/scale?replicas=5", "/scale?replicas=6&memory=%7Bkind%3A+streamed%7D"):
             await ask(port, path, coordinator.folder.token_path.read_text())
         assert coordinator.asked == ["stop", (5, None), (6, "{kind: streamed}")]
-        for path in ("/scale", "/scale?replicas=many"):
+        for word in ("True", "false"):
+            await ask(port, f"/scale?replicas=7&grow={word}", coordinator.folder.token_path.read_text())
+        assert coordinator.asked[3:] == [(7, None, ("grow", True)), (7, None, ("grow", False))]
+        for path in ("/scale", "/scale?replicas=many", "/scale?replicas=2&grow=perhaps"):
             with pytest.raises(urllib.error.HTTPError, match="400"):
                 await ask(port, path, coordinator.folder.token_path.read_text())
         await server.close()
