@@ -35,6 +35,10 @@ Events = asyncio.Queue[Event | ZorayError]
 _RETRY_INTERVAL = 2.0
 """Seconds after which a replica that could not be reached is asked again."""
 
+_EXTRA_LOOKS = 5
+_EXTRA_LOOK_INTERVAL = 0.1
+"""Seconds between the looks at the machines after a replica is lost. Ray reports free resources that often."""
+
 _REPORT_INTERVAL = 15
 """Seconds between two reports of a replica: its memory, and completions of prompts."""
 
@@ -183,6 +187,8 @@ class Fleet:
             if not fault:
                 self._journal.say(f"replica {name} leaves: {reason}")
             self._rebalance(membership.ReplicaGone(name, reason, fault))
+            if fault:
+                self._run(self._look_for_room())
 
     def restart_joining(self) -> None:
         """Replace the replicas that are still joining: they may have replayed commits that are now removed."""
@@ -241,6 +247,17 @@ class Fleet:
             if second % _REPORT_INTERVAL == 0:
                 self.ask_for_reports()
             await asyncio.sleep(1.0)
+
+    async def _look_for_room(self) -> None:
+        """Look at the machines a few times before the next regular look, to find the room of a lost replica."""
+        for _ in range(_EXTRA_LOOKS):
+            await asyncio.sleep(_EXTRA_LOOK_INTERVAL)
+            if not self.members.unfilled():
+                return
+            config = self._config
+            seen = await self._transport.look(config)
+            if seen is not None and config is self._config and seen.at >= self.members.seen:
+                self._rebalance(seen)
 
     async def _join(self, replica: Link, handover: Handover | None = None) -> None:
         """Bring a new or an adopted replica to the run's step. The run goes on meanwhile."""

@@ -19,7 +19,7 @@ from zoray.errors import ConfigError, RunError
 
 KEYS = {"model": "m", "task": {"kind": "causal_lm", "train": "t"}, "dtype": "float32", "replicas": 1, "max_steps": 200}
 STEP = {"directions": 2, "directions_per_pass": 1, "per_direction_batch_size": 1}
-PRIVATE = {"privacy": {"epsilon": 8.0}, "batch_size": 4, **dict.fromkeys(STEP)}
+PRIVATE = {"privacy": {"epsilon": 8.0}, "optimizer": "adamw", "batch_size": 4, **dict.fromkeys(STEP)}
 
 
 @pytest.fixture
