@@ -5,12 +5,11 @@ from __future__ import annotations
 import math
 import sys
 
-from actors.storage._scaling import with_growth
 from launch._policy import policy_of
 from launch.kubernetes.templates import Object, container
 from zoray._core.pace import Pacing
 from zoray._core.schema import RunConfig
-from zoray.errors import ConfigError, ModelError
+from zoray.errors import ModelError
 
 MANY_REPLICAS = 64
 """The replicas that a run is prepared for if nothing limits its batch."""
@@ -63,7 +62,7 @@ def size_head(group: Object, config: RunConfig, replicas: int | None) -> None:
     if messages <= _FEW_MESSAGES:
         return
     try:
-        step_bytes = 2 * messages * (ledger_bytes(config) // config.max_steps)
+        step_bytes = 2 * messages * (ledger_bytes(config.with_fixed_batch()) // config.max_steps)
     except ModelError as error:
         print(f"note: the head has its default size, as the model cannot be read here: {error.what}", file=sys.stderr)
         return
@@ -102,8 +101,6 @@ def _more_work(config: RunConfig) -> str:
     """Return advice on how to give more replicas work."""
     if config.grow:
         return "raise max_batch_size"
-    try:
-        with_growth(config, True)
-    except ConfigError:
+    if not config.can_grow:
         return config.plan.more_passes
     return f"add grow=replicas, so that the batch follows them, or {config.plan.more_passes}"

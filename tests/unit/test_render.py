@@ -256,6 +256,14 @@ def test_every_head_reads_the_schedule_and_the_growth(write: Write, form: list[s
     assert not changed(given, load(path))
 
 
+@pytest.mark.parametrize("keys", [{}, {"max_steps": None}, {"max_steps": None, "num_train_epochs": 30}])
+def test_a_rendered_run_that_grows_ends_where_its_file_says(write: Write, keys: dict[str, Any]) -> None:
+    path = Path(write(grow="replicas", **keys))
+    given = Pacing.of(load(path))
+    path.write_text(objects(str(path), "--memory=1Gi")["ConfigMap"]["data"]["run.yaml"])
+    assert Pacing.of(load(path)) == given and given.counts_examples == bool(keys)
+
+
 def test_the_head_has_room_for_the_messages_of_many_replicas(write: Write) -> None:
     path = write(estimator="backprop", bytes_per_step=2**22)
 
