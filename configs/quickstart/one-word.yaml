@@ -1,5 +1,5 @@
 # A language model learns to answer with one word, by policy gradients.
-# `make quickstart` gets model and data, and runs this on an embedded Ray.
+# `make quickstart` gets model and data, and runs this on an embedded Ray, with the overrides in run.py.
 model: model                        # SmolLM2-135M-Instruct
 task:
   kind: reward
@@ -13,3 +13,4 @@ optimizer: adamw
 max_steps: 40
 max_eval_samples: 64
 replicas: 1                         # `make quickstart` adds a second one while it runs
+grow: replicas                      # the batch grows if a replica would have no pass

@@ -11,3 +11,4 @@ task:
 optimizer: adamw
 max_steps: 40
 replicas: 2
+grow: replicas

@@ -12,3 +12,4 @@ task:
 optimizer: adamw
 max_steps: 200
 replicas: 2
+grow: replicas

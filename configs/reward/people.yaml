@@ -13,3 +13,4 @@ optimizer: adamw
 max_steps: 20
 max_eval_samples: 64
 replicas: 2
+grow: replicas
