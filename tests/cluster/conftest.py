@@ -23,6 +23,7 @@ from actors.reporting.status import ReplicaStatus, RunStatus
 from launch.control import Run
 from launch.jobs.job_client import JobServer
 from tests.conftest import SENTENCES, make_model
+from zoray._core.runs import RunFolder
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT = 240.0
@@ -160,6 +161,11 @@ class Cluster:
         """Committed steps of a run."""
         path = self.folder / "runs" / run / "metrics" / "steps.jsonl"
         return len(path.read_text().splitlines()) if path.exists() else 0
+
+    def passes(self, run: str) -> int:
+        """Passes of a run's latest step; 0 before its first."""
+        last = RunFolder(str(self.folder / "runs" / run)).last("steps") if self.steps(run) else None
+        return last["passes"] if last else 0
 
     def reach(self, run: str, step: int, process: subprocess.Popen[bytes]) -> None:
         """Wait until `process`, which is `zoray train` or `resume`, has committed so many steps."""

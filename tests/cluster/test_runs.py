@@ -113,6 +113,8 @@ def test_a_run_is_controlled_through_the_job_server_alone(cluster: Cluster, undi
     assert "of 4 replicas" in cluster.run("scale", "far", "4", *there)  # a step has fewer passes
     jobs = JobServer(cluster.http)
     until(lambda: (status := fetch(jobs, jobs.run("far"))) and status.target == 4, "the status on the dashboard")
+    cluster.run("scale", "far", "4", "--grow", *there)  # there is room for two, and they have a pass each as it is
+    until(lambda: (status := fetch(jobs, jobs.run("far"))) and status.grow == "replicas", "growth")
     assert json.loads(cluster.run("status", "far", "--json", *there))["target"] == 4
     assert "step " in cluster.run("logs", "far", *there)
 
@@ -192,6 +194,18 @@ def test_a_cluster_without_machines_grows_for_a_run(cluster: Cluster, undisturbe
     cluster.start_head(**{"port": str(port), "num-cpus": "0", "autoscaling-config": str(path)})
     assert "waiting" in cluster.run("train", "run.yaml", "run_name=a", "replicas=2")
     assert cluster.ledger("a") == undisturbed
+
+    cluster.slow.touch()
+    run = cluster.start("train", "run.yaml", "run_name=b", "replicas=2", "max_steps=100000")
+    cluster.reach("b", 1, run)
+    assert cluster.passes("b") == 2
+    cluster.run("scale", "b", "3", "--grow")
+    until(lambda: cluster.passes("b") == 3, "a pass for the replica of the third machine")
+    assert len({replica.node for replica in cluster.active("b")}) == 3
+    cluster.run("scale", "b", "1")
+    until(lambda: cluster.passes("b") == 2, "the first batch")
+    cluster.run("stop", "b")
+    assert run.wait(TIMEOUT) == 130, cluster.output("train")
 
     def nothing_is_asked_for() -> bool:
         status = subprocess.run(["ray", "status"], env=cluster.env, capture_output=True, text=True).stdout

@@ -140,6 +140,11 @@ class Cluster:
         """How many steps a run has reported."""
         return self.file(run, "metrics/steps.jsonl").count(b"\n")
 
+    def passes(self, run: str) -> int:
+        """The passes of the last step that a run has reported; 0 before its first."""
+        *rows, _ = self.file(run, "metrics/steps.jsonl").split(b"\n")  # the last may be half written
+        return json.loads(rows[-1])["passes"] if rows else 0
+
     def status(self, run: str) -> Any:
         """What the run's coordinator replies at /status; None if there is none."""
         try:

@@ -191,6 +191,19 @@ def test_the_workers_end_with_the_run(cluster: Cluster) -> None:
     assert (cluster.laptop / "first.log").read_bytes() == cluster.file("first", "log.txt") != b""
 
 
+def test_the_batch_follows_kubectl_scale(cluster: Cluster) -> None:
+    """In a run of its own: the ledger of the first is compared with that of one replica."""
+    run = "first-growing"
+    (cluster.volume / "slow").touch()
+    cluster.apply(*cluster.render(f"run.yaml run_name={run} directions=2 grow=replicas max_steps=1000 --plain"))
+    assert wait_for(lambda: cluster.passes(run), "a commit") == 1
+    for pods in (2, 1):
+        cluster.run(f"kubectl -n zoray scale deployment/{run}-workers --replicas={pods}")
+        wait_for(lambda pods=pods: cluster.passes(run) == pods, f"a step of {pods} passes")
+    (cluster.volume / "slow").unlink()
+    cluster.run(f"kubectl -n zoray delete job/{run}")  # its workers then scale to 0
+
+
 def test_one_command_downloads_the_model(cluster: Cluster) -> None:
     # This run goes on beside the next steps, to save time.
     cluster.add_volume("roots", owner=0)
