@@ -1,7 +1,7 @@
 """What a run learns if its batch grows: python -m benchmarks.growth DATA [--parts e2e reward].
 
 DATA is that of benchmarks.learning. The baseline is the same run with a fixed batch. Steps are counted, not timed.
-The part `rules` compares AdaScale's gain with the square root of the batch, at a batch near the noise scale.
+The part `rules` compares AdaScale's gain with the square root of the batch, at a batch beyond the noise scale.
 """
 
 from __future__ import annotations
@@ -26,9 +26,10 @@ from zoray._core.records import PassResult
 from zoray._core.schema import RunConfig
 from zoray._core.step import Committer, LocalRun, Worker, run_steps
 
-E2E = ["optimizer=adamw", "max_steps=256", "per_pass_batch_size=4"]
-E2E_BATCH = 4
-SPSA = ["model=sentence-transformers/all-MiniLM-L6-v2", "task.kind=classification", "directions_per_pass=4"]
+E2E = ["optimizer=adamw", "max_steps=256", "batch_size=4"]
+MINILM = "model=sentence-transformers/all-MiniLM-L6-v2"
+RULES = [MINILM, "optimizer=adamw", "max_steps=256", "batch_size=8", "per_pass_batch_size=8"]
+SPSA = [MINILM, "task.kind=classification", "directions_per_pass=4"]
 SPSA_STEPS = 400
 PARTS = ["e2e", "rules", "reward", "spsa"]
 
@@ -101,8 +102,9 @@ class Family:
         return outcome
 
 
-def e2e(family: Family) -> list[Row]:
+def e2e(data: Path) -> list[Row]:
     """Grow the batch 4 times."""
+    family = Family(learning_tasks.configure(data, "e2e", E2E))
     fixed = family.train(1)
     grown = family.train(4)
     share = grown.steps / fixed.steps
@@ -117,13 +119,20 @@ def e2e(family: Family) -> list[Row]:
     ]
 
 
-def rules(family: Family) -> list[Row]:
-    """Grow the batch 12 times, by each rule."""
+def rules(data: Path) -> list[Row]:
+    """Grow a batch 16 times by each rule, with each seed."""
+    configs = [learning_tasks.configure(data, "trec-roberta", [*RULES, f"seed={seed}"]) for seed in reward.SEEDS]
+    families = [Family(config) for config in configs]
     rows = []
-    for name, by_root in (("AdaScale's gain", False), ("the square root of the batch", True)):
-        loss, steps, examples = family.train(12, by_root)
-        value = f"{loss:.3f}; {steps}; {examples:,}"
-        rows.append(Row(f"a batch of 4 becomes 48, by {name}: loss; steps; examples", value, "reported", None))
+    for name, growth, by_root in (
+        ("a fixed batch of 8", 1, False),
+        ("8 become 128, by AdaScale's gain", 16, False),
+        ("8 become 128, by the square root of the batch", 16, True),
+    ):
+        losses, steps, examples = zip(*(family.train(growth, by_root) for family in families), strict=True)
+        error = stdev(losses) / math.sqrt(len(losses))
+        value = f"{fmean(losses):.3f} ± {error:.3f}; {fmean(steps):.0f} steps, {fmean(examples):,.0f} examples"
+        rows.append(Row(f"TREC with MiniLM, three seeds, {name}: loss; after the change", value, "reported", None))
     return rows
 
 
@@ -177,10 +186,9 @@ def main() -> None:
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
     args = parser.parse_args()
     torch.set_num_threads(1)
-    family = Family(learning_tasks.configure(args.data, "e2e", [*E2E, f"batch_size={E2E_BATCH}"]))
     parts = {
-        "e2e": partial(e2e, family),
-        "rules": partial(rules, family),
+        "e2e": partial(e2e, args.data),
+        "rules": partial(rules, args.data),
         "reward": rewards,
         "spsa": partial(spsa, args.data),
     }
