@@ -12,4 +12,3 @@ trainable: head               # a linear probe: a small matrix before the frozen
 layers: 20                    # of 30: faster, and as good on film reviews
 per_direction_batch_size: 128  # 1,024 examples in all. The default of 256 takes a minute longer
 replicas: 2
-grow: replicas                # more replicas get more directions, and the run takes fewer steps

@@ -163,12 +163,13 @@ def test_an_option_in_the_wrong_format_is_an_error(write: Write, option: str) ->
 
 
 def test_the_first_run_is_the_quickstart() -> None:
-    config = load(ROOT / "k8s" / "overlays" / "cpu" / "run.yaml")
+    model = [f"model={ROOT / 'tests' / 'model'}"]  # the default rate needs one that is here
+    config = load(ROOT / "k8s" / "overlays" / "cpu" / "run.yaml", model)
     job = yaml.safe_load((ROOT / "k8s" / "base" / "run" / "rayjob.yaml").read_text())
     assert (config.run_name, config.replicas) == (job["metadata"]["name"], workers(job)["maxReplicas"])
     assert config.grow == "replicas"
-    shipped = load(ROOT / "configs" / "quickstart.yaml")
-    placed = {"model", "task", "run_name", "metrics_port"}
+    shipped = load(ROOT / "configs" / "quickstart" / "one-word.yaml", model)
+    placed = {"task", "run_name", "metrics_port", "replicas"}
     assert config.model_dump(exclude=placed) == shipped.model_dump(exclude=placed)
     assert config.task.model_dump(exclude={"train", "eval"}) == shipped.task.model_dump(exclude={"train", "eval"})
 

@@ -1,15 +1,17 @@
-# configs/quickstart.yaml with the paths of the image.
+# configs/quickstart/one-word.yaml with the paths of the image.
 run_name: first-run
 metrics_port: 9464
 model: /opt/zoray/configs/quickstart/model
 task:
-  kind: classification
-  train: /opt/zoray/configs/quickstart/data/reviews.jsonl
-  eval: /opt/zoray/configs/quickstart/data/reviews-eval.jsonl
-  prompt: "{sentence} It was"
-  label_words: {0: terrible, 1: great}
-trainable: head
-layers: 20
-per_direction_batch_size: 128
+  kind: reward
+  prompts: /opt/zoray/configs/quickstart/data/prompts.jsonl
+  eval: /opt/zoray/configs/quickstart/data/prompts-eval.jsonl
+  prompt: "Review: {review}\nIs it positive or negative? Answer in one word."
+  reward: zoray.rewards:overlap
+  max_new_tokens: 8
+  max_length: 128
+optimizer: adamw
+max_steps: 40
+max_eval_samples: 64
 replicas: 2
-grow: replicas
+grow: replicas # each further replica adds a pass of two prompts to a step
