@@ -1,6 +1,6 @@
 """Disturb runs on several raylets, and compare their ledgers with an undisturbed run's, byte for byte.
 
-    python -m benchmarks.elastic picture    # a batch that follows the replicas; writes docs/elastic.svg. Needs 4 GiB
+    python -m benchmarks.elastic picture    # a batch that follows the replicas; writes docs/elastic.svg
     python -m benchmarks.elastic takeover   # scaling and kills, timed. This and `picture` need an idle machine
     python -m benchmarks.elastic pause      # the cheapest part of that: a coordinator is killed three times
     python -m benchmarks.elastic liar       # one of four replicas negates its slopes
@@ -29,11 +29,11 @@ import psutil
 import ray
 
 from actors.worker.yielding import serving_request
-from benchmarks.bucket import SLOW_LOSS
 from benchmarks.commands import ROOT, rows, zoray
 from benchmarks.common import Row, small_run, write_section
 from benchmarks.liar import corrupt
 from benchmarks.raylets import Job, Raylets
+from benchmarks.scaling import SLOW_LOSS
 from benchmarks.timeline import draw, speeds
 from launch.control import Run
 from zoray._core.ledger.log import Ledger
@@ -115,9 +115,10 @@ def picture(folder: Path) -> Iterator[Row]:
         job.until(lambda: len(job.active()) == replicas)
         job.go_on(steps)
 
-    with Raylets() as cluster:
+    with Raylets() as cluster, ExitStack() as cleanup:
         cluster.add(cpus=6)
         job = Job(folder, "picture", keys)
+        cleanup.callback(job.process.kill)
         work_with(2, steps=1)
         doomed = cluster.add(cpus=2)
         job.go_on(5)

@@ -41,7 +41,7 @@ def draw(steps: list[dict[str, Any]], events: list[tuple[float, str]], path: Pat
         color = "#e45756" if event.startswith("kill") else "#666666"
         for axis in (top, bottom):
             axis.axvline(moment - start, color=color, linewidth=0.8, linestyle="--")
-        label = "\n".join(event.rsplit(" ", 1))
+        label = event.replace(" ", "\n", 1)
         top.text(moment - start, 1.01, label, transform=top.get_xaxis_transform(), fontsize=8, color=color, ha="center")
     figure.supxlabel(caption, fontsize=8, color="#666666")
     figure.savefig(path, metadata={"Date": None})
