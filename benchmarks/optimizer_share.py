@@ -26,7 +26,8 @@ from benchmarks.fake_gpu import FakeGPU
 from benchmarks.learning_tasks import LORA, configure
 from benchmarks.roofline import BACKWARD_PASSES, MODELS, estimate, run_backprop
 from zoray import Commit, Replica
-from zoray._core.codecs.slopes import Rounding, SlopeCodec
+from zoray._core.codecs.rounding import Rounding
+from zoray._core.codecs.slopes import SlopeCodec
 from zoray._core.directions import Layout, make_layout
 from zoray._core.ledger.commits import SLOPE_BLOCK
 from zoray._core.optimizers.adamw import AdamW, Moments

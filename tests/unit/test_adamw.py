@@ -26,7 +26,8 @@ from zoray import Commit, Replica
 from zoray._core.backward import sketcher
 from zoray._core.backward.sketcher import Sketcher
 from zoray._core.codecs import slopes as slope_codec
-from zoray._core.codecs.slopes import Arrays, Rounding
+from zoray._core.codecs.columns import Columns, Encoded
+from zoray._core.codecs.rounding import Arrays, Rounding
 from zoray._core.config.load import load
 from zoray._core.coordination import tolerance
 from zoray._core.loading import load_model, make_replica
@@ -81,6 +82,19 @@ class Unrounded(Rounding):
         return arrays.put(values), arrays.put(np.ones((len(scales), 1), np.float32))
 
 
+class UnroundedColumns(Columns):
+    """The same on the coordinator."""
+
+    def levels(self, sketches, blocks):
+        return np.frombuffer(sketches.slopes, np.float32).reshape(self.blocks, -1)[blocks].T
+
+    def units(self, sketches):
+        return np.ones(self.blocks, np.float32)
+
+    def encode(self, values, rotation):
+        return Encoded(*Unrounded(self.bits).encode(values.T, rotation), np.square(values).sum(0))
+
+
 @pytest.mark.parametrize(
     ("model", "keys"),
     [
@@ -91,6 +105,7 @@ class Unrounded(Rounding):
 )
 def test_without_rounding_it_is_torchs_adamw(model, keys, tmp_path, monkeypatch):
     monkeypatch.setattr(slope_codec, "Rounding", Unrounded)
+    monkeypatch.setattr(slope_codec, "Columns", UnroundedColumns)
     monkeypatch.setattr(adamw, "trial_digest", lambda *_: 0)  # its made-up slopes are rounded ones
     monkeypatch.setattr("zoray._core.ledger.commits.RoundedSlopes.check", lambda *_: None)
     run = local_run(tmp_path, model, max_steps=20, batch_size=5, learning_rate=1e-3, **keys)
@@ -251,7 +266,7 @@ def test_robust_aggregation_withstands_a_huge_pass(how, tmp_path, monkeypatch):
     wrong = negated(replace(honest, sketches=replace(honest.sketches, scales=b"\xff" * len(honest.sketches.scales))))
     keys = {"learning_rate": 0.1, "previous": bytes(32)}
     expected = run.committer.commit(Step(0, **keys), [honest] * 4).commit
-    monkeypatch.setattr(slope_codec, "_CHUNK", 3)
+    monkeypatch.setattr("zoray._core.codecs.columns.CHUNK", 3)
     update = run.committer.commit(Step(0, **keys), [honest, wrong, honest, honest])
     assert update.commit == expected and update.outliers == 1
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from zoray._core.codecs.slopes import LARGEST, Rounding, TorchArrays, rotations
+from zoray._core.codecs.rounding import LARGEST, Rounding, TorchArrays, rotations
 
 
 def heavy_tailed(blocks):

@@ -12,10 +12,11 @@ import numpy as np
 import numpy.typing as npt
 
 from zoray._core import records
-from zoray._core.codecs.base import Aggregation, GradientCodec, StepScale, Weighted
+from zoray._core.codecs.base import Aggregation, GradientCodec, Squares, StepScale, Weighted
 from zoray._core.codecs.base import Shapes as Plan
+from zoray._core.codecs.rounding import Rounding
 from zoray._core.codecs.sketches import SketchCodec, repeated, rounded_sketches
-from zoray._core.codecs.slopes import Rounding, SlopeCodec
+from zoray._core.codecs.slopes import SlopeCodec
 from zoray._core.gradients.losses import Likelihood
 from zoray._core.ledger.commits import Ranks
 from zoray._core.methods.base import State
@@ -145,6 +146,18 @@ class _OwnCodec(GradientCodec[_Passes]):
 
     def decoded(self, sketches: PassSketches) -> npt.NDArray[np.float64]:
         return _format(self.optimizer.slope_bits, self.shapes.ranks).decoded(sketches)
+
+    def per_target(self, sketches: PassSketches) -> npt.NDArray[np.float64]:
+        return _format(self.optimizer.slope_bits, self.shapes.ranks).per_target(sketches)
+
+    @property
+    def rounding_variance(self) -> float:
+        return _format(self.optimizer.slope_bits, self.shapes.ranks).rounding_variance
+
+    def squares(self, passes: Sequence[Weighted], values: _Passes) -> Squares:
+        if any(self.size_defect(weighted.sketches) for weighted in passes):  # a user's own format tells nothing
+            return Squares(math.nan, [math.nan] * len(passes))
+        return super().squares(passes, values)
 
     def rounded_error(self, error: float) -> float:
         return _format(self.optimizer.slope_bits, self.shapes.ranks).rounded_error(error)

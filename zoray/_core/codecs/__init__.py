@@ -6,5 +6,7 @@
 | `sketches.SketchCodec` | a small sketch of each matrix's gradient, in bytes | Muon |
 | `scalars.ScalarCodec` | one byte for each direction | SPSA |
 
+`rounding` is the format of AdamW's slopes. The coordinator reads it with `columns`, and adds it up in `running_sum`.
+
 The coordinator imports these modules too, so they import torch only inside of what replicas call.
 """

@@ -148,6 +148,13 @@ class Weighted(NamedTuple):
         return self.sketches.targets * self.weight
 
 
+class Squares(NamedTuple):
+    """The squared norms of gradients per target: of the passes' mean over all their targets, and of each pass."""
+
+    of_mean: float
+    of_passes: Sequence[float]
+
+
 class StepScale(Protocol):
     """What a codec needs of a `Loss`."""
 
@@ -229,11 +236,7 @@ class GradientCodec(Codec[Gradient, StepGradient[Values]]):
 
     def combine(self, step: int, results: Sequence[PassResult], shares: Sequence[float] = ()) -> StepGradient[Values]:
         """Return the mean over all targets, or a robust mean of the passes."""
-        usable = [
-            Weighted(result, result.sketches, weight)
-            for result, weight in zip(results, share_weights(shares, len(results)), strict=True)
-            if result.sketches and result.sketches.targets
-        ]
+        usable = usable_passes(results, shares)
         voters = [weighted for weighted in usable if weighted.sketches.slopes]
         loss = math.nan
         scale = 1.0
@@ -243,7 +246,8 @@ class GradientCodec(Codec[Gradient, StepGradient[Values]]):
             scale = self.loss.step_scale([weighted.result for weighted in usable], targets, loss)
             scale *= sum(weighted.targets for weighted in voters) / sum(targets)  # the others' gradient is zero
         values, outliers = self.mean(step, voters, scale)
-        return StepGradient(values, loss, outliers, 1 - len(usable) / len(results), self._signal_share(usable))
+        signal_share = self._signal_share(usable, voters, values)
+        return StepGradient(values, loss, outliers, 1 - len(usable) / len(results), signal_share)
 
     def signal_share(self, combined: StepGradient[Values]) -> float:
         return combined.signal_share
@@ -257,24 +261,47 @@ class GradientCodec(Codec[Gradient, StepGradient[Values]]):
         """Return the squared norm that the rounding adds to a gradient, as a share of its own."""
         return 0.0
 
-    def _signal_share(self, passes: Sequence[Weighted]) -> float:
-        """Return the mean product of two passes' gradients over the mean square of one. Noise cancels in the first."""
+    def squares(self, passes: Sequence[Weighted], values: Values) -> Squares:
+        """Return the squared norms for passes of which `mean` has made `values`. The default decodes them again."""
         targets = sum(weighted.targets for weighted in passes)
-        summed: Any = 0.0
-        square = 0.0
-        own_terms = 0.0
+        center = np.zeros(1)
+        of_passes = []
         for weighted in passes:
-            if weighted.sketches.slopes:
-                gradient = self.per_target(weighted.sketches)
-                weight = weighted.targets / targets
-                summed = summed + weight * gradient
-                norm = float(np.square(gradient).sum())
-                square += weight * norm
-                own_terms += weight * weight * norm
-        pairs = 1 - total([(weighted.targets / targets) ** 2 for weighted in passes])
-        if not (square and pairs > 0):
+            gradient = self.per_target(weighted.sketches)
+            center = center + weighted.targets / targets * gradient
+            of_passes.append(ordered_sum(np.square(gradient)))
+        return Squares(ordered_sum(np.square(center)), of_passes)
+
+    def _signal_share(self, usable: Sequence[Weighted], voters: Sequence[Weighted], values: Values) -> float:
+        """Return the mean product of two passes' gradients over the mean square of one. Noise cancels in the first."""
+        if len(usable) < 2 or not voters:
             return math.nan
-        return (float(np.square(summed).sum()) - own_terms) / pairs / square * (1 + self.rounding_variance)
+        squares = self.squares(voters, values)
+        targets = sum(weighted.targets for weighted in usable)
+        weights = [weighted.targets / targets for weighted in voters]
+        weighted_squares = [weight * square for weight, square in zip(weights, squares.of_passes, strict=True)]
+        own_terms = total([weight * square for weight, square in zip(weights, weighted_squares, strict=True)])
+        products = squares.of_mean * total(weights) * total(weights) - own_terms
+        pairs = 1 - sum(weighted.targets**2 for weighted in usable) / targets**2
+        mean_square = total(weighted_squares) / (1 + self.rounding_variance)
+        if not (pairs * mean_square and math.isfinite(products)):
+            return math.nan
+        # Passes that are nearly equal are also rounded alike, and that would count as signal.
+        return min(1.0, products / (pairs * mean_square))
+
+
+def usable_passes(results: Sequence[PassResult], shares: Sequence[float]) -> list[Weighted]:
+    """Return the messages that have targets, with their weights."""
+    return [
+        Weighted(result, result.sketches, weight)
+        for result, weight in zip(results, share_weights(shares, len(results)), strict=True)
+        if result.sketches and result.sketches.targets
+    ]
+
+
+def ordered_sum(values: npt.NDArray[np.floating[Any]]) -> float:
+    """Return the float64 sum of a flat array, from first to last. The order of NumPy's own sum is not promised."""
+    return float(values.astype(np.float64, copy=False).cumsum()[-1]) if len(values) else 0.0
 
 
 def share_weights(shares: Sequence[float], passes: int) -> list[int]:

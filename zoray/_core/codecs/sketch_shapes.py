@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from zoray._core.replica import Replica
 
 _RECORD_BYTES = 256
-"""Bytes of a commit besides its sketches: header, hash, and a hybrid's coefficients and state."""
+"""Bytes of a commit besides its sketches: header, hash, pace, and a hybrid's coefficients and state."""
 
 _USUAL_MAGNITUDE = 0.02
 """Magnitude that is assumed for a parameter that is all zeros. Transformers are initialized with it."""

@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from zoray._core.codecs import base
-from zoray._core.codecs.base import Aggregation, GradientCodec, Shapes, Weighted
+from zoray._core.codecs.base import Aggregation, GradientCodec, Shapes, Squares, Weighted
 from zoray._core.ledger.commits import COEFFICIENT_LIMIT, Ranks
 from zoray._core.records import NOT_FINITE, PassResult, PassSketches
 
@@ -77,6 +77,22 @@ class SketchCodec(GradientCodec[SummedSketches]):
         summed, outliers = aggregate(list(map(repeated, passes)), self.shapes.ranks, self.aggregation)
         targets = sum(weighted.targets for weighted in passes)
         return SummedSketches(self.shapes, summed, scale / max(1, targets)), outliers
+
+    def squares(self, passes: Sequence[Weighted], values: SummedSketches) -> Squares:
+        """Take the mean's norm from the sum, unless that is a robust one, and those of the passes from integers."""
+        if base.is_robust_mean(self.aggregation, len(passes)):
+            return super().squares(passes, values)
+        sizes = np.array(self._sizes)
+        starts = (sizes.cumsum() - sizes)[sizes > 0]
+        of_passes = []
+        for weighted in passes:
+            sketches = weighted.sketches
+            squares = np.frombuffer(sketches.slopes, np.int8).astype(np.int32)
+            sums = np.add.reduceat(np.square(squares, out=squares), starts, dtype=np.int32)  # at most 2^14 * 2^15
+            scales = np.frombuffer(sketches.scales, "<f4")[sizes > 0].astype(np.float64) / sketches.targets
+            of_passes.append(base.ordered_sum(np.square(scales) * sums))
+        targets = sum(weighted.targets for weighted in passes)
+        return Squares(base.ordered_sum(np.square(values.summed / float(targets))), of_passes)
 
     def commit_bytes(self, weights: int) -> int:
         """Return the budget. Sketches are rectangles, so a commit is a few percent smaller."""

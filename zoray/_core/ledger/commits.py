@@ -154,7 +154,11 @@ class RoundedSlopes:
 
     def encode(self) -> bytes:
         """Return this part of the record."""
-        return bytes([self.bits]) + self.scales + self.packed
+        return b"".join(self.pieces())
+
+    def pieces(self) -> list[bytes]:
+        """Return the same without copying the slopes."""
+        return [bytes([self.bits]), self.scales, self.packed]
 
     @staticmethod
     def decode(data: bytes) -> RoundedSlopes:
@@ -215,23 +219,11 @@ class Commit:
 
     def encode(self) -> bytes:
         """Return the commit as a record. `previous` is left out: the position in the ledger implies it."""
-        part = self.sketches or self.slopes
-        packed = struct.pack(f"<{len(self.method_state)}f", *self.method_state)
-        packed += _PACE.pack(*self.pace) if self.pace else b""
-        packed += part.encode() if part else b""
-        packed += struct.pack(f"<{len(self.coefficients)}b", *self.coefficients)
-        length = _MIN_RECORD_SIZE + len(packed)
-        if part is not None:
-            length |= _HAS_SKETCHES if isinstance(part, SketchUpdate) else _HAS_SLOPES
-        if self.pace:
-            length |= _HAS_PACE
-        header = _HEADER.pack(length, _header_crc(length, self.step), self.step)
-        fields = _FIELDS.pack(self.eta, self.decay, float32(self.loss), len(self.method_state))
-        return header + fields + packed + self.hash
+        return b"".join([*_pieces(self), self.hash])
 
     def with_pace(self, pace: Pace) -> Commit:
         """Return the commit with a pace, and the hash that follows from it."""
-        return _sealed(replace(self, pace=pace))
+        return self if self.pace == pace else _sealed(replace(self, pace=pace))
 
     @staticmethod
     def decode(data: bytes, previous: bytes) -> Commit:
@@ -314,10 +306,31 @@ def make_commit(
     return _sealed(Commit(step, eta, decay, loss, values, previous, b"", state, sketches, slopes, pace))
 
 
+def _pieces(commit: Commit) -> list[bytes]:
+    """Return a record without its hash, in pieces. Slopes take megabytes, and each copy of them a millisecond."""
+    body = [struct.pack(f"<{len(commit.method_state)}f", *commit.method_state)]
+    flags = 0
+    if commit.pace:
+        body.append(_PACE.pack(*commit.pace))
+        flags |= _HAS_PACE
+    if commit.sketches:
+        body.append(commit.sketches.encode())
+        flags |= _HAS_SKETCHES
+    elif commit.slopes:
+        body += commit.slopes.pieces()
+        flags |= _HAS_SLOPES
+    body.append(struct.pack(f"<{len(commit.coefficients)}b", *commit.coefficients))
+    length = (_MIN_RECORD_SIZE + sum(map(len, body))) | flags
+    header = _HEADER.pack(length, _header_crc(length, commit.step), commit.step)
+    return [header, _FIELDS.pack(commit.eta, commit.decay, float32(commit.loss), len(commit.method_state)), *body]
+
+
 def _sealed(commit: Commit) -> Commit:
     """Return the commit with its hash."""
-    record = replace(commit, hash=b"").encode()
-    return replace(commit, hash=hashlib.sha256(commit.previous + record).digest())
+    digest = hashlib.sha256(commit.previous)
+    for piece in _pieces(commit):
+        digest.update(piece)
+    return replace(commit, hash=digest.digest())
 
 
 def _require_float32(name: str, value: float, step: int, *, allow_nan: bool = False) -> None:

@@ -21,7 +21,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self
 import numpy as np
 
 from zoray._core.codecs.base import Aggregation, GradientCodec, StepScale
-from zoray._core.codecs.slopes import MeanSlopes, Rounding, SlopeCodec, committed_gradient
+from zoray._core.codecs.rounding import Rounding
+from zoray._core.codecs.slopes import MeanSlopes, SlopeCodec, committed_gradient
 from zoray._core.ledger.commits import HASH_SIZE, SLOPE_BLOCK, Commit, RoundedSlopes, float32, make_commit
 from zoray._core.memory.optimizer_state import OptimizerState
 from zoray._core.methods.probes import StepUpdate
@@ -158,8 +159,9 @@ class SlopeOptimizer(GradientOptimizer[MeanSlopes]):
             raise NumericsError(what, where="learning_rate", advice="lower it")
         (earlier,) = step.state or (0.0,)
         count = earlier if is_skipped else float32(earlier + 1)
+        decay = step.decay(loss)
         return StepUpdate(
-            make_commit(step.number, rate, step.decay(loss), loss, (), step.previous, [count], slopes=slopes),
+            make_commit(step.number, rate, decay, loss, (), step.previous, [count], slopes=slopes, pace=step.pace),
             (math.nan if is_skipped else combined.values.rms,),
             share_left_out=combined.share_left_out,
             outliers=combined.outliers,
