@@ -160,9 +160,9 @@ def test_a_wrong_schedule_is_refused_before_the_data_are_read() -> None:
         RunFile("run.yaml", ["directions.0=4", "directions.5=0"])
 
 
-def test_a_linear_probe_leaves_no_examples_out() -> None:
+def test_a_linear_probe_leaves_no_examples_out_and_does_not_grow() -> None:
     probe = ["task={kind: classification, train: t, text_column: text}", "trainable=head"]
-    assert loaded("directions: {0: 64, 5: 96, 9: 64}", *probe).can_grow
+    assert not loaded("directions: {0: 64, 5: 96, 9: 64}", *probe).can_grow
     with pytest.raises(ConfigError, match="same examples"):
         loaded("directions: {0: 64, 5: 32}", *probe)
 

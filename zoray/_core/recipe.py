@@ -25,6 +25,7 @@ from zoray._core.gradients.losses import Likelihood, Loss
 from zoray._core.gradients.spsa import Spsa
 from zoray._core.ledger.header import Prepared
 from zoray._core.methods.descent import Mezo
+from zoray._core.methods.probes import ProbeResult
 from zoray._core.optimizers.base import GradientOptimizer, MethodOptimizer, Optimizer
 from zoray._core.plan import DirectionPlan, ExamplePlan, Plan, SharedBatchPlan
 from zoray._core.registry import ESTIMATOR_VARIANTS, LOSSES, OPTIMIZERS
@@ -287,6 +288,19 @@ class SpsaRecipes(Recipes):
             raise invalid("method", what, "Leave method out.")
 
 
+class _LinearProbePlan(DirectionPlan):
+    """The passes of a linear probe. `CachedFeatures` has their examples."""
+
+    def least_noise_scale(self, weights: int) -> float:
+        return 0.0
+
+
+class _LinearProbeCodec(ScalarCodec):
+    def signal_share(self, combined: list[ProbeResult]) -> float:
+        """Return 1, so that a step of any size counts as one. Curvature limits a probe's steps, and noise hardly."""
+        return 1.0
+
+
 class TwoSidedRecipes(SpsaRecipes):
     """Two losses for each direction, on a batch of its own."""
 
@@ -296,7 +310,8 @@ class TwoSidedRecipes(SpsaRecipes):
     @classmethod
     def plan(cls, config: RunConfig) -> Plan:
         sizes = config.directions, config.directions_per_pass, config.per_direction_batch_size
-        plan = cls.plan_class(*sizes, config.seed, cls.spsa.curvature)
+        kind = _LinearProbePlan if config.trainable_rule.is_linear_probe else cls.plan_class
+        plan = kind(*sizes, config.seed, cls.spsa.curvature)
         return private.private_plan(plan, config) if config.privacy else plan
 
     @classmethod
@@ -304,7 +319,7 @@ class TwoSidedRecipes(SpsaRecipes):
         """Return the stages of the run's method, or their private form."""
         plan = cls.plan(config)
         estimator = replace(cls.spsa, epsilon=config.epsilon, compiled=config.compiled)
-        codec = ScalarCodec(config.directions)
+        codec = (_LinearProbeCodec if config.trainable_rule.is_linear_probe else ScalarCodec)(config.directions)
         optimizer = MethodOptimizer(config.method_rule)
         text = f"{config.directions} directions × {config.per_direction_batch_size} examples {_per_step(config)}"
         if config.privacy:

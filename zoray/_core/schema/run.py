@@ -256,10 +256,10 @@ class RunConfig(TopLevelKeys):
         is_measured = self.recipe_rules.backpropagates
 
         def worth(size: int) -> Fraction:
-            if size == plan.size:
-                return Fraction(1)
-            if self.counts_examples:
+            if size != plan.size and self.counts_examples:
                 return Fraction(plan.resized(size).distinct_examples, plan.distinct_examples)
+            if self.trainable_rule.is_linear_probe:
+                return Fraction(1)
             gains = [Fraction(size, plan.size), *([Fraction(1)] if is_measured else [])]
             return min(gains) if longest else max(gains)
 
