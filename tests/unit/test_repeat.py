@@ -50,6 +50,11 @@ def test_another_computation_under_the_same_name_is_refused(built: BuiltRun) -> 
     assert built.folder.config_path.read_bytes() == before
 
 
+def test_another_schedule_is_refused_with_the_way_to_a_larger_batch(built: BuiltRun) -> None:
+    with pytest.raises(RunError, match=r"(?s)directions was .* become \{0: \d+, 5: 64\}.*grow=replicas"):
+        train.resume(str(built.folder.path), ["directions.5=64"])
+
+
 @pytest.mark.parametrize("by_signal", [True, False])
 def test_keys_that_change_no_result_count_from_then_on(
     built: BuiltRun, by_signal: bool, monkeypatch: pytest.MonkeyPatch
