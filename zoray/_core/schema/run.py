@@ -10,13 +10,8 @@ import math
 from fractions import Fraction
 from typing import Any, Self
 
-from pydantic import (
-    ModelWrapValidatorHandler,
-    SerializerFunctionWrapHandler,
-    ValidationError,
-    model_serializer,
-    model_validator,
-)
+from pydantic import SerializerFunctionWrapHandler, ValidationError, model_serializer, model_validator
+from pydantic.functional_validators import ModelWrapValidatorHandler
 
 from zoray._core.methods import METHODS
 from zoray._core.methods.base import Method, learning_rate
