@@ -47,8 +47,8 @@ class Batch(Figures):
         row["batch_size"] = first.examples * size // first.size
         row["passes"] = sum(record.passes.values())
         row["examples"] = pace.examples if pace else (record.step + 1) * first.distinct_examples
-        if sites := sum(map(bool, record.passes)):
-            row["sites"] = sites
+        sites = sum(map(bool, record.passes))  # owners with a name
+        row["sites"] = sites
         progress = replace(progress, batch_size=int(row["batch_size"]), passes=int(row["passes"]), sites=sites)
         if pace is not None:
             self._note_change(record.step, pace, self._told_size or first.size, first.examples, progress)
@@ -72,10 +72,9 @@ class Batch(Figures):
         self._told_at.append(step)
         verb = "grows" if pace.size > before else "shrinks"
         sizes = f"from {progress.batch_size * before // pace.size} to {progress.batch_size} examples"
-        where = " at each site" if progress.sites else ""
         passes = "1 pass" if progress.passes == 1 else f"{progress.passes} passes"
         worth = f"a step now counts as about {pace.worth:.3g} steps of {first_batch}"
-        self._notes.append(f"step {self._since}: the batch {verb} {sizes}{where}, in {passes}; {worth}")
+        self._notes.append(f"step {self._since}: the batch {verb} {sizes}{progress.scope}, in {passes}; {worth}")
 
 
 def _done(pace: Pace | None, progress: Progress) -> float | None:

@@ -97,6 +97,11 @@ class Progress:
         """Return how much of `max_steps` is done, whether or not the batch has changed."""
         return self.step if self.done is None else self.done
 
+    @property
+    def scope(self) -> str:
+        """Return the words that follow a number of examples or replicas: " at each site", or none."""
+        return " at each site" if self.sites else ""
+
 
 @dataclass(frozen=True, slots=True)
 class ReplicaStatus:
@@ -189,10 +194,9 @@ def describe_noise(progress: Progress) -> str:
     replicas = progress.useful_replicas
     if replicas is None or progress.noise_scale is None:
         return ""
-    where = " at each site" if progress.sites else ""
     if replicas >= _COUNTLESS:
-        return f"this run can use thousands of replicas{where}, if its batch grows with them"
+        return f"this run can use thousands of replicas{progress.scope}, if its batch grows with them"
     about = "at least" if progress.noise_is_lower_bound else "about"
     noun = "replica" if replicas == 1 else "replicas"
     scale = f"its noise scale is {about} {progress.noise_scale:,.0f} examples"
-    return f"this run can use {about} {replicas:,} {noun}{where}: {scale}"
+    return f"this run can use {about} {replicas:,} {noun}{progress.scope}: {scale}"

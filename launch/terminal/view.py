@@ -103,10 +103,9 @@ def batch_facts(progress: Progress) -> list[tuple[str, str]]:
     rows = []
     if progress.batch_size:
         examples = "1 example" if progress.batch_size == 1 else f"{progress.batch_size:,} examples"
-        where = " at each site," if progress.sites else ""
         passes = "1 pass" if progress.passes == 1 else f"{progress.passes:,} passes"
         speed = f"; {_rounded(progress.examples_per_second)} examples/s" if progress.examples_per_second else ""
-        rows.append(("batch", f"{examples}{where} in {passes}{speed}"))
+        rows.append(("batch", f"{examples}{progress.scope}, in {passes}{speed}"))
     if noise := describe_noise(progress):
         rows.append(("scaling", noise))
     return rows
