@@ -11,7 +11,7 @@ import torch
 from tests.unit.test_protocol import Run, of
 from zoray._core.codecs import columns
 from zoray._core.codecs.columns import Columns
-from zoray._core.codecs.rounding import LARGEST, Rounding, rotations
+from zoray._core.codecs.rounding import LARGEST, SCALE_BORDERS, Rounding, rotations
 from zoray._core.codecs.sketch_shapes import plan_sketches
 from zoray._core.gradients.losses import Likelihood
 from zoray._core.ledger.commits import Commit, Pace
@@ -68,6 +68,8 @@ def test_columns_have_the_bits_of_rows(bits):
     values = (rng.standard_t(2, (600, 128)) * 10 ** rng.uniform(-9, 14, (600, 1))).clip(-99 * LARGEST, 99 * LARGEST)
     values = values.astype(np.float32)
     values[0] = 0
+    values[1:256, 0] = np.sqrt(SCALE_BORDERS)  # many of their squares are a border itself
+    values[1:256, 1:] = 0
     rotation = rotations(3, 4)[1]
     scales, packed = Rounding(bits).encode(values, rotation)
     in_columns = Columns(bits, 600)

@@ -1,4 +1,4 @@
-"""The coordinator's form of `Rounding`: the same bits in half the time, with each block in a column.
+"""The coordinator's form of `Rounding`: the same bits in less than half the time, with each block in a column.
 
 NumPy is fast along the last axis only. With arrays of shape (128, blocks), that axis is long when a block is scaled or
 summed, and a rotation becomes two products with small matrices. The work is cut into chunks that stay in a CPU's cache.
@@ -60,6 +60,11 @@ _PASSES_PER_PRODUCT = 2 ** (24 - TERM_BITS)
 
 _BLOCKS_PER_PRODUCT = 112
 """Blocks whose levels in that many passes stay in the cache."""
+
+_CODES = np.searchsorted(SCALE_BORDERS, (np.arange(1 << 12, dtype=np.uint32) << 20).view(np.float32)).astype(np.uint8)
+"""Lowest scale code for the top 12 bits of a float32. They span an eighth of an octave, and so one border at most."""
+
+_NEXT_BORDERS = np.append(SCALE_BORDERS, np.float32(np.inf))
 
 
 class Encoded(NamedTuple):
@@ -141,12 +146,17 @@ class Columns:
             rows += products[:, 0].astype(np.int32)
         sums += rows.T
 
-    def encode(self, values: Floats, rotation: Rotation) -> Encoded:
-        """Do what `Rounding.encode` does, for a rotation of one round. It overwrites the values."""
+    def encode(self, values: Floats, rotation: Rotation, units: Floats | float = 1.0) -> Encoded:
+        """Do what `Rounding.encode` does, for a rotation of one round. It overwrites the values.
+
+        Args:
+            units: Factor of each block's values.
+        """
+        values = np.ascontiguousarray(values)  # `_rotate` writes through reshaped views
         spare = np.square(values)
-        squares = column_sums(spare)
-        codes = np.searchsorted(SCALE_BORDERS, squares).astype(np.uint8)
-        values *= (FIXED_POINT / SCALES).take(codes)
+        squares = column_sums(spare) * units * units
+        codes = _scale_codes(squares)
+        values *= (FIXED_POINT / SCALES).take(codes) * units
         _rotate(np.rint(values, out=values), rotation, spare)
         indices = self._indices(values, rotation.length).reshape(-1, 8 // self.bits, len(codes))
         packed = indices[:, -1].copy()
@@ -192,6 +202,13 @@ def column_sums(values: Floats) -> Floats:
     while half := len(values) // 2:
         values = np.add(values[:half], values[half:], out=values[:half])
     return values.reshape(-1).copy()
+
+
+def _scale_codes(squares: Floats) -> npt.NDArray[np.uint8]:
+    """Return the number of `SCALE_BORDERS` below each value. A binary search is slower."""
+    codes = _CODES.take(squares.view(np.uint32) >> 20)
+    codes += squares > _NEXT_BORDERS.take(codes)
+    return codes
 
 
 def _nearest(slopes: Floats, bits: int, length: float) -> npt.NDArray[np.uint8]:

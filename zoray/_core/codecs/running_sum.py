@@ -16,14 +16,14 @@ import numpy as np
 import numpy.typing as npt
 
 from zoray._core.codecs.base import Weighted
-from zoray._core.codecs.columns import TERM_BITS, Blocks, Columns, Encoded, Sums, in_threads, map_chunks, times
+from zoray._core.codecs.columns import TERM_BITS, Blocks, Columns, Encoded, Sums, in_threads, map_chunks
 from zoray._core.codecs.rounding import GRIDS, Floats, Rotation
 from zoray._core.ledger.commits import SLOPE_BLOCK
 
 _T = TypeVar("_T")
 
 _WEIGHT_BITS = 11
-"""A block's largest weight is at least 2^10 times its power of two, if the integers have room for that."""
+"""A block's largest weight is at least 2^11 times its power of two, if the integers have room for that."""
 
 
 class _Term(NamedTuple):
@@ -57,7 +57,7 @@ class RunningSum:
         factor = np.float32(scale / sum(weighted.targets for weighted in passes))
 
         def encode(chunk: slice, sums: Sums) -> Encoded:
-            return self._columns.encode(times(sums, self._powers[chunk] * factor), rotation)
+            return self._columns.encode(sums.astype(np.float32), rotation, self._powers[chunk] * factor)
 
         chunks = self._update(passes, encode)
         squares = {_key(term.weighted): term.square for term in self._terms}
