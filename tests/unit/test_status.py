@@ -258,6 +258,14 @@ def test_status_and_list_as_json(folder: RunFolder, capsys: pytest.CaptureFixtur
         "held_out_step": 6,
         "held_out_loss": evaluated["loss"],
         "held_out_accuracy": evaluated["accuracy"],
+        "done": None,
+        "batch_size": 0,
+        "passes": 0,
+        "examples_per_second": 0.0,
+        "noise_scale": None,
+        "useful_replicas": None,
+        "noise_is_lower_bound": False,
+        "sites": 0,
     }
 
 
