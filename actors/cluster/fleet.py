@@ -133,10 +133,11 @@ class Fleet:
         """Let replicas that have loaded the model replay this ledger and join the run.
 
         Args:
-            workers: Those that the first step was made for. Each change of them becomes an event.
+            workers: Those that the first step was made for. If they are given, each change becomes an event.
         """
-        self.workforce = Workforce.beginning_with(workers or {}, time.monotonic())
-        self._count_processes()
+        if workers is not None:
+            self.workforce = Workforce.beginning_with(workers, time.monotonic())
+            self._count_processes()
         self._handshake.ledger.set_result(ledger)
 
     def scale(self, target: int, config: RunConfig | None = None) -> None:

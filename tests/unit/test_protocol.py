@@ -289,11 +289,13 @@ def test_comparing_all_digests_costs_at_most_one_percent() -> None:
     assert 2 <= compared <= 0.02 * run.now + 4
 
 
-def test_snapshot_is_due_when_replay_takes_long() -> None:
+@pytest.mark.parametrize(("saving", "interval"), [(0.0, 2), (0.25, 5), (1.0, 10), (5.0, 20)])
+def test_snapshot_is_due_when_replay_takes_long(saving: float, interval: int) -> None:
     run = Run(max_steps=40)
+    run.state.durations[Kind.SNAPSHOT] = (saving,) * 31
     run.play(run.join("a"), applying=0.25)
     steps = [a.items[0].step for a in of(Assign, run.log) if a.items[0].kind is Kind.SNAPSHOT]
-    assert steps == [10, 20, 30, 40]
+    assert steps == list(range(interval, 41, interval))
 
 
 def test_stop_ends_the_run_with_digests_and_asked_twice_or_before_a_step_at_once() -> None:

@@ -22,8 +22,11 @@ _T = TypeVar("_T")
 _DIGEST_SHARE = 0.01
 """Share of the time that may go into comparing the weights of all replicas."""
 
-_LEAST_REPLAY = 5.0
-"""Seconds of replay that a snapshot must save without `save_steps`. It must also save twice its own time."""
+_LEAST_REPLAY = 1.0
+"""Seconds of replay that a snapshot must save without `save_steps`."""
+
+_LONG_REPLAY = 5.0
+"""Seconds of replay up to which a snapshot must save ten times its own time. Beyond them, twice is enough."""
 
 
 class Commits(Protocol):
@@ -468,7 +471,7 @@ def _snapshot_is_due(state: State) -> bool:
     if settings.save_steps is not None:
         return completes_interval(state.step, state.pace, settings.save_steps)
     saving = median(state.durations.get(Kind.SNAPSHOT, (0.0,)))
-    return state.replay_seconds >= max(_LEAST_REPLAY, 2 * saving)
+    return state.replay_seconds >= max(_LEAST_REPLAY, min(10 * saving, _LONG_REPLAY), 2 * saving)
 
 
 def _comparison_is_due(state: State, now: float) -> bool:
