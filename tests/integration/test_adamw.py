@@ -11,6 +11,7 @@ from launch.control import Run
 from launch.training.tune import Search, Trial, halve
 from tests.integration.conftest import after, assert_same_result, kill, until_active
 from tests.integration.test_takeover import supervised
+from zoray._core.step import LocalRun
 
 KEYS = {
     "optimizer": "adamw",
@@ -63,6 +64,14 @@ def test_four_replicas_with_kills_give_the_ledger_of_one(alone, inputs, launch):
     ran = launch(inputs.config(replicas=1, **KEYS), at=after(actions))
     assert_same_result(ran, alone)
     assert max(row["replicas"] for row in ran.folder.rows("steps")) == 4
+
+
+@pytest.mark.slow
+def test_passes_that_are_added_as_they_arrive_give_the_commits_of_one_process(inputs, launch):
+    config = inputs.config(**KEYS | {"replicas": 2, "batch_size": 8, "per_pass_batch_size": 1, "max_steps": 4})
+    with launch(config).folder.store.open_ledger() as ledger:
+        in_one_process = LocalRun(config).updates(ledger.genesis)
+        assert list(ledger.commits()) == [update.commit for update in in_one_process]
 
 
 @pytest.mark.slow

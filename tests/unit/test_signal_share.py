@@ -69,6 +69,10 @@ def test_a_sample_of_each_pass_is_enough(monkeypatch):
     assert 0 < abs(codec_of(2).combine(0, results).signal_share - of_all) < 0.004
 
 
+def test_many_passes_of_sketches_have_their_share():
+    assert codec_of("sketches").combine(0, passes("sketches", 0.02, [5] * 30)).signal_share == pytest.approx(0.02, 0.03)
+
+
 @FORMATS
 def test_a_zero_gradient_is_noise_and_a_pass_that_is_not_finite_is_left_out(form):
     results = passes(form, 0.3, [5] * 6)

@@ -7,6 +7,7 @@ the summed loss as int8, with a float32 scale for each.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
@@ -35,6 +36,9 @@ _GROUP = 32
 
 _LARGEST_WEIGHT = _EXACT // (128 * _GROUP)
 """Largest weight at which a group's weighted sum of int8 slopes is exact."""
+
+_UNSAMPLED_PASSES = 8
+"""Number of passes whose slopes are all read for their norms. More passes share that much reading."""
 
 
 class SummedSketches(NamedTuple):
@@ -79,18 +83,18 @@ class SketchCodec(GradientCodec[SummedSketches]):
         return SummedSketches(self.shapes, summed, scale / max(1, targets)), outliers
 
     def squares(self, passes: Sequence[Weighted], values: SummedSketches) -> Squares:
-        """Take the mean's norm from the sum, unless that is a robust one, and those of the passes from integers."""
+        """Take the mean's norm from the sum, unless that is a robust one. Many passes give only a sample each."""
         if base.is_robust_mean(self.aggregation, len(passes)):
             return super().squares(passes, values)
-        sizes = np.array(self._sizes)
-        starts = (sizes.cumsum() - sizes)[sizes > 0]
+        parameters = np.arange(len(self._sizes)).repeat(self._sizes)
+        stride = math.ceil(len(passes) / _UNSAMPLED_PASSES)
         of_passes = []
-        for weighted in passes:
+        for number, weighted in enumerate(passes):
             sketches = weighted.sketches
-            squares = np.frombuffer(sketches.slopes, np.int8).astype(np.int32)
-            sums = np.add.reduceat(np.square(squares, out=squares), starts, dtype=np.int32)  # at most 2^14 * 2^15
-            scales = np.frombuffer(sketches.scales, "<f4")[sizes > 0].astype(np.float64) / sketches.targets
-            of_passes.append(base.ordered_sum(np.square(scales) * sums))
+            sample = slice(number % stride, None, stride)  # together, the passes cover all slopes
+            scales = np.frombuffer(sketches.scales, "<f4").astype(np.float64) / sketches.targets
+            slopes = scales.take(parameters[sample]) * np.frombuffer(sketches.slopes, np.int8)[sample]
+            of_passes.append(stride * base.ordered_sum(np.square(slopes)))
         targets = sum(weighted.targets for weighted in passes)
         return Squares(base.ordered_sum(np.square(values.summed / float(targets))), of_passes)
 
