@@ -27,9 +27,9 @@ def codec_of(form, aggregation="mean"):
     return committer(1, form, BLOCKS, aggregation=aggregation).recipe.codec
 
 
-def passes(form, share, targets):
+def passes(form, share, targets, seed=0):
     """Return messages of which one with the mean number of targets has this share of signal."""
-    rng = np.random.default_rng(0)
+    rng = np.random.default_rng(seed)
     sizes = rng.uniform(0.5, 2, (BLOCKS, 1))
     signal = math.sqrt(share) * rng.standard_normal((BLOCKS, 128))
     results = []
@@ -91,9 +91,28 @@ def test_equal_passes_are_all_signal(form):
     assert codec_of(form).combine(0, passes(form, 0.5, [5]) * 6).signal_share == pytest.approx(1, abs=1e-3)
 
 
-def test_sites_with_unequal_weights_and_the_same_data_have_its_share():
-    sites = Sites(committer(4, blocks=BLOCKS), {"a": 1.0, "b": 5.0})
-    assert sites.commit(STEP, passes(2, 0.1, [5] * 8)).signal_share == pytest.approx(0.1, abs=0.006)
+@FORMATS
+def test_with_sites_the_noise_is_that_within_each(form):
+    """Two sites have independent signals, and 80 % and 60 % of noise in a pass."""
+    results = passes(form, 0.2, [5] * 4) + passes(form, 0.4, [9] * 4, seed=1)
+    first, second = np.array([0.7 * 5, 0.3 * 9]) ** 2
+    signal = 0.2 * first + 0.4 * second
+    noise = 8 * (0.8 * first + 0.6 * second) / 4
+    measured = codec_of(form).combine(0, results, (0.7, 0.3)).signal_share
+    assert measured == pytest.approx(signal / (signal + noise), abs=0.012)
+
+
+def test_sites_measure_nothing_with_one_pass_each():
+    sites = Sites(committer(1, blocks=BLOCKS), {"a": 1.0, "b": 5.0})
+    assert math.isnan(sites.commit(STEP, passes(2, 0.1, [5] * 2)).signal_share)
+
+
+def test_a_site_may_have_no_gradient_or_no_finite_pass():
+    results = passes(2, 0.3, [5] * 3)
+    zero = PassResult((), 0.0, 1.0, sketches=PassSketches(5, b"", b""))
+    codec = codec_of(2)
+    assert codec.combine(0, results + [NOT_FINITE] * 3, (0.5, 0.5)).signal_share == pytest.approx(0.3, abs=0.01)
+    assert codec.combine(0, results + [zero] * 3, (0.5, 0.5)).signal_share == pytest.approx(0.3 / 1.7, abs=0.02)
 
 
 def test_blocks_without_a_gradient_measure_nothing():

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from zoray._core import records
-from zoray._core.codecs.base import Aggregation, GradientCodec, Squares, StepScale, Weighted
+from zoray._core.codecs.base import Aggregation, GradientCodec, StepScale, Weighted
 from zoray._core.codecs.base import Shapes as Plan
 from zoray._core.codecs.rounding import Rounding
 from zoray._core.codecs.sketches import SketchCodec, repeated, rounded_sketches
@@ -148,16 +148,13 @@ class _OwnCodec(GradientCodec[_Passes]):
         return _format(self.optimizer.slope_bits, self.shapes.ranks).decoded(sketches)
 
     def per_target(self, sketches: PassSketches) -> npt.NDArray[np.float64]:
-        return _format(self.optimizer.slope_bits, self.shapes.ranks).per_target(sketches)
+        codec = _format(self.optimizer.slope_bits, self.shapes.ranks)
+        is_own_format = codec.size_defect(sketches) is not None
+        return np.full(1, math.nan) if is_own_format else codec.per_target(sketches)
 
     @property
     def rounding_variance(self) -> float:
         return _format(self.optimizer.slope_bits, self.shapes.ranks).rounding_variance
-
-    def squares(self, passes: Sequence[Weighted], values: _Passes) -> Squares:
-        if any(self.size_defect(weighted.sketches) for weighted in passes):  # a user's own format tells nothing
-            return Squares(math.nan, [math.nan] * len(passes))
-        return super().squares(passes, values)
 
     def rounded_error(self, error: float) -> float:
         return _format(self.optimizer.slope_bits, self.shapes.ranks).rounded_error(error)

@@ -7,6 +7,7 @@
 | `scalars.ScalarCodec` | one byte for each direction | SPSA |
 
 `rounding` is the format of AdamW's slopes. The coordinator reads it with `columns`, and adds it up in `running_sum`.
+`signal` measures the gradient's noise from a step's passes.
 
 The coordinator imports these modules too, so they import torch only inside of what replicas call.
 """

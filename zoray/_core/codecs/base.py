@@ -10,11 +10,13 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, Protocol, Self, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
+from zoray._core.codecs.signal import DataSet, Squares, share_of_signal
 from zoray._core.ledger.commits import Ranks, float32
 from zoray._core.ledger.header import Prepared, recorded_ranks
 from zoray._core.methods.base import total
@@ -148,13 +150,6 @@ class Weighted(NamedTuple):
         return self.sketches.targets * self.weight
 
 
-class Squares(NamedTuple):
-    """The squared norms of gradients per target: of the passes' mean over all their targets, and of each pass."""
-
-    of_mean: float
-    of_passes: Sequence[float]
-
-
 class StepScale(Protocol):
     """What a codec needs of a `Loss`."""
 
@@ -237,16 +232,16 @@ class GradientCodec(Codec[Gradient, StepGradient[Values]]):
     def combine(self, step: int, results: Sequence[PassResult], shares: Sequence[float] = ()) -> StepGradient[Values]:
         """Return the mean over all targets, or a robust mean of the passes."""
         usable = usable_passes(results, shares)
-        voters = [weighted for weighted in usable if weighted.sketches.slopes]
+        voters = with_gradient(usable)
         loss = math.nan
         scale = 1.0
         if usable:
-            targets = [weighted.targets for weighted in usable]
+            targets = _targets(usable)
             loss = float32(total([weighted.result.loss * weighted.targets for weighted in usable]) / sum(targets))
             scale = self.loss.step_scale([weighted.result for weighted in usable], targets, loss)
             scale *= sum(weighted.targets for weighted in voters) / sum(targets)  # the others' gradient is zero
         values, outliers = self.mean(step, voters, scale)
-        signal_share = self._signal_share(usable, voters, values)
+        signal_share = self._signal_share(step, _by_data_set(results, shares), values)
         return StepGradient(values, loss, outliers, 1 - len(usable) / len(results), signal_share)
 
     def signal_share(self, combined: StepGradient[Values]) -> float:
@@ -263,31 +258,33 @@ class GradientCodec(Codec[Gradient, StepGradient[Values]]):
 
     def squares(self, passes: Sequence[Weighted], values: Values) -> Squares:
         """Return the squared norms for passes of which `mean` has made `values`. The default decodes them again."""
-        targets = sum(weighted.targets for weighted in passes)
-        center = np.zeros(1)
-        of_passes = []
-        for weighted in passes:
-            gradient = self.per_target(weighted.sketches)
-            center = center + weighted.targets / targets * gradient
-            of_passes.append(ordered_sum(np.square(gradient)))
-        return Squares(ordered_sum(np.square(center)), of_passes)
+        return Squares.of((self.per_target(weighted.sketches) for weighted in passes), _targets(passes))
 
-    def _signal_share(self, usable: Sequence[Weighted], voters: Sequence[Weighted], values: Values) -> float:
-        """Return the mean product of two passes' gradients over the mean square of one. Noise cancels in the first."""
-        if len(usable) < 2 or not voters:
+    def sample(self, step: int, sketches: PassSketches) -> npt.NDArray[np.float64]:
+        """Return some of `per_target`, the same places for all passes of a step. The default is all of it."""
+        return self.per_target(sketches)
+
+    def _signal_share(self, step: int, groups: Sequence[Sequence[Weighted]], values: Values) -> float:
+        """Return the share of signal, from the passes of each data set. `mean` has made `values` of all of them."""
+        voters = [with_gradient(passes) for passes in groups]
+        if not any(voters) or min(map(len, groups)) < 2:
             return math.nan
-        squares = self.squares(voters, values)
-        targets = sum(weighted.targets for weighted in usable)
-        weights = [weighted.targets / targets for weighted in voters]
-        weighted_squares = [weight * square for weight, square in zip(weights, squares.of_passes, strict=True)]
-        own_terms = total([weight * square for weight, square in zip(weights, weighted_squares, strict=True)])
-        products = squares.of_mean * total(weights) * total(weights) - own_terms
-        pairs = 1 - sum(weighted.targets**2 for weighted in usable) / targets**2
-        mean_square = total(weighted_squares) / (1 + self.rounding_variance)
-        if not (pairs * mean_square and math.isfinite(products)):
-            return math.nan
-        # Passes that are nearly equal are also rounded alike, and that would count as signal.
-        return min(1.0, products / (pairs * mean_square))
+        if len(groups) == 1:
+            of_all = self.squares(voters[0], values)
+            of_each = [of_all]
+        else:  # the step's sums do not tell the data sets apart
+            samples = [[self.sample(step, weighted.sketches) for weighted in passes] for passes in voters]
+            of_all = Squares.of(chain(*samples), _targets([*chain(*voters)]))
+            of_each = list(map(Squares.of, samples, map(_targets, voters)))
+        data_sets = list(map(DataSet, map(_targets, groups), map(_targets, voters), of_each))
+        return share_of_signal(data_sets, of_all.of_mean, self.rounding_variance)
+
+
+def _by_data_set(results: Sequence[PassResult], shares: Sequence[float]) -> list[list[Weighted]]:
+    """Return the usable passes of each data set that has some."""
+    size = len(results) // max(1, len(shares))
+    runs = (results[first : first + size] for first in range(0, len(results), size))
+    return list(filter(None, (usable_passes(run, shares[index : index + 1]) for index, run in enumerate(runs))))
 
 
 def usable_passes(results: Sequence[PassResult], shares: Sequence[float]) -> list[Weighted]:
@@ -299,9 +296,13 @@ def usable_passes(results: Sequence[PassResult], shares: Sequence[float]) -> lis
     ]
 
 
-def ordered_sum(values: npt.NDArray[np.floating[Any]]) -> float:
-    """Return the float64 sum of a flat array, from first to last. The order of NumPy's own sum is not promised."""
-    return float(values.astype(np.float64, copy=False).cumsum()[-1]) if len(values) else 0.0
+def with_gradient(passes: Sequence[Weighted]) -> list[Weighted]:
+    """Return the passes whose gradient is not zero."""
+    return [weighted for weighted in passes if weighted.sketches.slopes]
+
+
+def _targets(passes: Sequence[Weighted]) -> list[int]:
+    return [weighted.targets for weighted in passes]
 
 
 def share_weights(shares: Sequence[float], passes: int) -> list[int]:

@@ -18,7 +18,6 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from zoray._core.codecs.base import ordered_sum
 from zoray._core.codecs.rounding import (
     DECODED_SCALES,
     FIXED_POINT,
@@ -30,6 +29,7 @@ from zoray._core.codecs.rounding import (
     Rounding,
     hadamard,
 )
+from zoray._core.codecs.signal import ordered_sum
 from zoray._core.ledger.commits import SLOPE_BLOCK
 from zoray._core.records import PassSketches
 

@@ -17,7 +17,8 @@ import numpy as np
 import numpy.typing as npt
 
 from zoray._core.codecs import base
-from zoray._core.codecs.base import Aggregation, GradientCodec, Shapes, Squares, Weighted
+from zoray._core.codecs.base import Aggregation, GradientCodec, Shapes, Weighted
+from zoray._core.codecs.signal import Squares, ordered_sum
 from zoray._core.ledger.commits import COEFFICIENT_LIMIT, Ranks
 from zoray._core.records import NOT_FINITE, PassResult, PassSketches
 
@@ -94,9 +95,9 @@ class SketchCodec(GradientCodec[SummedSketches]):
             sample = slice(number % stride, None, stride)  # together, the passes cover all slopes
             scales = np.frombuffer(sketches.scales, "<f4").astype(np.float64) / sketches.targets
             slopes = scales.take(parameters[sample]) * np.frombuffer(sketches.slopes, np.int8)[sample]
-            of_passes.append(stride * base.ordered_sum(np.square(slopes)))
+            of_passes.append(stride * ordered_sum(np.square(slopes)))
         targets = sum(weighted.targets for weighted in passes)
-        return Squares(base.ordered_sum(np.square(values.summed / float(targets))), of_passes)
+        return Squares(ordered_sum(np.square(values.summed / float(targets))), of_passes)
 
     def commit_bytes(self, weights: int) -> int:
         """Return the budget. Sketches are rectangles, so a commit is a few percent smaller."""

@@ -15,10 +15,11 @@ import numpy as np
 import numpy.typing as npt
 
 from zoray._core.codecs import base
-from zoray._core.codecs.base import GradientCodec, Shapes, Squares, Weighted
+from zoray._core.codecs.base import GradientCodec, Shapes, Weighted
 from zoray._core.codecs.columns import Columns, Encoded, column_sums, in_threads, map_chunks, times
 from zoray._core.codecs.rounding import GRIDS, LARGEST, Floats, Rotation, Rounding, TorchArrays, rotations
 from zoray._core.codecs.running_sum import RunningSum
+from zoray._core.codecs.signal import Squares, ordered_sum
 from zoray._core.ledger.commits import SLOPE_BLOCK, Commit, RoundedSlopes, float32
 from zoray._core.methods.base import mean
 from zoray._core.records import NOT_FINITE, PassResult, PassSketches
@@ -30,6 +31,9 @@ if TYPE_CHECKING:
 
 _FEW_PASSES = 4
 """Most passes that are added after the last has arrived. A running sum takes the memory of 16 messages of two bits."""
+
+_SAMPLED_BLOCKS = 128
+"""Blocks from which a step with several data sets takes its share of signal."""
 
 _LEVEL_CHANGES = 2.8
 """The c with which rounding to b bits turns a relative difference d into a squared one of about c d / 2^b."""
@@ -89,7 +93,7 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
 
     def add_early(self, results: Sequence[PassResult], shares: Sequence[float] = ()) -> None:
         if len(results) > _FEW_PASSES:
-            self._sum.add([weighted for weighted in base.usable_passes(results, shares) if weighted.sketches.slopes])
+            self._sum.add(base.with_gradient(base.usable_passes(results, shares)))
 
     def mean(self, step: int, passes: Sequence[Weighted], scale: float) -> tuple[MeanSlopes, int]:
         """Combine the slopes, which all have the same directions. Project the result on new ones, and round it."""
@@ -100,7 +104,7 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
         else:
             chunks, of_passes, outliers = self._mean_in_order(passes, scale, rotation)
         scales, packed, squares = zip(*chunks, strict=True)
-        of_mean = base.ordered_sum(np.concatenate(squares)) / scale / scale if scale else math.nan
+        of_mean = ordered_sum(np.concatenate(squares)) / scale / scale if scale else math.nan
         rms = mean([weighted.result.gradient_rms or 0.0 for weighted in passes] or [0.0])
         slopes = RoundedSlopes(self.bits, b"".join(scales), b"".join(packed))
         return MeanSlopes(slopes, rms, Squares(of_mean, of_passes)), outliers
@@ -108,6 +112,13 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
     def squares(self, passes: Sequence[Weighted], values: MeanSlopes) -> Squares:
         """Return what `mean` has measured on its way."""
         return values.squares
+
+    def sample(self, step: int, sketches: PassSketches) -> npt.NDArray[np.float64]:
+        """Return evenly spaced blocks, which move on with each step."""
+        stride = math.ceil(self._blocks / _SAMPLED_BLOCKS) | 1  # odd, so that it meets all matrices of the layers
+        blocks = slice(step % min(stride, self._blocks), None, stride)
+        columns = Columns(self.bits, self._blocks)
+        return times(columns.levels(sketches, blocks), columns.units(sketches)[blocks]).astype(np.float64).reshape(-1)
 
     def commit_bytes(self, weights: int) -> int:
         return Rounding(self.bits).total_bytes(weights)
