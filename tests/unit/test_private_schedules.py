@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from tests.unit.private_runs import configure, curator_of, notes, write_rows
+from zoray._core.gradients.private_sizes import terms_of
 from zoray._core.pace import Extent
 from zoray._core.privacy.key import make_key
 from zoray._core.privacy.randomness import Secret
-from zoray._core.privacy.schedule import terms_of
 from zoray._core.step import LocalRun
 from zoray.errors import ConfigError
 

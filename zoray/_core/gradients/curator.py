@@ -18,6 +18,7 @@ from zoray._core.batches import Batches
 from zoray._core.data.base import Task
 from zoray._core.data.private_rows import PrivateRows, PrivateSplit
 from zoray._core.forward.batch import Batch
+from zoray._core.gradients.private_sizes import step_sizes, terms_of
 from zoray._core.ledger.header import RecordedPrivacy
 from zoray._core.privacy.account import Account
 from zoray._core.privacy.accounting import Request, refusal
@@ -25,7 +26,6 @@ from zoray._core.privacy.budget import Budget
 from zoray._core.privacy.key import read_key
 from zoray._core.privacy.parts import Parts
 from zoray._core.privacy.randomness import Integers, Secret
-from zoray._core.privacy.schedule import step_sizes, terms_of
 from zoray._core.replica import Replica
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import fixed_keys
