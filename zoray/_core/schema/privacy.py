@@ -10,9 +10,9 @@ from typing import Any
 
 from pydantic import field_validator
 
-from zoray._core.registry import TRAINABLES
+from zoray._core.registry import ESTIMATORS, TRAINABLES
 from zoray._core.schema import section
-from zoray._core.schema.rules import TrainableRules
+from zoray._core.schema.rules import RecipeRules, TrainableRules
 from zoray._core.schema.section import Section, invalid, refuse_credentials
 from zoray._core.schema.sites import AT_SITES, held_out_override
 from zoray._core.schema.tasks import section_of
@@ -105,7 +105,8 @@ def with_default_parts(given: dict[str, Any]) -> dict[str, Any]:
 
 
 def _default_parts(given: Mapping[str, Any], pass_seconds: object) -> int:
-    key = "per_direction_batch_size" if given.get("estimator") == "spsa" else "batch_size"
+    rules = ESTIMATORS.get(str(given.get("estimator")), RecipeRules)
+    key = "batch_size" if rules.backpropagates else "per_direction_batch_size"
     size = given.get(key)
     if pass_seconds is not None or not isinstance(size, int):
         return 1  # each part would wait for a time that was chosen for a whole step
