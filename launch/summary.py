@@ -119,7 +119,7 @@ def summarize(folder: RunFolder) -> Summary:
         adapter_only=adapter_only,
         goodput=last.get("goodput"),
         epsilon=last.get("epsilon"),
-        done=min(done, max_steps) if done and max_steps else done,
+        done=min(done, float(max_steps)) if done and max_steps else done,
         batch_size=batch.batch_size,
         passes=batch.passes,
         examples_per_second=batch.examples_per_second,

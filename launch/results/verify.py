@@ -61,8 +61,7 @@ def verify(run: str, output_dir: str, overrides: Sequence[str] = ()) -> None:
             advice=f"restore the file from a copy, or compute them again with `zoray resume {folder.reference}`",
         )
     if paces.last is not None:
-        examples = f"{paces.last.examples:,} examples"
-        console.print(f"the sizes of all steps fit their progress, and none of {examples} was skipped or repeated")
+        console.print("each step's progress fits its size, and no change of size has skipped or repeated examples")
     console.print("verified" if recorded else "the ledger is whole; no digest was recorded to compare the weights with")
 
 

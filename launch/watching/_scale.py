@@ -38,14 +38,15 @@ def report_scaling(folder: RunFolder, config: RunConfig, before: RunStatus, repl
     warn = plain_console(stderr=True).print
     progress = before.progress
     earlier = f" at each site, {before.target // len(config.sites)}" if config.sites else f", {before.target}"
-    say(f"{before.run}: {replicas} replicas wanted{earlier} before")
+    say(f"{before.run}: {replicas} {'replica' if replicas == 1 else 'replicas'} wanted{earlier} before")
     if config.grow == "replicas":
         batch = _batch(config, progress.step, replicas)
         now = f", {progress.batch_size:,} now" if progress.batch_size else ""
         say(f"the batch follows the replicas at work: {batch:,} examples a step with {replicas} of them{now}")
         if before.grow != config.grow:
             say(_what_follows(config))
-            say(f"the weights now depend on the replicas; `zoray log {folder.reference} --schedule` will repeat them")
+            command = f"zoray log {folder.reference} --schedule"
+            say(f"the weights now depend on the replicas; `{command}` says how to get the same ones again")
         if price := _price(config, progress, batch):
             warn(f"warning: {price}")
     elif config.grow is None and before.grow is not None:

@@ -12,6 +12,7 @@ from zoray._core.pace import Pacing, pace_before, progress_at
 from zoray._core.pace_history import recorded_schedule
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig
+from zoray._core.sites import site_columns
 from zoray._core.store.base import CONFIG
 
 
@@ -30,13 +31,16 @@ def show_schedule(folder: RunFolder, ledger: Ledger, as_json: bool) -> None:
         state = "goes on" if in_progress(folder) else "is not complete"
         note(f"note: {folder.name} {state}, so this gives its weights up to step {end}")
     run_file = folder.store.locate(CONFIG)
-    source = ""
+    conditions = [
+        "the same hardware and data",
+        *(f"the same {name} in each step" for name in site_columns(ledger.header)),
+    ]
     if folder.store.is_remote:
-        source = f", with a copy of {run_file}"
+        conditions.append(f"a copy of {run_file}")
         run_file = CONFIG
     overrides = [f"{name}={in_yaml(value)}" for name, value in keys.items()]
     command = shlex.join(["zoray", "train", run_file, f"run_name={folder.name}-again", *overrides])
-    note(f"note: on the same hardware and data{source}, this trains the same weights again:\n  {command}")
+    note(f"note: with {', and '.join(conditions)}, this trains the same weights again:\n  {command}")
 
 
 def _keys(config: RunConfig, ledger: Ledger) -> dict[str, object]:

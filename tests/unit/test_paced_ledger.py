@@ -98,6 +98,13 @@ def test_the_schedule_gives_the_same_paces_and_they_pass_the_check(seed: int, tm
         assert not any(map(check.defect, commits))
 
 
+def test_a_run_that_has_followed_its_schedule_gets_it_back(tmp_path: Path) -> None:
+    pacing = replace(PACING, max_steps=13, later_sizes=((2, 32),), grow=None, counts_examples=True)
+    assert write(tmp_path, [1] * 9, pacing)[-1].pace.size == 24
+    with Ledger.open(tmp_path) as ledger:
+        assert recorded_schedule(ledger, pacing) == {0: 8, 2: 32}
+
+
 def test_the_schedule_of_a_cut_ledger_goes_on_as_the_run_file_says(tmp_path: Path) -> None:
     pacing = replace(PACING, later_sizes=((60, 400),))
     write(tmp_path, GROWN, pacing)

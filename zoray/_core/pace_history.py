@@ -19,6 +19,13 @@ def recorded_schedule(ledger: Ledger, pacing: Pacing) -> dict[int, int]:
     last = pace_before(ledger)
     if last is None or last.progress < pacing.max_steps:
         sizes |= {step: size for step, size in pacing.later_sizes if step >= end}
+    elif end > 1 and end - 1 in sizes:
+        # A last step that the end of the epochs has cut short needs no entry: it would be cut again.
+        earlier = {step: size for step, size in sorted(sizes.items()) if step < end - 1}
+        without_entry = replace(pacing, grow=None, later_sizes=tuple(earlier.items()))
+        stride = without_entry.stride(end - 1, pace_before(ledger, end - 1))
+        if stride is not None and stride.extent.size == last.size:
+            sizes = earlier
     schedule: dict[int, int] = {}
     current = 0
     for step, size in sorted(sizes.items()):
