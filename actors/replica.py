@@ -12,7 +12,7 @@ import math
 import os
 import resource
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -86,7 +86,7 @@ class ReplicaActor:
         return [str(gpu) for gpu in ray.get_gpu_ids()]
 
     def share_gpus(self, gpus: list[str]) -> None:
-        """Make these GPUs visible, or NCCL cannot use NVLink or peer-to-peer copies. Call it before torch's import."""
+        """Make these GPUs visible, or NCCL cannot use NVLink or peer-to-peer copies. Call it before CUDA is used."""
         os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(gpus)
         self._gpu_index = gpus.index(self.gpus()[0])
 
@@ -186,17 +186,21 @@ class ReplicaActor:
         with self._redaction.errors(), self._explained("preparing the trained parameters"):
             return make_trainable_file(self.config, self._model, self.task)
 
-    def handshake(self, trainable_file: bytes, by_row: bool = False) -> HandshakeReply:
+    def handshake(
+        self, trainable_file: bytes, by_row: bool = False, base_digests: Mapping[str, str] | None = None
+    ) -> HandshakeReply:
         """Attach the trained parameters, run the self-check on the first batch, and describe the replica.
 
         Args:
             by_row: Whether another replica has found that directions can share a forward.
+            base_digests: Digests of the base model that other replicas have computed, by its checksum.
 
         Raises:
             ZorayError: The model cannot run, or there is too little memory.
         """
         from zoray._core.directions import shape_of
         from zoray._core.loading import make_batches, make_replica
+        from zoray._core.replica import base_checksum
 
         with self._explained("loading the model", loading=True):
             replica = make_replica(self.config, self._model, trainable_file, self.task.objective, self._make_memory)
@@ -208,7 +212,9 @@ class ReplicaActor:
             prepared = self.worker.prepare()
             facts = self._redaction.data_facts(self.task)
         reasons = self.replica.self_check.reasons if self.replica.self_check else ()
-        identity = identify(self.replica, facts.digest, self.config)
+        self.replica.memory.free_copies()
+        checksum = base_checksum(self.replica.model)
+        identity = identify(self.replica, facts.digest, self.config, (base_digests or {}).get(checksum))
         with self._explained("its first forwards"):
             self._reference.check(self.replica)  # last, so that it covers all that has touched the weights
         weights = sum(math.prod(shape_of(parameter)) for parameter in self.replica.model.parameters())
@@ -226,6 +232,7 @@ class ReplicaActor:
             pids=(os.getpid(),),
             eval_digest=facts.eval_digest,
             rows=facts.rows,
+            base_checksum=checksum,
         )
 
     def join(self, header: Header, genesis: bytes, agreed: Agreed) -> JoinReply:
@@ -365,7 +372,7 @@ class ReplicaActor:
 
 @functools.cache
 def _import_libraries() -> None:
-    """Import torch and transformers with the garbage collector paused, which saves a quarter of a replica's start."""
+    """Import torch and transformers with the garbage collector paused. A fork has them already."""
     gc.disable()
     try:
         import transformers.modeling_utils  # noqa: F401

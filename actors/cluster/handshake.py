@@ -113,7 +113,8 @@ class Handshake:
                 self._has_asked_for_file = True
         stage = Stage.VLLM if config.engine_rule.has_server else Stage.CHECKING
         by_row = self.first.done() and bool(self.first.result().identity.proof.get("by_row"))
-        by_rank = await replica.reach(stage, replica.ask(records.Identify(self.trainable_file, by_row)))
+        digests = {other.base_checksum: other.identity.base for other in self.replies.values() if other.base_checksum}
+        by_rank = await replica.reach(stage, replica.ask(records.Identify(self.trainable_file, by_row, digests)))
         reply = replace(by_rank[0], pids=tuple(pid for process in by_rank for pid in process.pids))
         who = f"replica {replica.name}"
         check_newcomer(reply.identity, config, who)

@@ -73,14 +73,19 @@ class Identity:
                 raise RunError(what, where=f"handshake, {field}", advice=advice)
 
 
-def identify(replica: Replica, data: str, config: RunConfig) -> Identity:
-    """Return the identity of a replica at step 0, after `Worker.prepare`. `data` is the training data's digest."""
+def identify(replica: Replica, data: str, config: RunConfig, base: str | None = None) -> Identity:
+    """Return the identity of a replica at step 0, after `Worker.prepare`.
+
+    Args:
+        data: Digest of the training data.
+        base: Digest of the base model, if another replica has computed it of the same bytes.
+    """
     own_classes = source_digests({"loss": config.loss, "optimizer": config.optimizer}, config.task.functions_dir)
     return Identity(
         version=__version__,
         code=code_digest(),
         config=_config_digest(config),
-        base=f"{replica.base_digest():016x}",
+        base=base or f"{replica.base_digest():016x}",
         layout=replica.layout.identity,
         data=data,
         proof={**asdict(replica.self_check), "reasons": []} if replica.self_check else {},

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import torch
+import xxhash
 from torch import nn
 
 from zoray._core.backward.sketcher import Sketcher
@@ -328,10 +329,27 @@ def base_digest(model: nn.Module) -> int:
 
     If the model is partitioned, this is the part of this process; the parts add up modulo 2^64.
     """
+    return sum(tensor_digest(name, *own_part(tensor)) for name, tensor in _base_tensors(model))
+
+
+def base_checksum(model: nn.Module) -> str:
+    """Return a hash (hex) of all that `base_digest` reads, in a twentieth of its time on a CPU.
+
+    It is empty for weights on a GPU, where the digest is fast, and for partitioned ones: hashes do not add up.
+    """
+    checksum = xxhash.xxh3_128()
+    for name, tensor in _base_tensors(model):
+        values = own_part(tensor).values
+        if is_partitioned(tensor) or values.device.type != "cpu":
+            return ""
+        checksum.update(f"{name} {values.dtype} {values.numel()}\n".encode())
+        checksum.update(values.detach().reshape(-1).contiguous().view(torch.uint8).numpy().data)
+    return checksum.hexdigest()
+
+
+def _base_tensors(model: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
     state = portable_state(model)
     with_buffers = holds_buffers(state.values())
-    total = 0
     for name, tensor in state.items():
         if (with_buffers or is_partitioned(tensor)) and not tensor.is_meta:
-            total += tensor_digest(name, *own_part(tensor))
-    return total
+            yield name, tensor

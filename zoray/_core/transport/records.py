@@ -51,6 +51,7 @@ class HandshakeReply:
         host, pids: Machine and ids of the replica's processes.
         eval_digest: Digest of the held-out data.
         rows: Number of training examples.
+        base_checksum: Fast hash of the bytes whose digest is `identity.base`, or empty.
     """
 
     identity: Identity
@@ -64,6 +65,7 @@ class HandshakeReply:
     pids: tuple[int, ...]
     eval_digest: str = ""
     rows: int = 0
+    base_checksum: str = ""
 
 
 class JoinReply(NamedTuple):
@@ -153,6 +155,7 @@ class Identify(Request[HandshakeReply], method="handshake"):
 
     trainable_file: bytes
     by_row: bool
+    base_digests: Mapping[str, str] | None = None
 
 
 class Join(Request[JoinReply], method="join"):
