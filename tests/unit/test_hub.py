@@ -50,6 +50,7 @@ def replies(monkeypatch: pytest.MonkeyPatch, *statuses: int) -> None:
 
     monkeypatch.setattr("huggingface_hub.HfApi.model_info", model_info)
     monkeypatch.setattr("zoray._core.models.source._RETRY_DELAYS", (0, 0))
+    monkeypatch.setattr("zoray._core.models.source._confirmed", set())
 
 
 def test_a_run_keeps_its_commit(repository: Path, tmp_path: Path) -> None:
@@ -77,6 +78,14 @@ def test_a_busy_hub_is_asked_again(repository: Path, monkeypatch: pytest.MonkeyP
     with pytest.raises(ModelError, match="v7") as raised:
         find_snapshot(NAME, "v7")
     assert "revision" in raised.value.where
+
+
+def test_the_hub_is_asked_once_for_a_commit_and_always_for_a_branch(
+    repository: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replies(monkeypatch, 200, 429)
+    assert find_snapshot(NAME, NEW) == find_snapshot(NAME, NEW) == Snapshot(NEW, only_in_cache=False)
+    assert find_snapshot(NAME, "main") == Snapshot(OLD, only_in_cache=True)
 
 
 def test_vllm_knows_a_hub_model_by_its_commit(repository: Path) -> None:

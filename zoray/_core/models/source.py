@@ -31,6 +31,9 @@ _TIMEOUT_SECONDS = 10.0
 _RETRY_DELAYS = (2.0, 8.0)
 """Seconds before each retry when the hub is busy. All replicas of a run ask at the same time."""
 
+_confirmed: set[tuple[str, str]] = set()
+"""Models and commits that the hub has confirmed to this process. Loading a model looks for it about eight times."""
+
 
 def find(config: SourceKeys, *, weights: bool = True) -> dict[str, Any]:
     """Return the model's source: the arguments of `from_pretrained` that say where it is.
@@ -242,6 +245,8 @@ def find_snapshot(name: str, revision: str | None, *, weights: bool = True) -> S
     Raises:
         ModelError: Neither has the model.
     """
+    if revision is not None and (name, revision) in _confirmed:
+        return Snapshot(revision, only_in_cache=False)
     cached = cached_commit(name, revision, weights=weights)
     delays = list(_RETRY_DELAYS)
     while True:
@@ -274,6 +279,7 @@ def _ask_hub(name: str, revision: str | None) -> str:
     info = HfApi().model_info(name, revision=revision, timeout=_TIMEOUT_SECONDS)
     if info.gated:
         HfApi().auth_check(name)
+    _confirmed.add((name, str(info.sha)))
     return str(info.sha)
 
 
