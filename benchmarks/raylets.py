@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import multiprocessing
 import os
 import secrets
@@ -25,6 +26,13 @@ from zoray.errors import ZorayError
 
 _TOKEN = secrets.token_hex(16)
 """One for all clusters of this process: Ray reads it once."""
+
+_PR_SET_CHILD_SUBREAPER = 36
+
+
+def _adopt() -> None:
+    """Make this process the parent of its orphaned descendants, so that a machine includes its fork server."""
+    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
 class Raylets:
@@ -81,7 +89,7 @@ class Raylets:
         command = [ray, "start", "--block", "--object-store-memory=100000000", *words]
         environment = {**os.environ, "PYTHONUNBUFFERED": "1"}
         for _ in range(3):  # on a busy machine, Ray's start may time out
-            process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment)
+            process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment, preexec_fn=_adopt)
             self._machines.append(psutil.Process(process.pid))
             assert process.stdout is not None
             if any("Ray runtime started" in line for line in process.stdout):
