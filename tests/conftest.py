@@ -6,10 +6,8 @@ import gc
 import os
 import secrets
 import signal
-import subprocess
-import sys
-import tempfile
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -53,31 +51,22 @@ VOCABULARY = 128
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--fresh-workers", action="store_true", help="start Ray's workers as Ray does, not as forks")
+    parser.addoption("--fresh-workers", action="store_true", help="let each Ray job start a fork server of its own")
 
 
 @pytest.fixture(scope="session")
 def forked_workers(request: pytest.FixtureRequest) -> Iterator[None]:
-    """From here on, the workers of every Ray that a test starts skip the import of torch: see tests/fork_server."""
-    if request.config.getoption("--fresh-workers") or sys.platform != "linux":
+    """From here on, the replicas of every Ray that a test starts share one fork server, so torch is imported once."""
+    from actors.worker._fork_server import server_for_children
+
+    with nullcontext() if request.config.getoption("--fresh-workers") else server_for_children(with_worker=()):
         yield
-        return
-    source = Path(__file__).with_name("fork_server")
-    # The path of a socket must be short.
-    with tempfile.TemporaryDirectory(prefix="zoray-") as folder, pytest.MonkeyPatch.context() as patch:
-        address = f"{folder}/socket"
-        patch.setenv("PYTHONPATH", str(source), prepend=os.pathsep)
-        patch.setenv("ZORAY_TEST_FORK_SERVER", address)
-        command = [sys.executable, source / "ray_fork_server.py", address]
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
-            assert server.stdout.readline() == "ready\n"
-            yield
 
 
 @pytest.fixture
 def fresh_workers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A Ray that this test starts has workers as a user's has: for tests of imports, signals and namespaces."""
-    monkeypatch.delenv("ZORAY_TEST_FORK_SERVER", raising=False)
+    """A run that this test starts has a fork server of its own: for tests of imports, signals and namespaces."""
+    monkeypatch.delenv("ZORAY_FORK_SERVER", raising=False)
 
 
 @dataclass(frozen=True)

@@ -14,6 +14,9 @@ from unittest.mock import patch
 
 _AGENT_PORTS = ("metrics_agent_port", "metrics_export_port", "dashboard_agent_listen_port", "runtime_env_agent_port")
 
+_HEAD_TIMEOUT = 30.0
+"""Seconds without a reply after which Ray's head counts as gone."""
+
 
 def free_resources() -> dict[str, dict[str, float]]:
     """Return what is free on each machine, by its id. It takes milliseconds for a cluster of any size."""
@@ -123,3 +126,24 @@ def logs_folder() -> str:
 
     node: Any = global_worker.node
     return str(node.get_logs_dir_path())
+
+
+def watch_job(gcs_address: str, job: str) -> Callable[[], bool]:
+    """Return a function that says whether a job runs, for a process that is neither a driver nor a worker.
+
+    The public state API needs the dashboard, and `ray.init` would start another job.
+    """
+    from ray._raylet import GcsClient
+
+    head = GcsClient(address=gcs_address)
+
+    def is_alive() -> bool:
+        jobs = head.get_all_job_info(
+            job_or_submission_id=job,
+            skip_submission_job_info_field=True,
+            skip_is_running_tasks_field=True,
+            timeout=_HEAD_TIMEOUT,
+        )
+        return any(not entry.is_dead for entry in jobs.values())
+
+    return is_alive

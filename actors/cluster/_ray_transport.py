@@ -14,7 +14,7 @@ from actors.cluster.pool import ReplicaPool
 from actors.cluster.processes import ReplicaProcesses
 from actors.reporting.journal import Journal
 from actors.reporting.status import describe_replicas
-from zoray._core.protocol.membership import Membership, NodesSeen, ReplicaPhase
+from zoray._core.protocol.membership import Membership, NodesSeen, ReplicaPhase, rebalance
 from zoray._core.schema import RunConfig
 from zoray._core.store.lock import Term
 from zoray._core.transport.base import Transport
@@ -64,9 +64,11 @@ class RayTransport(Transport):
         return ReplicaProcesses(name, nodes, config, self._pool, term)
 
     def provide(self, config: RunConfig, members: Membership) -> None:
-        """Ask the autoscaler for the missing machines, and say in the log that replicas wait for them."""
+        """Ask the autoscaler for the missing machines, say in the log that replicas wait, and prepare spare ones."""
         self.request(config, members)
         self.report_missing(config, members)
+        for node in _spare_machines(members):
+            self._pool.fork_servers.start(node)
 
     def take_over(self) -> dict[str, str]:
         """Take over the last coordinator's request to the autoscaler. Return the host name of each machine."""
@@ -146,3 +148,27 @@ class RayTransport(Transport):
         if warning is not None:
             self._journal.warn(warning)
         self.requested = bool(missing)
+
+
+def prepare_first_machines(config: RunConfig, pool: ReplicaPool) -> None:
+    """Start the fork servers of the machines that will get a run's first replicas, ahead of its coordinator."""
+    members = Membership(config.replicas, shards=config.memory.shards, sites=tuple(config.sites or ()))
+    now = time.monotonic()
+    members, _ = rebalance(members, NodesSeen(find_machines(pool.needs_of_process(config)), now), now)
+    for place in members.replicas.values():
+        for node in place.nodes:
+            pool.fork_servers.start(node)
+
+
+def _spare_machines(members: Membership) -> list[str]:
+    """Return the machines without a replica on which each owner's next one would start, once no other is starting."""
+    places = members.replicas.values()
+    if not places or any(place.phase is ReplicaPhase.STARTING for place in places):
+        return []
+    taken = members.avoided | {node for place in places for node in place.nodes}
+    free = [view for view in members.nodes if view.room > 0 and not view.draining and view.node not in taken]
+    free.sort(key=lambda view: (-view.room, view.node))
+    spare = []
+    for owner in members.owners:
+        spare += [view.node for view in free if view.serves(owner)][: members.shards]
+    return spare

@@ -12,6 +12,7 @@ import ray
 from ray.experimental import internal_kv
 
 from actors.cluster._server import ReplicaServer
+from actors.worker._stand_in import UNFORKED_VARIABLE
 
 
 class ClaimedReplicaActor(ReplicaServer):
@@ -24,6 +25,9 @@ class ClaimedReplicaActor(ReplicaServer):
     def __init__(self, orphan_timeout: int | None = None) -> None:
         super().__init__()
         logging.getLogger("zoray.progress").addHandler(ProgressNotes())
+        if why := os.environ.pop(UNFORKED_VARIABLE, None):
+            text = "replicas on %s start slowly, because its fork server cannot be reached: %s"
+            logging.getLogger("zoray").warning(text, os.uname().nodename, why)
         if orphan_timeout is not None:
             threading.Thread(target=self._end_as_orphan, args=(orphan_timeout,), daemon=True, name="orphan").start()
 

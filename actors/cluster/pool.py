@@ -8,6 +8,7 @@ from typing import Any
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from actors.cluster._fork_servers import ForkServers
 from actors.cluster.claims import ClaimedReplicaActor
 from actors.cluster.remote import remote_class
 from zoray._core.schema import RunConfig
@@ -23,8 +24,8 @@ CALL_OPTIONS: dict[str, Any] = {"max_restarts": 0, "max_task_retries": 0, "enabl
 class ReplicaPool:
     """Starts the processes of replicas, and keeps them for the next run when a run ends.
 
-    Most of a replica's start is imports. A process that is kept only loads the base model again. That way, short runs
-    cost little more than their steps::
+    A new process is a fork of one that has imported the libraries. A process that is kept only loads the base model
+    again. That way, short runs cost little more than their steps::
 
         with ReplicaPool(embedded=True) as pool:
             for config in (config_with(learning_rate=rate) for rate in (1e-4, 1e-3)):
@@ -33,11 +34,15 @@ class ReplicaPool:
     Args:
         keep: Whether to keep processes between runs.
         embedded: Whether Ray was started for this program alone. Replicas may then share CPU cores.
+
+    Attributes:
+        fork_servers: What the processes are forked from, on each machine.
     """
 
     def __init__(self, *, keep: bool = True, embedded: bool = False) -> None:
         self.keep = keep
         self.embedded = embedded
+        self.fork_servers = ForkServers(embedded)
         self._idle: defaultdict[tuple[str, float, float], list[Any]] = defaultdict(list)
 
     def needs(self, config: RunConfig) -> dict[str, float]:
@@ -67,6 +72,7 @@ class ReplicaPool:
             "num_cpus": cpus,
             "num_gpus": gpus,
             **CALL_OPTIONS,
+            "runtime_env": self.fork_servers.runtime_env(node),
             # If other work has just taken the machine, the run must look for another one, and not wait for this one.
             "scheduling_strategy": place or NodeAffinitySchedulingStrategy(node, soft=False, _fail_on_unavailable=True),
         }

@@ -42,15 +42,20 @@ class ReplicaProcesses(Link):
         self._group: PlacementGroup | None = None
 
     def start(self) -> None:
-        """Ask Ray for the processes."""
-        supervised = self._term.supervised
-        if not self._pool.embedded and (supervised or len(self.nodes) > 1):
+        """Ask Ray for room, and for the processes. On a machine that has no fork server yet, `claim` asks for them."""
+        if not self._pool.embedded and (self._term.supervised or len(self.nodes) > 1):
             bundle = {kind: need for kind, need in self._pool.needs_of_process(self.config).items() if need}
             machines = [{"ray.io/node-id": node} for node in self.nodes]
             self._group = placement_group([bundle] * len(machines), name=self._tenant, bundle_label_selector=machines)
+        for node in self.nodes:
+            self._pool.fork_servers.start(node)
+        if all(map(self._pool.fork_servers.is_ready, self.nodes)):
+            self._take_actors()
+
+    def _take_actors(self) -> None:
         for rank, node in enumerate(self.nodes):
             place = None if self._group is None else PlacementGroupSchedulingStrategy(self._group, rank)
-            name = f"{self._tenant}-{rank}" if supervised else None
+            name = f"{self._tenant}-{rank}" if self._term.supervised else None
             self.actors.append(self._pool.take(node, self.config, place, name))
 
     def find(self) -> bool:
@@ -71,6 +76,11 @@ class ReplicaProcesses(Link):
                     await self._group.ready()
             except TimeoutError:
                 raise RoomTaken from None
+        if not self.actors:
+            for node in self.nodes:
+                await self._pool.fork_servers.wait(node)
+            self._term.check()  # a successor would not know of these processes
+            self._take_actors()
         await super().claim()
 
     async def send(self, rank: int, request: bytes) -> bytes:

@@ -5,13 +5,25 @@ from __future__ import annotations
 import logging
 import os
 import signal
+import sys
 import warnings
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from actors.cluster._ray_private import without_raylet_messages
+from actors.worker._fork_server import server_for_children
 from launch.runtime.local_ray import start_local_ray
 from zoray.errors import ResourceError, reason
+
+
+@contextmanager
+def importing_ahead() -> Iterator[None]:
+    """Import the libraries of replicas in the background, if `connect` will start a Ray during the block."""
+    has_ray = os.environ.get("RAY_ADDRESS") or ("ray" in sys.modules and sys.modules["ray"].is_initialized())
+    _set_environment()
+    with nullcontext() if has_ray else server_for_children():
+        yield
 
 
 def connect() -> bool:
@@ -20,11 +32,7 @@ def connect() -> bool:
     Raises:
         ResourceError: The cluster cannot be reached, or Ray does not start.
     """
-    os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
-    os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-    # For the replicas of a Ray that starts here: malloc's thread cache keeps freed activations from being reused.
-    # All of Ray's processes get it, which costs no time. A `runtime_env` for the replicas would slow their start.
-    os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0")
+    _set_environment()
     warnings.filterwarnings("ignore", category=FutureWarning, module="ray")
     import ray
 
@@ -58,6 +66,14 @@ def connect() -> bool:
     except Exception as error:  # Ray's timeout is a plain Exception
         raise _no_ray(address, error) from error
     return not address
+
+
+def _set_environment() -> None:
+    os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
+    os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
+    # For the replicas of a Ray that starts here: malloc's thread cache keeps freed activations from being reused.
+    # glibc reads it when a program starts, so the fork server needs it.
+    os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0")
 
 
 def _no_ray(address: str | None, error: Exception) -> ResourceError:

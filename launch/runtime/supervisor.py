@@ -16,6 +16,7 @@ import ray
 from ray.exceptions import ActorUnavailableError, OutOfMemoryError, RayError, RayTaskError
 from ray.experimental import internal_kv
 
+from actors.cluster._ray_transport import prepare_first_machines
 from actors.cluster.autoscaler import request_machines
 from actors.cluster.failures import as_zoray_error
 from actors.cluster.pool import ReplicaPool
@@ -113,6 +114,7 @@ class Supervisor:
         Raises:
             ZorayError: The run cannot start.
         """
+        prepare_first_machines(self._config, ReplicaPool(keep=False, embedded=self._embedded))
         try:
             return self._begin_term()
         except _TermEnded as ended:

@@ -17,7 +17,7 @@ from launch._policy import policy_of
 from launch.jobs._live_status import publishing
 from launch.runtime._preflight import check_inputs, check_machine, check_snapshots
 from launch.runtime._scheduled import how_it_goes_on, job_of
-from launch.runtime.cluster import connect
+from launch.runtime.cluster import connect, importing_ahead
 from launch.summary import summarize
 from launch.terminal.console import clock, plain_console
 from launch.terminal.display import Display
@@ -56,6 +56,7 @@ class Stopped(SystemExit):
         self.by_signal = by_signal
 
 
+@importing_ahead()
 def train(config_path: str, overrides: list[str]) -> None:
     """Start a run and show it until it ends. If it ends before its first step, its folder is deleted.
 
@@ -107,6 +108,7 @@ def resume(
     continue_run(folder, config, break_lock, repair, given)
 
 
+@importing_ahead()
 def continue_run(
     folder: RunFolder, config: RunConfig, break_lock: bool = False, repair: bool = False, given: Collection[str] = ()
 ) -> None:
