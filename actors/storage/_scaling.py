@@ -41,10 +41,11 @@ def idle_warning(config: RunConfig, replicas: int, step: int = 0, run: str = "RU
 
 def _most_passes(pacing: Pacing, step: int) -> int:
     """Return the number of passes that can run at the same time in a step. An empty pass waits for the others."""
-    size = max(pacing.scheduled(step), pacing.largest_size if pacing.grow else 0)
-    if size == pacing.first.size:
-        return sum(map(bool, pacing.first.passes))
-    return math.ceil(size / pacing.first.pass_width)
+    first = pacing.first
+    size = pacing.scheduled(step)
+    if pacing.grow:
+        return math.ceil(max(size, pacing.largest_size) / first.pass_width)
+    return sum(map(bool, (first if size == first.size else first.resized(size)).passes))
 
 
 def record_scaling(folder: RunFolder, step: int, replicas: int, memory: str | None, grow: bool | None = None) -> None:
