@@ -77,7 +77,7 @@ class Stride:
     Attributes:
         start: Progress before the step.
         examples: Number of examples that it reads.
-        growth: Its size, as a multiple of the first.
+        growth: Its size, or in a run that counts examples their number, as a multiple of the first.
         signal: Running mean over the steps of this size before it.
         examples_per_step: The examples that count as one step of progress, or None if the gain counts.
     """
@@ -145,11 +145,13 @@ class Pacing:
         size = 0 if is_over else self._within_the_epochs(self._size(step, last, workers), examples)
         if last is None and (is_over or (size == self.first.size and self.grow != "noise")):
             return None
+        read = self.first.resized(size).distinct_examples if size else 0
         return Stride(
             extent=Extent(size, examples),
             start=start,
-            examples=self.first.resized(size).distinct_examples if size else 0,
-            growth=size / self.first.size,
+            examples=read,
+            # More directions on one sample do not shorten a run of epochs, so they must not lengthen its steps.
+            growth=read / self.first.distinct_examples if self.counts_examples else size / self.first.size,
             signal=Signal(last.signal_share, last.samples) if last and last.size == size else Signal(),
             examples_per_step=self.first.distinct_examples if self.counts_examples else None,
         )
