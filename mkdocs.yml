@@ -46,6 +46,7 @@ nav:
       - Memory: docs/memory.md
       - GPUs: docs/gpus.md
   - Clusters:
+      - Scaling a run: docs/scaling.md
       - Ray clusters: docs/cluster.md
       - Kubernetes: k8s/README.md
       - Runs in a bucket: docs/buckets.md
