@@ -19,8 +19,11 @@ CONFIG = Path(__file__).with_name("one-word.yaml")
 OVERRIDES = ("per_pass_batch_size=4", "max_steps=36")
 """A step begins as one pass of four prompts, so `grow: replicas` doubles the batch for the second replica."""
 
+STEPS_ALONE = 8
+"""Steps before the second replica is asked for. The first ones are slow, until the completions have become short."""
+
 COMPARED_STEPS = 4
-"""Steps on each side of the join whose speed is compared. Later steps are faster anyway: completions get shorter."""
+"""Steps on each side of the join whose speed is compared."""
 
 Row = Mapping[str, float]
 
@@ -30,7 +33,7 @@ def add_replica(name: str, training: subprocess.Popen[bytes]) -> None:
     while training.poll() is None:
         with suppress(ZorayError):  # the run is still starting
             run = Run(name)
-            if len(list(run.folder.rows("steps"))) >= COMPARED_STEPS:
+            if len(list(run.folder.rows("steps"))) >= STEPS_ALONE:
                 run.scale(2)
                 return
         time.sleep(0.2)
@@ -60,7 +63,7 @@ def describe_gain(steps: Sequence[Row]) -> str:
 def main() -> int:
     """Train and report. Arguments are further overrides of the configuration. Return the exit status."""
     name = time.strftime("quickstart-%H%M%S")
-    print(f"One replica starts. After {COMPARED_STEPS} steps, `zoray scale {name} 2` adds a second one.", flush=True)
+    print(f"One replica starts. After {STEPS_ALONE} steps, `zoray scale {name} 2` adds a second one.", flush=True)
     with subprocess.Popen([ZORAY, "train", CONFIG, f"run_name={name}", *OVERRIDES, *sys.argv[1:]]) as training:
         while training.returncode is None:
             with suppress(KeyboardInterrupt):  # the command gets Ctrl-C too, and stops at its last commit

@@ -25,13 +25,13 @@ _MIB = 2**20
 
 def most_passes(config: RunConfig) -> int | None:
     """Return the passes of the largest step that the run file allows, or None if its growth has no limit."""
-    sizes = [size for _, size in config.later_sizes]
-    if config.grow:
-        if config.max_batch_size is None:
-            return None
-        sizes.append(Pacing.of(config).largest_size)
-    first = sum(map(bool, config.passes))  # a pass without examples only waits for the others
-    return max([first, *(math.ceil(size / config.plan.pass_width) for size in sizes)])
+    plans = [config.plan, *(config.plan.resized(size) for _, size in config.later_sizes)]
+    scheduled = max(sum(map(bool, plan.passes)) for plan in plans)  # a pass without examples only waits for the others
+    if not config.grow:
+        return scheduled
+    if config.max_batch_size is None:
+        return None
+    return max(scheduled, Pacing.of(config).largest_size // config.plan.pass_width)
 
 
 def default_max_replicas(config: RunConfig) -> int:
