@@ -133,7 +133,7 @@ def watch_job(gcs_address: str, job: str) -> Callable[[], bool]:
 
     The public state API needs the dashboard, and `ray.init` would start another job.
     """
-    from ray._raylet import GcsClient
+    from ray._raylet import GcsClient  # type: ignore[attr-defined]
 
     head = GcsClient(address=gcs_address)
 

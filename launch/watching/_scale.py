@@ -62,7 +62,7 @@ def _batch(config: RunConfig, step: int, replicas: int) -> int:
     """Return the number of examples in the step after `step`, if all replicas work and the run goes on."""
     pacing = replace(Pacing.of(config), max_steps=step + 2, counts_examples=False)
     stride = pacing.stride(step + 1, None, replicas * config.memory.shards)
-    return config.plan.at(stride.extent if stride else None).examples
+    return (config.plan.resized(stride.extent.size) if stride else config.plan).examples
 
 
 def _what_follows(config: RunConfig) -> str:

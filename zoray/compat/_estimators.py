@@ -192,6 +192,10 @@ class Estimator(EstimatorRules[RunConfig]):
         keywords = {name: getattr(step, name) for name in ("learning_rate", "weight_decay", "previous", "state")}
         return self.decide(step.number, results, **keywords)
 
+    def at(self, extent: object) -> Self:
+        """Refuse a step of another size. The configuration of a run with this estimator has refused it before."""
+        raise RunError("The batch of an Estimator cannot change.", advice="Use zoray.train_steps, or `zoray train`.")
+
     adds_early: ClassVar[bool] = False
 
     def add_early(self, results: Sequence[Any]) -> None:
