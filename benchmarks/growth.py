@@ -30,7 +30,7 @@ E2E = ["optimizer=adamw", "max_steps=256", "batch_size=4"]
 MINILM = "model=sentence-transformers/all-MiniLM-L6-v2"
 RULES = [MINILM, "optimizer=adamw", "max_steps=256", "batch_size=8", "per_pass_batch_size=8"]
 SPSA = [MINILM, "task.kind=classification", "directions_per_pass=4"]
-SPSA_STEPS = 400
+SPSA_STEPS = 320
 PARTS = ["e2e", "rules", "reward", "spsa"]
 
 

@@ -116,10 +116,9 @@ def _pace_columns(commit: Commit, header: Header) -> dict[str, float]:
     """Return a step's size, its gain and the progress after it, also if the batch has changed only later."""
     if commit.pace is not None:
         return {"size": commit.pace.size, "gain": commit.pace.gain, "progress": commit.pace.progress}
-    size = len(commit.coefficients)
-    if commit.sketches or commit.slopes:
-        sizes = header["mathematics"]["batch_size"]
-        size = sizes["0"] if isinstance(sizes, dict) else sizes
+    keys = header["mathematics"]
+    sizes = keys.get("batch_size") or keys["directions"]  # a run records only its own estimator's
+    size = sizes["0"] if isinstance(sizes, dict) else sizes
     return {"size": size, "gain": 1.0, "progress": commit.step + 1.0}
 
 
