@@ -28,9 +28,9 @@ from zoray._core.step import Committer, LocalRun, Worker, run_steps
 
 E2E = ["optimizer=adamw", "max_steps=256", "batch_size=4"]
 MINILM = "model=sentence-transformers/all-MiniLM-L6-v2"
-RULES = [MINILM, "optimizer=adamw", "max_steps=256", "batch_size=8", "per_pass_batch_size=8"]
+RULES = [MINILM, "optimizer=adamw", "max_steps=192", "batch_size=8", "per_pass_batch_size=8"]
 SPSA = [MINILM, "task.kind=classification", "directions_per_pass=4"]
-SPSA_STEPS = 320
+SPSA_STEPS = 240
 PARTS = ["e2e", "rules", "reward", "spsa"]
 
 
@@ -94,11 +94,11 @@ class Family:
         steps = 0
         for update in run_steps([worker], committer, pacing, config.rate_at, config.weight_decay):
             steps += 1
-            print(growth, by_root, steps, f"{update.commit.loss:.3f} {update.signal_share:.3f}", update.commit.pace)
+            print(f"step {steps}: loss {update.commit.loss:.3f}, {update.commit.pace}", flush=True)
         batches = map(run.batches.of_evaluation, range(run.task.eval_batches))
         loss = Evaluation.total(map(run.worker.evaluate, batches)).loss
         outcome = Outcome(loss, steps - quarter, (steps - quarter) * growth * config.batch_size)
-        print("RESULT", config.seed, growth, by_root, outcome, flush=True)
+        print(f"seed {config.seed}, {growth} times the batch:", outcome, flush=True)
         return outcome
 
 
@@ -166,7 +166,7 @@ def spsa(data: Path) -> list[Row]:
         before = run.evaluate().loss
         count = sum(1 for _ in run.steps())
         result = before, run.evaluate().loss, count
-        print("RESULT", steps, directions, result, flush=True)
+        print(f"directions {directions}:", result, flush=True)
         return result
 
     before, fixed, steps = train(SPSA_STEPS, "8")

@@ -303,6 +303,9 @@ class Moments(OptimizerState):
 
         rule = self._rule
         gradient = self.gradient(commit)
+        if commit.pace is not None:
+            # A step's squared norm falls by its gain. Moments and clipping stay right only if the size is kept.
+            gradient *= float32(math.sqrt(commit.pace.gain))
         if rule.max_grad_norm:
             gradient *= min(1.0, rule.max_grad_norm / (exact.norm(gradient) + 1e-6))
         direction = rule.direction(gradient, self.moments, int(commit.method_state[0]))
