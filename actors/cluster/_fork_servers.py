@@ -17,13 +17,12 @@ import ray
 from ray.exceptions import RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from actors.cluster._ray_private import watch_job
+from actors.cluster._ray_private import WORKER_MODULES, watch_job
 from actors.cluster.remote import remote_class
 from actors.worker import _stand_in
 from actors.worker._fork_server import (
     ADDRESS_VARIABLE,
     LIBRARIES,
-    RAY,
     is_running,
     python_command,
     start_quietly,
@@ -88,7 +87,7 @@ class _Starter:
         if address is None or not is_running(address):
             address = f"zoray-{context.get_job_id()}-{context.get_node_id()}"
             with suppress(OSError):  # it runs already. Otherwise each replica warns that it has none
-                server, lifeline = start_server(address, (*RAY, *LIBRARIES), wrapper=_IN_BACKGROUND)
+                server, lifeline = start_server(address, (*WORKER_MODULES, *LIBRARIES), wrapper=_IN_BACKGROUND)
                 try:
                     keeper = python_command(f"{__name__}:wait_for_end", context.gcs_address, context.get_job_id())
                     start_quietly([*_IN_BACKGROUND, *keeper], lifeline).wait()

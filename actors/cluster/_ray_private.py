@@ -12,6 +12,9 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from typing import Any
 from unittest.mock import patch
 
+WORKER_MODULES = ("ray._private.node", "actors.cluster.claims")
+"""What a worker imports of Ray. Ray reads its environment then, so a fork server that has them serves one job."""
+
 _AGENT_PORTS = ("metrics_agent_port", "metrics_export_port", "dashboard_agent_listen_port", "runtime_env_agent_port")
 
 _HEAD_TIMEOUT = 30.0

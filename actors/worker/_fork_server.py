@@ -45,9 +45,6 @@ LIBRARIES = (
 )
 """What a replica imports. Those that are likelier to touch a GPU come later."""
 
-RAY = ("ray._private.node", "actors.cluster.claims")
-"""What a worker imports of Ray. Ray reads a worker's environment then, so the server serves one job afterwards."""
-
 _WHILE_IMPORTING = {
     "PYTORCH_NVML_BASED_CUDA_CHECK": "1",  # `torch.cuda.is_available` then leaves CUDA uninitialized
     "OMP_NUM_THREADS": "1",  # a fork has none of its parent's threads. A replica sets its own number
@@ -109,8 +106,12 @@ def start_quietly(command: Sequence[str], *files: int) -> subprocess.Popen[bytes
 
 
 @contextmanager
-def server_for_children(with_worker: Sequence[str] = RAY) -> Iterator[None]:
-    """Run a server during the block, for any Ray that starts in it, unless the environment names one already."""
+def server_for_children(with_worker: Sequence[str]) -> Iterator[None]:
+    """Run a server during the block, for any Ray that starts in it, unless the environment names one already.
+
+    Args:
+        with_worker: Modules to import in the environment of the first worker.
+    """
     if is_running(os.environ.get(ADDRESS_VARIABLE, "zoray-none")):
         yield
         return

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
-from actors.cluster._ray_private import without_raylet_messages
+from actors.cluster._ray_private import WORKER_MODULES, without_raylet_messages
 from actors.worker._fork_server import server_for_children
 from launch.runtime.local_ray import start_local_ray
 from zoray.errors import ResourceError, reason
@@ -22,7 +22,7 @@ def importing_ahead() -> Iterator[None]:
     """Import the libraries of replicas in the background, if `connect` will start a Ray during the block."""
     has_ray = os.environ.get("RAY_ADDRESS") or ("ray" in sys.modules and sys.modules["ray"].is_initialized())
     _set_environment()
-    with nullcontext() if has_ray else server_for_children():
+    with nullcontext() if has_ray else server_for_children(WORKER_MODULES):
         yield
 
 
