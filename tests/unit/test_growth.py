@@ -14,12 +14,14 @@ import pytest
 
 from zoray._core.config.load import load
 from zoray._core.config.yaml12 import dump_yaml
+from zoray._core.data.base import Task
 from zoray._core.data.examples import ids_after
-from zoray._core.ledger.commits import Commit
+from zoray._core.ledger.commits import Commit, Pace
 from zoray._core.memory_plan import ledger_bytes
 from zoray._core.pace import Extent
 from zoray._core.schema import RunConfig
 from zoray._core.step import LocalRun, Worker
+from zoray.errors import ConfigError
 
 pytestmark = pytest.mark.slow
 
@@ -229,3 +231,24 @@ def test_a_linear_probe_tries_more_directions_on_the_same_examples() -> None:
     assert commits[-1].loss < commits[2].loss < commits[0].loss and run.evaluate().loss < before
     steps = LocalRun(config.with_fixed_batch()).steps()
     assert [next(steps).encode() for _ in range(2)] == [commit.encode() for commit in commits[:2]]
+
+
+def test_adamws_moments_keep_the_scale_of_the_first_batch() -> None:
+    """A quarter of the gradient's squared norm, at a gain of 4, must leave what the whole would at a gain of 1."""
+    run = LocalRun(configure(ADAMW | {"batch_size": 4, "max_grad_norm": 0.0}))
+    commit = next(run.steps())
+    grown = LocalRun(run.config, run.task).replica
+    grown.apply(commit.with_pace(Pace(16, 16, 0.0, 4.0, 4.0, 0.0, 1)))
+    assert run.replica.moments["first"].any()
+    assert grown.moments["first"].allclose(2 * run.replica.moments["first"])
+    assert grown.moments["second"].allclose(4 * run.replica.moments["second"])
+
+
+def test_a_task_with_its_own_order_of_examples_refuses_another_batch() -> None:
+    class Ordered(Task):
+        def of_step(self, seed, step, count):
+            return range(step * count, (step + 1) * count)
+
+    Ordered.__abstractmethods__ = frozenset()
+    with pytest.raises(ConfigError, match="of_step"):
+        Ordered.__new__(Ordered).following(0, 4, 8)

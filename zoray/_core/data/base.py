@@ -37,7 +37,7 @@ from zoray._core.ledger.header import Prompting
 from zoray._core.models.source import padding_id
 from zoray._core.schema.section import Paths, named
 from zoray._core.schema.tasks.base import TaskSection
-from zoray.errors import DataError
+from zoray.errors import ConfigError, DataError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -157,10 +157,17 @@ class Task(ABC, Generic[_Section]):
 
     def of_step(self, seed: int, step: int, count: int) -> npt.NDArray[np.int64]:
         """Return the indices of the training examples of a step, in a run that reads `count` in each."""
-        return self.following(seed, step * count, count)
+        return ids_after(seed, self.train_size, step * count, count)
 
     def following(self, seed: int, first: int, count: int) -> npt.NDArray[np.int64]:
-        """Return the indices of the `count` training examples that a run reads after its `first` ones."""
+        """Return the indices of the `count` training examples that a run reads after its `first` ones.
+
+        Raises:
+            ConfigError: A subclass has its own order in `of_step`, which this method would not continue.
+        """
+        if type(self).of_step is not Task.of_step and type(self).following is Task.following:
+            what = f"The batch cannot change, because {type(self).__name__} chooses each step's examples in of_step."
+            raise ConfigError(what, where="task.kind", advice="Override `following` too, or keep the batch fixed.")
         return ids_after(seed, self.train_size, first, count)
 
     def lengths(self, ids: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:

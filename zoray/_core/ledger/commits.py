@@ -65,7 +65,7 @@ _MIN_RECORD_SIZE = HEADER_SIZE + _FIELDS.size + HASH_SIZE
 
 
 class Pace(NamedTuple):
-    """The size of a step, and where it leaves its run (see `zoray._core.pace`).
+    """The size of a step, and where it leaves its run.
 
     Attributes:
         size: Its `batch_size` or `directions`.
