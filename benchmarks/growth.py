@@ -29,8 +29,8 @@ from zoray._core.step import Committer, LocalRun, Worker, run_steps
 E2E = ["optimizer=adamw", "max_steps=256", "batch_size=4"]
 MINILM = "model=sentence-transformers/all-MiniLM-L6-v2"
 RULES = [MINILM, "optimizer=adamw", "max_steps=192", "batch_size=8", "per_pass_batch_size=8"]
-SPSA = [MINILM, "task.kind=classification", "directions_per_pass=4"]
-SPSA_STEPS = 240
+SPSA = ["model=distilbert/distilgpt2", "task.template=sst2", "max_eval_samples=300"]
+SPSA_STEPS = 160
 PARTS = ["e2e", "rules", "reward", "spsa"]
 
 
@@ -169,14 +169,14 @@ def spsa(data: Path) -> list[Row]:
         print(f"directions {directions}:", result, flush=True)
         return result
 
-    before, fixed, steps = train(SPSA_STEPS, "8")
+    before, fixed, steps = train(SPSA_STEPS, "2")
     for length in (SPSA_STEPS, 2 * SPSA_STEPS - 8):
-        _, loss, count = train(length, "{0: 8, 1: 64}")
+        _, loss, count = train(length, "{0: 2, 1: 16}")
         if loss <= fixed:
             break
     value = f"{count / steps:.2f}; from {before:.3f} to {loss:.3f} in {count} steps, and to {fixed:.3f} in {steps}"
-    figure = "SST-2 by SPSA, all of MiniLM's weights: steps to the same loss with 64 directions / with 8"
-    return [Row(figure, value, "≤ 0.25", loss <= fixed and count / steps <= 0.25)]
+    figure = "SST-2 by SPSA, all of DistilGPT2's weights: steps to the same loss with 16 directions / with 2"
+    return [Row(figure, value, "≤ 0.25", loss <= fixed < before and count / steps <= 0.25)]
 
 
 def main() -> None:
