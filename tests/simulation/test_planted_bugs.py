@@ -18,7 +18,7 @@ from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.records import PassResult
 from zoray._core.store.folder_lock import FolderTerm
 
-ENOUGH = 100
+ENOUGH = 300
 accept = state_machine._accept
 apply_commits = simulator.Replica._apply
 members_of = Handover.members
