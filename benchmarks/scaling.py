@@ -1,10 +1,12 @@
 """Measure how much faster a run gets from `zoray scale RUN 16 --grow`.
 
-    python -m benchmarks.scaling [--replicas N]
+    python -m benchmarks.scaling [--replicas N] [--padded]
 
 Two replicas train the tiny model with AdamW. Each pass sleeps for 2 s, as if a GPU ran it, so that a few cores carry
 all replicas. The figure is wall time between commits, with everything that the coordinator does. It needs an idle
 machine, and half a gigabyte of memory for each replica.
+
+A pass also computes, and waits for a core if replicas share them. With `--padded`, it sleeps only for the rest of 2 s.
 """
 
 from __future__ import annotations
@@ -42,6 +44,20 @@ class Slow(Likelihood):
         return super().compute(forward, batch)
 """
 
+PADDED_LOSS = """
+import time
+from zoray._core.gradients.losses import Likelihood as Slow
+from zoray._core.step import Worker
+
+def padded(self, *arguments, run_pass=Worker.run_pass):
+    end = time.monotonic() + 2.0
+    result = run_pass(self, *arguments)
+    time.sleep(max(0.0, end - time.monotonic()))
+    return result
+
+Worker.run_pass = padded
+"""
+
 
 def examples_per_second(job: Job, replicas: int) -> float:
     """Wait until a number of replicas work, and return the speed of the next steps."""
@@ -53,9 +69,9 @@ def examples_per_second(job: Job, replicas: int) -> float:
     return float(sum(row["batch_size"] for row in steps) / (steps[-1]["time"] - before["time"]))
 
 
-def measure(folder: Path, replicas: int) -> Row:
+def measure(folder: Path, replicas: int, padded: bool) -> Row:
     """Train, scale, and return the figure."""
-    (folder / "slow.py").write_text(SLOW_LOSS)
+    (folder / "slow.py").write_text(PADDED_LOSS if padded else SLOW_LOSS)
     job = Job(folder, "scaling", [*small_run(folder), *KEYS, f"task.functions_dir={folder}"])
     try:
         before = examples_per_second(job, FIRST_REPLICAS)
@@ -67,7 +83,8 @@ def measure(folder: Path, replicas: int) -> Row:
         job.process.terminate()
         job.process.wait()
     target = TARGET * replicas / FIRST_REPLICAS
-    figure = f"passes of 2 s; examples a second of {replicas} replicas after `--grow` / of {FIRST_REPLICAS} before"
+    passes = "passes of 2 s in all (`--padded`)" if padded else "passes that sleep 2 s, and then compute"
+    figure = f"{passes}; examples a second of {replicas} replicas after `--grow` / of {FIRST_REPLICAS} before"
     value = f"{after / before:.2f}; {after:.2f} / {before:.2f}"
     return Row(figure, value, f"≥ {target:g}", after / before >= target)
 
@@ -76,9 +93,10 @@ def main() -> None:
     """Add a row to the section `scaling` of RESULTS.md."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--replicas", type=int, default=16)
+    parser.add_argument("--padded", action="store_true")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        row = measure(Path(folder), args.replicas)
+        row = measure(Path(folder), args.replicas, args.padded)
     write_section("scaling", "Scaling a running job", "python -m benchmarks.scaling [--replicas N]", [row], add=True)
 
 
