@@ -16,9 +16,11 @@ _POOR_YIELD = 2 / 3
 _GOOD_YIELD = 0.8
 """The same ratio for the batch that such a run is advised to have."""
 
-_HANDFUL = 8
+_FEW_STEPS = ((8, 2), (32, 5))
+"""Numbers of steps below which a run is warned, if each stands for at least 2 or 5 steps of the first size."""
+
 _ENOUGH_STEPS = 20
-"""A run that is left with fewer than 8 steps is advised a batch that leaves it 20."""
+"""Least number of steps that the advised batch leaves a run."""
 
 _MUCH_OF_THE_RUN = 0.25
 """Share of a run that must still be ahead for few steps to matter."""
@@ -85,10 +87,11 @@ def _poor_yield(record: StepRecord, pacing: Pacing, pace: Pace, progress: Progre
 def _few_steps(record: StepRecord, pacing: Pacing, pace: Pace, progress: Progress) -> str | None:
     left = pacing.max_steps - pace.start
     steps = 1 + sum(stretch.steps for stretch in steps_ahead(pacing, record.step + 1, pace, progress))
-    if steps >= _HANDFUL or left < max(2 * steps, _MUCH_OF_THE_RUN * pacing.max_steps):
+    is_few = any(steps < limit and left >= factor * steps for limit, factor in _FEW_STEPS)
+    if not is_few or left < _MUCH_OF_THE_RUN * pacing.max_steps:
         return None
     count = "1 step" if steps == 1 else f"{steps} steps"
-    advice = _advice(record, pacing, pace, pacing.first.examples * left / _ENOUGH_STEPS)
+    advice = _advice(record, pacing, pace, pacing.first.examples * left / max(_ENOUGH_STEPS, 2 * steps))
     return (
         f"step {record.step}: with {progress.batch_size} examples in a step, the run has only about {count} left, in "
         f"place of {left:.0f}. So few updates learn less, however exact they are. For more, {advice}"

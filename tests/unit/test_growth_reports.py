@@ -230,8 +230,9 @@ def test_the_price_of_growth_is_told_once(tmp_path, pacing, replicas, parts):
     run = Run(tmp_path, max_steps=200, **pacing)
     run.step(10)
     run.finish(replicas=replicas)
-    assert len(run.progress.warnings) == bool(parts)
-    assert all(part in run.progress.warnings[0] for part in parts or ())
+    told = [text for text in run.progress.warnings if "noise scale" in text]
+    assert len(told) == bool(parts)
+    assert all(part in told[0] for part in parts or ())
 
 
 @pytest.mark.parametrize(("before", "is_warned"), [(10, True), (90, False)])
@@ -241,6 +242,14 @@ def test_a_handful_of_steps_is_told_unless_the_run_is_nearly_over(tmp_path, befo
     run.finish(replicas=40, share=0.0)
     told = [text for text in run.progress.warnings if "about 5 steps left" in text and "max_batch_size=18" in text]
     assert len(told) == len(run.progress.warnings) == is_warned
+
+
+@pytest.mark.parametrize(("replicas", "is_warned"), [(6, False), (16, True)])
+def test_a_dozen_steps_are_told_if_each_stands_for_many(tmp_path, replicas, is_warned):
+    run = Run(tmp_path, grow="replicas")
+    run.step(1, share=0.0)
+    run.finish(replicas=replicas, share=0.0)
+    assert any("steps left" in text for text in run.progress.warnings) == is_warned
 
 
 def test_a_private_run_tells_its_batch_and_nothing_measured(tmp_path):
