@@ -24,6 +24,8 @@ PAUSE = "coordinator {}: time to the next commit, beyond a step"
 
 # For each row of the README's table "Measured" and each of its two cells: the figures that it quotes, in their order,
 # as a row of RESULTS.md and the place of the figure in it.
+SCALED = "passes of 2 s in all (`--padded`); examples a second of 16 replicas after `--grow` / of 2 before"
+GROWN = "E2E, `adamw`, a batch of 4 becomes 16: held-out loss; with the fixed batch"
 HEADLINES = [
     ([("e2e-1000: adamw", 0)], [("e2e-1000: peft, r = 8", 0)]),
     ([(WHOLE, 1)], [(WHOLE, 4)]),
@@ -39,6 +41,8 @@ HEADLINES = [
     ),
     ([("all weights / inference", 1)], [("all weights / inference", 2)]),
     ([(PAUSE.format("killed"), 0), (PAUSE.format("frozen"), 0)], []),
+    ([(SCALED, 1)], [(SCALED, 2)]),
+    ([(GROWN, 0)], [(GROWN, 1)]),
 ]
 
 
