@@ -132,7 +132,7 @@ def logs_folder() -> str:
 
 
 def watch_job(gcs_address: str, job: str) -> Callable[[], bool]:
-    """Return a function that says whether a job runs, for a process that is neither a driver nor a worker.
+    """Return a function that checks whether a job runs, for a process that is neither a driver nor a worker.
 
     The public state API needs the dashboard, and `ray.init` would start another job.
     """
