@@ -192,6 +192,10 @@ class Estimator(EstimatorRules[RunConfig]):
         keywords = {name: getattr(step, name) for name in ("learning_rate", "weight_decay", "previous", "state")}
         return self.decide(step.number, results, **keywords)
 
+    def of_step(self, task: Task, seed: int, step: int) -> Any:
+        """Return the indices of a step's examples, as a plan does."""
+        return task.of_step(seed, step, self.distinct_examples)
+
     def at(self, extent: object) -> Self:
         """Refuse a step of another size. The configuration of a run with this estimator has refused it before."""
         raise RunError("The batch of an Estimator cannot change.", advice="Use zoray.train_steps, or `zoray train`.")
