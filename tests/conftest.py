@@ -30,6 +30,9 @@ gc.set_threshold(100_000)
 os.environ.setdefault("HF_HUB_OFFLINE", "1")
 os.environ.setdefault("HF_HUB_DISABLE_PROGRESS_BARS", "1")
 
+# Runs with other numbers of replicas are compared bit for bit, so all must have the same number of threads.
+os.environ.setdefault("OMP_NUM_THREADS", "1")
+
 # Without this file Ray asks the clouds' metadata addresses at every start, even with usage statistics off.
 _RAY_BOOTSTRAP = Path.home() / "ray_bootstrap_config.yaml"
 if not _RAY_BOOTSTRAP.exists():

@@ -12,6 +12,7 @@ from statistics import median
 
 from launch.control import Run
 from zoray import ZorayError
+from zoray._core.cpus import physical_cores
 
 ZORAY = Path(sys.executable).with_name("zoray")
 CONFIG = Path(__file__).with_name("one-word.yaml")
@@ -64,7 +65,9 @@ def main() -> int:
     """Train and report. Arguments are further overrides of the configuration. Return the exit status."""
     name = time.strftime("quickstart-%H%M%S")
     print(f"One replica starts. After {STEPS_ALONE} steps, `zoray scale {name} 2` adds a second one.", flush=True)
-    with subprocess.Popen([ZORAY, "train", CONFIG, f"run_name={name}", *OVERRIDES, *sys.argv[1:]]) as training:
+    threads = f"threads_per_replica={max(1, physical_cores() // 2)}"  # the other cores are for the second replica
+    command = [ZORAY, "train", CONFIG, f"run_name={name}", threads, *OVERRIDES, *sys.argv[1:]]
+    with subprocess.Popen(command) as training:
         while training.returncode is None:
             with suppress(KeyboardInterrupt):  # the command gets Ctrl-C too, and stops at its last commit
                 add_replica(name, training)

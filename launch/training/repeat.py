@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from launch._policy import policy_of
 from launch.runtime._scheduled import how_to_continue
+from launch.runtime._threads import with_threads_of
 from launch.terminal.console import plain_console
 from launch.training._resuming import length_advice, lengthened
 from launch.training.train import Stopped, continue_run, train
@@ -76,7 +77,7 @@ def _as_begun(
     begun = folder.config()
     if begun.data_rules != config.data_rules:  # they decide the keys that the file leaves to its data
         config = RunFile(config_path, [*overrides, f"data_rules={begun.data_rules}"]).complete()
-    config = lengthened(begun, with_rules_of(begun, config), has_rate)
+    config = lengthened(begun, with_rules_of(begun, with_threads_of(begun, config)), has_rate)
     for key, old, new in changed(begun, config):
         advice = f"give it another run_name, or keep the key as it was: {how_to_continue(folder)}"
         raise RunError(

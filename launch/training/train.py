@@ -17,6 +17,7 @@ from launch._policy import policy_of
 from launch.jobs._live_status import publishing
 from launch.runtime._preflight import check_inputs, check_machine, check_snapshots
 from launch.runtime._scheduled import how_it_goes_on, job_of
+from launch.runtime._threads import with_shared_cores
 from launch.runtime.cluster import connect, importing_ahead
 from launch.summary import summarize
 from launch.terminal.console import clock, plain_console
@@ -64,7 +65,9 @@ def train(config_path: str, overrides: list[str]) -> None:
         ZorayError: The run cannot start, or failed.
         Stopped: The run was stopped.
     """
-    config = RunFile(config_path, overrides).complete()
+    config, threads = with_shared_cores(RunFile(config_path, overrides).complete())
+    if threads:
+        plain_console().print(threads)
     # First, because the cache for models is often on the same volume.
     open_store(expanded(config.output_dir)).check_access()
     check_machine(config)

@@ -21,6 +21,7 @@ from actors.cluster.pool import ReplicaPool
 from actors.in_process import run_here
 from launch._policy import policy_of
 from launch.runtime._preflight import check_inputs, check_machine
+from launch.runtime._threads import with_shared_cores
 from launch.runtime.cluster import connect
 from zoray._core.config.load import RunFile
 from zoray._core.config.yaml12 import read_document
@@ -114,6 +115,7 @@ def _load(path: str, overrides: Sequence[str]) -> tuple[RunConfig, float | None]
         if in_file:
             raise
         config = RunFile(path, ["learning_rate=0", *overrides]).complete()
+    config, _ = with_shared_cores(config)
     policy_of(config).check_tuning()
     # `learning_rate` is that of the first batch, and trials must be comparable whatever the machines.
     return config.with_fixed_batch(), config.peak_rate or None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import logging
-import math
 import multiprocessing
 import os
 import signal
@@ -15,10 +14,9 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
-from contextlib import suppress
 from itertools import chain, islice
-from pathlib import Path
 
+from zoray._core.cpus import logical_cpus
 from zoray._core.data.source import CONTINUED, Row
 from zoray._core.data.tokens import Example, sized_chunks
 from zoray._core.devices import free_host_bytes
@@ -90,12 +88,7 @@ def _characters(row: Row) -> int:
 
 def usable_cpus() -> int:
     """Return the CPUs of this process, as far as the memory and the limits of its container allow a worker on each."""
-    cpus = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    cgroup = Path("/sys/fs/cgroup")
-    with suppress(OSError, ValueError):  # no container, or "max"
-        quota, period = map(int, (cgroup / "cpu.max").read_text().split())
-        cpus = min(cpus, math.ceil(quota / period))
-    return max(1, min(cpus, free_host_bytes() // _WORKER_BYTES, _MAX_WORKERS))
+    return max(1, min(logical_cpus(), free_host_bytes() // _WORKER_BYTES, _MAX_WORKERS))
 
 
 def _in_processes(

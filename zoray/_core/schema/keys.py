@@ -303,7 +303,9 @@ class TopLevelKeys(Section):
         "beyond a step's passes make the run faster only with `grow`.",
         ge=1,
     )
-    threads_per_replica: int = key(1, "CPU threads of each process.", ge=1)
+    threads_per_replica: int = key(
+        1, "CPU threads of each process. A new run on this machine's CPUs shares its cores by default.", ge=1
+    )
     gpus_per_replica: float = key(
         0.0, "GPUs of each process: a whole number, or a share of one; 0: compute on CPUs.", ge=0
     )

@@ -1,0 +1,83 @@
+"""A new run on this machine shares the physical cores that it may use. All other runs keep their threads."""
+
+import pytest
+
+from launch.training import repeat, train
+from tests.unit.run_builder import build_run, write_config
+from zoray._core import cpus
+
+
+@pytest.fixture
+def machine(tmp_path, monkeypatch):
+    """A function that lets this process use some CPUs of 12 cores with two threads each, and writes further files."""
+    root = tmp_path / "root"
+    monkeypatch.setattr(cpus, "_ROOT", root)
+    monkeypatch.delenv("OMP_NUM_THREADS")
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    siblings = "sys/devices/system/cpu/cpu{}/topology/thread_siblings_list"
+
+    def make(allowed=range(24), files=()):
+        monkeypatch.setattr("os.sched_getaffinity", lambda _: set(allowed), raising=False)
+        topology = {siblings.format(cpu): f"{cpu % 12},{cpu % 12 + 12}\n" for cpu in range(24)}
+        for name, text in (topology | dict(files)).items():
+            (root / name).parent.mkdir(parents=True, exist_ok=True)
+            (root / name).write_text(text)
+
+    return make
+
+
+V2 = {"proc/self/cgroup": "0::/pod/job\n", "sys/fs/cgroup/pod/job/cpu.max": "max 100000\n"}
+V1 = {"proc/self/cgroup": "4:memory:/a\n2:cpu,cpuacct:/docker/a\n", "sys/fs/cgroup/cpu/cpu.cfs_period_us": "100000\n"}
+
+
+@pytest.mark.parametrize(
+    ("allowed", "files", "cores"),
+    [
+        (range(24), V2, 12),
+        ([0, 1, 12, 13, 14], {}, 3),
+        (range(24), V2 | {"sys/fs/cgroup/pod/cpu.max": "450000 100000\n"}, 4),
+        (range(24), V2 | {"sys/fs/cgroup/cpu.max": "50000 100000\n"}, 1),
+        (range(24), V1 | {"sys/fs/cgroup/cpu/cpu.cfs_quota_us": "600000\n"}, 6),
+        (range(24), V1 | {"sys/fs/cgroup/cpu/cpu.cfs_quota_us": "-1\n"}, 12),
+    ],
+)
+def test_cores_are_counted_within_the_affinity_and_the_quota(machine, allowed, files, cores):
+    machine(allowed, files)
+    assert cpus.physical_cores() == cores
+
+
+@pytest.mark.parametrize(
+    ("keys", "environment", "threads", "is_said"),
+    [
+        ([], {}, 6, True),
+        (["replicas=5"], {}, 2, True),
+        (["replicas=13"], {}, 1, True),
+        (["replicas=1", "memory={kind: zero3, shards: 4}"], {}, 3, True),
+        ([], {"OMP_NUM_THREADS": "4"}, 4, True),
+        (["threads_per_replica=1"], {}, 1, False),
+        (["gpus_per_replica=1"], {}, 1, False),
+        ([], {"RAY_ADDRESS": "auto"}, 1, False),
+    ],
+)
+def test_a_new_run_records_and_prints_its_threads(
+    machine, keys, environment, threads, is_said, tmp_path, monkeypatch, capsys
+):
+    machine()
+    recorded = []
+    monkeypatch.setattr(train, "check_machine", lambda config: None)
+    monkeypatch.setattr(train, "_run", lambda folder, config, lock: recorded.extend([folder.config(), config]))
+    for name, value in environment.items():
+        monkeypatch.setenv(name, value)
+    train.train.__wrapped__(str(write_config(tmp_path)), keys)
+    assert [config.threads_per_replica for config in recorded] == [threads] * 2
+    assert (f"threads_per_replica is not given: {threads}" in capsys.readouterr().out) == is_said
+
+
+@pytest.mark.parametrize(("keys", "threads"), [([], 3), (["threads_per_replica=2"], 2)])
+def test_a_run_that_is_started_again_keeps_its_threads(machine, keys, threads, tmp_path, monkeypatch):
+    machine()
+    run = build_run(tmp_path, max_steps=1, threads_per_replica=3)
+    continued = []
+    monkeypatch.setattr(repeat, "continue_run", lambda folder, config: continued.append(config.threads_per_replica))
+    repeat.train_or_resume(str(write_config(tmp_path, base=run.config.model, max_steps=1)), keys)
+    assert continued == [threads]
