@@ -1,11 +1,12 @@
 """A device that computes on the CPU, and reports what CUDA refuses: an operation on its tensors and the CPU's.
 
 torch cannot forget a backend, so this runs as a program: `python -m tests.unit.imitated_device RUN_FILE...` trains each
-run on the device, and saves what came out beside its file.
+run on the device, and saves what came out beside its file. A run that is named `tokens` only samples.
 """
 
 import sys
 import traceback
+from collections import Counter
 from pathlib import Path
 from unittest.mock import patch
 
@@ -16,6 +17,8 @@ from torch.utils.backend_registration import _setup_privateuseone_for_python_bac
 from torch.utils.checkpoint import set_checkpoint_early_stop
 
 from zoray._core.config.load import load
+from zoray._core.rollouts.groups import with_samples
+from zoray._core.rollouts.sampling import sample
 from zoray._core.step import LocalRun
 
 NAME = "imitated"
@@ -27,6 +30,12 @@ INDEXING = {aten.index.Tensor, aten.index_put.default, aten.index_put_.default, 
 
 mixed = []
 """The operations that have mixed the two, each with its stack. A self-check would catch an exception."""
+
+WAITING = {aten._local_scalar_dense.default, aten.nonzero.default, aten.equal.default, aten.masked_select.default}
+"""Operations whose result or its shape the host must know."""
+
+tally = Counter()
+"""Numbers of the device's `operations` other than views, of the host's `waits`, and of `uploaded` bytes."""
 
 
 class OnDevice(torch.Tensor):
@@ -66,6 +75,7 @@ def dispatch(func, args, kwargs):
     if not to_device and not any(isinstance(leaf, OnDevice) for leaf in tree_leaves((args, kwargs))):
         return func(*args, **kwargs)
     note_mixing(func, args, kwargs)
+    count(func, args, kwargs)
     plain_args, plain_kwargs = tree_map_only(OnDevice, lambda tensor: tensor.content, (args, kwargs))
     if to_device:
         plain_kwargs["device"] = torch.device("cpu")
@@ -76,6 +86,17 @@ def dispatch(func, args, kwargs):
     if func.is_view or func._schema.is_mutable:
         return return_and_correct_aliasing(func, args, kwargs, result)
     return result
+
+
+def count(func, args, kwargs):
+    """Add an operation to the tally. The host waits for a copy, except for one to the device with `non_blocking`."""
+    tally["operations"] += not func.is_view
+    tensors = [leaf for leaf in tree_leaves(args) if isinstance(leaf, torch.Tensor)]
+    on_cpu = [tensor for tensor in tensors if not isinstance(tensor, OnDevice) and tensor.dim()]
+    tally["uploaded"] += sum(tensor.nbytes for tensor in on_cpu)
+    is_download = kwargs.get("device") == torch.device("cpu")
+    has_mask = func in INDEXING and any(index is not None and index.dtype == torch.bool for index in args[1])
+    tally["waits"] += func in WAITING or is_download or has_mask or bool(on_cpu and not kwargs.get("non_blocking"))
 
 
 def sqrt(values):
@@ -112,6 +133,23 @@ def train(config, device="cpu"):
     }
 
 
+def of_tokens(config):
+    """Return the number of rows and the tally of each token that a pass samples, but for the first and the last."""
+    run = LocalRun(config, device=NAME)
+    recipe = run.worker.recipe
+    recipe.estimator.set_up(run.replica.prepared_sketcher)
+    rows = with_samples(*run.batches.of_pass(0, 0), config.task.samples, config.seed, 0)
+    tallies = []
+
+    def note(module, inputs):
+        tallies.append({**tally, "rows": inputs[0].numel()})
+        tally.clear()
+
+    with run.model.get_input_embeddings().register_forward_pre_hook(note):
+        sample(run.replica, run.task.objective, rows, 1.0)
+    return tallies[2:]
+
+
 def trained(run):
     return torch.cat([shard.values.detach().flatten().cpu().float() for shard in run.replica.memory.shards()])
 
@@ -144,12 +182,14 @@ def main(run_files):
     torch.__future__.set_swap_module_params_on_conversion(True)  # tied weights stay tied, as on a GPU
     with (
         Imitation(),
-        patch("zoray._core.backward.sketcher._free_bytes", lambda device: 2**34),
+        patch("zoray._core.backward.headroom.free_bytes", lambda device: 2**34),
         set_checkpoint_early_stop(False),  # with a backend in Python, an exception in a backward pass aborts
     ):
         print(sorted(name for name, refused in refusals().items() if refused))
         for path in map(Path, run_files):
-            torch.save({**train(load(path), NAME), "mixed": mixed[:1]}, path.with_suffix(".pt"))
+            config = load(path)
+            result = {"tokens": of_tokens(config)} if config.run_name == "tokens" else train(config, NAME)
+            torch.save({**result, "mixed": mixed[:1]}, path.with_suffix(".pt"))
             mixed.clear()
 
 

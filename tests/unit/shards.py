@@ -15,23 +15,29 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from torch import distributed, nn
 
 from tests.unit.helpers import commit_of
+from tests.unit.run_builder import write_config
 from tests.unit.test_memory import batch_of, load
+from zoray._core.config.load import load as load_config
 from zoray._core.forward.loss import RowLosses
 from zoray._core.gradients.hybrid import Hybrid, HybridCodec, HybridOptimizer, HybridPlan
 from zoray._core.gradients.spsa import Spsa
+from zoray._core.loading import load_model, make_replica
 from zoray._core.memory.process_group import join_process_group, peer_failed
 from zoray._core.memory.zero3 import Zero3, partitioned_loading
 from zoray._core.optimizers.muon import Muon
-from zoray._core.recipe import Recipe, plain_recipe
+from zoray._core.recipe import Recipe, make_recipe, plain_recipe
 from zoray._core.records import Step
 from zoray._core.replica import Replica
+from zoray._core.rollouts.groups import with_samples
+from zoray._core.rollouts.sampling import sample
 from zoray._core.snapshot import load_newest, save
-from zoray._core.step import Committer, Worker
+from zoray._core.step import Committer, LocalRun, Worker
 from zoray._core.trainables.new_tokens import add_token_rows
 from zoray.errors import ModelError
 
@@ -159,6 +165,32 @@ def check_token_rows(folder: Path) -> None:
     assert results[0] == results[1]
 
 
+def check_policy_gradient(folder: Path) -> None:
+    """The model is gathered once for all tokens if it fits. Processes may have unequal numbers of backward passes."""
+    task = {"reward": "tests.unit.reward_functions:variety", "prompt": "{text[:12]}", "chat": False, "stop": ["k"]}
+    keys = {"task": task | {"max_new_tokens": 24, "max_length": 32}, "optimizer": "adamw", "beta": 0.1}
+    config = load_config(write_config(folder.parent / f"reward-{RANK}", kind="reward", base=str(folder), **keys))
+    resident = LocalRun(config, device=DEVICE)
+    with partitioned_loading(torch.float32):
+        model = load_model(config)
+    replica = make_replica(config, model, resident.trainable_file, resident.task.objective, Zero3)
+    sharded = Worker(make_recipe(config), replica, resident.batches)
+    sharded.follow(sharded.prepare())
+    weight = model.get_decoder().layers[0].mlp.up_proj.base_layer.weight
+    rows = with_samples(*resident.batches.of_pass(0, RANK % 2), 4, 0, 0)
+    assert resident.header["packed"]
+    expected = sample(resident.replica, resident.task.objective, rows, 1.0)
+    for free, is_once in ((2**40, True), (2**40 * RANK, False)):
+        with (
+            patch("zoray._core.memory.zero3.free_bytes", return_value=free),
+            patch.object(weight, "all_gather", wraps=weight.all_gather) as gather,
+        ):
+            assert sample(replica, resident.task.objective, rows, 1.0) == expected
+        assert (gather.call_count == 1) == is_once and weight.numel() == 0
+    with patch("zoray._core.rollouts.groups.backward_tokens", return_value=200 + 500 * RANK):
+        assert sharded.run_pass(0, RANK).sketches == resident.worker.run_pass(0, RANK).sketches
+
+
 def check_fault_of_one_process(folder: Path) -> None:
     """If one process fails at something, all raise, and none waits for another."""
     replica = Replica(load(folder), 7, memory=Zero3)
@@ -241,6 +273,7 @@ def main() -> None:
     check_backprop(folder / "llama", "float32", HYBRID)
     check_token_rows(folder / "gpt2")
     check_token_rows(folder / "llama")
+    check_policy_gradient(folder / "llama")
     check_fault_of_one_process(folder / "gpt2")
     check_order_of_modules()
     if DEVICE == "cpu":

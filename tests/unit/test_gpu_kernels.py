@@ -5,10 +5,12 @@ import math
 import numpy as np
 import pytest
 import torch
+from torch.nn.attention.bias import CausalBias
+from torch.nn.functional import scaled_dot_product_attention
 from torch.utils._python_dispatch import TorchDispatchMode
-from transformers.integrations.sdpa_attention import sdpa_attention_forward
 
-from zoray._core.forward.packing import _attention
+from zoray._core.forward.packing import _attend_by_row
+from zoray._core.forward.prefix_tree import PrefixTree
 from zoray._core.rollouts.generator import _search_floats, _search_integers, draw_tokens
 
 
@@ -22,8 +24,8 @@ def test_a_gpu_samples_with_sums_of_integers():
             return function(*args, **(kwargs or {}))
 
     with Sums():
-        draw_tokens(torch.zeros(1, 50, device="meta"), [0, 0], 1.0, [1, 2], 0)
-        draw_tokens(torch.zeros(1, 50), [0, 0], 1.0, [1, 2], 0)
+        draw_tokens(torch.zeros(2, 50, device="meta"), 1.0, [1, 2], 0)
+        draw_tokens(torch.zeros(2, 50), 1.0, [1, 2], 0)
     assert summed == [torch.int64, torch.float32]
 
 
@@ -34,49 +36,64 @@ def test_sums_of_integers_find_the_token_that_exact_arithmetic_finds():
     uniform = rng.random(len(rows)).tolist()
     sums = probabilities.double().numpy().cumsum(1)
     exact = torch.tensor([sums[row].searchsorted(u * sums[row, -1]) for row, u in zip(rows, uniform, strict=True)])
-    assert torch.equal(_search_integers(probabilities, rows, uniform), exact)
-    assert (_search_floats(probabilities, rows, uniform) == exact).float().mean() > 0.97
+    assert torch.equal(_search_integers(probabilities[rows], uniform), exact)
+    assert (_search_floats(probabilities[rows], uniform) == exact).float().mean() > 0.97
 
 
 def test_sums_of_integers_find_no_impossible_token():
     probabilities = torch.tensor([[0.0, 0.5, 0.0, 0.5, 0.0], [math.nan] * 5])
-    assert _search_integers(probabilities, [0, 0, 0, 1], [0.0, 0.5, 1 - 2**-53, 0.3]).tolist() == [1, 3, 3, 5]
+    assert _search_integers(probabilities[[0, 0, 0, 1]], [0.0, 0.5, 1 - 2**-53, 0.3]).tolist() == [1, 3, 3, 5]
 
 
-def attend(query, key, value):
-    module = torch.nn.Module()
-    module.num_key_value_groups = 3
-    output, _ = _attention(sdpa_attention_forward, module, query, key, value, None, packed_lengths=[4, 1, 2])
-    assert module.num_key_value_groups == 3
-    return output
-
-
-@pytest.mark.parametrize(("device", "has_flash", "heads"), [("meta", False, 6), ("meta", True, 2), ("cpu", False, 2)])
-def test_keys_are_repeated_on_a_gpu_without_flash_attention(device, has_flash, heads, monkeypatch):
+@pytest.fixture
+def kernel_calls(monkeypatch):
+    """The heads of the queries and the keys, `enable_gqa` and the kind of mask, of each call of attention."""
     calls = []
 
-    def attention(query, key, value, enable_gqa=False, **_):
-        calls.append((key.shape[1], value.shape[1], enable_gqa))
+    def attention(query, key, value, attn_mask, is_causal, enable_gqa=False, **_):
+        mask = "causal" if is_causal else "lower right" if isinstance(attn_mask, CausalBias) else "dense"
+        calls.append((query.shape[1], key.shape[1], enable_gqa, mask))
         return query
 
     monkeypatch.setattr("torch.nn.functional.scaled_dot_product_attention", attention)
-    if has_flash:
-        monkeypatch.setattr("torch.backends.cuda.can_use_flash_attention", lambda _: True)
-    attend(*(torch.zeros(1, count, 7, 8, device=device) for count in (6, 2, 2)))
-    assert set(calls) == {(heads, heads, heads < 6)}
+    return calls
+
+
+def on_gpu(tokens):
+    return [torch.zeros(1, heads, tokens, 8, device="meta") for heads in (6, 2, 2)]
+
+
+@pytest.mark.parametrize(("has_flash", "heads"), [(False, 6), (True, 2)])
+def test_keys_are_repeated_on_a_gpu_without_flash_attention(has_flash, heads, kernel_calls, monkeypatch):
+    monkeypatch.setattr("torch.backends.cuda.can_use_flash_attention", lambda _: has_flash)
+    _attend_by_row([4, 1, 2], *on_gpu(7), None)
+    assert kernel_calls == [(6, heads, has_flash, "causal")] * 3
+
+
+def test_only_rows_with_few_tokens_of_their_own_get_a_mask(kernel_calls, monkeypatch):
+    monkeypatch.setattr("torch.backends.cuda.can_use_flash_attention", lambda _: True)
+    rows = [[0] * 50 + [token] * length for token, length in ((1, 90), (2, 70), (3, 2), (4, 3))]
+    PrefixTree(rows, torch.device("meta")).attend(*on_gpu(215), None)
+    assert kernel_calls == [(6, 2, True, "causal"), (6, 2, True, "lower right"), (6, 6, False, "dense")]
 
 
 @pytest.mark.parametrize("value_features", [8, 4])
-def test_repeated_keys_change_neither_attention_nor_its_gradient(value_features, monkeypatch):
+def test_a_tree_gives_each_row_the_attention_and_the_gradient_that_it_has_alone(value_features):
     torch.manual_seed(0)
-    inputs = [
-        torch.randn(1, heads, 7, size, requires_grad=True) for heads, size in ((6, 8), (2, 8), (2, value_features))
-    ]
+    rows = [[0] * 5 + [token] * length for token, length in ((1, 40), (1, 2), (2, 35), (3, 2), (1, 43), (4, 1))]
+    tree = PrefixTree(rows, torch.device("cpu"))
+    shapes = (6, 8), (2, 8), (2, value_features)
+    inputs = [torch.randn(1, heads, max(tree.ends) + 1, size, requires_grad=True) for heads, size in shapes]
+    paths = [path[: len(row)] for path, row in zip(tree.paths(48), rows, strict=True)]
 
-    def results():
-        output = attend(*inputs)
+    def with_gradients(outputs):
+        output = torch.cat(outputs, 1)
         return output, *torch.autograd.grad(output.square().sum(), inputs)
 
-    grouped = results()
-    monkeypatch.setattr("zoray._core.forward.packing._needs_equal_heads", lambda *_: True)
-    torch.testing.assert_close(results(), grouped)
+    def alone(path):
+        own = (tensor[:, :, path] for tensor in inputs)
+        return scaled_dot_product_attention(*own, is_causal=True, scale=0.3, enable_gqa=True).transpose(1, 2)
+
+    together = tree.attend(*inputs, 0.3)
+    expected = with_gradients([alone(path) for path in paths])
+    torch.testing.assert_close(with_gradients([together[:, path] for path in paths]), expected, atol=1e-4, rtol=1e-4)

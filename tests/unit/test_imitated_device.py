@@ -34,6 +34,9 @@ RUNS = {
     "private": {"task": TEXT, **PRIVATE, **LORA},
     "private probe": {"task": LABELS, **PRIVATE},
 }
+LONG_PAIRS = {"task": {"max_length": 128}, "loss": "dpo", "max_steps": 1, "batch_size": 2}
+RUNS["dpo on long rows"] = LONG_PAIRS
+TOKENS = {"task": {**REWARD, "max_new_tokens": 24, "stop": ["."]}, "run_name": "tokens"}
 
 
 def length(completions, **_):
@@ -45,6 +48,8 @@ def write(folder, keys):
     folder.mkdir()
     columns = ["prompt", "chosen", "rejected"] if keys.get("loss") == "dpo" else list(ROWS[0])
     for name, rows in (("train", ROWS), ("eval", [{**row, "prompt": "so", "text": "so"} for row in ROWS[:4]])):
+        if keys is LONG_PAIRS:
+            rows = [{**row, "rejected": " no" * 40} for row in rows[:4]]
         lines = [json.dumps({column: row[column] for column in columns}) for row in rows]
         (folder / f"{name}.jsonl").write_text("\n".join(lines))
     if "privacy" in keys:
@@ -61,7 +66,7 @@ def write(folder, keys):
 def on_device(tmp_path_factory):
     """The operations that the device refused in its own trial, and what each run gave there."""
     folder = tmp_path_factory.mktemp("device")
-    files = {name: write(folder / name, keys) for name, keys in RUNS.items()}
+    files = {name: write(folder / name, keys) for name, keys in (RUNS | {"tokens": TOKENS}).items()}
     command = [sys.executable, "-m", "tests.unit.imitated_device", *files.values()]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
@@ -70,6 +75,15 @@ def on_device(tmp_path_factory):
 
 def test_the_device_refuses_what_cuda_refuses(on_device):
     assert on_device[0] == str(["add", "backward", "generator", "index the CPU", "write a number"])
+
+
+def test_the_host_waits_once_for_a_token_and_sends_a_few_numbers_for_each_row(on_device):
+    sampled = on_device[1]["tokens"]
+    assert not sampled["mixed"], sampled["mixed"][0]
+    tokens = sampled["tokens"]
+    assert len(tokens) > 16 and tokens[-1]["rows"] < tokens[0]["rows"] == 8
+    assert {token["waits"] for token in tokens} == {1}
+    assert max(token["uploaded"] for token in tokens) < 8 * 100
 
 
 @pytest.mark.parametrize("name", RUNS)

@@ -132,8 +132,10 @@ def beside_torch(gpus: float, *engine_args: str):
 
 
 def test_a_policy_gradient_on_cpus_has_vllms_processes_and_the_weights_twice() -> None:
-    alone = sum(needs(config(**POLICY), SHAPES).host.values())
-    assert sum(needs(beside_torch(0), SHAPES).host.values()) == alone + WEIGHTS // 2 + 9 * GIB
+    alone = needs(config(**POLICY), SHAPES).host
+    beside = needs(beside_torch(0), SHAPES).host
+    assert beside.pop("activations") < alone.pop("activations")  # torch has no KV cache then
+    assert sum(beside.values()) == sum(alone.values()) + WEIGHTS // 2 + 9 * GIB
 
 
 @pytest.mark.parametrize(
@@ -169,3 +171,15 @@ def test_a_gpu_that_cannot_hold_the_weights_twice_is_refused(monkeypatch: pytest
     check(beside_torch(1), 2.3 * weights)
     check(beside_torch(1, "--quantization", "fp8"), 2 * weights)
     check(config(**POLICY, gpus_per_replica=1), weights)
+
+
+def test_long_completions_of_llama_8b_fit_a_card_of_24_gb(tmp_path: Path) -> None:
+    from transformers import LlamaConfig
+
+    sizes = {"hidden_size": 4096, "intermediate_size": 14336, "num_hidden_layers": 32, "num_key_value_heads": 8}
+    LlamaConfig(vocab_size=128256, architectures=["LlamaForCausalLM"], **sizes).save_pretrained(tmp_path)
+    task = {"kind": "reward", "train": "t", "reward": "zoray.rewards:exact", "max_new_tokens": 2048, "max_length": 2560}
+    run = config(tmp_path, task=task, optimizer="adamw", gpus_per_replica=1)
+    need = needs(run, shapes_of(run.model_keys)).device
+    cache = 2 * (512 + 8 * 2048) * 32 * 2 * 1024 * 2
+    assert need["weights"] > 16e9 and need["activations"] > cache and sum(need.values()) < 24e9

@@ -164,6 +164,7 @@ def test_a_prompt_is_read_once_for_sampling_and_once_for_the_gradient(run):
         measure(run, 0)
     prompt = int(run.batches.of_pass(0, 0)[0]["prompt_mask"].sum())
     assert read[0] == prompt and read[-1] <= sum(read[:-1]) <= prompt + 8 * 5
+    assert max(read[1:-1]) <= 8
 
 
 def test_samples_depend_on_run_step_and_prompt_and_not_on_the_batch(run, monkeypatch):

@@ -9,7 +9,7 @@ import torch
 
 from tests.unit.run_builder import write_config
 from tests.unit.test_dpo import configure
-from tests.unit.test_policy_gradient import start
+from tests.unit.test_policy_gradient import distance, start
 from zoray._core.config.load import load
 from zoray._core.memory_plan import shortage_error
 from zoray._core.protocol.messages import Failed, Item, Kind
@@ -137,3 +137,50 @@ def test_groups_and_pairs_stay_whole(tmp_path, loss):
     assert (split.loss, split.spread or 0) == pytest.approx((whole.loss, whole.spread or 0), rel=1e-5)
     equal = [one == other for one, other in zip(split.sketches.slopes, whole.sketches.slopes, strict=True)]
     assert split.sketches.targets == whole.sketches.targets and sum(equal) > 0.99 * len(equal)
+
+
+@pytest.mark.parametrize(("cause", "beta"), [("lack of memory", 0), ("max_tokens", 0.3), ("default limit", 0)])
+def test_completions_are_sampled_and_scored_once_however_their_rows_are_split(tmp_path, monkeypatch, cause, beta):
+    run = start(tmp_path, batch_size=2, beta=beta, slope_bits=8)
+    next(run.steps())
+    (batch,) = run.batches.of_pass(1, 0)
+    one_row = batch["input_ids"].shape[1] + run.config.task.max_new_tokens
+    recipe = run.worker.recipe
+    objective = run.task.objective
+
+    def gradient():
+        objective.report()
+        result = recipe.estimator.gradient(run.replica, 1, recipe.source, batch)
+        report = objective.report()
+        return result, (report.answers, report.tokens)
+
+    def check(module, inputs, output):
+        if output.requires_grad and cause == "lack of memory" and output.shape[1] > one_row:
+            raise torch.OutOfMemoryError("no more")
+        if output.requires_grad:
+            backward_passes.append(output.shape[1])
+
+    whole, once = gradient()
+    backward_passes = []
+    if cause == "max_tokens":
+        batch.max_tokens = one_row
+    elif cause == "default limit":
+        monkeypatch.setattr("zoray._core.rollouts.groups.backward_tokens", lambda longest: longest)
+    with run.model.get_decoder().h[0].mlp.register_forward_hook(check):
+        split, counts = gradient()
+    assert counts == once and once[0] == 16
+    assert len(backward_passes) > 8 and max(backward_passes) <= one_row
+    assert split[1:] == whole[1:] and distance(split.values, whole.values) < 1e-5
+
+
+def test_a_completion_that_does_not_fit_is_named(tmp_path):
+    run = start(tmp_path)
+    assert run.header["packed"]
+
+    def check(module, inputs, output):
+        if output.requires_grad:
+            raise torch.OutOfMemoryError("no more")
+
+    with run.model.get_decoder().h[0].mlp.register_forward_hook(check), pytest.raises(torch.OutOfMemoryError) as raised:
+        measure(run)
+    assert "one completion" in shortage_error(raised.value, run.config, "replica r0").what

@@ -9,13 +9,18 @@ import ctypes
 import logging
 import re
 import socket
+from collections.abc import Sequence
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 import psutil
 
 from zoray.errors import ResourceError, reason
+
+if TYPE_CHECKING:
+    import torch
 
 Dtype = Literal["float32", "bfloat16", "float16"]
 
@@ -29,6 +34,13 @@ _OLDER_TORCH = (
 
 _OUT_OF_MEMORY = re.compile(r"can't allocate memory|out of memory|_ALLOC_FAILED|std::bad_alloc")
 """Messages of torch's CPU allocator, C++, CUDA, Triton, NCCL, cuBLAS and cuDNN. The GPU allocator has a class."""
+
+_MOST_MERGED = 1 << 29
+"""Number of weights beyond which a token's time is that of reading them, merged or not."""
+
+_TRIM_THRESHOLD = -1
+_MMAP_THRESHOLD = -3
+"""Options of `mallopt`, from glibc's malloc.h."""
 
 _GPU_FAULT = re.compile(r"(CUDA|HIP) (driver )?error|CUBLAS_STATUS_|CUDNN_STATUS_")
 
@@ -133,6 +145,40 @@ def device_failed(error: BaseException) -> bool:
     return out_of_memory(error) or (isinstance(error, RuntimeError) and _GPU_FAULT.search(str(error)) is not None)
 
 
+def merges(weights: int, in_float32: bool) -> bool:
+    """Return whether sampling copies this number of weights, to merge their adapters into them.
+
+    16 bits would round small changes away. Free memory has no say, or it would change the last bits of a sample.
+    """
+    return in_float32 and weights <= _MOST_MERGED
+
+
+@cache
+def keep_freed_memory() -> None:
+    """Let glibc keep what a pass has freed for the next. The kernel would have to clear each page again."""
+    with suppress(AttributeError):  # another C library
+        library = ctypes.CDLL(None)
+        library.mallopt(_MMAP_THRESHOLD, 32 << 20)  # the most that it takes
+        library.mallopt(_TRIM_THRESHOLD, -1)
+
+
+def upload(numbers: Sequence[object], device: torch.device, dtype: torch.dtype | None = None) -> torch.Tensor:
+    """Return a few numbers as a tensor on a device, by default of int64, without waiting for the device."""
+    import torch
+
+    return torch.tensor(numbers, dtype=dtype or torch.int64).to(device, non_blocking=True)
+
+
+def free_bytes(device: torch.device) -> int:
+    """Return how much more memory this process can take on a device."""
+    import torch
+
+    if device.type == "cpu":
+        return free_host_bytes() + _freed_heap_bytes()
+    cached = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
+    return torch.cuda.mem_get_info(device)[0] + cached
+
+
 def free_host_bytes() -> int:
     """Return how much more memory this process can take, within the limit of its container."""
     free: int = psutil.virtual_memory().available
@@ -143,6 +189,21 @@ def free_host_bytes() -> int:
             statistics = dict(line.split() for line in (cgroup / "memory.stat").read_text().splitlines())
             free = min(free, int((cgroup / limit).read_text()) - int(statistics.get(used, 0)))
     return free
+
+
+class _HeapSizes(ctypes.Structure):
+    """glibc's `struct mallinfo2`."""
+
+    _fields_ = (("others", ctypes.c_size_t * 8), ("freed", ctypes.c_size_t), ("top", ctypes.c_size_t))
+
+
+def _freed_heap_bytes() -> int:
+    """Return how many bytes this process has freed and not given back, or 0 without glibc 2.33."""
+    sizes = getattr(ctypes.CDLL(None), "mallinfo2", None)
+    if sizes is None:
+        return 0
+    sizes.restype = _HeapSizes
+    return int(sizes().freed)
 
 
 def _unusable(what: str, advice: str) -> ResourceError:

@@ -20,8 +20,10 @@ from typing import Any, NamedTuple
 
 import psutil
 
+from zoray._core.devices import merges
 from zoray._core.engines.vllm_command import gpu_share_of, server_options
 from zoray._core.recipe import make_recipe
+from zoray._core.rollouts.groups import backward_tokens
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import EngineKeys, ModelKeys, PlacementKeys
 from zoray._core.schema.trainables import BIAS_AND_NORM, TrainableLora
@@ -301,13 +303,39 @@ def _tokens_of_batch(config: RunConfig) -> int:
     return config.plan.rows * config.task.rows_per_example * config.task.max_length
 
 
+def _backward_tokens(config: RunConfig) -> int:
+    """Return the most tokens of one backward pass. Sampled rows are split by a limit, down to one."""
+    longest = config.task.max_length
+    if not config.task.sampled_tokens:
+        return _tokens_of_batch(config)
+    return min(_tokens_of_batch(config), max(longest, config.memory.max_tokens or backward_tokens(longest)))
+
+
+def _sampling_bytes(config: RunConfig, shapes: Shapes, widths: _Widths) -> int:
+    """Return the bytes of a pass's KV cache, with those of reading its prompts or else of merged weights."""
+    task = config.task
+    if not task.sampled_tokens or config.engine_rule.has_server:
+        return 0
+    number_bytes = _BYTES_PER_NUMBER[config.dtype]
+    blocks = _block_sizes(shapes)
+    projections = [min(shape) for name, shape in shapes.items() if name.endswith(("k_proj.weight", "v_proj.weight"))]
+    cached = sum(projections) or 2 * len(blocks) * widths.hidden
+    prompts = config.plan.rows * (task.max_length - task.sampled_tokens)
+    completions = config.plan.rows * task.rows_per_example * task.sampled_tokens
+    cache = (prompts + completions) * cached * (number_bytes if config.gpus_per_replica else 4)
+    can_merge = config.has_adapter and config.memory.kind == "resident" and config.quantization is None
+    merged = 4 * sum(blocks) if can_merge and merges(sum(blocks), number_bytes == 4) else 0
+    return cache + max(merged, prompts * 6 * widths.widest * number_bytes)
+
+
 def _pass_bytes(config: RunConfig, shapes: Shapes) -> int:
     """Return the bytes of the activations of a pass with all its rows."""
     widths = _widths(shapes)
     number_bytes = _BYTES_PER_NUMBER[config.dtype]
     points = config.plan.perturbed_forwards
     if not points:
-        return _tokens_of_batch(config) * _kept_for_backward(config, shapes, widths) * number_bytes
+        backward = _backward_tokens(config) * _kept_for_backward(config, shapes, widths) * number_bytes
+        return max(backward, _sampling_bytes(config, shapes, widths))
     token_bytes = 6 * widths.widest * number_bytes
     if config.trainable_rule.is_linear_probe:
         # The frozen model reads a few examples at a time. A pass has one vector of each, at every point.
@@ -320,8 +348,12 @@ def _first_logits_bytes(config: RunConfig, shapes: Shapes) -> int:
     """Return the bytes of the self-check's three float32 copies of the first batch's logits."""
     if config.task.architecture == "classifier" or config.trainable_rule.is_linear_probe:
         return 0
-    tokens = config.plan.first_rows * config.task.rows_per_example * config.task.max_length
-    return 3 * tokens * _widths(shapes).vocabulary * 4
+    plan = config.plan
+    task = config.task
+    has_prompts_alone = task.sampled_tokens and not plan.perturbed_forwards
+    rows = plan.first_rows * (1 if has_prompts_alone else task.rows_per_example)
+    width = plan.first_width if plan.first_width and task.architecture == "causal" else task.max_length
+    return 3 * rows * min(width, task.max_length) * _widths(shapes).vocabulary * 4
 
 
 def _kept_for_backward(config: RunConfig, shapes: Shapes, widths: _Widths) -> int:

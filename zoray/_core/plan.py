@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 Indices = npt.NDArray[np.int64]
 
+_TRIAL_TOKENS = 256
+
 
 @dataclass(frozen=True)
 class Plan(StepShape):
@@ -108,6 +110,10 @@ class ExamplePlan(Plan):
     def first_rows(self) -> int:
         return 1
 
+    @property
+    def first_width(self) -> int | None:
+        return _TRIAL_TOKENS
+
     def batches(self, task: Task, step: int, part: int) -> list[Batch]:
         """Return one batch. Unless passes are balanced, its examples are of like length, the longest in pass 0."""
         examples = task.longest_first(self.of_step(task, self.seed, step))
@@ -117,7 +123,10 @@ class ExamplePlan(Plan):
 
     def first_batch(self, task: Task) -> Batch:
         """Return one short example: finding the model's loss takes all logits, which no pass needs room for."""
-        return task.batch(task.longest_first(task.of_step(self.seed, 0, self.batch_size))[-1:])
+        from zoray._core.forward.batch import cut_rows
+
+        batch = task.batch(task.longest_first(task.of_step(self.seed, 0, self.batch_size))[-1:])
+        return cut_rows(batch, _TRIAL_TOKENS) if task.settings.architecture == "causal" else batch
 
 
 @dataclass(frozen=True)

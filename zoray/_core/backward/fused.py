@@ -1,4 +1,4 @@
-"""Faster forwards for the linear layers of a model with LoRA adapters.
+"""Faster forwards for the layers of a model with LoRA adapters.
 
 `peft` and autograd make half a dozen tensors of a layer's full width for an adapter of a few columns. Here its term is
 added in place, and its gradient goes straight to its taps.
@@ -6,18 +6,24 @@ added in place, and its gradient goes straight to its taps.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
-from functools import cache, partial
+from functools import cached_property, partial
 from typing import Any
 
 import torch
 from torch import nn
 
+from zoray._core.backward.lean import Origin, lean_forward, origin_of
 from zoray._core.backward.taps import Taps, is_linear
-from zoray._core.forward.modules import is_conv1d
+from zoray._core.devices import merges
+from zoray._core.directions import shape_of
+from zoray._core.forward.frozen_head import FrozenHead
+from zoray._core.forward.linear import FEW_ROWS, linear
+from zoray._core.forward.modules import is_conv1d, linear_weight
 
-SMALL_MATRIX = 1 << 16
-"""Number of weights below which oneDNN takes longer to set up a product than it saves."""
+_PANEL = 32
+"""Number of outputs in a panel of merged weights. Widths from 32 to 96 are equally fast."""
 
 
 class FusedLayers:
@@ -28,23 +34,45 @@ class FusedLayers:
     """
 
     def __init__(self, model: nn.Module) -> None:
-        self._adapted = [module for module in model.modules() if _is_plain_lora(module)]
+        self._adapted = {module: _Adapter(module) for module in model.modules() if _is_plain_lora(module)}
         self.inside = {module for layer in self._adapted for module in layer.modules()}
         self.inside -= {layer.base_layer for layer in self._adapted}
+        self._frozen: dict[nn.Module, Callable[..., Any]] = {
+            module: forward for module in model.modules() if (forward := lean_forward(module))
+        }
         head = getattr(model, "get_output_embeddings", lambda: None)()
-        self._head = head if head is not None and is_frozen_linear(head) else None
+        if head is not None and is_frozen_linear(head):
+            self._frozen[head] = FrozenHead(head)
 
     def forwards(self, taps: Taps | None) -> dict[nn.Module, Callable[..., Any]]:
         """Return the forwards, for a backward pass into these taps, or for a pass without gradients.
 
         They read the weights of submodules without calling them, so the weight store must hold the whole block.
         """
-        forwards: dict[nn.Module, Callable[..., Any]] = {
-            layer: partial(_adapted_forward, layer, taps) for layer in self._adapted
+        return self._frozen | {layer: partial(adapter.forward, taps) for layer, adapter in self._adapted.items()}
+
+    @cached_property
+    def merged_bytes(self) -> int:
+        """Return the size of the merged copy of the adapted weights, or 0 if there may be none."""
+        weights = [layer.base_layer._parameters["weight"] for layer in self._adapted]
+        count = sum(math.prod(shape_of(weight)) for weight in weights)
+        return 4 * count if merges(count, all(weight.dtype == torch.float32 for weight in weights)) else 0
+
+    def merged_forwards(self, keep: bool) -> dict[nn.Module, Callable[..., Any]]:
+        """Return forwards without gradients that read that copy. A small model spends much of a token on its adapters.
+
+        Args:
+            keep: Whether to make the copy now. Otherwise each call makes its own, which gives the same bits.
+        """
+        adapted = self._adapted if self.merged_bytes else {}
+        return {
+            layer: adapter.merged_forward() if keep else adapter.merge_and_run for layer, adapter in adapted.items()
         }
-        if self._head is not None:
-            forwards[self._head] = FrozenHead(self._head)
-        return forwards
+
+    def is_lean(self, block: nn.Module) -> bool:
+        """Return whether a block keeps at most one number for each input and output feature of its matrices."""
+        trained = {module for module in block.modules() if any(p.requires_grad for p in module.parameters(False))}
+        return trained <= self.inside and getattr(block, "mlp", None) in self._frozen
 
 
 def is_frozen_linear(module: nn.Module) -> bool:
@@ -61,102 +89,101 @@ def _is_plain_lora(layer: Any) -> bool:
     return is_plain and is_linear(layer.base_layer) and len({weight.dtype for weight in layer.parameters()}) == 1
 
 
-def _weight(module: Any) -> torch.Tensor:
-    """Return a linear layer's weight as (out, in), detached: a weight store may empty the parameter itself."""
-    weight: torch.Tensor = module._parameters["weight"].detach()
-    return weight.t() if is_conv1d(module) else weight
+class _Adapter:
+    """Computes x W^T + bias + scaling (x A^T) B^T. Sampling calls it for each token, so it looks little up."""
+
+    def __init__(self, layer: Any) -> None:
+        self._layer = layer
+        self._base = layer.base_layer._parameters
+        self._is_transposed = is_conv1d(layer.base_layer)
+        self._down = layer.lora_A["default"]._parameters
+        self._up = layer.lora_B["default"]._parameters
+
+    def forward(self, taps: Taps | None, x: torch.Tensor) -> torch.Tensor:
+        rows = x.reshape(-1, x.shape[-1])
+        down = self._down["weight"]
+        up = self._up["weight"]
+        weight = self._base["weight"].t() if self._is_transposed else self._base["weight"]
+        scaling = self._scaling
+        if not torch.is_grad_enabled():
+            outputs = linear(rows, weight, self._base.get("bias"))
+            if scaling:
+                _add_term(outputs, rows, down, up, scaling)
+        else:
+            # Detached, because a weight store may empty the parameters themselves before the backward pass.
+            weights = weight.detach(), down.detach(), up.detach()
+            anchor, own = (None, ()) if taps is None else (taps.anchor, (taps.get(down), taps.get(up)))
+            outputs = _Adapted.apply(rows, anchor, origin_of(x), weights, self._base.get("bias"), scaling, own)  # type: ignore[no-untyped-call]
+        return outputs.view(*x.shape[:-1], outputs.shape[1])
+
+    def merged_forward(self) -> Callable[[torch.Tensor], torch.Tensor]:
+        """Return the forward with a merged copy. That is in panels of a few outputs, which a CPU reads in one run."""
+        weight = linear_weight(self._layer.base_layer)
+        bias = self._base.get("bias")
+        count = len(weight) // _PANEL if weight.is_cpu and len(weight) % _PANEL == 0 else 1
+        merged = torch.addmm(weight, self._up["weight"], self._down["weight"], alpha=self._scaling)
+        panels = merged.unflatten(0, (count, -1)).mT.contiguous()  # (panels, in, outputs of one)
+
+        def forward(x: torch.Tensor) -> torch.Tensor:
+            products = torch.bmm(x.reshape(-1, x.shape[-1]).expand(count, -1, -1), panels)
+            outputs = products.transpose(0, 1).reshape(*x.shape[:-1], weight.shape[0])
+            return outputs if bias is None else outputs.add_(bias)
+
+        return forward
+
+    def merge_and_run(self, x: torch.Tensor) -> torch.Tensor:
+        return self.merged_forward()(x)
+
+    @property
+    def _scaling(self) -> float:
+        return 0.0 if self._layer.disable_adapters else float(self._layer.scaling["default"])
 
 
-def _adapted_forward(layer: Any, taps: Taps | None, x: torch.Tensor) -> torch.Tensor:
-    anchor = None if taps is None else taps.anchor
-    outputs: torch.Tensor = _Adapted.apply(x.reshape(-1, x.shape[-1]), anchor, layer, taps)  # type: ignore[no-untyped-call]
-    return outputs.view(*x.shape[:-1], outputs.shape[1])
+def _add_term(
+    outputs: torch.Tensor, x: torch.Tensor, down: torch.Tensor, up: torch.Tensor, scaling: float
+) -> torch.Tensor:
+    """Add an adapter's term to the outputs, and return A x^T, (rank, tokens)."""
+    # With the rank as the outer dimension, these thin products are several times faster on a CPU.
+    narrow = torch.mm(down, x.t())
+    outputs.addmm_(narrow.t(), up.t().contiguous() if x.shape[0] > FEW_ROWS else up.t(), alpha=scaling)
+    return narrow
 
 
 class _Adapted(torch.autograd.Function):
-    """Computes x W^T + bias + scaling (x A^T) B^T."""
+    """Computes what `_Adapter` does, and gives the gradients of A and B to their taps."""
 
     @staticmethod
-    def forward(ctx: Any, x: torch.Tensor, anchor: torch.Tensor | None, layer: Any, taps: Taps | None) -> torch.Tensor:
-        factors = [layer.lora_A["default"]._parameters["weight"], layer.lora_B["default"]._parameters["weight"]]
-        down, up = (factor.detach() for factor in factors)
-        weight = _weight(layer.base_layer)
-        ctx.scaling = 0.0 if layer.disable_adapters else layer.scaling["default"]
-        ctx.taps = [] if taps is None else [taps.get(factor) for factor in factors]
-        # With the rank as the outer dimension, these thin products are several times faster on a CPU.
-        up = up.t().contiguous()
-        narrow = torch.mm(down, x.t()).mul_(ctx.scaling)  # (rank, tokens)
-        ctx.save_for_backward(x, narrow, weight, down, up)
-        return _linear(x, weight, layer.base_layer.bias).addmm_(narrow.t(), up)
+    def forward(
+        ctx: Any,
+        x: torch.Tensor,
+        anchor: torch.Tensor | None,
+        origin: Origin,
+        weights: tuple[torch.Tensor, ...],
+        bias: torch.Tensor | None,
+        scaling: float,
+        taps: Any,
+    ) -> torch.Tensor:
+        weight, down, up = weights
+        outputs = linear(x, weight, bias)
+        ctx.save_for_backward(_add_term(outputs, x, down, up, scaling), *weights, *origin.inputs)
+        ctx.compute_x = origin.function
+        ctx.scaling = scaling
+        ctx.taps = taps
+        return outputs
 
     @staticmethod
-    def backward(ctx: Any, delta: torch.Tensor) -> tuple[torch.Tensor | None, None, None, None]:
-        x, narrow, weight, down, up = ctx.saved_tensors
-        narrow_delta = torch.mm(up, delta.t()).mul_(ctx.scaling)
+    def backward(ctx: Any, delta: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
+        narrow, weight, down, up, *inputs = ctx.saved_tensors
+        narrow_delta = torch.mm(up.t().contiguous(), delta.t()).mul_(ctx.scaling)
         down_tap, up_tap = ctx.taps
         if down_tap is not None:
-            down_tap.add_gradient(_sum_over_tokens(narrow_delta, x))
+            down_tap.add_gradient(_sum_over_tokens(narrow_delta, ctx.compute_x(*inputs).reshape(-1, down.shape[1])))
         if up_tap is not None:
-            up_tap.add_gradient(_sum_over_tokens(narrow, delta).t())
-        if not ctx.needs_input_grad[0]:
-            return None, None, None, None
-        return _linear(delta, weight.t()).addmm_(narrow_delta.t(), down), None, None, None
+            up_tap.add_gradient(_sum_over_tokens(narrow * ctx.scaling, delta).t())
+        of_x = linear(delta, weight.t()).addmm_(narrow_delta.t(), down) if ctx.needs_input_grad[0] else None
+        return of_x, *[None] * 6
 
 
 def _sum_over_tokens(narrow: torch.Tensor, wide: torch.Tensor) -> torch.Tensor:
     """Return narrow @ wide. A sum of thousands of terms may be beyond the range of float16."""
     return narrow.float() @ wide.float() if wide.dtype == torch.float16 else narrow @ wide
-
-
-class FrozenHead:
-    """The forward of a head that is not trained. `ModelLoss` asks it for a slice of the vocabulary at a time."""
-
-    def __init__(self, module: nn.Module) -> None:
-        self._module = module
-
-    def __call__(self, x: torch.Tensor) -> torch.Tensor:
-        return self.of_tokens(x.reshape(-1, x.shape[-1]))(slice(None)).view(*x.shape[:-1], -1)
-
-    def of_tokens(self, x: torch.Tensor, row: torch.Tensor | None = None) -> Callable[[slice], torch.Tensor]:
-        weight = _weight(self._module)
-        bias = self._module._parameters.get("bias")
-
-        def outputs(part: slice) -> torch.Tensor:
-            product: torch.Tensor = _Frozen.apply(x, weight[part].to(x.dtype))  # type: ignore[no-untyped-call]
-            return product if bias is None else product + bias.detach()[part]
-
-        return outputs
-
-
-class _Frozen(torch.autograd.Function):
-    """Computes x W^T."""
-
-    @staticmethod
-    def forward(ctx: Any, x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
-        ctx.save_for_backward(weight)
-        return _linear(x, weight)
-
-    @staticmethod
-    def backward(ctx: Any, delta: torch.Tensor) -> tuple[torch.Tensor, None]:
-        (weight,) = ctx.saved_tensors
-        return _linear(delta, weight.t()), None
-
-
-def _linear(x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None = None) -> torch.Tensor:
-    """Return x W^T + bias, by the faster library for this CPU."""
-    is_large = len(x) and weight.numel() >= SMALL_MATRIX
-    if is_large and x.device.type == "cpu" and x.dtype == torch.float32 and _prefers_onednn():
-        product: torch.Tensor = torch.ops.mkldnn._linear_pointwise(x, weight, bias, "none", [], "")
-        return product
-    return nn.functional.linear(x, weight, bias)
-
-
-@cache
-def _prefers_onednn() -> bool:
-    """Return whether this is an AMD CPU with AVX-512, which MKL, torch's choice for float32, leaves unused.
-
-    Timing both would make the ledger depend on chance.
-    """
-    has_onednn = hasattr(torch.ops.mkldnn, "_linear_pointwise")
-    is_amd = "AMD" in str(torch.cpu.get_capabilities().get("cpu_name"))
-    return has_onednn and is_amd and torch.backends.cpu.get_cpu_capability() == "AVX512"

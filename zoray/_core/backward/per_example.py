@@ -17,10 +17,11 @@ from typing import Any
 import torch
 from torch import nn
 
-from zoray._core.backward.fused import FrozenHead, is_frozen_linear
+from zoray._core.backward.fused import is_frozen_linear
 from zoray._core.backward.sketcher import Sketcher
 from zoray._core.devices import device_failed
 from zoray._core.forward.batch import IGNORED, Batch, are_tokens, batch_device, count_rows, join_batches, pad_to_width
+from zoray._core.forward.frozen_head import FrozenHead
 from zoray._core.forward.modules import replaced_forwards
 from zoray._core.memory.base import WeightStore
 

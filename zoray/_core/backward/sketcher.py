@@ -20,18 +20,20 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from zoray._core.backward.fused import FusedLayers
+from zoray._core.backward.headroom import Headroom
 from zoray._core.backward.taps import TappedLinear, Taps, is_linear, tapped_parameters, unpack_on_device
-from zoray._core.devices import device_failed, free_host_bytes
-from zoray._core.directions import SketchLayout, shape_of
+from zoray._core.devices import device_failed, keep_freed_memory
+from zoray._core.directions import SketchLayout
 from zoray._core.forward.batch import Batch, batch_device
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.model_loss import ModelLoss
 from zoray._core.forward.modules import replaced_forwards
 from zoray._core.forward.objective import Objective
 from zoray._core.forward.packing import PackedLoss, keeps_rows_apart
-from zoray._core.forward.prefix_tree import TreeLoss, follows_trees
+from zoray._core.forward.prefix_tree import TreeLoss
+from zoray._core.forward.row_cache import follows_trees
 from zoray._core.ledger.commits import Ranks
-from zoray._core.memory.base import WeightStore
+from zoray._core.memory.base import Resident, WeightStore
 from zoray._core.memory.blocks import listed_modules
 from zoray._core.memory.process_group import peer_failed
 from zoray.errors import ModelError, reason, shorten
@@ -40,9 +42,6 @@ _USE_SPSA = "set estimator to spsa, which needs forward passes only"
 
 _T = TypeVar("_T")
 _REFUSAL = " does not have a deterministic implementation"
-
-_KEPT_PER_FEATURE = 2
-"""Upper estimate of the numbers that autograd keeps for each input and output feature of a block's matrices."""
 
 
 class _Part(NamedTuple):
@@ -86,7 +85,7 @@ class Sketcher:
     @cached_property
     def headroom(self) -> Headroom:
         """Return the estimate of whether a pass needs checkpointing."""
-        return Headroom(self._model)
+        return Headroom(self._model, self.fused and all(map(self._fused_layers.is_lean, self._blocks)))
 
     def can_pack(self, batch: Batch) -> bool:
         """Try whether the model gives packed rows the outputs of padded ones."""
@@ -120,6 +119,8 @@ class Sketcher:
         self, step: int, device: torch.device, ranks: Sequence[Ranks], checkpointing: bool
     ) -> Iterator[tuple[Callable[[Batch], RowLosses], Taps]]:
         """Yield a function from a batch to its examples' losses, and the taps. Call `Taps.backward` in the block."""
+        if device.type == "cpu" and not checkpointing:
+            keep_freed_memory()
         taps = self.new_taps(step, ranks, device)
         losses_of = self._loss_function(checkpointing)
         with torch.enable_grad(), self._running(taps, checkpointing):
@@ -158,6 +159,20 @@ class Sketcher:
         """Let the model run with the shortcuts of a pass and without gradients. Yield what gives the rows' losses."""
         with torch.no_grad(), self._running(None, checkpointing=False):
             yield self._loss_function(checkpointing=False)
+
+    @property
+    def merged_bytes(self) -> int:
+        """Return the size of the copy that `merged` keeps."""
+        return self._fused_layers.merged_bytes if self.fused else 0
+
+    @contextmanager
+    def merged(self, is_whole: bool) -> Iterator[None]:
+        """Let many forwards of few tokens run with merged adapters, within `inference` and the store's `whole`."""
+        forwards = self._fused_layers.merged_forwards(keep=is_whole) if self.fused else {}
+        # Other stores could not use the tensors again that they make in that mode.
+        is_resident = isinstance(self._memory, Resident)
+        with replaced_forwards(forwards), torch.inference_mode() if forwards and is_resident else nullcontext():
+            yield
 
     def _loss_function(self, checkpointing: bool) -> Callable[[Batch], RowLosses]:
         plain = self._losses
@@ -283,48 +298,3 @@ def _deterministic_algorithms() -> Iterator[None]:
     finally:
         settings.fill_uninitialized_memory = filled
         torch.use_deterministic_algorithms(was_enabled, warn_only=warned_only)
-
-
-class Headroom:
-    """Compares a generous estimate of a pass's activations with the memory that is free at that moment."""
-
-    def __init__(self, model: nn.Module) -> None:
-        blocks = list(listed_modules(model))
-        features = sum(_features(module) for block in blocks for module in block.modules())
-        number_bytes = max(parameter.element_size() for parameter in model.parameters())
-        head = getattr(model, "get_output_embeddings", lambda: None)()
-        self._token_bytes = _KEPT_PER_FEATURE * features * number_bytes + 8 * getattr(head, "out_features", 0)
-        settings = getattr(model, "config", None)
-        has_attention_weights = getattr(settings, "_attn_implementation", "eager") == "eager"
-        heads = getattr(settings, "num_attention_heads", 32) if has_attention_weights else 1
-        self._pair_bytes = 8 * len(blocks) * heads
-        self._too_large = float("inf")
-
-    def fits(self, batch: Batch, share: float) -> bool:
-        """Return whether the batch's activations take at most this share of the free memory."""
-        needed = self._bytes(batch)
-        return needed < self._too_large and needed <= share * _free_bytes(batch_device(batch))
-
-    def did_not_fit(self, batch: Batch) -> None:
-        """Remember that the estimate was too low for a batch of this size."""
-        self._too_large = self._bytes(batch)
-
-    def _bytes(self, batch: Batch) -> int:
-        rows, width = max((tensor.shape[:2] for tensor in batch.values() if tensor.dim() > 1), default=(1, 1))
-        return rows * width * (self._token_bytes + width * self._pair_bytes)
-
-
-def _features(module: Any) -> int:
-    """Return the inputs plus the outputs of a module's own matrices. All experts count, and adapters do not."""
-    shapes = [shape_of(parameter) for parameter in module.parameters(recurse=False)]
-    if shapes and hasattr(module, "in_features"):  # a quantized weight has another shape
-        shapes = [(module.out_features, module.in_features)]
-    matrices = [shape for shape in shapes if len(shape) > 1 and 64 * min(shape[-2:]) >= max(shape[-2:])]
-    return sum(sum(shape[-2:]) * (shape[0] if len(shape) > 2 else 1) for shape in matrices)
-
-
-def _free_bytes(device: torch.device) -> int:
-    if device.type == "cpu":
-        return free_host_bytes()
-    cached = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
-    return torch.cuda.mem_get_info(device)[0] + cached

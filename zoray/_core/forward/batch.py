@@ -9,6 +9,7 @@ from __future__ import annotations
 import gc
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import TypeVar
 
 import numpy as np
@@ -31,6 +32,9 @@ TEMPERATURE = "_temperature"
 
 IGNORED = -100
 """Label of rows and tokens that are no targets, as in `torch` and `transformers`."""
+
+_OF_TOKENS = {"input_ids", "attention_mask", "labels"}
+_NOT_OF_TOKENS = {"words", "prompt_ids", "prompt_mask", "references"}
 
 _T = TypeVar("_T")
 Indices = npt.NDArray[np.int64]
@@ -96,6 +100,20 @@ def resize_batch(batch: Batch, count: int) -> Batch:
         name: torch.stack([row(tensor, index) for index in range(count)]) if has_rows(tensor, rows) else tensor
         for name, tensor in batch.items()
     }
+
+
+def cut_rows(batch: Batch, width: int) -> Batch:
+    """Return a causal model's batch with only the first tokens of its rows. One that loses all labels gets a new one.
+
+    A batch with other inputs than text stays whole, since tokens may refer to those.
+    """
+    others = {name for name, tensor in batch.items() if tensor.dim() > 1} - {*_OF_TOKENS, *_NOT_OF_TOKENS}
+    if others or not batch.keys() >= _OF_TOKENS or batch["input_ids"].shape[1] <= width:
+        return batch
+    cut = {name: batch[name][:, :width].clone() for name in _OF_TOKENS}
+    has_none = (cut["labels"][:, 1:] == IGNORED).all(1)
+    cut["labels"][has_none, -1] = cut["input_ids"][has_none, -1]
+    return {**batch, **cut}
 
 
 def pad_to_width(name: str, tensor: torch.Tensor, width: int, padding: int = 0) -> torch.Tensor:
@@ -184,9 +202,11 @@ def in_parts(batch: Batch, work: Callable[[Batch], _T]) -> Iterator[_T]:
     if not isinstance(batch, Divisible):
         yield work(batch)
     elif len(batch.ids) == 1:
-        yield _alone(batch, work)
-    elif (result := if_it_fits([batch], lambda: work(batch))) is not None:
+        with smallest_part(f"Example {batch.ids.flat[0] + 1}, of {_shape(batch)[1]} tokens,"):
+            result = work(batch)
         yield result
+    elif (whole := if_it_fits([batch], lambda: work(batch))) is not None:
+        yield whole
     else:
         for half in batch.halves():
             yield from in_parts(half, work)
@@ -201,6 +221,11 @@ def if_it_fits(batches: Sequence[Batch], work: Callable[[], _T]) -> _T | None:
         rows, widths = zip(*map(_shape, batches), strict=True)
         if sum(rows) * max(widths) > first.max_tokens:
             return None
+    return unless_out_of_memory(work)
+
+
+def unless_out_of_memory(work: Callable[[], _T]) -> _T | None:
+    """Do some work on a batch that can be split. Return None if it runs out of memory."""
     try:
         return work()
     except Exception as error:
@@ -214,13 +239,15 @@ def if_it_fits(batches: Sequence[Batch], work: Callable[[], _T]) -> _T | None:
     return None
 
 
-def _alone(batch: Divisible, work: Callable[[Batch], _T]) -> _T:
+@contextmanager
+def smallest_part(name: str) -> Iterator[None]:
+    """Note in a lack of memory during the block what it is that cannot be split."""
     try:
-        return work(batch)
+        yield
     except Exception as error:
         cause = error.__cause__ or error
         if out_of_memory(cause):
-            cause.add_note(f"Example {batch.ids.flat[0] + 1}, of {_shape(batch)[1]} tokens, does not fit even alone.")
+            cause.add_note(f"{name} does not fit even alone.")
         raise
 
 

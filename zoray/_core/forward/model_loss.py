@@ -27,6 +27,7 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
 from zoray._core.forward.batch import IGNORED, TEMPERATURE, Batch, are_tokens
+from zoray._core.forward.frozen_head import FrozenLogits
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.modules import replaced_forwards
 from zoray._core.forward.token_rows import Logits, TokenRows
@@ -208,8 +209,12 @@ def token_losses(
     targets = labels[chosen][:, None]
     if words is not None:
         targets = torch.cat([targets, words[row]], 1)
-    logits = _divided(logits_at(row, place - int(shifted)), float(batch.get(TEMPERATURE, 1.0)))
-    costs = _cross_entropies(logits, vocabulary, targets, checkpointing)
+    logits = logits_at(row, place - int(shifted))
+    temperature = float(batch.get(TEMPERATURE, 1.0))
+    if isinstance(logits, FrozenLogits) and words is None:
+        costs = logits.cross_entropies(targets, temperature, _slice_width(len(targets), targets.is_cuda))
+    else:
+        costs = _cross_entropies(_divided(logits, temperature), vocabulary, targets, checkpointing)
     by_token = costs.new_zeros(labels.shape)
     by_token[chosen] = costs[:, 0]
     likelihoods = None if words is None else costs.new_zeros(words.shape).index_put((row,), -costs[:, 1:])

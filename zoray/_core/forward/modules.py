@@ -33,6 +33,12 @@ def is_conv1d(module: nn.Module) -> bool:
     return library is not None and type(module).forward is library.Conv1D.forward
 
 
+def linear_weight(module: Any) -> torch.Tensor:
+    """Return a linear layer's weight as (out, in), detached: a weight store may empty the parameter itself."""
+    weight: torch.Tensor = module._parameters["weight"].detach()
+    return weight.t() if is_conv1d(module) else weight
+
+
 def ordered_product(left: torch.Tensor, right: torch.Tensor) -> torch.Tensor:
     """Return left @ right, added up term by term. BLAS chooses its order and its fused multiply-adds by the CPU."""
     total = left.new_zeros(len(left), right.shape[1])

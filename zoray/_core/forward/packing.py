@@ -7,14 +7,13 @@ with convolutions or state spaces, so `keeps_rows_apart` tries it.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from copy import copy
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import torch
 
 from zoray._core.devices import device_failed
+from zoray._core.forward.attention import as_one_row, attend, joined
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.model_loss import ModelLoss, identity_forward
 from zoray._core.forward.modules import replaced_forwards
@@ -39,15 +38,8 @@ class PackedLoss(ModelLoss):
         can_pack = is_padded_on_the_right and can_pack_length(self.model, len(columns), int(lengths.sum()))
         if with_labels or not can_pack:
             return super().run(batch, with_labels)
-        extend_attention(_attention)
         rows, positions = mask.nonzero().to(tokens.device).unbind(1)
-        packed: dict[str, Any] = {
-            "input_ids": tokens[rows, positions][None],
-            "position_ids": positions[None],
-            # transformers takes a mask of four dimensions as it is, and does not make one of all pairs of tokens.
-            "attention_mask": torch.ones(1, 1, 1, 1, dtype=torch.bool, device=tokens.device),
-            "packed_lengths": lengths.tolist(),
-        }
+        packed = as_one_row(tokens[rows, positions], positions, partial(_attend_by_row, lengths.tolist()))
         outputs = self.logits(super().run(packed))[0]
         return outputs.new_zeros(*tokens.shape, outputs.shape[1]).index_put((rows, positions), outputs)
 
@@ -99,46 +91,9 @@ def has_only_attention(model: Any) -> bool:
     return set(kinds) <= _ATTENTION and not has_convolution
 
 
-@cache
-def extend_attention(attention: Callable[..., Any]) -> None:
-    """Let transformers call `attention(plain, ...)` in place of its `sdpa`. It passes other calls on to `plain`."""
-    from transformers import AttentionInterface
-
-    interface: Any = AttentionInterface
-    interface.register("sdpa", partial(attention, interface()["sdpa"]))
-
-
-def unmasked_inputs(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
-    """Return the module, queries, keys and values of a call of attention, and take its mask out of `kwargs`."""
-    (mask,) = args[4:] or [kwargs.pop("attention_mask")]
-    if mask is not None and mask.numel() > 1:
-        raise ValueError("the model makes an attention mask of its own")
-    return args[:4]
-
-
-def _attention(plain: Callable[..., Any], *args: Any, packed_lengths: list[int] | None = None, **kwargs: Any) -> Any:
-    """Attend causally within each packed row. Queries, keys and values are (1, heads, tokens, features)."""
-    if packed_lengths is None:
-        return plain(*args, **kwargs)
-    module, query, key, value = unmasked_inputs(args, kwargs)
-    dtype = torch.float32 if query.device.type == "cpu" else query.dtype  # the CPU's 16-bit kernel is far slower
-    if _needs_equal_heads(query, key, value):
-        groups = query.shape[1] // key.shape[1]
-        key = key.repeat_interleave(groups, 1)
-        value = value.repeat_interleave(groups, 1)
-        module = copy(module)
-        module.num_key_value_groups = 1  # or transformers may repeat them again
-    rows = zip(*(tensor.to(dtype).split(packed_lengths, 2) for tensor in (query, key, value)), strict=True)
-    return torch.cat([plain(module, *row, None, **kwargs)[0] for row in rows], 1).to(query.dtype), None
-
-
-def _needs_equal_heads(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor) -> bool:
-    """Return whether grouped-query attention would get the math kernel, which keeps all attention weights.
-
-    A GPU without flash attention, such as a T4 or any in float32, has a memory-efficient kernel for equal heads only.
-    """
-    if query.device.type == "cpu" or query.shape[1] == key.shape[1]:
-        return False
-    cuda: Any = torch.backends.cuda
-    # No mask, no dropout, causal, grouped.
-    return not cuda.can_use_flash_attention(cuda.SDPAParams(query, key, value, None, 0.0, True, True))
+def _attend_by_row(
+    lengths: list[int], query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, scale: float | None
+) -> torch.Tensor:
+    """Attend causally within each packed row."""
+    rows = zip(*(torch.split(tensor, lengths, 2) for tensor in (query, key, value)), strict=True)
+    return joined([attend(*row, scale) for row in rows])

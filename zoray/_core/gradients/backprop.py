@@ -72,25 +72,14 @@ class Backprop(Estimator[Samples, Gradient]):
         return replace(self, ranks=recorded_ranks(header), packed=header.get("packed", False))
 
     def measure(self, replica: Replica, work: Work, source: Source[Samples]) -> Gradient:
-        """Return the gradient of the pass's samples. A batch that does not fit is split, and its parts are added."""
-        from zoray._core.forward.batch import in_parts
-
+        """Return the gradient of the pass's samples."""
         (batch,) = work.batches
-        return reduce(Gradient.plus, in_parts(batch, partial(self.gradient, replica, work.step, source)))
+        return self.gradient(replica, work.step, source, batch)
 
     def gradient(self, replica: Replica, step: int, source: Source[Samples], batch: Batch) -> Gradient:
-        """Draw the samples of a batch, and backpropagate their loss."""
-        sketcher = self.set_up(replica.prepared_sketcher)
-        samples = source.samples(replica, step, batch)
-        inputs = source.inputs(samples)
-        if inputs and self.has_room(sketcher, inputs):
-            try:
-                return self._backward(sketcher, step, samples, checkpointing=False)
-            except (MemoryError, RuntimeError) as error:
-                if not out_of_memory(error):
-                    raise
-                sketcher.headroom.did_not_fit(inputs)
-        return self._backward(sketcher, step, samples, self.checkpointing)
+        """Draw the samples of a batch, and backpropagate their loss. What does not fit is split, and added up."""
+        of_part = partial(self._of_samples, self.set_up(replica.prepared_sketcher), step, source)
+        return reduce(Gradient.plus, source.in_parts(replica, step, batch, of_part))
 
     def evaluate(self, replica: Replica, batch: Batch) -> RowLosses:
         """Let the loss evaluate, with the shortcuts that passes take."""
@@ -121,6 +110,17 @@ class Backprop(Estimator[Samples, Gradient]):
     def has_room(self, sketcher: Sketcher, batch: Batch) -> bool:
         """Return whether a batch can go without checkpointing."""
         return self.memory_share > 0 and sketcher.headroom.fits(batch, self.memory_share)
+
+    def _of_samples(self, sketcher: Sketcher, step: int, source: Source[Samples], samples: Samples) -> Gradient:
+        inputs = source.inputs(samples)
+        if inputs and self.has_room(sketcher, inputs):
+            try:
+                return self._backward(sketcher, step, samples, checkpointing=False)
+            except (MemoryError, RuntimeError) as error:
+                if not out_of_memory(error):
+                    raise
+                sketcher.headroom.did_not_fit(inputs)
+        return self._backward(sketcher, step, samples, self.checkpointing)
 
     def _backward(self, sketcher: Sketcher, step: int, samples: Samples, checkpointing: bool) -> Gradient:
         def run() -> Gradient:

@@ -46,6 +46,10 @@ class HybridPlan(ExamplePlan):
     def first_rows(self) -> int:
         return self.rows
 
+    @property
+    def first_width(self) -> None:
+        return None
+
     def first_batch(self, task: Task) -> Batch:
         """Return a whole pass: the self-check of perturbed forwards compares rows."""
         return self.batches(task, 0, 0)[0]

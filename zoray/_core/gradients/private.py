@@ -105,6 +105,10 @@ class PrivateDirectionPlan(_PrivatePlan, DirectionPlan):
         """Return the rows of evaluations and of the self-check. A pass runs one example at a time."""
         return min(4, self.batch_size)
 
+    @property
+    def first_width(self) -> None:
+        return None
+
     def first_batch(self, task: Task) -> Batch:
         return task.batch(task.first(0, self.rows))
 

@@ -76,6 +76,13 @@ class WeightStore:
         """
         return nullcontext()
 
+    def whole(self, beside: int) -> AbstractContextManager[bool]:
+        """Hold all weights during many forwards, if they fit beside this number of bytes. Yield whether it does.
+
+        All of the replica's processes must call it. If it yields True, each can run the model without the others.
+        """
+        return nullcontext(False)
+
     def apply(self, commits: Sequence[Commit]) -> None:
         """Apply consecutive commits in place."""
         apply_commits(self.directions, list(self.shards()), commits)
@@ -124,6 +131,9 @@ class Resident(WeightStore):
             tensor.data = _aligned(tensor.data)
         super().__init__(model, directions)
 
+    def whole(self, beside: int) -> AbstractContextManager[bool]:
+        return nullcontext(True)
+
 
 def _aligned(tensor: torch.Tensor) -> torch.Tensor:
     """Return the tensor itself if it is contiguous and aligned, else a copy."""
@@ -167,6 +177,8 @@ def holds_buffers(tensors: Iterable[torch.Tensor]) -> bool:
 def gathered(parameters: Iterable[torch.Tensor]) -> Iterator[None]:
     """Keep partitioned parameters whole during the block. All of the replica's processes must do this together."""
     partitioned: list[Any] = [parameter for parameter in parameters if is_partitioned(parameter)]
+    # Those that an outer block holds stay whole until that ends.
+    partitioned = [parameter for parameter in partitioned if _USER not in parameter.ds_active_sub_modules]
     try:
         for parameter in partitioned:
             parameter.ds_active_sub_modules.add(_USER)

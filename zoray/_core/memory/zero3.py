@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import logging
+import math
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -19,12 +21,16 @@ from typing import Any
 import torch
 from torch import distributed, nn
 
+from zoray._core.devices import free_bytes
 from zoray._core.directions import Directions, shape_of
 from zoray._core.memory.base import WeightStore, gathered
 from zoray.errors import ConfigError, ModelError, ResourceError
 
 _MMAP_THRESHOLD = -3
 """M_MMAP_THRESHOLD in glibc's malloc.h."""
+
+_SHARE_FOR_WHOLE = 0.7
+"""Share of the free memory that the gathered model and a KV cache may take. Reading the prompts needs some too."""
 
 _STAGE3 = {
     "stage": 3,
@@ -123,6 +129,7 @@ class Zero3(WeightStore):
         self._roots = {model, *generating}
         self._recorded_order: set[tuple[nn.Module, nn.Module]] = set()
         self._holding = 0
+        self._has_warned = False
         self._running: list[nn.Module] = FWD_MODULE_STACK
         self._wrap_hooks()
 
@@ -165,6 +172,22 @@ class Zero3(WeightStore):
         finally:
             self._holding -= 1
             del self._running[depth:]  # a checkpoint leaves a block by an exception, once it has what it needs
+
+    @contextmanager
+    def whole(self, beside: int) -> Iterator[bool]:
+        """Gather the model once if every process has room for it. Otherwise each forward gathers block by block."""
+        parameters = list(self._model.parameters())
+        needed = beside + sum(math.prod(shape_of(parameter)) * parameter.element_size() for parameter in parameters)
+        sharing = self.size if self._device.type == "cpu" else 1
+        if not self.total(int(sharing * needed > _SHARE_FOR_WHOLE * free_bytes(self._device))):
+            with self.held(parameters):
+                yield True
+            return
+        if not self._has_warned:
+            text = "sampling gathers the weights for each token, which is slow: %.1f GiB for all of them are not free"
+            logging.getLogger(__name__).warning(text, needed / 2**30)
+            self._has_warned = True
+        yield False
 
     def _wrap_hooks(self) -> None:
         """Check the order of modules before DeepSpeed gathers, and hide its work from the self-check."""

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from zoray._core.devices import upload
 from zoray._core.forward.batch import Batch
 from zoray._core.models.seq2seq import generate
 
@@ -100,8 +101,7 @@ class Generator:
 
         def leave_one_token(input_ids: torch.Tensor, logits: torch.Tensor) -> torch.Tensor:
             position = input_ids.shape[1] - prompts.shape[1]
-            rows = list(range(len(logits)))
-            tokens, logprobs[:, position] = draw_tokens(logits, rows, temperature, batch["draws"].tolist(), position)
+            tokens, logprobs[:, position] = draw_tokens(logits, temperature, batch["draws"].tolist(), position)
             return torch.full_like(logits, -torch.inf).scatter_(1, tokens[:, None], 0.0)
 
         settings = {**self._settings, "eos_token_id": end_tokens or None}
@@ -149,30 +149,29 @@ class Sampler(Protocol):
 
 
 def draw_tokens(
-    logits: torch.Tensor, rows: list[int], temperature: float, seeds: Sequence[int], position: int
+    logits: torch.Tensor, temperature: float, seeds: Sequence[int], position: int
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Sample a token for each seed, from its row of the logits. Return the tokens and their log-probabilities.
+    """Sample a token from each row of the logits, with its seed. Return the tokens and their log-probabilities.
 
     Unlike with `do_sample`, the random number depends only on the seed and the position, not on the batch.
     """
     if not temperature:
-        return logits.argmax(1)[rows], torch.zeros(len(rows))
+        return logits.argmax(1), logits.new_zeros(len(logits), dtype=torch.float32)
     uniform = [np.random.default_rng((seed, position)).random() for seed in seeds]
     probabilities = (logits.float() / temperature).softmax(1)
     search = _search_floats if logits.device.type == "cpu" else _search_integers
-    tokens = search(probabilities, rows, uniform).clamp(max=logits.shape[1] - 1)  # NaN finds no token
-    return tokens, probabilities[rows, tokens].log()
+    tokens = search(probabilities, uniform).clamp(max=logits.shape[1] - 1)  # NaN finds no token
+    return tokens, probabilities.gather(1, tokens[:, None])[:, 0].log()
 
 
-def _search_floats(probabilities: torch.Tensor, rows: list[int], uniform: Sequence[float]) -> torch.Tensor:
+def _search_floats(probabilities: torch.Tensor, uniform: Sequence[float]) -> torch.Tensor:
     """Return the token at which each row's cumulative probability reaches its number. A CPU adds in one order."""
-    cdf = probabilities.cumsum(1)[rows]
-    thresholds = torch.tensor(uniform, device=cdf.device)[:, None] * cdf[:, -1:]
-    return torch.searchsorted(cdf, thresholds)[:, 0]
+    cdf = probabilities.cumsum(1)
+    return torch.searchsorted(cdf, torch.tensor(uniform)[:, None] * cdf[:, -1:])[:, 0]
 
 
-def _search_integers(probabilities: torch.Tensor, rows: list[int], uniform: Sequence[float]) -> torch.Tensor:
+def _search_integers(probabilities: torch.Tensor, uniform: Sequence[float]) -> torch.Tensor:
     """Do the same with exact sums, because the order of a GPU's additions varies from call to call."""
-    cdf = (probabilities.nan_to_num() * _FIXED_POINT).long().cumsum(1)[rows]
-    thresholds = torch.tensor(uniform, dtype=torch.float64, device=cdf.device)[:, None] * cdf[:, -1:]
+    cdf = (probabilities.nan_to_num() * _FIXED_POINT).long().cumsum(1)
+    thresholds = upload(uniform, cdf.device, torch.float64)[:, None] * cdf[:, -1:]
     return torch.searchsorted(cdf, thresholds.long(), right=True)[:, 0]

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from statistics import fmean, stdev
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
 
 import numpy as np
 
@@ -22,6 +23,11 @@ if TYPE_CHECKING:
     from zoray._core.rollouts.generator import Completion
     from zoray._core.rollouts.rewards import Rewarded
 
+_T = TypeVar("_T")
+
+_BACKWARD_TOKENS = 4096
+"""Number of tokens from which on a larger backward pass takes more memory, and no less time for a token."""
+
 
 class Episode(NamedTuple):
     """A prompt's tokens, one completion of it, and that completion's advantage."""
@@ -29,6 +35,14 @@ class Episode(NamedTuple):
     prompt: list[int]
     completion: Completion
     advantage: float
+
+    @property
+    def length(self) -> int:
+        return len(self.prompt) + len(self.completion.tokens)
+
+
+Row = list[Episode]
+"""Episodes with the same tokens."""
 
 
 class TrainedRows(NamedTuple):
@@ -87,23 +101,34 @@ class Groups(Source[Rollouts]):
 
     def samples(self, replica: Replica, step: int, batch: Batch) -> Rollouts:
         """Sample and score the groups of a batch of prompts."""
-        from zoray._core.rollouts.sampling import prompt_tokens, sample
-
-        scorer = _scorer(replica)
-        prompts = with_samples(batch, self.size, replica.directions.run_seed, step)
-        completions = sample(replica, scorer, prompts, self.temperature)
-        rewards = replica.memory.together(lambda: scorer.score_groups(completions, prompts, self.size))
-        groups = (rewards[first : first + self.size] for first in range(0, len(rewards), self.size))
-        gains = [advantage for group in groups for advantage in advantages(group, self.deviation_floor)]
-        episodes = list(map(Episode, prompt_tokens(prompts), completions, gains))
-        used = [episode for episode, reward in zip(episodes, rewards, strict=True) if self._is_used(episode, reward)]
+        rewards, episodes, used = self._scored(replica, step, batch)
         if not replica.memory.total(len(used)):
             return Rollouts(rewards, 0)
         # All processes of a sharded replica must take part in the backward pass of any.
-        rows = trained_rows(used or episodes[:1], self.temperature, replica.prepared_sketcher.device)
-        sampled = rows.sampled if scorer.sampler else None
-        reference = reference_losses(replica, rows.batch).by_token if self.with_reference else None
-        return Rollouts(rewards, len(used), TrainedRows(rows.batch, rows.advantages, rows.counts, sampled, reference))
+        return Rollouts(rewards, len(used), self._rows(replica, used or episodes[:1]))
+
+    def in_parts(self, replica: Replica, step: int, batch: Batch, work: Callable[[Rollouts], _T]) -> Iterator[_T]:
+        """Sample and score once, and split only the rows that are trained. The first part has all rewards."""
+        from zoray._core.forward.batch import Divisible
+
+        rewards, episodes, used = self._scored(replica, step, batch)
+        rows = _equal(used)
+
+        def of_rows(part: Sequence[Row]) -> _T:
+            trained = [episode for row in part for episode in row]
+            return work(Rollouts(rewards if part[0] is rows[0] else [], len(trained), self._rows(replica, trained)))
+
+        if not rows:
+            yield work(Rollouts(rewards, 0))
+        limit = batch.max_tokens if isinstance(batch, Divisible) else None
+        parts = _parts(rows, limit, replica)
+        while replica.memory.total(len(parts)):
+            if not parts:  # all processes of a sharded replica must take part in the backward pass of any
+                work(Rollouts([], 0, self._rows(replica, episodes[:1])))
+            elif isinstance(batch, Divisible):
+                yield from _in_halves(parts.pop(0), of_rows)
+            else:
+                yield of_rows(parts.pop(0))
 
     def inputs(self, samples: Rollouts) -> Batch:
         return samples.rows.batch if samples.rows else {}
@@ -115,6 +140,29 @@ class Groups(Source[Rollouts]):
         scorer = _scorer(replica)
         return scorer.losses_of(sample(replica, scorer, batch, 0.0), batch)
 
+    def _scored(self, replica: Replica, step: int, batch: Batch) -> tuple[list[float], list[Episode], list[Episode]]:
+        """Return the rewards, all episodes, and those that add to the gradient."""
+        from zoray._core.forward.batch import in_parts
+        from zoray._core.rollouts.sampling import prompt_tokens, sample
+
+        scorer = _scorer(replica)
+        repeated = partial(with_samples, samples=self.size, run_seed=replica.directions.run_seed, step=step)
+        sampled = in_parts(batch, lambda part: sample(replica, scorer, repeated(part), self.temperature))
+        completions = [completion for part in sampled for completion in part]
+        prompts = repeated(batch)
+        rewards = replica.memory.together(lambda: scorer.score_groups(completions, prompts, self.size))
+        groups = (rewards[first : first + self.size] for first in range(0, len(rewards), self.size))
+        gains = [advantage for group in groups for advantage in advantages(group, self.deviation_floor)]
+        episodes = list(map(Episode, prompt_tokens(prompts), completions, gains))
+        used = [episode for episode, reward in zip(episodes, rewards, strict=True) if self._is_used(episode, reward)]
+        return rewards, episodes, used
+
+    def _rows(self, replica: Replica, episodes: Sequence[Episode]) -> TrainedRows:
+        rows = trained_rows(episodes, self.temperature, replica.prepared_sketcher.device)
+        sampled = rows.sampled if _scorer(replica).sampler else None
+        reference = reference_losses(replica, rows.batch).by_token if self.with_reference else None
+        return rows._replace(sampled=sampled, reference=reference)
+
     def _is_used(self, episode: Episode, reward: float) -> bool:
         if math.isnan(reward) or (episode.completion.is_cut and self.masks_truncated):
             return False
@@ -123,6 +171,56 @@ class Groups(Source[Rollouts]):
 
 def _scorer(replica: Replica) -> Rewarded:
     return cast("Rewarded", replica.objective)
+
+
+def backward_tokens(longest: int) -> int:
+    """Return the default limit of one backward pass. It has room for a long prompt and several of its completions."""
+    return max(_BACKWARD_TOKENS, 2 * longest)
+
+
+def _equal(episodes: Sequence[Episode]) -> list[Row]:
+    rows: dict[tuple[int, ...], Row] = {}
+    for episode in episodes:
+        rows.setdefault((len(episode.prompt), *episode.prompt, *episode.completion.tokens), []).append(episode)
+    return list(rows.values())
+
+
+def _parts(rows: Sequence[Row], limit: int | None, replica: Replica) -> list[list[Row]]:
+    """Return consecutive rows in parts of which the model reads at most `limit` tokens, or else a single row."""
+    from zoray._core.forward.packing import can_pack_length
+
+    limit = limit or backward_tokens(max((row[0].length for row in rows), default=0))
+
+    def tokens(part: Sequence[Row]) -> int:
+        episodes = [row[0] for row in part]
+        width = max(episode.length for episode in episodes)
+        if not (replica.prepared_sketcher.packed and can_pack_length(replica.model, width, width * len(part))):
+            return width * len(part)
+        prompts = {tuple(episode.prompt) for episode in episodes}
+        return sum(map(len, prompts)) + sum(len(episode.completion.tokens) for episode in episodes)
+
+    parts: list[list[Row]] = []
+    for row in rows:
+        if parts and tokens([*parts[-1], row]) <= limit:
+            parts[-1].append(row)
+        else:
+            parts.append([row])
+    return parts
+
+
+def _in_halves(rows: Sequence[Row], work: Callable[[Sequence[Row]], _T]) -> Iterator[_T]:
+    """Yield `work(rows)`, or if that runs out of memory, the results of its halves."""
+    from zoray._core.forward.batch import smallest_part, unless_out_of_memory
+
+    if len(rows) == 1:
+        with smallest_part(f"A prompt with one completion, of {rows[0][0].length} tokens,"):
+            result = work(rows)
+        yield result
+    elif (whole := unless_out_of_memory(lambda: work(rows))) is not None:
+        yield whole
+    else:
+        yield from _in_halves(rows[: len(rows) // 2], work)
+        yield from _in_halves(rows[len(rows) // 2 :], work)
 
 
 def with_samples(prompts: Batch, samples: int, run_seed: int, step: int) -> Batch:
@@ -166,10 +264,8 @@ def trained_rows(episodes: Sequence[Episode], temperature: float, device: torch.
     def padded(rows: Sequence[Sequence[float]], value: int) -> torch.Tensor:
         return pad_sequence([torch.tensor(row) for row in rows], batch_first=True, padding_value=value).to(device)
 
-    equal: dict[tuple[int, ...], list[Episode]] = {}
-    for episode in episodes:
-        equal.setdefault((len(episode.prompt), *episode.prompt, *episode.completion.tokens), []).append(episode)
-    rows = [same[0] for same in equal.values()]
+    equal = _equal(episodes)
+    rows = [same[0] for same in equal]
     tokens = [row.prompt + row.completion.tokens for row in rows]
     batch = {
         "input_ids": padded(tokens, 0),
@@ -177,10 +273,10 @@ def trained_rows(episodes: Sequence[Episode], temperature: float, device: torch.
         "labels": padded([[IGNORED] * len(row.prompt) + row.completion.tokens for row in rows], IGNORED),
         TEMPERATURE: torch.tensor(temperature, device=device),
     }
-    summed = [total([episode.advantage for episode in same]) for same in equal.values()]
+    summed = [total([episode.advantage for episode in same]) for same in equal]
     return TrainedRows(
         batch,
         advantages=torch.tensor(summed, dtype=torch.float64, device=device),
-        counts=torch.tensor([len(same) for same in equal.values()], device=device),
+        counts=torch.tensor([len(same) for same in equal], device=device),
         sampled=padded([[0.0] * len(row.prompt) + row.completion.logprobs for row in rows], 0),
     )

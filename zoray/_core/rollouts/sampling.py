@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+
+import torch
+
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.packing import can_pack_length
-from zoray._core.forward.prefix_tree import PrefixTree
+from zoray._core.forward.row_cache import RowCache
 from zoray._core.replica import Replica
 from zoray._core.rollouts.generator import Completion, Generator, draw_tokens
 from zoray._core.rollouts.rewards import Rewarded
 
+_UNMERGED_TOKENS = 8
+"""Number of tokens after which completions have proved long enough to pay for merging the adapters."""
+
 
 def prompt_tokens(batch: Batch) -> list[list[int]]:
     """Return each row's prompt without padding."""
-    return [ids[mask.bool()].tolist() for ids, mask in zip(batch["prompt_ids"], batch["prompt_mask"], strict=True)]
+    rows = zip(batch["prompt_ids"].cpu(), batch["prompt_mask"].cpu(), strict=True)
+    return [ids[mask.bool()].tolist() for ids, mask in rows]
 
 
 def sample(replica: Replica, scorer: Rewarded, batch: Batch, temperature: float) -> list[Completion]:
@@ -22,33 +30,54 @@ def sample(replica: Replica, scorer: Rewarded, batch: Batch, temperature: float)
         return scorer.sampler(replica.model, generator, batch, temperature)
     sketcher = replica.prepared_sketcher
     longest = batch["prompt_ids"].shape[1] + generator.max_new_tokens
-    is_too_long = not can_pack_length(replica.model, longest, longest * len(batch["prompt_ids"]))
-    with sketcher.inference():
+    tokens = longest * len(batch["prompt_ids"])
+    is_too_long = not can_pack_length(replica.model, longest, tokens)
+    beside = tokens * _cache_bytes(replica) + sketcher.merged_bytes
+    with sketcher.inference(), replica.memory.whole(beside) as is_whole:
         if not sketcher.packed or replica.memory.total(int(is_too_long)):
             return generator.complete(replica.model, batch, temperature)
-        return _in_a_tree(replica, generator, batch, temperature)
+        return _with_row_cache(replica, generator, batch, temperature, is_whole)
 
 
-def _in_a_tree(replica: Replica, generator: Generator, batch: Batch, temperature: float) -> list[Completion]:
-    """Compute what rows share once, and nothing for a row that has ended."""
+def _with_row_cache(
+    replica: Replica, generator: Generator, batch: Batch, temperature: float, is_whole: bool
+) -> list[Completion]:
+    """Read each prompt once, and compute nothing for a row that has ended."""
     model = replica.model
     seeds = batch["draws"].tolist()
     end_tokens = generator.end_tokens_of(model)
     tokens: list[list[int]] = [[] for _ in seeds]
     logprobs: list[list[float]] = [[] for _ in seeds]
-    tree = PrefixTree(replica.prepared_sketcher.device, keeps_keys=True)
-    unread = dict(enumerate(prompt_tokens(batch)))
-    for position in range(generator.max_new_tokens):
-        # The processes of a sharded replica gather weights from each other, so each goes on until all have ended.
-        if not replica.memory.total(len(unread)):
-            break
-        if not unread:
-            model(input_ids=batch["input_ids"][:1, :1], use_cache=False)
-            continue
-        logits, which = tree.next_logits(model, unread)
-        drawn, chances = draw_tokens(logits, which, temperature, [seeds[row] for row in unread], position)
-        for row, token, logprob in zip(unread, drawn.tolist(), chances.tolist(), strict=True):
-            tokens[row].append(token)
+    cache = RowCache(model, prompt_tokens(batch), generator.max_new_tokens, replica.prepared_sketcher.device)
+
+    def draw(logits: torch.Tensor, position: int) -> dict[int, int]:
+        """Add a token to each row, and return those of the rows that go on."""
+        drawn, chances = draw_tokens(logits, temperature, [seeds[row] for row in cache.rows], position)
+        on_host = torch.stack([drawn.double(), chances.double()], 1).tolist()  # the only wait for the device
+        for row, (token, logprob) in zip(cache.rows, on_host, strict=True):
+            tokens[row].append(int(token))
             logprobs[row].append(logprob)
-        unread = {row: tokens[row][-1:] for row in unread if not generator.has_ended(tokens[row], end_tokens)}
+        return {row: tokens[row][-1] for row in cache.rows if not generator.has_ended(tokens[row], end_tokens)}
+
+    unread = draw(cache.read_prompts(), 0)
+    with ExitStack() as later:
+        for position in range(1, generator.max_new_tokens):
+            # Processes that gather weights from each other must all go on until the rows of all have ended.
+            if not (unread if is_whole else replica.memory.total(len(unread))):
+                break
+            if position == _UNMERGED_TOKENS and generator.max_new_tokens >= 3 * _UNMERGED_TOKENS:
+                later.enter_context(replica.prepared_sketcher.merged(is_whole))
+            if unread:
+                unread = draw(cache.read(unread), position)
+            else:
+                model(input_ids=batch["input_ids"][:1, :1], use_cache=False)
     return [generator.completion(*row, end_tokens) for row in zip(tokens, logprobs, strict=True)]
+
+
+def _cache_bytes(replica: Replica) -> int:
+    """Return about how many bytes the keys and values of a token take."""
+    settings = replica.model.config.get_text_config()
+    heads = getattr(settings, "num_attention_heads", 1)
+    features = getattr(settings, "head_dim", None) or getattr(settings, "hidden_size", 0) // heads
+    numbers = 2 * getattr(settings, "num_hidden_layers", 0) * getattr(settings, "num_key_value_heads", heads) * features
+    return int(numbers * replica.model.dtype.itemsize)

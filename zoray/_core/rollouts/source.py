@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from zoray._core.replica import Replica
 
 Samples = TypeVar("Samples")
+_T = TypeVar("_T")
 
 
 class Source(ABC, Generic[Samples]):
@@ -33,6 +34,12 @@ class Source(ABC, Generic[Samples]):
     @abstractmethod
     def inputs(self, samples: Samples) -> Batch:
         """Return the rows that the backward pass will run."""
+
+    def in_parts(self, replica: Replica, step: int, batch: Batch, work: Callable[[Samples], _T]) -> Iterator[_T]:
+        """Yield the result of some work on the samples, or on parts of them if they do not fit into memory."""
+        from zoray._core.forward.batch import in_parts
+
+        return in_parts(batch, lambda part: work(self.samples(replica, step, part)))
 
 
 @dataclass(frozen=True)

@@ -32,7 +32,8 @@ class MemoryConfig(Section):
     )
     max_tokens: int | None = key(
         None,
-        "A batch with more tokens, padding included, is split. By default only one that runs out of memory is.",
+        "A batch with more tokens, padding included, is split. By default only one that runs out of memory is, and "
+        "[long completions](reward.md#memory).",
         ge=1,
     )
 

@@ -96,6 +96,11 @@ class StepShape(ABC):
         """Return the number of examples in the batch on which a replica tries its model."""
         return self.rows
 
+    @property
+    def first_width(self) -> int | None:
+        """Return the number of tokens at which that batch is cut for a causal model, or None if it is not."""
+        return None
+
 
 class RecipeRules(Generic[_Config]):
     """The keys of one value of `estimator`. `zoray._core.recipe` has the subclasses.

@@ -118,6 +118,11 @@ class TaskSection(Section):
         return 1
 
     @property
+    def sampled_tokens(self) -> int:
+        """Return the most tokens of a training row that the model generates itself."""
+        return 0
+
+    @property
     def engine_name(self) -> str:
         """Return what runs the model: an entry of `zoray._core.registry.ENGINES`."""
         return "transformers"

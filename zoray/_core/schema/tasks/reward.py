@@ -95,6 +95,10 @@ class RewardTask(PromptTask):
         return self.samples
 
     @property
+    def sampled_tokens(self) -> int:
+        return self.max_new_tokens
+
+    @property
     def engine_name(self) -> str:
         return self.engine
 
