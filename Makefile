@@ -28,7 +28,7 @@ UNIT_2 := tests/unit $(addprefix --ignore=,$(UNIT_1))
 test test-slow test-vllm cluster: export RAY_worker_niceness = 0
 
 .PHONY: help .venv quickstart test test-slow lowest newest-python vllm test-vllm cluster kubernetes-image kubernetes \
-	soak gpu lint format bench docs clean
+	soak gpu lint format bench bench-gpu docs clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[.a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' Makefile
@@ -133,6 +133,11 @@ format: .venv/.stamp ## let ruff fix what it can
 bench: .venv/.stamp ## measure the figures of benchmarks/RESULTS.md that need no data set
 	for name in spsa cluster checks throughput; do $(BIN)/python -m benchmarks.$$name || exit 1; done
 	$(BIN)/python -m benchmarks.elastic picture takeover liar shards
+
+# As a variable of the environment, a name stays text in the shell.
+bench-gpu: export MODEL ?= HuggingFaceTB/SmolLM2-135M-Instruct
+bench-gpu: .venv/.stamp ## a report of speed and memory beside TRL, on your GPU or else the CPU; MODEL=OWNER/NAME
+	@$(BIN)/python -m benchmarks.report --model "$$MODEL" $(OPTIONS)
 
 docs: .venv/.stamp ## write the generated pages (configuration, CLI, API), and build the manual in site/
 	$(BIN)/python -m docs.generate

@@ -144,6 +144,12 @@ def _git(*arguments: str) -> str:
     return subprocess.run(["git", *arguments], capture_output=True, text=True, cwd=ROOT).stdout.strip()
 
 
+def table(rows: list[Row], kept: dict[str, str] | None = None) -> str:
+    """Return rows as a table in Markdown. They replace the `kept` lines of the same figures."""
+    lines = {row.figure: f"| {row.figure} | {row.value} | {row.target} | {_VERDICTS[row.met]} |" for row in rows}
+    return "\n".join([*_TABLE_HEAD, *((kept or {}) | lines).values()])
+
+
 def write_section(
     key: str,
     title: str,
@@ -168,13 +174,12 @@ def write_section(
     page = RESULTS.read_text()
     old = re.search(rf"<!-- {key} -->.*?<!-- /{key} -->\n", page, re.DOTALL)
     measured_at = commit()
-    table = _kept_rows(old[0], measured_at) if add and old else {}
-    table |= {row.figure: f"| {row.figure} | {row.value} | {row.target} | {_VERDICTS[row.met]} |" for row in rows}
+    kept = _kept_rows(old[0], measured_at) if add and old else {}
     paragraphs = [
         f"## {title}",
         f"`{command}`, {date.today()}, commit {measured_at}",
         origin or machine(),
-        "\n".join([*_TABLE_HEAD, *table.values()]),
+        table(rows, kept),
     ]
     section = f"<!-- {key} -->\n" + "\n\n".join(paragraphs) + f"\n<!-- /{key} -->\n"
     print(section)
@@ -188,12 +193,12 @@ def _kept_rows(section: str, measured_at: str) -> dict[str, str]:
     """The lines of a section's table by their figure, each with its commit if that is not `measured_at`."""
     match = re.search(r", commit (\S+)", section)
     assert match is not None
-    table = {}
+    lines = {}
     for line in section.splitlines():
         if not line.startswith("| ") or line in _TABLE_HEAD:
             continue
         figure, value, rest = line.removeprefix("| ").split(" | ", 2)
         if match[1] != measured_at and "; commit " not in value:
             value += f"; commit {match[1]}"
-        table[figure] = f"| {figure} | {value} | {rest}"
-    return table
+        lines[figure] = f"| {figure} | {value} | {rest}"
+    return lines

@@ -13,20 +13,24 @@ import sys
 from collections import Counter
 from functools import partial
 from pathlib import Path
+from statistics import fmean
 from tempfile import TemporaryDirectory
 
 import torch
-from peft import load_peft_weights, set_peft_model_state_dict
 
-from benchmarks.commands import zoray
+from benchmarks.commands import load_adapter, trl_adapter, zoray
 from benchmarks.common import ROOT, Row, cpu_seconds, seconds, write_section
 from launch.results.stored import open_run
 from zoray._core.config.load import dump, load
 from zoray._core.evaluation import Evaluation
+from zoray._core.forward.row_cache import RowCache
+from zoray._core.rollouts.rewards import prompts_and_cells
+from zoray._core.rollouts.sampling import prompt_tokens
 from zoray._core.schema import RunConfig
 from zoray._core.step import LocalRun
 
 SEEDS = (0, 1, 2)
+FIRST_STEPS = 16
 SPSA = ["optimizer=null", "trainable={lora: {r: 1, target_modules: all-linear}}", "directions=16"]
 
 
@@ -77,12 +81,65 @@ def spsa() -> list[Row]:
 def with_trl(folder: Path) -> tuple[float, float]:
     """Return TRL's final reward and its seconds."""
     environment = os.environ | {"OMP_NUM_THREADS": str(os.cpu_count()), "HF_HUB_DISABLE_TELEMETRY": "1"}
-    command = [sys.executable, "-m", "benchmarks.trl_grpo", folder / "run.yaml", folder / "trl"]
+    command = [sys.executable, "-m", "benchmarks.trl_peer", folder / "run.yaml", folder / "trl"]
     spent = seconds(lambda: subprocess.run(command, cwd=ROOT, env=environment, check=True))
+    return held_out(with_adapter(folder / "trl"))[0], spent
+
+
+def with_adapter(adapter: Path) -> LocalRun:
+    """Return the quickstart with an adapter that TRL has trained."""
     run = LocalRun(configure("quickstart"))
-    loaded = set_peft_model_state_dict(run.model, load_peft_weights(str(folder / "trl")))
-    assert not loaded.unexpected_keys
-    return held_out(run)[0], spent
+    load_adapter(run.model, adapter)
+    return run
+
+
+def ranked_accuracy(run: LocalRun) -> float:
+    """Return the held-out accuracy if the right number of reviews is called positive: those where that is likeliest.
+
+    It tells what the model knows, whichever of the two words it favors.
+    """
+    tokens = run.task.objective.generator.token_ids(["positive", "Positive", "negative", "Negative"])
+    margins = []
+    labels = []
+    for number in range(run.task.eval_batches):
+        batch = run.batches.of_evaluation(number)
+        with torch.no_grad():
+            logits = RowCache(run.model, prompt_tokens(batch), 0, torch.device("cpu")).read_prompts()
+        positive, negative = logits[:, [ids[0] for ids in tokens]].view(-1, 2, 2).logsumexp(2).unbind(1)
+        margins += (positive - negative).tolist()
+        labels += [cells["answer"] == "positive" for _, cells in prompts_and_cells(batch)]
+    threshold = sorted(margins)[labels.count(False)]
+    return fmean((margin >= threshold) == label for margin, label in zip(margins, labels, strict=True))
+
+
+def first_steps(keep: Path | None = None) -> list[Row]:
+    """Let both sides train a very short run with each seed."""
+
+    def figures(run: LocalRun) -> tuple[float, float, float]:
+        result = (*held_out(run), ranked_accuracy(run))
+        print(result, flush=True)
+        return result
+
+    ours = []
+    theirs = []
+    with TemporaryDirectory() as name:
+        for seed in SEEDS:
+            run = LocalRun(configure("quickstart", f"max_steps={FIRST_STEPS}", f"seed={seed}"))
+            list(run.steps())
+            ours.append(figures(run))
+            theirs.append(figures(with_adapter(trl_adapter(run.config, (keep or Path(name)) / f"first-steps-{seed}"))))
+
+    def described(column: int) -> str:
+        sides = ([of_seed[column] for of_seed in side] for side in (ours, theirs))
+        return "; ".join(f"{fmean(side):.3f} ({', '.join(f'{value:.3f}' for value in side)})" for side in sides)
+
+    is_met = fmean(reward for reward, *_ in ours) >= fmean(reward for reward, *_ in theirs) - 0.03
+    figure = f"`quickstart` of {FIRST_STEPS} steps, mean of three seeds; with TRL's `GRPOTrainer`"
+    return [
+        Row(figure, described(0), "≥ TRL's less 0.03", is_met),
+        Row("the share of their commonest completion", described(1), "reported", None),
+        Row("their accuracy at a threshold that favors neither answer", described(2), "reported", None),
+    ]
 
 
 def with_zoray(folder: Path) -> tuple[float, float]:
@@ -118,6 +175,7 @@ PARTS = {
     "people": partial(with_seeds, "people", 0.95),
     "spsa": spsa,
     "trl": trl,
+    "first-steps": first_steps,
 }
 
 
@@ -125,9 +183,12 @@ def main() -> None:
     """Add rows to the section `reward` of RESULTS.md."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
-    for part in parser.parse_args().parts:
+    parser.add_argument("--keep", type=Path, help="folder in which first-steps keeps TRL's adapters for the next time")
+    args = parser.parse_args()
+    parts = PARTS | {"first-steps": partial(first_steps, args.keep and args.keep.resolve())}
+    for part in args.parts:
         torch.set_num_threads(1)
-        write_section("reward", "Policy gradients", "python -m benchmarks.reward", PARTS[part](), add=True)
+        write_section("reward", "Policy gradients", "python -m benchmarks.reward", parts[part](), add=True)
 
 
 if __name__ == "__main__":

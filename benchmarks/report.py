@@ -1,0 +1,107 @@
+"""Zoray beside TRL on your GPU, as a report to paste into an issue: make bench-gpu MODEL=OWNER/NAME.
+
+It times the steps of benchmarks.real_length and a whole command, and checks that two runs write one ledger. It needs no
+data set, and changes no file. Both trainers are loaded at once, so the model must fit twice, beside TRL's activations.
+Without a GPU it runs on the CPU, and says so.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from collections.abc import Callable, Sequence
+from functools import partial
+from importlib.metadata import version
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import torch
+
+from benchmarks import real_length, whole_command
+from benchmarks.commands import zoray
+from benchmarks.common import MODEL, Row, commit, machine, table
+from benchmarks.long_work import WORK, passages, write_run
+from zoray._core.devices import best_dtype
+from zoray._core.models.source import find
+from zoray._core.runs import RunFolder
+from zoray._core.schema.replica_keys import SourceKeys
+from zoray.errors import ZorayError
+
+COMMAND_ROWS = 300
+
+
+def same_ledger(what: str, runs: Sequence[RunFolder]) -> Row:
+    """Return the row that says whether the commits of two runs are the same bytes."""
+    first, second = ((run.ledger / "commits.bin").read_bytes() for run in runs)
+    figure = f"{what}: two runs write one ledger"
+    return Row(figure, "yes" if first == second else "no", "yes", first == second)
+
+
+def command(folder: Path, model: str, keys: Sequence[str]) -> list[Row]:
+    """Time a whole command on rows of about E2E's length, and run it again."""
+    texts = passages(model, 30)
+    data = [{"prompt": next(texts), "completion": next(texts)} for _ in range(COMMAND_ROWS)]
+    whole_command.write_data(folder, data[whole_command.HELD_OUT :], data)
+    measured, run = whole_command.compare(folder, model, keys, ["grouped by length"])
+    _, again = whole_command.train_zoray(folder, model, keys, "again")
+    return [*measured, same_ledger("command", [run, again])]
+
+
+def sampling_twice(folder: Path, model: str, keys: Sequence[str]) -> list[Row]:
+    """Run two steps of the completions twice. Sampling and trees have kernels of their own."""
+    run_file = write_run("completions", folder, model, [*keys, "max_steps=2"])
+    for name in ("first", "second"):
+        done = zoray("train", str(run_file), f"run_name={name}", folder=folder)
+        if done.returncode:
+            raise ChildProcessError(done.stderr)
+    return [same_ledger("completions", [RunFolder(folder / "runs" / name) for name in ("first", "second")])]
+
+
+PARTS: dict[str, Callable[..., list[Row]]] = {
+    **{name: partial(real_length.compare, name) for name in WORK},
+    "command": command,
+    "ledger": sampling_twice,
+}
+
+
+def measure(part: str, model: str, keys: Sequence[str]) -> list[Row]:
+    """Return the rows of a part. If it fails, as for lack of memory, one row says so and the others go on."""
+    print(f"measuring: {part}", file=sys.stderr, flush=True)
+    try:
+        with TemporaryDirectory() as folder:
+            return PARTS[part](Path(folder), model, keys)
+    except (ZorayError, ChildProcessError, torch.OutOfMemoryError) as error:
+        print(error, file=sys.stderr)
+        last_line = str(error).strip().splitlines()[-1].replace("|", "/")
+        return [Row(part, f"failed: {last_line}", "", False)]
+
+
+def main() -> int:
+    """Print the report. Return 1 if a part has failed, or if two runs differ."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--model", default=MODEL, help="a chat model: its folder, or its name on the hub")
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
+    parser.add_argument("keys", nargs="*", help="overrides for all runs, such as dtype=float32")
+    args = parser.parse_args()
+    os.environ.pop("OMP_NUM_THREADS", None)
+    model = str(Path(args.model).resolve()) if Path(args.model).is_dir() else args.model
+    try:
+        find(SourceKeys(model, None, False), weights=False)
+    except ZorayError as error:
+        parser.error(str(error))
+    keys = args.keys
+    device = "**No GPU was found, so this ran on the CPU.**"
+    if torch.cuda.is_available():
+        keys = ["gpus_per_replica=1", "replicas=1", f"dtype={best_dtype()}", *keys]
+        size = torch.cuda.get_device_properties(0).total_memory / 2**30
+        device = f"{torch.cuda.get_device_name()}, {size:.0f} GiB, CUDA {torch.version.cuda}"
+    measured = [row for part in args.parts for row in measure(part, model, keys)]
+    settings = " ".join([f"model={args.model}", *keys])
+    versions = f"{machine()}, trl {version('trl')}; commit {commit()}"
+    print("\n\n".join(["## Zoray beside TRL", device, versions, f"`{settings}`", table(measured)]))
+    return int(any(row.met is False and row.target in ("", "yes") for row in measured))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,84 @@
+"""What a sampled token costs: python -m benchmarks.sampling.
+
+Times are those of tokens 16 to 23 behind prompts of 40 tokens, in groups of 8 rows, on all cores. Operations and waits
+are counted on the tests' imitated device, with the same model.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from contextlib import nullcontext
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+
+import torch
+
+from benchmarks.common import MODEL, ROOT, Ratio, Row, seconds, write_section
+from benchmarks.long_work import write_run
+from zoray._core.config.load import load
+from zoray._core.cpus import physical_cores
+from zoray._core.devices import keep_freed_memory
+from zoray._core.forward.row_cache import RowCache
+from zoray._core.step import LocalRun
+
+PROMPT = 40
+EARLIER = 16
+TOKENS = 8
+PAIRS = 3
+
+
+def token_seconds(run: LocalRun, rows: int, merged: bool = True) -> float:
+    """Return the time of one token of all rows."""
+    sketcher = run.worker.recipe.estimator.set_up(run.replica.prepared_sketcher)
+    prompts = [[*range(100, 99 + PROMPT), 200 + row // 8] for row in range(rows)]
+    cache = RowCache(run.model, prompts, EARLIER + TOKENS, torch.device("cpu"))
+    tokens = {row: 300 + row for row in range(rows)}
+    with sketcher.inference():
+        cache.read_prompts()
+        with sketcher.merged(is_whole=True) if merged else nullcontext():
+            return median([seconds(lambda: cache.read(tokens)) for _ in range(EARLIER + TOKENS)][EARLIER:])
+
+
+def timed_rows(run: LocalRun) -> list[Row]:
+    """Time each variant in turn."""
+    times = [(token_seconds(run, 8), token_seconds(run, 8, merged=False), token_seconds(run, 64)) for _ in range(PAIRS)]
+    few, unmerged, many = map(list, zip(*times, strict=True))
+    growth = Ratio(many, few)
+    return [
+        Row("a token of 64 rows / of 8", str(growth), "≤ 8", growth.median <= 8),
+        Row("a token of 8 rows, with merged adapters / without", str(Ratio(few, unmerged)), "reported", None),
+    ]
+
+
+def counted_rows(folder: Path) -> list[Row]:
+    """Sample on the imitated device. In 16 bits, as on a GPU, nothing is merged."""
+    keys = ["run_name=tokens", "task.max_new_tokens=5", "dtype=bfloat16"]
+    run_file = write_run("completions", folder, MODEL, keys)
+    subprocess.run([sys.executable, "-m", "tests.unit.imitated_device", run_file], cwd=ROOT, check=True)
+    tokens = torch.load(run_file.with_suffix(".pt"))["tokens"]
+    waits, operations, uploaded = (max(token[name] for token in tokens) for name in ("waits", "operations", "uploaded"))
+    return [
+        Row("a token of 8 rows on a device: the host's synchronizations", str(waits), "≤ 1", waits <= 1),
+        Row(
+            "its operations other than views; bytes that are uploaded",
+            f"{operations:,}; {uploaded:,}",
+            "reported",
+            None,
+        ),
+    ]
+
+
+def main() -> None:
+    """Write the section `sampling` of RESULTS.md."""
+    torch.set_num_threads(physical_cores())
+    keep_freed_memory()
+    with TemporaryDirectory() as name:
+        folder = Path(name)
+        rows = timed_rows(LocalRun(load(write_run("completions", folder, MODEL)))) + counted_rows(folder)
+    write_section("sampling", "A sampled token", "python -m benchmarks.sampling", rows)
+
+
+if __name__ == "__main__":
+    main()
