@@ -187,8 +187,13 @@ def check_policy_gradient(folder: Path) -> None:
         ):
             assert sample(replica, resident.task.objective, rows, 1.0) == expected
         assert (gather.call_count == 1) == is_once and weight.numel() == 0
-    with patch("zoray._core.rollouts.groups.backward_tokens", return_value=200 + 500 * RANK):
-        assert sharded.run_pass(0, RANK).sketches == resident.worker.run_pass(0, RANK).sketches
+    for has_gradient in (True, RANK > 0, False):
+        with (
+            patch("zoray._core.rollouts.groups.backward_tokens", return_value=200 + 500 * RANK),
+            patch("zoray._core.rollouts.groups.Groups._is_used", return_value=has_gradient),
+        ):
+            sketches = sharded.run_pass(0, RANK).sketches
+            assert sketches == resident.worker.run_pass(0, RANK).sketches and bool(sketches.slopes) == has_gradient
 
 
 def check_fault_of_one_process(folder: Path) -> None:

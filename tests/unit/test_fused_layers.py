@@ -7,6 +7,7 @@ from torch.nn import functional
 from transformers import LlamaConfig
 from transformers.models.gemma3.modeling_gemma3 import Gemma3RMSNorm
 from transformers.models.llama.modeling_llama import LlamaMLP, LlamaRMSNorm
+from transformers.models.t5.modeling_t5 import T5LayerNorm
 
 from tests.unit.run_builder import write_config
 from zoray._core.backward.lean import lean_forward, origin_of
@@ -53,6 +54,12 @@ def test_outputs_and_gradients_are_the_modules(make, dtype, tolerance):
 def test_modules_that_compute_something_else_or_are_trained_are_left_alone():
     others = [mlp(Clipped), mlp(activation="gelu"), norm(Centered), norm(Gemma3RMSNorm), LlamaRMSNorm(32), nn.SiLU()]
     assert [lean_forward(module) for module in others] == [None] * len(others)
+
+
+def test_a_norm_of_another_dtype_than_its_input_returns_what_the_module_does():
+    module = norm(T5LayerNorm).half()
+    x = torch.randn(3, 32)
+    torch.testing.assert_close(lean_forward(module)(x), module(x))
 
 
 def test_an_output_that_was_changed_in_place_is_kept_itself():

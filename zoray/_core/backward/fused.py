@@ -54,7 +54,7 @@ class FusedLayers:
     @cached_property
     def merged_bytes(self) -> int:
         """Return the size of the merged copy of the adapted weights, or 0 if there may be none."""
-        weights = [layer.base_layer._parameters["weight"] for layer in self._adapted]
+        weights = [adapter.weight for adapter in self._adapted.values()]
         count = sum(math.prod(shape_of(weight)) for weight in weights)
         return 4 * count if merges(count, all(weight.dtype == torch.float32 for weight in weights)) else 0
 
@@ -122,7 +122,7 @@ class _Adapter:
         bias = self._base.get("bias")
         count = len(weight) // _PANEL if weight.is_cpu and len(weight) % _PANEL == 0 else 1
         merged = torch.addmm(weight, self._up["weight"], self._down["weight"], alpha=self._scaling)
-        panels = merged.unflatten(0, (count, -1)).mT.contiguous()  # (panels, in, outputs of one)
+        panels = torch.unflatten(merged, 0, (count, -1)).mT.contiguous()  # (panels, in, outputs of one)
 
         def forward(x: torch.Tensor) -> torch.Tensor:
             products = torch.bmm(x.reshape(-1, x.shape[-1]).expand(count, -1, -1), panels)
@@ -133,6 +133,12 @@ class _Adapter:
 
     def merge_and_run(self, x: torch.Tensor) -> torch.Tensor:
         return self.merged_forward()(x)
+
+    @property
+    def weight(self) -> torch.Tensor:
+        """Return the frozen parameter, which a weight store may have emptied."""
+        weight: torch.Tensor = self._base["weight"]
+        return weight
 
     @property
     def _scaling(self) -> float:

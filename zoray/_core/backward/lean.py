@@ -39,7 +39,7 @@ def lean_forward(module: Any) -> Callable[[torch.Tensor], torch.Tensor] | None:
         return None
     with suppress(Exception), torch.no_grad():  # whatever a module may do with inputs that it does not expect
         if _is_rms_norm(module):
-            return partial(_norm_forward, module._parameters, module.variance_epsilon)
+            return partial(_norm_forward, module)
         if _is_gated(module):
             return partial(_gated_forward, *(module._modules[name] for name in _PROJECTIONS))
     return None
@@ -82,11 +82,14 @@ def _with_origin(tensor: torch.Tensor, function: Callable[..., torch.Tensor], *i
     return tensor
 
 
-def _norm_forward(parameters: dict[str, nn.Parameter], epsilon: float, x: torch.Tensor) -> torch.Tensor:
+def _norm_forward(module: Any, x: torch.Tensor) -> Any:
+    weight = module._parameters["weight"]
+    if weight.dtype != x.dtype:  # families differ in the dtype that they return then
+        return type(module).forward(module, x)
     if not torch.is_grad_enabled():
-        return _normalized(x, _inverse_rms(x, epsilon), parameters["weight"])
-    weight = parameters["weight"].detach()
-    factors = _inverse_rms(x.detach(), epsilon)
+        return _normalized(x, _inverse_rms(x, module.variance_epsilon), weight)
+    weight = weight.detach()
+    factors = _inverse_rms(x.detach(), module.variance_epsilon)
     output = _Norm.apply(x, factors, weight)  # type: ignore[no-untyped-call]
     return _with_origin(output, _normalized, x, factors, weight)
 
@@ -97,8 +100,7 @@ def _inverse_rms(x: torch.Tensor, epsilon: float) -> torch.Tensor:
 
 
 def _normalized(x: torch.Tensor, factors: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
-    unit = (x * factors).to(x.dtype)
-    return unit.mul_(weight) if weight.dtype == x.dtype else unit * weight
+    return (x * factors).to(x.dtype).mul_(weight)
 
 
 class _Norm(torch.autograd.Function):

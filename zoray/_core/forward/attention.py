@@ -35,7 +35,7 @@ def causal_mask(queries: int, keys: int, device: torch.device) -> torch.Tensor |
     from torch.nn.attention.bias import causal_lower_right
 
     with _disable_current_modes():  # torch cannot make this kind of tensor while operations are counted or timed
-        return causal_lower_right(queries, keys)  # type: ignore[no-untyped-call]
+        return causal_lower_right(queries, keys)
 
 
 def attend(
@@ -49,7 +49,7 @@ def attend(
     if query.device.type == "cpu":
         # With `enable_gqa`, the backward pass would have work for only as many threads as the keys have heads.
         key, value = (tensor[0, :, None].expand(-1, groups, -1, -1) for tensor in (key, value))
-        return kernel(query[0].unflatten(0, (-1, groups)), key, value).flatten(0, 1)[None].transpose(1, 2)
+        return kernel(torch.unflatten(query[0], 0, (-1, groups)), key, value).flatten(0, 1)[None].transpose(1, 2)
     if _has_flash_attention(query, key, value, mask):
         return kernel(query, key, value, enable_gqa=True).transpose(1, 2)
     # The memory-efficient kernel takes equal heads only, and the math kernel would keep all attention weights.

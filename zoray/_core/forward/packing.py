@@ -95,5 +95,6 @@ def _attend_by_row(
     lengths: list[int], query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, scale: float | None
 ) -> torch.Tensor:
     """Attend causally within each packed row."""
-    rows = zip(*(torch.split(tensor, lengths, 2) for tensor in (query, key, value)), strict=True)
+    queries, keys, values = (torch.split(tensor, lengths, 2) for tensor in (query, key, value))
+    rows = zip(queries, keys, values, strict=True)
     return joined([attend(*row, scale) for row in rows])

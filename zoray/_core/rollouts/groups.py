@@ -118,17 +118,18 @@ class Groups(Source[Rollouts]):
             trained = [episode for row in part for episode in row]
             return work(Rollouts(rewards if part[0] is rows[0] else [], len(trained), self._rows(replica, trained)))
 
-        if not rows:
-            yield work(Rollouts(rewards, 0))
         limit = batch.max_tokens if isinstance(batch, Divisible) else None
         parts = _parts(rows, limit, replica)
+        idle = None
         while replica.memory.total(len(parts)):
             if not parts:  # all processes of a sharded replica must take part in the backward pass of any
-                work(Rollouts([], 0, self._rows(replica, episodes[:1])))
+                idle = work(Rollouts(rewards, 0, self._rows(replica, episodes[:1])))
             elif isinstance(batch, Divisible):
                 yield from _in_halves(parts.pop(0), of_rows)
             else:
                 yield of_rows(parts.pop(0))
+        if not rows:
+            yield work(Rollouts(rewards, 0)) if idle is None else idle
 
     def inputs(self, samples: Rollouts) -> Batch:
         return samples.rows.batch if samples.rows else {}

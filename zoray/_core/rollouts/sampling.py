@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
+from typing import Any
 
 import torch
 
@@ -32,7 +33,7 @@ def sample(replica: Replica, scorer: Rewarded, batch: Batch, temperature: float)
     longest = batch["prompt_ids"].shape[1] + generator.max_new_tokens
     tokens = longest * len(batch["prompt_ids"])
     is_too_long = not can_pack_length(replica.model, longest, tokens)
-    beside = tokens * _cache_bytes(replica) + sketcher.merged_bytes
+    beside = tokens * _cache_bytes(replica.model) + sketcher.merged_bytes
     with sketcher.inference(), replica.memory.whole(beside) as is_whole:
         if not sketcher.packed or replica.memory.total(int(is_too_long)):
             return generator.complete(replica.model, batch, temperature)
@@ -74,10 +75,11 @@ def _with_row_cache(
     return [generator.completion(*row, end_tokens) for row in zip(tokens, logprobs, strict=True)]
 
 
-def _cache_bytes(replica: Replica) -> int:
+def _cache_bytes(model: Any) -> int:
     """Return about how many bytes the keys and values of a token take."""
-    settings = replica.model.config.get_text_config()
+    settings = model.config.get_text_config()
     heads = getattr(settings, "num_attention_heads", 1)
     features = getattr(settings, "head_dim", None) or getattr(settings, "hidden_size", 0) // heads
-    numbers = 2 * getattr(settings, "num_hidden_layers", 0) * getattr(settings, "num_key_value_heads", heads) * features
-    return int(numbers * replica.model.dtype.itemsize)
+    key_heads = getattr(settings, "num_key_value_heads", None) or heads
+    numbers = 2 * getattr(settings, "num_hidden_layers", 0) * key_heads * features
+    return int(numbers * model.dtype.itemsize)
