@@ -85,19 +85,28 @@ def compare(pairs: Path, folder: Path) -> Row:
     return Row(figure, text, "≥ TRL's best less 0.02", ours >= max(theirs)[0] - 0.02)
 
 
+def at_rates(pairs: Path, rates: list[float]) -> Row:
+    """Train at other rates than the default."""
+    text = ", ".join(held_out(configure(pairs, rate))[1] for rate in rates)
+    return Row(f"{pairs.name}: Zoray at other rates", text, "reported", None)
+
+
 def main() -> None:
     """Write the section `preferences` of RESULTS.md."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
     parser.add_argument("--keep", type=Path, help="folder in which TRL's adapters are kept for the next time")
     parser.add_argument("--tasks", nargs="+", choices=STEPS, default=list(STEPS))
+    parser.add_argument("--rates", nargs="+", type=float, help="let Zoray alone train, at these rates")
     args = parser.parse_args()
     with TemporaryDirectory() as name:
         folder = (args.keep or Path(name)).resolve()
         folder.mkdir(exist_ok=True)
         write_gsm8k(args.data, folder / "gsm8k")
         pairs = {"polite": args.data.resolve() / "polite", "gsm8k": folder / "gsm8k"}
-        rows = [compare(pairs[task], folder) for task in args.tasks]
+        rows = [
+            at_rates(pairs[task], args.rates) if args.rates else compare(pairs[task], folder) for task in args.tasks
+        ]
     write_section("preferences", "DPO", "python -m benchmarks.preferences DATA", rows, add=True)
 
 

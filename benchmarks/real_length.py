@@ -19,7 +19,7 @@ from benchmarks.long_work import WORK, write_run
 from benchmarks.stepper import stepper
 from zoray._core.cpus import physical_cores
 
-PAIRS = 3
+PAIRS = 2
 MEMORY_TARGET = 0.6
 
 

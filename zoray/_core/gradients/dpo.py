@@ -25,7 +25,7 @@ class Dpo(Loss[Compared]):
     beta: float = 0.1
 
     keys = ("beta",)
-    rate_factor = 0.1
+    rate_factor = 0.5
     shares_prompts = True
 
     @classmethod
