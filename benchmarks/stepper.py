@@ -6,7 +6,7 @@ import multiprocessing
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -83,7 +83,7 @@ def stepper(run_file: Path, trl_settings: dict[str, Any] | None = None) -> Itera
         reply()
         yield step
     finally:
-        process.kill()
+        here.close()  # it ends when it waits for its next step
         process.join()
 
 
@@ -91,10 +91,11 @@ def _serve(connection: Connection, run_file: Path, trl_settings: dict[str, Any] 
     os.dup2(2, 1)  # the report has the standard output to itself
     config = load(run_file)
     torch.set_num_threads(config.threads_per_replica)
-    if trl_settings is None:
-        _zoray(connection, config)
-    else:
-        _trl(connection, config, run_file.with_suffix(""), trl_settings)
+    with suppress(EOFError, ConnectionError):
+        if trl_settings is None:
+            _zoray(connection, config)
+        else:
+            _trl(connection, config, run_file.with_suffix(""), trl_settings)
 
 
 def _zoray(connection: Connection, config: RunConfig) -> None:
