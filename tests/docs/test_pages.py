@@ -16,7 +16,11 @@ from zoray._core.ledger.commits import SketchUpdate, make_commit
 
 README = ROOT / "README.md"
 
-WHOLE = "`zoray train` / TRL's fastest, both in bfloat16"
+WHOLE = "`zoray train` / TRL's fastest, both in float32"
+WHOLE_LOSS = "command: held-out loss; TRL's"
+ROW = "a step on one row of 2,048 tokens / TRL's"
+ROW_MEMORY = "row: peak memory / TRL's"
+COMPLETIONS = "a step of 8 completions of up to 128 tokens / TRL's"
 DDP = "a step of DDP on the same adapter, sending {}, at 10 Mbit/s / without a limit"
 REWARD = "`quickstart` after 40 steps; with TRL's `GRPOTrainer`"
 REWARD_TIME = "wall time of these 40 steps / TRL's, in float32"
@@ -28,7 +32,9 @@ SCALED = "passes of 2 s in all (`--padded`); examples a second of 16 replicas af
 GROWN = "E2E, `adamw`, a batch of 4 becomes 16: held-out loss; with the fixed batch"
 HEADLINES = [
     ([("e2e-1000: adamw", 0)], [("e2e-1000: peft, r = 8", 0)]),
-    ([(WHOLE, 1)], [(WHOLE, 4)]),
+    ([(WHOLE, 1), (WHOLE_LOSS, 0)], [(WHOLE, 2), (WHOLE_LOSS, 1)]),
+    ([(ROW, 1), (ROW_MEMORY, 1)], [(ROW, 2), (ROW_MEMORY, 2)]),
+    ([(COMPLETIONS, 1)], [(COMPLETIONS, 2)]),
     (
         [("a step of `adamw`, at 10 Mbit/s / without a limit", 0)],
         [(DDP.format("float32"), 0), (DDP.format("float16"), 0)],
