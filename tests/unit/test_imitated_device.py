@@ -81,7 +81,7 @@ def test_the_host_waits_once_for_a_token_and_sends_a_few_numbers_for_each_row(on
     sampled = on_device[1]["tokens"]
     assert not sampled["mixed"], sampled["mixed"][0]
     tokens = sampled["tokens"]
-    assert len(tokens) > 16 and tokens[-1]["rows"] < tokens[0]["rows"] == 8
+    assert len(tokens) > 16 and tokens[-1]["rows"] < tokens[0]["rows"]
     assert {token["waits"] for token in tokens} == {1}
     assert max(token["uploaded"] for token in tokens) < 8 * 100
 

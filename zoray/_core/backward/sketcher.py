@@ -169,9 +169,9 @@ class Sketcher:
     def merged(self, is_whole: bool) -> Iterator[None]:
         """Let many forwards of few tokens run with merged adapters, within `inference` and the store's `whole`."""
         forwards = self._fused_layers.merged_forwards(keep=is_whole) if self.fused else {}
-        # Other stores could not use the tensors again that they make in that mode.
-        is_resident = isinstance(self._memory, Resident)
-        with replaced_forwards(forwards), torch.inference_mode() if forwards and is_resident else nullcontext():
+        # That mode saves a CPU time in each operation. Other stores could not use again what they allocate in it.
+        is_plain = forwards and self.device.type == "cpu" and isinstance(self._memory, Resident)
+        with replaced_forwards(forwards), torch.inference_mode() if is_plain else nullcontext():
             yield
 
     def _loss_function(self, checkpointing: bool) -> Callable[[Batch], RowLosses]:
