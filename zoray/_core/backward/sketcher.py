@@ -170,7 +170,7 @@ class Sketcher:
         """Let many forwards of few tokens run with merged adapters, within `inference` and the store's `whole`."""
         forwards = self._fused_layers.merged_forwards(keep=is_whole) if self.fused else {}
         # That mode saves a CPU time in each operation. Other stores could not use again what they allocate in it.
-        is_plain = forwards and self.device.type == "cpu" and isinstance(self._memory, Resident)
+        is_plain = forwards and is_whole and self.device.type == "cpu" and isinstance(self._memory, Resident)
         with replaced_forwards(forwards), torch.inference_mode() if is_plain else nullcontext():
             yield
 

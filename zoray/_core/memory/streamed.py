@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -113,6 +113,10 @@ class Streamed(Resident):
         finally:
             for layer in hidden:
                 layer.hide_values()  # the copy is not released for the next one to overwrite: autograd still reads it
+
+    def whole(self, beside: int) -> AbstractContextManager[bool]:
+        """Hold nothing: the weights are streamed because they do not fit."""
+        return nullcontext(False)
 
     def _before_call(self, layer: _Layer, module: nn.Module, args: Any) -> None:
         """Give a layer's parameters their values, and prefetch the next layer."""
