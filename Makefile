@@ -49,7 +49,7 @@ quickstart: .venv/.stamp ## train configs/quickstart/one-word.yaml, a reward for
 	@echo "training configs/quickstart/one-word.yaml"
 	@$(BIN)/python configs/quickstart/run.py
 
-test: .venv/.stamp ## the tests of every change: under five minutes on two cores
+test: .venv/.stamp ## the tests of every change: five to ten minutes on two cores
 	+$(IN_PARALLEL) quick-ray quick-unit-1 quick-unit-2
 
 quick-ray: .venv/.stamp
