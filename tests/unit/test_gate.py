@@ -228,7 +228,7 @@ def test_the_version_of_a_living_lead_is_compared_first(tmp_path):
 
 def as_guest(run, offer):
     accepted = accept(run, offer)
-    return guest._Guest(run, accepted, offer, lambda: for_takeover(run, accepted, offer))
+    return guest.Guest(run, accepted, offer, lambda: for_takeover(run, accepted, offer), screen=None)
 
 
 def with_pickled_loss(marking):
@@ -243,7 +243,7 @@ def test_the_end_of_a_run_is_shown_without_loading_its_configuration(has_pickle,
     edit = with_pickled_loss(marking) if has_pickle else {"task/functions_dir": str(marking.folder)}
     run = stored(tmp_path, edit | {"task/kind": "mark:Mine"}, **SITES)
     run.write_state({"state": "stopped", "text": "stopped by a request"})
-    stay._show_end()
+    guest._show_end(stay.folder)
     assert not marking.flag.exists() and "5 steps are left" in capsys.readouterr().out
 
 
@@ -280,12 +280,12 @@ def test_a_guest_that_is_turned_away_by_a_new_run_joins_that(tmp_path, monkeypat
     run.store.create_ledger({}).close()
     rates = []
 
-    def work(stay):
-        rates.append(stay._accepted.terms.config.learning_rate)
+    def stay(folder, accepted, offer, lead_config):
+        rates.append(accepted.terms.config.learning_rate)
         stored(tmp_path, learning_rate=0.5)
         raise TurnedAway("another configuration")
 
-    monkeypatch.setattr(guest._Guest, "work", work)
+    monkeypatch.setattr(guest, "_stay", stay)
     with pytest.raises(TurnedAway):
         guest.join.__wrapped__(run.address, "runs", Offer())
     assert rates == [0.1, 0.5]
