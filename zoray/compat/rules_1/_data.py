@@ -1,4 +1,9 @@
-"""Rows, prompts and labels under `data_rules: 1`. Functions take the parameters of those that they stand in for."""
+"""Rows, prompts and labels under `data_rules: 1`. Functions take the parameters of those that they stand in for.
+
+Files are JSONL, JSON, CSV, TSV or Parquet, with the header in the first line, and have no limits. Each spelling of a
+label is a class, in alphabetical order, also for a trained classifier. Whole numbers are the numbers of classes. A chat
+is trained on its last message alone, and no other column is read.
+"""
 
 from __future__ import annotations
 

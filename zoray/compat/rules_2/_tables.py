@@ -1,4 +1,8 @@
-"""Rows and labels under `data_rules: 2`. Functions take the parameters of those that they stand in for."""
+"""Rows and labels under `data_rules: 2`. Functions take the parameters of those that they stand in for.
+
+Only the first rows tell the form, and only a column's name tells labels. Each cell is one class, `['a']` too. `NaN` is
+a number, and empty rows of JSON and Parquet count. Epochs of documents are estimated from characters.
+"""
 
 from __future__ import annotations
 
