@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import torch
 
-from tests.docs.pages import DOCS
-from tests.unit.families import FAMILIES, TOKEN_IDS, check_exports, load_plain, make_family
+from tests.docs.pages import DOCS, sections
+from tests.unit.families import FAMILIES, TOKEN_IDS, check_exports, make_family
 from tests.unit.run_builder import BuiltRun, build_run, write_config
 from zoray._core.config.load import load
 from zoray._core.models.checkpoint import read_checkpoint
@@ -25,7 +25,18 @@ PACKED = {"Gemma 3", "Llama 3", "Ministral 3", "Phi-4", "Qwen3"}
 TOWERS = "vis|audio|projector|cross_attn"
 ROUTERS = r"router|\.gate\.|expert_gate"
 SHORT: dict[str, Any] = {"max_steps": 2, "max_eval_samples": 2}
-MANUAL = (DOCS / "models.md").read_text("utf-8")
+LAYER_GROUPS = {"attention": ["q_proj", "k_proj", "v_proj", "o_proj"], "MLP": ["gate_proj", "up_proj", "down_proj"]}
+
+
+def documented_layers() -> dict[str, set[str]]:
+    """Return the layers that `all-linear` adapts in each family, by the table of docs/models.md."""
+    section = sections(DOCS / "models.md")["Families"]
+    _, *rows = re.findall(r"^\| (.+?) \| (.+?) \|$", section, re.MULTILINE)
+    return {
+        family: {layer for name in names.split(", ") for layer in LAYER_GROUPS.get(name, [name])}
+        for families, names in rows
+        for family in families.split(", ")
+    }
 
 
 def changed_tensors(run: BuiltRun) -> str:
@@ -58,9 +69,7 @@ def test_adamw(family: str, tmp_path: Path) -> None:
     check_passes(run, family)
     assert not re.search(f"{TOWERS}|{ROUTERS}", changed_tensors(run))
     layers = {name.rpartition(".")[2] for name, layer in run.model.named_modules() if hasattr(layer, "lora_A")}
-    row = f"| {family} | `{type(load_plain(run.config.model)).__name__}` | {', '.join(sorted(layers))} |"
-    if row not in MANUAL.splitlines():
-        pytest.fail(f"the table of docs/models.md needs this row:\n{row}")
+    assert layers == documented_layers()[family]
 
 
 @pytest.mark.parametrize(
@@ -112,4 +121,4 @@ def test_a_policy_gradient_samples_and_trains_with_the_plain_models_probabilitie
 
 
 def test_the_manual_lists_no_other_family() -> None:
-    assert re.findall(r"^\| (.+?) \| `\w+For\w+` \|", MANUAL, re.MULTILINE) == list(FAMILIES)
+    assert documented_layers().keys() == set(FAMILIES)
