@@ -23,31 +23,25 @@ validation:
 
 nav:
   - Home: README.md
-  - Tutorial: docs/tutorial.md
-  - Training from Python: docs/python.md
-  - Coming from other trainers: docs/trl.md
-  - Limits and security: docs/limits.md
+  - Start:
+      - Tutorial: docs/tutorial.md
+      - Concepts: docs/concepts.md
+      - Training from Python: docs/python.md
+      - Coming from TRL, Axolotl or LLaMA-Factory: docs/trl.md
+      - Limits and security: docs/limits.md
   - Data:
-      - Tasks: docs/tasks.md
+      - Tasks and DPO: docs/tasks.md
       - Chats: docs/chats.md
       - Data files: docs/data.md
-      - Rewards: docs/reward.md
+      - Rewards, judges and teachers: docs/reward.md
       - Episodes: docs/episodes.md
-      - Judges and teachers: docs/judges.md
-      - DPO: docs/dpo.md
       - Differential privacy: docs/privacy.md
-      - Learning with privacy: docs/private-learning.md
   - Training:
       - What is trained: docs/trainable.md
-      - LoRA with AdamW: docs/adamw.md
-      - Sketches: docs/backprop.md
-      - SPSA methods: docs/methods.md
-      - How well it learns: docs/learning.md
-  - Models:
-      - Models and exports: docs/models.md
-      - Serving: docs/serve.md
-      - Memory: docs/memory.md
-      - GPUs: docs/gpus.md
+      - AdamW and sketches: docs/adamw.md
+      - SPSA, and how well each optimizer learns: docs/learning.md
+      - Models, exports and serving: docs/models.md
+      - GPUs and memory: docs/gpus.md
   - Clusters:
       - Scaling a run: docs/scaling.md
       - Ray clusters: docs/cluster.md
@@ -62,14 +56,11 @@ nav:
       - Command line: docs/cli.md
       - Configuration: docs/configuration.md
       - Python API: docs/api.md
-      - Environment variables: docs/environment.md
-      - File formats: docs/formats.md
-      - Migration: docs/migration.md
+      - File formats and numerics: docs/formats.md
       - Benchmark results: benchmarks/RESULTS.md
       - Changelog: CHANGELOG.md
   - Internals:
       - Design: docs/design.md
-      - Numerics: docs/numerics.md
       - Extending: docs/extending.md
       - Adding to Zoray: docs/internals.md
       - Contributing: CONTRIBUTING.md

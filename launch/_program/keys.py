@@ -84,7 +84,7 @@ class TaskKeys(TypedDict, total=False):
     reward_weights: Sequence[float] | None
     """The weight of each function in their sum. Default: 1."""
     judge: Code | None
-    """A function that compares two completions of a prompt, or ranks all of them (docs/judges.md)."""
+    """A function that compares two completions of a prompt, or ranks all of them (docs/reward.md)."""
     tools: Sequence[Code]
     """Functions that the model may call, each `package.module:function`."""
     environment: Code | None
@@ -127,7 +127,7 @@ class RunKeys(TypedDict, total=False):
     commit, so that later replicas, `resume` and `export` load the same files.
     """
     teacher: Path | None
-    """A model with the same vocabulary, named as `model` is, to distill on the run's own samples (docs/judges.md).
+    """A model with the same vocabulary, named as `model` is, to distill on the run's own samples (docs/reward.md).
     The key implies `task.kind: reward`, and `optimizer: adamw` unless another is given.
     """
     teacher_revision: str | None
@@ -152,7 +152,7 @@ class RunKeys(TypedDict, total=False):
     means `head` in a classification, and `subspace` otherwise. With `muon`, `full` leaves embeddings, norms and
     biases as they are, and `'.*'` trains them too. With `adamw` the default is `{lora: {r: 2, lora_alpha: 16,
     target_modules: all-linear}}`, key by key. With `privacy` it is `head` in a classification without a prompt
-    (docs/private-learning.md).
+    (docs/privacy.md).
     """
     trainable_tokens: Sequence[str] | None
     """Tokens whose rows in frozen embeddings and a frozen head are trained too; `[]` means none. Default: the added
@@ -184,12 +184,12 @@ class RunKeys(TypedDict, total=False):
     """
     optimizer: Literal["adamw", "muon"] | Code
     """`adamw`: AdamW on LoRA adapters, with the gradient sent in a few bits a weight (docs/adamw.md). `muon`:
-    orthogonalized sketches, also for all weights (docs/backprop.md). Or a class of yours, `package.module:Class`.
+    orthogonalized sketches, also for all weights (docs/adamw.md). Or a class of yours, `package.module:Class`.
     The key implies `estimator: backprop`.
     """
     loss: Code
     """What is backpropagated: the targets' `likelihood`; `policy_gradient`, the default with rewards
-    (docs/reward.md); `dpo` (docs/dpo.md); or a class of yours, `package.module:Class` (docs/extending.md). The
+    (docs/reward.md); `dpo` (docs/tasks.md); or a class of yours, `package.module:Class` (docs/extending.md). The
     key implies `estimator: backprop`.
     """
     beta: float | None
@@ -208,8 +208,8 @@ class RunKeys(TypedDict, total=False):
     learning_rate: float | None
     """`mezo` and `fzoo` need one; `zoray tune` finds it. The other methods have a default, 0.1 with `curvature`.
     `subspace` has 0.01 up to 20 steps and less in longer runs; with rewards, 0.02. With `muon` it is the size of
-    a step relative to the weights, and has a default (docs/backprop.md). With `adamw` it is torch's, and the
-    default follows from the model's hidden size (docs/adamw.md).
+    a step relative to the weights, and has a default (docs/adamw.md). With `adamw` it is torch's, and the default
+    follows from the model's hidden size (docs/adamw.md).
     """
     lr_scheduler_type: Literal["linear", "cosine", "constant", "constant_with_warmup"]
     """`linear` and `cosine` fall to 0 at `max_steps`."""

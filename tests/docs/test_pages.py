@@ -81,7 +81,7 @@ def test_every_environment_variable_has_its_line() -> None:
     variable = re.compile(r"\bZORAY_[A-Z_]+")
     sources = [path for package in ("zoray", "actors", "launch") for path in (ROOT / package).rglob("*.py")]
     used = {name for path in sources for name in variable.findall(path.read_text("utf-8"))}
-    assert set(variable.findall((DOCS / "environment.md").read_text("utf-8"))) == used
+    assert set(variable.findall((DOCS / "operations.md").read_text("utf-8"))) == used
 
 
 def test_the_reader_on_the_page_of_formats_reads_a_ledger(tmp_path: Path) -> None:

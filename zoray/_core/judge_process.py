@@ -51,7 +51,7 @@ class JudgeProcess(RewardProcess):
         ConfigError: The function cannot be imported, or takes neither pairs nor groups.
     """
 
-    advice = "docs/judges.md says what a judge returns"
+    advice = "docs/reward.md says what a judge returns"
 
     def __init__(self, name: str, seconds: float, folder: str | None = None) -> None:
         super().__init__(name, seconds, folder, "task.judge", f"{__name__}:call_judge")

@@ -38,7 +38,7 @@ class Dpo(Loss[Compared]):
         task = config.task
         if not isinstance(task, MultipleChoiceTask) or isinstance(task.choices, str) or len(task.choices) != 2:
             has = f"the choices {task.choices}" if isinstance(task, MultipleChoiceTask) else f"kind {task.kind}"
-            advice = "Name the columns chosen and rejected, and leave the task's other keys out (docs/dpo.md)."
+            advice = "Name the columns chosen and rejected, and leave the task's other keys out (docs/tasks.md)."
             raise invalid("loss", f"DPO compares two columns of answers, and the task has {has}.", advice)
         super().check(config)
         require_adapter(config, "DPO")

@@ -8,7 +8,7 @@
 | `evolution` | Qiu et al. 2025 | steps of one length, whatever the scale of the losses |
 | `bold_driver` | Vogl et al. 1988 | steps grow while the loss falls |
 
-docs/methods.md compares them. They are for SPSA. To add one, write a `Method` with `coefficients`, and add it here.
+docs/learning.md compares them. They are for SPSA. To add one, write a `Method` with `coefficients`, and add it here.
 """
 
 from __future__ import annotations

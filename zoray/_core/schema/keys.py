@@ -65,7 +65,7 @@ class TopLevelKeys(Section):
     )
     teacher: str | None = key(
         None,
-        "A model with the same vocabulary, named as `model` is, to distill on the run's own samples (docs/judges.md). "
+        "A model with the same vocabulary, named as `model` is, to distill on the run's own samples (docs/reward.md). "
         "The key implies `task.kind: reward`, and `optimizer: adamw` unless another is given.",
         fixed="content",
         min_length=1,
@@ -100,7 +100,7 @@ class TopLevelKeys(Section):
         "probe. `core` means `head` in a classification, and `subspace` otherwise. With `muon`, `full` leaves "
         "embeddings, norms and biases as they are, and `'.*'` trains them too. With `adamw` the default is "
         "`{lora: {r: 2, lora_alpha: 16, target_modules: all-linear}}`, key by key. With `privacy` it is `head` in a "
-        "classification without a prompt (docs/private-learning.md).",
+        "classification without a prompt (docs/privacy.md).",
         fixed=True,
     )
     trainable_tokens: list[str] | None = key(
@@ -148,14 +148,14 @@ class TopLevelKeys(Section):
     optimizer: str = key(
         "muon",
         "`adamw`: AdamW on LoRA adapters, with the gradient sent in a few bits a weight (docs/adamw.md). `muon`: "
-        "orthogonalized sketches, also for all weights (docs/backprop.md). Or a class of yours, "
+        "orthogonalized sketches, also for all weights (docs/adamw.md). Or a class of yours, "
         "`package.module:Class`. The key implies `estimator: backprop`.",
         fixed=True,
     )
     loss: str = key(
         "likelihood",
         "What is backpropagated: the targets' `likelihood`; `policy_gradient`, the default with rewards "
-        "(docs/reward.md); `dpo` (docs/dpo.md); or a class of yours, `package.module:Class` (docs/extending.md). The "
+        "(docs/reward.md); `dpo` (docs/tasks.md); or a class of yours, `package.module:Class` (docs/extending.md). The "
         "key implies `estimator: backprop`.",
         fixed=True,
     )
@@ -185,7 +185,7 @@ class TopLevelKeys(Section):
         None,
         "`mezo` and `fzoo` need one; `zoray tune` finds it. The other methods have a default, 0.1 with `curvature`. "
         "`subspace` has 0.01 up to 20 steps and less in longer runs; with rewards, 0.02. With `muon` it "
-        "is the size of a step relative to the weights, and has a default (docs/backprop.md). With `adamw` it is "
+        "is the size of a step relative to the weights, and has a default (docs/adamw.md). With `adamw` it is "
         "torch's, and the default follows from the model's hidden size (docs/adamw.md).",
         fixed=True,
         ge=0,

@@ -20,7 +20,7 @@ PROMPT_TOKENS = 512
 
 ALL_WEIGHTS = (
     "adamw trains LoRA adapters, of rank 2 unless trainable.lora.r is higher, and needs another learning_rate than the "
-    "model's own weights do. For labels, `optimizer: muon` trains all weights (docs/backprop.md)."
+    "model's own weights do. For labels, `optimizer: muon` trains all weights (docs/adamw.md)."
 )
 
 NO_CLIPPING = "Each sample is used once, at the weights that generated it, so there is nothing to clip."
@@ -316,7 +316,7 @@ def deepspeed(value: Any, source: Source) -> Advice:
     stage = mapping(mapping(value).get("zero_optimization")).get("stage")
     if stage == 3 or (isinstance(value, str) and re.search(r"(z|zero|stage|ds)[-_]?3", value.lower())):
         return sharding(value, source)
-    return Advice(note="Each replica has all weights. The key memory shards them, if they do not fit (docs/memory.md).")
+    return Advice(note="Each replica has all weights. The key memory shards them, if they do not fit (docs/gpus.md).")
 
 
 def sharding(value: Any, source: Source) -> Advice:

@@ -161,7 +161,7 @@ _TRAINING: _Table = {
     "desirable_weight undesirable_weight kto_*": unsupported("KTO"),
     "num_ppo_epochs ppo_* kl_coef": unsupported("PPO"),
     "teacher_model_name_or_path kd_trainer": unsupported(
-        "distillation over the whole vocabulary; its key `teacher` distills on sampled tokens (docs/judges.md)"
+        "distillation over the whole vocabulary; its key `teacher` distills on sampled tokens (docs/reward.md)"
     ),
     "center_rewards_coefficient reward_model process_reward_model": unsupported("loss for reward models"),
     "diffusion": unsupported("diffusion"),

@@ -90,7 +90,7 @@ class RewardTask(PromptTask):
     reward_weights: list[float] | None = key(None, "The weight of each function in their sum. Default: 1.", fixed=True)
     judge: str | None = key(
         None,
-        "A function that compares two completions of a prompt, or ranks all of them (docs/judges.md).",
+        "A function that compares two completions of a prompt, or ranks all of them (docs/reward.md).",
         fixed=True,
     )
     tools: list[str] = key([], "Functions that the model may call, each `package.module:function`.", fixed=True)
