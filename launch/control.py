@@ -18,9 +18,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Literal, Self, Unpack
 
 from launch._program import calls
-from launch._program.records import history, stored_status
+from launch._program.records import full_status, history
 from launch.runtime._scheduled import how_to_continue
-from launch.summary import in_progress, summarize
+from launch.summary import in_progress, stored_status
 from zoray._core.runs import RunFolder
 from zoray._core.store.base import NoReply, Request
 from zoray.errors import ResourceError, RunError, ZorayError
@@ -91,7 +91,7 @@ class Run:
         if not is_starting and in_progress(self.folder):
             with suppress(RunError):  # it has just ended
                 return self._ask("/status")
-        return calls.last_status(self.folder) or stored_status(self.folder)
+        return calls.last_status(self.folder) or full_status(self.folder)
 
     def wait(self) -> Self:
         """Show the run until it ends. An interrupt stops it at its last commit, if this program has started it.
@@ -102,10 +102,10 @@ class Run:
         if calls.wait(self.folder):
             return self
         calls.watch(self.folder, self.status)
-        summary = summarize(self.folder)
-        if summary.state not in ("done", "stopped"):
+        status = stored_status(self.folder)
+        if status.state not in ("done", "stopped"):
             advice = how_to_continue(self.folder)
-            raise RunError(f"{summary.name} has failed: {summary.text}.", where=summary.path, advice=advice)
+            raise RunError(f"{status.run} has failed: {status.text}.", where=self.folder.address, advice=advice)
         return self
 
     def history(self, table: Literal["steps", "evaluations"] = "steps") -> pyarrow.Table:
@@ -278,6 +278,6 @@ class Run:
         if in_progress(self.folder):
             what = f"The coordinator of {self.folder.name} does not answer: {reason}."
             return ResourceError(what, where=self.folder.store.log_place, advice="try again in a moment")
-        summary = summarize(self.folder)
-        advice = "" if summary.state == "done" else how_to_continue(self.folder)
-        return RunError(f"{summary.name} is not in progress: {summary.text}.", where=summary.path, advice=advice)
+        status = stored_status(self.folder)
+        advice = "" if status.state == "done" else how_to_continue(self.folder)
+        return RunError(f"{status.run} is not in progress: {status.text}.", where=self.folder.address, advice=advice)

@@ -1,67 +1,40 @@
-"""What the folder of a run tells, whether or not the run is in progress: its state and its latest scores."""
+"""The status of a run that has no coordinator, as its folder tells it. It is the record that a coordinator sends."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
 
 import pydantic_core
 
-from actors.reporting.status import Progress, position, with_batch_of
+from actors.reporting.growth import with_batch_of, with_pace
+from actors.reporting.status import Progress, RunStatus
 from launch._stored_code import Outline, outline
-from zoray._core.evaluation import LOSS, Metric
 from zoray._core.pace import pace_before
 from zoray._core.runs import RunFolder, StorageError
-from zoray.errors import ZorayError
+from zoray.errors import ResourceError, RunError, ZorayError
 
+_POLL_SECONDS = 0.5
 
-@dataclass(frozen=True, slots=True)
-class Summary:
-    """A run on disk.
-
-    Attributes:
-        name, path, reference: Name and path of its folder, and what to call it in a command.
-        state: "starting", "running", or its end: "done", "stopped", "failed", "numerics", "storage". It is "lost" if
-            its job was killed, and "damaged" if its folder cannot be used as it is.
-        step, max_steps: Number of committed steps, and the run's length in steps of the first size; None if unknown.
-        loss, metric: Loss of the last step, and what it stands for.
-        held_out_loss, held_out_accuracy, held_out_step: Figures of the last evaluation.
-        text: How it ended, or what is damaged.
-        adapter_only: Whether only an adapter can be exported, because an external engine has the base model.
-        goodput: Share of the replicas' time that went into committed passes, if the run has recorded it.
-        epsilon: Privacy budget that a private run has spent.
-        done: Progress in steps of the first size, at most `max_steps`. None if the batch has never changed.
-        batch_size, passes, examples_per_second, noise_scale, useful_replicas, noise_is_lower_bound, sites: Those of
-            the last step, as in `actors.reporting.status.Progress`.
-    """
-
-    name: str
-    path: str
-    reference: str
-    state: str
-    step: int | None
-    max_steps: int | None
-    loss: float | None
-    text: str | None
-    metric: Metric = LOSS
-    held_out_loss: float | None = None
-    held_out_accuracy: float | None = None
-    adapter_only: bool = False
-    goodput: float | None = None
-    held_out_step: int | None = None
-    epsilon: float | None = None
-    done: float | None = None
-    batch_size: int = 0
-    passes: int = 0
-    examples_per_second: float = 0.0
-    noise_scale: float | None = None
-    useful_replicas: int | None = None
-    noise_is_lower_bound: bool = False
-    sites: int = 0
-
-
-def stored_position(step: int | None, done: float | None, max_steps: int | None) -> str:
-    """Say how far a run is, from the fields of its `Summary`. The length of a damaged run may be unknown."""
-    return position(step or 0, done, max_steps) if max_steps else f"{step}/?"
+_LISTED = (
+    "step",
+    "loss",
+    "metric",
+    "goodput",
+    "epsilon",
+    "done",
+    "batch_size",
+    "passes",
+    "examples_per_second",
+    "noise_scale",
+    "useful_replicas",
+    "noise_is_lower_bound",
+    "sites",
+)
+"""The fields of `Progress` in the JSON of a stored run."""
 
 
 def in_progress(folder: RunFolder) -> bool:
@@ -69,8 +42,16 @@ def in_progress(folder: RunFolder) -> bool:
     return folder.store.in_progress()
 
 
-def summarize(folder: RunFolder, known: Outline | None = None) -> Summary:
-    """Return the state of a run. Unless the run is in progress, its ledger is checked too.
+def follow(folder: RunFolder, ask: Callable[[], RunStatus], show: Callable[[RunStatus], None]) -> None:
+    """Ask for a run's status and show it, twice a second, until the run is no longer in progress."""
+    while in_progress(folder):
+        with suppress(ResourceError, RunError):  # its coordinator is busy, or has just ended
+            show(ask())
+        time.sleep(_POLL_SECONDS)
+
+
+def stored_status(folder: RunFolder, known: Outline | None = None) -> RunStatus:
+    """Return a run's status without its curve and evaluations. Unless it is in progress, its ledger is checked too.
 
     Args:
         known: The run's outline, if its config.yaml must not be loaded: that can import code.
@@ -79,9 +60,6 @@ def summarize(folder: RunFolder, known: Outline | None = None) -> Summary:
     alive = in_progress(folder)
     state = stored.get("state", "starting")
     text = stored.get("text")
-    max_steps = None
-    metric = LOSS
-    adapter_only = False
     if state in ("starting", "running") and not alive:
         state = "lost"
         text = "its job was killed"
@@ -91,45 +69,38 @@ def summarize(folder: RunFolder, known: Outline | None = None) -> Summary:
     last = folder.last("steps") or {}
     step = last.get("step", -1) + 1
     done = None if last.get("progress", step) == step else last["progress"]
+    progress = Progress(
+        step, 0, loss=last.get("loss"), goodput=last.get("goodput"), epsilon=last.get("epsilon"), done=done
+    )
     try:
-        max_steps, metric, adapter_only = known or outline(folder)
+        max_steps, metric, _ = known or outline(folder)
+        progress = replace(progress, max_steps=max_steps, metric=metric, done=done and min(done, float(max_steps)))
         if not alive and folder.store.has_ledger():
-            with folder.store.open_ledger(quick=True) as ledger:
-                step = ledger.next_step
-                pace = pace_before(ledger)
-            done = pace.progress if pace else None
+            with folder.store.open_ledger(quick=True) as ledger:  # the table may lack its last rows
+                progress = with_pace(replace(progress, step=ledger.next_step), pace_before(ledger))
     except StorageError:
         raise  # an outage says nothing about the run
     except ZorayError as error:
         state = "damaged"
         text = error.what.rstrip(".") + (f" ({error.where})" if error.where else "")
+    progress = replace(with_batch_of(progress, last), activity=state, hides_times=True)
+    return RunStatus(folder.name, state, target=0, replicas=(), progress=progress, faults={}, text=text)
+
+
+def as_listed(folder: RunFolder, status: RunStatus, known: Outline | None = None) -> dict[str, Any]:
+    """Return a stored run's status with the flat keys that `zoray list --json` and `zoray status --json` print."""
     evaluation = folder.last("evaluations") or {}
-    batch = with_batch_of(Progress(step, max_steps or 0), last)
-    return Summary(
-        name=folder.name,
-        path=folder.address,
-        reference=folder.reference,
-        state=state,
-        step=step,
-        max_steps=max_steps,
-        loss=last.get("loss"),
-        text=text,
-        metric=metric,
-        held_out_loss=evaluation.get("loss"),
-        held_out_accuracy=evaluation.get("accuracy"),
-        held_out_step=evaluation.get("step"),
-        adapter_only=adapter_only,
-        goodput=last.get("goodput"),
-        epsilon=last.get("epsilon"),
-        done=min(done, float(max_steps)) if done and max_steps else done,
-        batch_size=batch.batch_size,
-        passes=batch.passes,
-        examples_per_second=batch.examples_per_second,
-        noise_scale=batch.noise_scale,
-        useful_replicas=batch.useful_replicas,
-        noise_is_lower_bound=batch.noise_is_lower_bound,
-        sites=batch.sites,
-    )
+    return {
+        "name": status.run,
+        "path": folder.address,
+        "reference": folder.reference,
+        "state": status.state,
+        "text": status.text,
+        "max_steps": status.progress.max_steps or None,
+        **{name: getattr(status.progress, name) for name in _LISTED},
+        **{f"held_out_{name}": evaluation.get(name) for name in ("step", "loss", "accuracy")},
+        "adapter_only": bool(status.progress.max_steps) and (known or outline(folder)).adapter_only,
+    }
 
 
 def to_json(value: object) -> str:

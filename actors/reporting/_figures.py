@@ -12,14 +12,10 @@ from statistics import fmean, median_low
 
 import numpy as np
 
-from actors.reporting._forecast import steps_ahead
-from actors.reporting.status import Points, Progress, Split
-from zoray._core.ledger.commits import Pace
+from actors.reporting.growth import steps_ahead
+from actors.reporting.status import RECENT, Points, Progress, Split
 from zoray._core.protocol.messages import StepRecord
 from zoray._core.rollouts.statistics import CompletionSums, step_columns
-
-RECENT = 50
-"""Number of steps over which times are averaged."""
 
 _STALL_FACTOR = 5.0
 """Multiple of the median time above which a step has waited for something, such as a new replica."""
@@ -108,15 +104,6 @@ class Figures(ABC):
         """Return what is wrong with the recent steps. The journal says each text once."""
         return []
 
-    def notes(self) -> list[str]:
-        """Return new lines for the log."""
-        return []
-
-
-def pace_of(record: StepRecord) -> Pace | None:
-    """Return the pace of a step's commit, or None while the batch has never changed."""
-    return record.update.commit.pace if record.update else None
-
 
 class Speed(Figures):
     """The time left, and the goodput: the share of the replicas' time that went into committed passes.
@@ -189,12 +176,12 @@ class Speed(Figures):
 def _times_ahead(record: StepRecord, progress: Progress, seconds: float) -> list[tuple[int, float]]:
     """Return the steps after one that took `seconds`, as pairs of their number and the time of each."""
     pacing = record.pacing
-    if pacing is None:
+    if pacing is None or record.update is None:
         return [(progress.max_steps - record.step - 1, seconds)]
     data_sets = max(1, len(record.passes))
     workers = max(1, record.processes // data_sets)
     rounds = max(1, math.ceil(progress.passes / data_sets / workers))
-    stretches = steps_ahead(pacing, record.step + 1, pace_of(record), progress)
+    stretches = steps_ahead(pacing, record.step + 1, record.update.commit.pace, progress)
     return [(stretch.steps, seconds * math.ceil(stretch.passes / workers) / rounds) for stretch in stretches]
 
 

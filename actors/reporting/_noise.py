@@ -1,4 +1,4 @@
-"""The noise scale that a run reports, and the number of replicas that it can use.
+"""Estimates the noise scale that a run reports, and the number of replicas that it can use.
 
 It only informs the user. The gain of a step rests on a running mean of its own, which is in the ledger
 (`zoray._core.pace`).
@@ -9,13 +9,11 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
 from statistics import fmean
 from typing import NamedTuple
 
-from actors.reporting._figures import RECENT, Figures
-from actors.reporting.status import Progress, Split
-from zoray._core.protocol.messages import StepRecord
+from actors.reporting.status import RECENT
+from zoray._core.schema.rules import StepShape
 
 _LEAST_STEPS = 5
 _LEAST_WEIGHT = 10
@@ -56,53 +54,44 @@ def estimate(samples: Sequence[Sample]) -> NoiseScale | None:
     return NoiseScale((1 - highest) / highest, is_lower_bound=True)
 
 
-class Noise(Figures):
-    """The noise scale of the recent steps that have two passes or more."""
+class NoiseWindow:
+    """The samples of the recent steps that have two passes or more. It begins with these rows of the table of steps."""
 
-    def __init__(self) -> None:
+    def __init__(self, rows: Iterable[Mapping[str, float]] = ()) -> None:
         self._samples: deque[Sample] = deque(maxlen=RECENT)
-
-    def rewind(self, rows: Iterable[Mapping[str, float]]) -> None:
-        """Go on from the last rows of the table of steps."""
-        self._samples.clear()
         for row in rows:
-            self._add_sample(row)
+            self.add(row)
 
-    def add(self, record: StepRecord, split: Split, row: dict[str, float], progress: Progress) -> Progress:
-        """Add the step's share of signal, and the noise scale if it is known."""
-        if record.pacing is None or record.update is None:
-            return progress
-        row["signal_share"] = record.update.signal_share
-        self._add_sample(row)
-        first = record.pacing.first
-        scale = self._scale(first.least_noise_scale(progress.trainable), len(record.passes))
-        replicas = scale.passes / processes_per_replica(record) if scale else 0.0
-        if scale is None or (scale.is_lower_bound and replicas < 2):  # "at least 1" says nothing
-            return replace(progress, noise_scale=None, useful_replicas=None, noise_is_lower_bound=False)
-        examples = max(1.0, _two_digits(scale.passes * first.examples * first.pass_width / first.size))
-        useful = max(1, int(_two_digits(replicas)) if scale.is_lower_bound else round(_two_digits(replicas)))
-        row |= {"noise_scale": examples, "useful_replicas": useful, "noise_is_lower_bound": scale.is_lower_bound}
-        return replace(
-            progress, noise_scale=examples, useful_replicas=useful, noise_is_lower_bound=scale.is_lower_bound
-        )
-
-    def _add_sample(self, row: Mapping[str, float]) -> None:
+    def add(self, row: Mapping[str, float]) -> None:
+        """Add a step, by its row."""
         share = row.get("signal_share", math.nan)
         weight = int(row.get("passes", 0)) - 1
         if math.isfinite(share) and weight > 0:
             self._samples.append(Sample(min(1.0, max(share, -1 / weight)), weight))
 
-    def _scale(self, least: float, data_sets: int) -> NoiseScale | None:
-        """Return the noise scale in passes of one data set. A plan that knows a `least` one measures none."""
-        if least and self._samples:
-            return NoiseScale(least, is_lower_bound=True)
-        scale = estimate(self._samples)
-        return scale._replace(passes=scale.passes / max(1, data_sets)) if scale else None
+    def columns(self, first: StepShape, trainable: int, data_sets: int, shards: float) -> dict[str, float]:
+        """Return the noise scale of one data set, in examples and in replicas, or nothing while it is not known.
 
-
-def processes_per_replica(record: StepRecord) -> float:
-    """Return the number of passes that a replica runs at a time: one in each of its shards."""
-    return record.processes / record.replicas if record.replicas else 1.0
+        Args:
+            first: Shape of the run's first step.
+            trainable: Number of the trained weights.
+            shards: Number of passes that a replica runs at a time.
+        """
+        least = first.least_noise_scale(trainable)
+        if least and self._samples:  # a plan that knows a least noise scale measures none
+            scale = NoiseScale(least, is_lower_bound=True)
+        elif measured := estimate(self._samples):
+            scale = measured._replace(passes=measured.passes / max(1, data_sets))
+        else:
+            return {}
+        if scale.is_lower_bound and scale.passes / shards < 2:  # "at least 1" says nothing
+            return {}
+        replicas = _two_digits(scale.passes / shards)
+        return {
+            "noise_scale": max(1.0, _two_digits(scale.passes * first.examples * first.pass_width / first.size)),
+            "useful_replicas": max(1, int(replicas) if scale.is_lower_bound else round(replicas)),
+            "noise_is_lower_bound": scale.is_lower_bound,
+        }
 
 
 def _two_digits(value: float) -> float:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, replace
 from statistics import median_low
 
-from actors.reporting._forecast import Stretch, steps_ahead
+from actors.reporting.growth import Stretch, steps_ahead
 from actors.reporting.status import Progress, ReplicaStatus, RunStatus
 from zoray._core.protocol.membership import Membership
 from zoray._core.protocol.messages import Finish, Kind, replica_guest

@@ -6,18 +6,16 @@ import math
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, fields, replace
+from dataclasses import asdict, replace
 from typing import Any
 
 import numpy as np
 
-from actors.reporting._batch import Batch
-from actors.reporting._figures import RECENT, Completions, Curve, Figures, Speed
-from actors.reporting._noise import Noise
-from actors.reporting._price import Price
+from actors.reporting._figures import Completions, Curve, Figures, Speed
 from actors.reporting._privacy import Budget
 from actors.reporting.exporter import Exporter
-from actors.reporting.status import Progress, Split, with_batch_of
+from actors.reporting.growth import Growth, with_batch_of, with_pace
+from actors.reporting.status import RECENT, Progress, Split, evaluation_of
 from actors.reporting.trackers import Trackers
 from actors.storage.run_log import file_logger
 from zoray._core.evaluation import LOSS, CompletionReport, Evaluation, Metric
@@ -67,11 +65,8 @@ class Journal:
         self._trackers = trackers
         self._curve = Curve()
         self._speed = Speed()
-        self._batch = Batch()
-        self._noise = Noise()
-        self._price = Price()
-        measured: list[Figures] = [Budget(folder)] if private else [Completions(functions), self._noise, self._speed]
-        self._figures = [self._batch, *measured, self._price]
+        self._growth = Growth(measures_noise=not private)
+        self._figures: list[Figures] = [Budget(folder)] if private else [Completions(functions), self._speed]
         self._samples: dict[str, str] = {}
         self._is_takeover = False
         self._eval_digest = ""
@@ -114,7 +109,7 @@ class Journal:
         for row in self.folder.rows("evaluations"):
             is_comparable = row.get("data", eval_digest) == eval_digest
             if is_comparable:
-                self._evaluated(Evaluation(*(row[field.name] for field in fields(Evaluation))))
+                self._evaluated(evaluation_of(row))
         if eval_digest and not is_comparable:
             self.warn(
                 "the held-out data (task.eval, max_eval_samples) or the function that scores them have changed: "
@@ -131,9 +126,8 @@ class Journal:
         last = recent[-1] if recent else {}
         pace = None if self.ledger is None else pace_before(self.ledger, step)  # the table may lack its last rows
         progress = replace(with_batch_of(self.progress, last), step=step, curve=self._curve.points)
-        self.progress = self._batch.rewind(step, pace, progress)
-        self._noise.rewind(recent)
-        self._price.rewind(pace)
+        self.progress = with_pace(progress, pace)
+        self._growth.rewind(step, pace, recent)
         self._speed.rewind(last)
         self.exporter.begin(step)
         self.exporter.advanced(self.progress)
@@ -258,10 +252,13 @@ class Journal:
         self._count_bytes()
         self._warn_of_update(record.step, update)
         row = self._step_row(record, update, split)
+        self.progress = self._growth.add(record, row, self.progress)
+        lines, warnings = self._growth.remarks(record, self.progress)
+        for text in lines:
+            self.say(text)
+        self.warn(*warnings)
         for figures in self._figures:
             self.progress = figures.add(record, split, row, self.progress)
-            for text in figures.notes():
-                self.say(text)
             self.warn(*figures.warnings())
         if self._speed.next_step_seconds is not None:
             self.exporter.expects_step(self._speed.next_step_seconds)

@@ -1,17 +1,18 @@
-"""What a run tells other processes of itself. Reading it needs neither torch nor Ray."""
+"""The status of a run, as its coordinator or its folder tells it. Reading it needs neither torch nor Ray."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields
+from typing import Any
 
 from zoray._core.evaluation import LOSS, Evaluation, Metric
 
 Points = tuple[tuple[float, float], ...]
 
-_COUNTLESS = 2000
-"""Number of useful replicas from which on no number is given. With SPSA it is often near a million."""
+RECENT = 50
+"""Number of steps over which times and the noise scale are averaged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +30,7 @@ class Progress:
     """Where a run is.
 
     Attributes:
-        step, max_steps: Number of committed steps, and the run's length in steps of the first size.
+        step, max_steps: Number of committed steps, and the run's length in steps of the first size (0 if unknown).
         activity: What the run is doing, in words: "loading the model", "evaluating 5/13 batches", "training", ...
         loss, metric: Loss of the last step, or None before the first, and what it stands for.
         answers: Mean reward and latest completion of the best and of the worst direction.
@@ -135,13 +136,14 @@ class ReplicaStatus:
 
 @dataclass(frozen=True, slots=True)
 class RunStatus:
-    """A run in progress.
+    """A run, in progress or stored. A stored one has no replicas.
 
     Attributes:
-        state: "starting", "running", "stopping", or the reason of its end.
+        state: "starting", "running", "stopping", or its end: "done", "stopped", "failed", "numerics", "storage". A
+            stored run is "lost" if its job was killed, and "damaged" if its folder cannot be used as it is.
         target, replicas: Number of replicas that it should have, and those that are starting, active or leaving.
         faults: Counters by kind.
-        text: How it ended, or None while it goes on.
+        text: How it ended or what is damaged, or None while it goes on.
         checks: Number of passes that were repeated to check their slopes.
         grow: What the batch follows: "replicas", "noise", or None if only its schedule.
         lead: Name of the guest that has taken the run over, or empty.
@@ -163,6 +165,11 @@ class RunStatus:
         """Return the number of each guest's replicas. `target` includes them."""
         return dict(Counter(replica.guest for replica in self.replicas if replica.guest))
 
+    @property
+    def own_replicas(self) -> int:
+        """Return the number of starting or active replicas in the run's own cluster, so without those of guests."""
+        return self.progress.replicas - sum(self.guests.values())
+
     def count(self, state: str) -> int:
         """Return the number of replicas in a state: "starting", "active" or "leaving"."""
         return sum(replica.state == state for replica in self.replicas)
@@ -180,35 +187,20 @@ def describe_replicas(target: int, active: int, starting: int, refused: bool = F
 
 
 def position(step: int, done: float | None, max_steps: int) -> str:
-    """Say how far a run is: "12/100", or "12 (43%)" once its batch has changed. `done` is as in `Progress`."""
+    """Say how far a run is: "12/100", or "12 (43%)" once its batch has changed. The arguments are as in `Progress`."""
+    if not max_steps:
+        return f"{step}/?"
     if done is None:
         return f"{step}/{max_steps}"
     return f"{step} ({min(100, int(100 * done / max_steps))}%)"
 
 
-def with_batch_of(progress: Progress, row: Mapping[str, float]) -> Progress:
-    """Return the progress with the batch and the noise scale that a row of the table of steps has, if any."""
-    replicas = row.get("useful_replicas")
-    return replace(
-        progress,
-        batch_size=int(row.get("batch_size", 0)),
-        passes=int(row.get("passes", 0)),
-        examples_per_second=row.get("examples_per_second", 0.0),
-        noise_scale=row.get("noise_scale"),
-        useful_replicas=None if replicas is None else int(replicas),
-        noise_is_lower_bound=bool(row.get("noise_is_lower_bound")),
-        sites=int(row.get("sites", 0)),
-    )
+def counted(number: int, noun: str) -> str:
+    """Return a number with its noun: "1 pass", "1,024 passes"."""
+    plural = "es" if noun.endswith("s") else "s"
+    return f"1 {noun}" if number == 1 else f"{number:,} {noun}{plural}"
 
 
-def describe_noise(progress: Progress) -> str:
-    """Say how many replicas a run can use, by its noise scale. The text is empty while that is not known."""
-    replicas = progress.useful_replicas
-    if replicas is None or progress.noise_scale is None:
-        return ""
-    if replicas >= _COUNTLESS:
-        return f"this run can use thousands of replicas{progress.scope}, if its batch grows with them"
-    about = "at least" if progress.noise_is_lower_bound else "about"
-    noun = "replica" if replicas == 1 else "replicas"
-    scale = f"its noise scale is {about} {progress.noise_scale:,.0f} examples"
-    return f"this run can use {about} {replicas:,} {noun}{progress.scope}: {scale}"
+def evaluation_of(row: Mapping[str, Any]) -> Evaluation:
+    """Return the evaluation in a row of the table of evaluations."""
+    return Evaluation(*(row[part.name] for part in fields(Evaluation)))

@@ -16,10 +16,10 @@ from launch._joining.terms import Accepted, Offer, accept, for_takeover, guest_n
 from launch._stored_code import Outline
 from launch.runtime._signals import STOPPED, on_signal
 from launch.runtime.cluster import connect, importing_ahead
-from launch.summary import summarize
+from launch.summary import stored_status
 from launch.terminal.console import plain_console
 from launch.terminal.display import Display
-from launch.watching.status import show_summary
+from launch.watching.status import show_end
 from zoray._core.files import StoreError, is_uri, list_files
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig
@@ -168,8 +168,9 @@ def _stay(folder: RunFolder, accepted: Accepted, offer: Offer, lead_config: Call
 
 
 def _show_end(folder: RunFolder) -> None:
-    summary = summarize(folder, Outline.of(folder.config()))
-    if summary.state not in ("done", "stopped"):
+    known = Outline.of(folder.config())
+    status = stored_status(folder, known)
+    if status.state not in ("done", "stopped"):
         advice = f"`zoray status {folder.reference}` says more"
-        raise RunError(f"The run has failed: {printable(str(summary.text))}", where=summary.path, advice=advice)
-    show_summary(summary, folder=folder)
+        raise RunError(f"The run has failed: {printable(str(status.text))}", where=folder.address, advice=advice)
+    show_end(folder, status, known=known)

@@ -13,7 +13,7 @@ from launch._policy.uploads import local_matches
 from zoray._core.files import local_paths
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import Paths, listed
-from zoray._core.schema.sites import NAME_ADVICE, SITE_LABEL, SiteConfig, is_site_name
+from zoray._core.schema.sites import NAME_ADVICE, SITE_LABEL, SiteConfig, guest_sites, is_site_name
 from zoray.errors import ConfigError
 
 _MOUNT = "/site"
@@ -29,7 +29,8 @@ class SitePolicy(DataPolicy):
     @property
     def _sites(self) -> dict[str, SiteConfig]:
         """Return the sites in the run's own cluster. Guests see to their data themselves."""
-        return {name: site for name, site in (self.config.sites or {}).items() if not site.is_guest}
+        sites = self.config.sites or {}
+        return {name: sites[name] for name in sorted(sites.keys() - guest_sites(sites))}
 
     def data_sets(self) -> list[tuple[Paths, bool]]:
         return []

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -11,11 +10,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from actors.reporting.status import RunStatus
-from launch._program.records import stored_status
+from launch._program.records import full_status
 from launch._stored_code import stored_keys
-from launch.summary import in_progress
+from launch.summary import follow
 from zoray._core.runs import RunFolder
-from zoray.errors import ConfigError, ResourceError, RunError, ZorayError
+from zoray.errors import ConfigError, RunError, ZorayError
 
 if TYPE_CHECKING:
     # These are imported late: every command that looks at a run imports this module.
@@ -67,11 +66,8 @@ def watch(folder: RunFolder, status: Callable[[], RunStatus]) -> None:
     from launch._program.screen import open_screen
 
     with open_screen() as screen:
-        while in_progress(folder):
-            with suppress(ResourceError, RunError):  # it is busy, or has just ended
-                screen.show(status())
-            time.sleep(_WATCH_INTERVAL)
-        screen.show(stored_status(folder))
+        follow(folder, status, screen.show)
+        screen.show(full_status(folder))
 
 
 def wait_for_coordinator(folder: RunFolder) -> None:
@@ -101,7 +97,7 @@ def last_status(folder: RunFolder) -> RunStatus | None:
     if job is None:
         return None
     if job.is_alive and job.status is None:
-        status = stored_status(folder)
+        status = full_status(folder)
         return replace(status, state="starting", text=None, progress=replace(status.progress, activity="starting"))
     if not folder.store.exists():
         _keys_of(folder)
@@ -190,4 +186,4 @@ def _show_end(job: Child, screen: Screen) -> None:
     if job.address and job.status and not job.is_alive:
         with suppress(ZorayError):  # the job's own error says more
             if (folder := RunFolder(job.address)).store.has_ledger():
-                screen.show(stored_status(folder))
+                screen.show(full_status(folder))

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import math
-from dataclasses import fields
-from statistics import fmean
+from dataclasses import replace
 from typing import Any
 
-from actors.reporting.status import Points, Progress, RunStatus, with_batch_of
+from actors.reporting.status import RunStatus, evaluation_of
 from launch._stored_code import outline
-from launch.summary import summarize
-from zoray._core.evaluation import Evaluation, comparable_rows
+from launch.summary import stored_status
+from zoray._core.evaluation import comparable_rows
 from zoray._core.runs import RunFolder, Table
 from zoray.errors import ConfigError
-
-_CURVE_POINTS = 200
 
 
 def history(folder: RunFolder, table: Table) -> Any:
@@ -32,34 +29,13 @@ def history(folder: RunFolder, table: Table) -> Any:
     return pa.table(columns)
 
 
-def stored_status(folder: RunFolder) -> RunStatus:
-    """Return the status of a run that has no coordinator."""
-    summary = summarize(folder)
-    evaluations = [
-        Evaluation(*(row[field.name] for field in fields(Evaluation)))
-        for row in comparable_rows(folder.rows("evaluations"))
-    ]
-    progress = Progress(
-        step=summary.step or 0,
-        max_steps=summary.max_steps or 0,
-        activity=summary.state,
-        loss=summary.loss,
-        metric=summary.metric,
-        first=evaluations[0] if evaluations else None,
-        last=evaluations[-1] if evaluations else None,
-        curve=_curve(folder),
-        goodput=summary.goodput,
-        epsilon=summary.epsilon,
-        hides_times=True,
-        done=summary.done,
-    )
-    progress = with_batch_of(progress, folder.last("steps") or {})
-    return RunStatus(summary.name, summary.state, 0, (), progress, {}, summary.text)
+def full_status(folder: RunFolder) -> RunStatus:
+    """Return the status of a run that has no coordinator, with its curve and evaluations. It reads whole tables."""
+    from actors.reporting._figures import Curve
 
-
-def _curve(folder: RunFolder) -> Points:
-    losses = {row["step"]: row["loss"] for row in folder.scan("steps") if math.isfinite(row.get("loss", math.nan))}
-    steps = sorted(losses)
-    size = math.ceil(len(steps) / _CURVE_POINTS) or 1
-    groups = (steps[start : start + size] for start in range(0, len(steps), size))
-    return tuple((fmean(group), fmean(losses[step] for step in group)) for group in groups)
+    status = stored_status(folder)
+    curve = Curve.of((int(row["step"]), row.get("loss", math.nan)) for row in folder.scan("steps"))
+    progress = replace(status.progress, curve=curve.points)
+    if rows := comparable_rows(folder.rows("evaluations")):
+        progress = replace(progress, first=evaluation_of(rows[0]), last=evaluation_of(rows[-1]))
+    return replace(status, progress=progress)

@@ -91,27 +91,16 @@ def render(
     site: Annotated[str | None, typer.Option(help="With --guest: the site's file, on the storage claim.")] = None,
 ) -> None:
     """Print a run as Kubernetes objects, by default a RayJob for KubeRay. Pipe them into `kubectl apply -f -`."""
-    from zoray.errors import ConfigError
+    from launch.kubernetes._guest import join_options, render_guest
 
-    of_guest = [f"--{name}={value}" for name, value in (("pin", pin), ("site", site)) if value] + ["--no-lead"] * (
-        not lead
-    )
-    of_lead = queue or plain or max_replicas or pods_per_replica > 1 or not (auth and network_policy)
-    if guest is None and of_guest:
-        raise ConfigError(
-            f"{of_guest[0].partition('=')[0]} is for a guest.", advice="add --guest NAME, or leave it out"
-        )
-    if guest is not None and of_lead:
-        what = "A guest's pods form no cluster, so they take no option of a RayJob or of --plain."
-        raise ConfigError(what, where="--guest", advice="leave those out")
+    has_cluster_options = bool(queue or plain or max_replicas or pods_per_replica > 1 or not (auth and network_policy))
+    options = join_options(guest, pin, site, lead, has_cluster_options)
     if guest is not None:
-        from launch.kubernetes._guest import render_guest
-
         render_guest(
             config,
             overrides or [],
             name=guest,
-            options=of_guest,
+            options=options,
             image=image,
             namespace=namespace,
             claim=storage_claim,

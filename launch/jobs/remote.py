@@ -11,7 +11,6 @@ from actors.reporting.status import position
 from launch._status import show_starting, show_status
 from launch.jobs._live_status import fetch
 from launch.jobs.job_client import ENDED, Job, JobServer
-from launch.summary import stored_position
 from zoray.errors import ResourceError
 
 _JOB_STATES = {"starting": "running", "done": "succeeded", "numerics": "failed", "storage": "failed"}
@@ -117,7 +116,7 @@ def _stored_runs(server: JobServer, output_dir: str) -> dict[str, dict[str, str]
     rows = {}
     # Libraries may print warnings before and after the line of JSON.
     for run in json.loads(next(line for line in output.splitlines() if line.startswith(("[{", "[]")))):
-        steps = f"step {stored_position(run['step'], run.get('done'), run['max_steps'])}"
+        steps = f"step {position(run['step'] or 0, run.get('done'), run['max_steps'] or 0)}"
         text = f"{steps}  {run['text']}" if run["text"] else steps
         rows[run["name"]] = {"name": run["name"], "state": _JOB_STATES.get(run["state"], run["state"]), "text": text}
     return rows

@@ -25,6 +25,24 @@ _PLACEMENT = ("replicas", "threads_per_replica", "gpus_per_replica", "memory")
 _GIB_PER_PROCESS = 16
 
 
+def join_options(name: str | None, pin: str | None, site: str | None, lead: bool, for_cluster: bool) -> list[str]:
+    """Return the options of `zoray render` that go on to `zoray join`, or raise a `ConfigError` if they do not fit.
+
+    Args:
+        name: Value of `--guest`.
+        for_cluster: Whether the command also has an option of a RayJob or of `--plain`.
+    """
+    options = [f"--{option}={value}" for option, value in (("pin", pin), ("site", site)) if value]
+    if not lead:
+        options.append("--no-lead")
+    if name is None and options:
+        raise ConfigError(f"{options[0].partition('=')[0]} is for a guest.", advice="add --guest NAME, or leave it out")
+    if name is not None and for_cluster:
+        what = "A guest's pods form no cluster, so they take no option of a RayJob or of --plain."
+        raise ConfigError(what, where="--guest", advice="leave those out")
+    return options
+
+
 def render_guest(
     run: str,
     overrides: Sequence[str],

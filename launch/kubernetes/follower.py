@@ -75,8 +75,7 @@ class PodFollower:
         with suppress(ZorayError):  # the run is starting or ending
             run = Run(os.path.join(self._config.output_dir, self._config.run_name or ""))
             # Kubernetes chooses which pods go. Until their replicas have left, a lower target might end other ones.
-            status = run.status()
-            if status.progress.replicas - sum(status.guests.values()) <= target:
+            if run.status().own_replicas <= target:
                 run.scale(target)
                 self._target = target
 

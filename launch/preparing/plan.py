@@ -16,12 +16,11 @@ from rich.table import Table
 
 from launch._policy import policy_of
 from launch.terminal.console import size
+from launch.watching.growth import describe_plan, planned_steps
 from zoray._core.config.load import RunFile
 from zoray._core.config.yaml12 import in_yaml
 from zoray._core.memory_plan import Needs, Shapes, ledger_bytes, needs, shapes_of
-from zoray._core.pace import Pacing
 from zoray._core.schema import RunConfig
-from zoray._core.schema.rules import StepShape
 from zoray.errors import ConfigError, ResourceError
 
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([KMGT]?)(i?)B?", re.IGNORECASE)
@@ -80,13 +79,14 @@ def plan(
     changes = [] if machines else list(_changes_that_fit(config, shapes, machine))
     data_facts, data_lines = policy_of(config).plan_report()
     if as_json:
+        least, most = planned_steps(config)
         facts = {
             "model": config.model,
             "process": asdict(need),
             "processes_per_replica": config.memory.shards,
             "machine": asdict(machine),
             "ledger_bytes": ledger_bytes(config, shapes),
-            "steps": {"least": _least_steps(config), "most": _steps(config, longest=True)},
+            "steps": {"least": least, "most": most},
             "passes": len(config.passes),
             "grow": config.grow,
             "machines_per_replica": machines,
@@ -172,46 +172,9 @@ def _print(config: RunConfig, shapes: Shapes, need: Needs, machine: Machine, rep
     machines = machine.needed(config, need)
     if machines and not replicas:
         console.print(f"A replica spreads over {machines} such machines, which need a fast network.")
-    for line in _batch_lines(config):
+    for line in describe_plan(config):
         console.print(line, markup=False)
     ledger = ledger_bytes(config, shapes)
-    most = _steps(config, longest=True)
-    when = "at the end" if _least_steps(config) == most else "at most"
+    least, most = planned_steps(config)
+    when = "at the end" if least == most else "at most"
     console.print(f"The ledger grows by {size(ledger // most)} a step, to {size(ledger)} {when}.", markup=False)
-
-
-def _steps(config: RunConfig, longest: bool) -> int:
-    return sum(span.steps for span in config.spans(longest))
-
-
-def _least_steps(config: RunConfig) -> int | None:
-    """Return the number of steps that the run has at least, or None if growth decides."""
-    return None if config.grow else _steps(config, longest=False)
-
-
-def _batch_lines(config: RunConfig) -> Iterator[str]:
-    """Yield sentences on the passes of a step, which limit the replicas that can work, and on how they change."""
-    plan = config.plan
-    for key, sizes in config.scheduled_keys.items():
-        entries = (f"{value} from step {step} ({_passes(plan.resized(value))})" for step, value in sizes.items())
-        yield f"{key} is {', '.join(entries)}."
-    if config.grow:
-        follows = "the replicas at work" if config.grow == "replicas" else "the gradient's noise"
-        limit = "max_batch_size would limit them"
-        if config.max_batch_size is not None:
-            largest = max(plan.size, Pacing.of(config).largest_size)
-            limit = f"max_batch_size allows {_passes(plan.resized(largest))}"
-        yield f"The first batch has {_passes(plan)}. Their number follows {follows}; {limit}."
-    elif config.later_sizes:
-        counts = dict.fromkeys(_steps(config, longest) for longest in (False, True))
-        yield f"So the run has {' to '.join(map(str, counts))} steps, for a max_steps of {config.max_steps}."
-    elif config.can_grow:
-        yield f"A step has {_passes(plan)}, whatever the machines. With grow=replicas, each replica gets one or more."
-    if config.grow or config.later_sizes:
-        length = "reads the same examples" if config.counts_examples else "ends when it has made the same progress"
-        yield f"A pass keeps its size, and so its memory. With another batch, the run {length}."
-
-
-def _passes(step: StepShape) -> str:
-    count = len(step.passes)
-    return "1 pass" if count == 1 else f"{count} passes"

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 from rich.console import Console
 from rich.text import Text
 
+from actors.reporting.status import counted
 from launch.runtime._preflight import check_prompt
 from launch.terminal.console import plain_console
 from zoray._core.config.load import RunFile
@@ -295,17 +296,13 @@ def _row_counts(read: int, others: Iterator[Row], examples: int) -> Iterator[str
             timed_out = True
             break
     if not has_others:
-        yield f"{_plural(total, 'row')}, {_plural(examples, 'example')}"
+        yield f"{counted(total, 'row')}, {counted(examples, 'example')}"
         return
     if timed_out:
         yield f"more than {total:,} rows" if total else "a long document"
     else:
-        yield _plural(total, "row")
+        yield counted(total, "row")
     yield f"the rest is about the first {examples:,} examples"
-
-
-def _plural(count: int, noun: str) -> str:
-    return f"1 {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
 def _printable(text: str) -> str:

@@ -5,11 +5,10 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import fields
 from itertools import islice
 from statistics import fmean, stdev
-from typing import Any
 
+from actors.reporting.status import evaluation_of
 from launch.terminal._best_step import better_than_last
 from zoray._core.evaluation import LOSS, Evaluation, Metric, comparable_rows
 from zoray._core.runs import RunFolder
@@ -18,7 +17,7 @@ from zoray._core.runs import RunFolder
 def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
     """Say what training has achieved up to a step: the held-out scores after and before."""
     rows = list(folder.rows("evaluations"))
-    evaluations = {int(row["step"]): _evaluation(row) for row in comparable_rows(rows)}
+    evaluations = {int(row["step"]): evaluation_of(row) for row in comparable_rows(rows)}
     if not evaluations:
         return _training_loss(folder, metric)
     first = evaluations[min(evaluations)]
@@ -37,7 +36,7 @@ def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
                 text = f"held-out {name} {new_score:{form}} {when}, {old_score:{form}} {earlier}"
                 lines.insert(0, f"{text}, on {last.count} examples")
     for site, row in rows[-1].get("sites", {}).items():
-        lines.append(f"  at site {site}: {_evaluation(row).text(metric)}, on {row['count']} examples")
+        lines.append(f"  at site {site}: {evaluation_of(row).text(metric)}, on {row['count']} examples")
     if (best := better_than_last(folder, step)) is not None:
         lines.append(f"the best evaluated step is {best}, with held-out {metric.text(evaluations[best].loss)}")
     elif len(evaluations) > 2 and last.loss <= first.loss:
@@ -49,10 +48,6 @@ def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
     if max(evaluations) < step:
         lines.append(f"not evaluated after {step} steps: `zoray eval {folder.reference}` does it")
     return lines
-
-
-def _evaluation(row: dict[str, Any]) -> Evaluation:
-    return Evaluation(*(row[field.name] for field in fields(Evaluation)))
 
 
 def _change(first: Evaluation, last: Evaluation, metric: Metric) -> str:

@@ -9,7 +9,8 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from actors.reporting.status import Progress, RunStatus, describe_noise, describe_replicas, position
+from actors.reporting.growth import batch_facts, describe_growth, describe_speed
+from actors.reporting.status import Progress, RunStatus, describe_replicas, position
 from launch.terminal.console import clock, size
 from zoray._core.rollouts.statistics import by_function
 
@@ -44,7 +45,7 @@ def line(progress: Progress) -> str:
     speed = "" if progress.hides_times else f"  {progress.split.total:.3g} s per step"
     if progress.done is not None:  # the time of a step alone would not show what more replicas have gained
         details += f"  batch {progress.batch_size}"
-        speed += f"  {_rounded(progress.examples_per_second)} examples/s" if progress.examples_per_second else ""
+        speed += describe_speed(progress, "  ")
     return f"{where}  {figure}{details}{speed}{left}"
 
 
@@ -57,8 +58,7 @@ def view(status: RunStatus, width: int) -> RenderableType:
     grid.add_row(Text("progress", "dim"), bar)
     active = status.count("active")
     replicas = describe_replicas(status.target, active, status.count("starting"), bool(progress.refusal))
-    follows = f"; the batch follows the {status.grow}" if status.grow else ""
-    grid.add_row(Text("cluster", "dim"), Text(replicas + follows))
+    grid.add_row(Text("cluster", "dim"), Text(replicas + describe_growth(status.grow)))
     if status.lead:
         grid.add_row(Text("lead", "dim"), Text(f"the guest {status.lead}"))
     if progress.refusal and active < status.target:
@@ -101,23 +101,6 @@ def facts(progress: Progress) -> list[tuple[str, str]]:
     if progress.metrics_url:
         rows.append(("metrics", progress.metrics_url))
     return rows
-
-
-def batch_facts(progress: Progress) -> list[tuple[str, str]]:
-    """Return the label and value of the last step's batch, and of the noise scale, as far as they are known."""
-    rows = []
-    if progress.batch_size:
-        examples = "1 example" if progress.batch_size == 1 else f"{progress.batch_size:,} examples"
-        passes = "1 pass" if progress.passes == 1 else f"{progress.passes:,} passes"
-        speed = f"; {_rounded(progress.examples_per_second)} examples/s" if progress.examples_per_second else ""
-        rows.append(("batch", f"{examples}{progress.scope}, in {passes}{speed}"))
-    if noise := describe_noise(progress):
-        rows.append(("scaling", noise))
-    return rows
-
-
-def _rounded(speed: float) -> str:
-    return f"{speed:,.0f}" if speed >= 100 else f"{speed:.3g}"
 
 
 def _main_figure(progress: Progress, loss: float) -> tuple[str, str]:

@@ -6,12 +6,12 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 
-from launch._joining.succession import is_led_by_guest
 from launch._policy import policy_of
 from launch.runtime._scheduled import how_to_continue
 from launch.runtime._threads import with_threads_of
 from launch.terminal.console import plain_console
 from launch.training._resuming import length_advice, lengthened
+from launch.training.guest_lead import other_job
 from launch.training.train import Stopped, continue_run, train
 from launch.watching._start_error import write_start_error
 from zoray._core.config.load import RunFile
@@ -110,11 +110,11 @@ def _is_abandoned(folder: RunFolder) -> bool:
 
 def _wait_for_other(folder: RunFolder) -> None:
     """Wait until no other process has the run, but not forever: the lock then refuses, and says why."""
-    owner = folder.store.owner()
-    if owner is None or is_led_by_guest(folder):  # this job then becomes a guest
+    owner = other_job(folder)
+    if owner is None:
         return
     who = f"process {owner['pid']} on {owner['host']}"
     plain_console().print(f"{folder.name} is run by {who}: waiting up to {LOCK_TIMEOUT:g} s for it to end")
     deadline = time.monotonic() + LOCK_TIMEOUT
-    while folder.store.owner() is not None and not is_led_by_guest(folder) and time.monotonic() < deadline:
+    while other_job(folder) is not None and time.monotonic() < deadline:
         time.sleep(1.0)

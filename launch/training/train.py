@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import threading
 import time
 from collections.abc import Collection
@@ -11,9 +10,9 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from actors.reporting.status import Progress, counted
 from actors.storage._scaling import forget_replaced, scaled
 from launch._bucket_inputs import with_inputs_in_bucket
-from launch._joining.succession import hand_on, has_had_guests, is_led_by_guest
 from launch._policy import policy_of
 from launch.jobs._live_status import publishing
 from launch.runtime._preflight import check_inputs, check_machine, check_snapshots
@@ -22,13 +21,14 @@ from launch.runtime._signals import STOPPED as STOPPED
 from launch.runtime._signals import on_signal
 from launch.runtime._threads import with_shared_cores
 from launch.runtime.cluster import connect, importing_ahead
-from launch.summary import summarize
+from launch.summary import stored_status
 from launch.terminal.console import clock, plain_console
 from launch.terminal.display import Display
 from launch.terminal.view import exchanged
 from launch.training._resuming import check_length, check_upload, length_advice
+from launch.training.guest_lead import join_lead, join_successor, lead_until_end
 from launch.watching._start_error import remove_start_error
-from launch.watching.status import show_summary
+from launch.watching.status import show_end
 from zoray._core.config.load import RunFile
 from zoray._core.files import expanded
 from zoray._core.models.source import needs_download, pin_revision
@@ -42,8 +42,6 @@ from zoray._core.store.lock import Lock
 from zoray.errors import LedgerError, NumericsError, ResourceError, RunError, StoppedAtStart, ZorayError
 
 if TYPE_CHECKING:
-    from actors.reporting.status import Progress
-    from launch.runtime.supervisor import Supervisor
     from zoray._core.protocol.messages import Finish
 
 _ERRORS: dict[str, type[ZorayError]] = {"numerics": NumericsError, "storage": LedgerError, "failed": RunError}
@@ -151,9 +149,7 @@ def continue_run(
 
     What `zoray scale` has set still holds, unless `config` changes that key, or it is among the keys `given`.
     """
-    if is_led_by_guest(folder) and not break_lock:
-        host.announce(folder)
-        _become_guest(folder, scaled(folder, config, given))
+    if not break_lock and join_lead(folder, config, given, host.announce):
         return
     with folder.store.lock().acquire(break_lock) as lock:
         folder.require_ledger()
@@ -163,10 +159,10 @@ def continue_run(
             step = ledger.next_step
             pace = pace_before(ledger)
         check_length(config, step, pace)
-        summary = summarize(folder)
-        if summary.state == "done" and progress_at(step, pace) >= config.max_steps:
+        status = stored_status(folder)
+        if status.state == "done" and progress_at(step, pace) >= config.max_steps:
             remove_start_error(folder)
-            show_summary(summary, f"{folder.name} is finished: {summary.text}")
+            show_end(folder, status, f"{folder.name} is finished: {status.text}")
             return
         check_upload(config)
         check_machine(scaled(folder, config, given))
@@ -226,10 +222,7 @@ def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False,
             folder.write_config(config)
         remove_start_error(folder)
         began = time.monotonic()
-        with on_signal(supervisor.stop) as signals:
-            finish = _until_end(supervisor, folder)
-        if finish.reason == "stopped" and supervisor.interrupted and signal.SIGINT not in signals:
-            hand_on(folder)  # its machine is taken away, and nobody has asked the run to end
+        finish = lead_until_end(supervisor, folder)
         if supervisor.interrupted and supervisor.without_coordinator and embedded:
             # `timeout`, Slurm and systemd send a signal to every process of a command, so to this run's Ray too.
             display.close()
@@ -238,43 +231,24 @@ def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False,
             os._exit(STOPPED)
         display.show_warnings()
     lock.release()
-    if finish.reason == "storage" and not supervisor.interrupted and has_had_guests(folder, supervisor.progress):
-        _become_guest(folder, current, lock.term.job)
+    if join_successor(supervisor, folder, current, finish, lock.term.job):
         return
     took = clock(time.monotonic() - began)
     end = "ended by an error" if finish.reason in _ERRORS else finish.text
-    if finish.reason == "storage" and folder.store.is_remote:  # there is no summary to read, or it is another job's
+    if finish.reason == "storage" and folder.store.is_remote:  # there is no status to read, or it is another job's
         _raise_unless_done(finish, folder, supervisor.interrupted)
     if finish.reason == "stopped" and supervisor.interrupted and job_of(folder):
         console.print(f"{end}, in {took}; {how_it_goes_on(folder)}")
         raise Stopped(by_signal=True)
-    show_summary(summarize(folder), f"{end}, in {took}; exchanged {exchanged(supervisor.progress)}")
+    show_end(folder, stored_status(folder), f"{end}, in {took}; exchanged {exchanged(supervisor.progress)}")
     _raise_unless_done(finish, folder, supervisor.interrupted)
-
-
-def _until_end(supervisor: Supervisor, folder: RunFolder) -> Finish:
-    """Return how the job has ended. That it has lost its lock is no error if guests may have gone on."""
-    from zoray._core.protocol.messages import Finish
-
-    try:
-        return supervisor.run()
-    except LedgerError as error:
-        if not has_had_guests(folder, supervisor.progress):
-            raise
-        return Finish("storage", supervisor.progress.step, error.what, error.advice)
-
-
-def _become_guest(folder: RunFolder, config: RunConfig, job: str = "") -> None:
-    from launch._joining.guest import join_own_run
-
-    join_own_run(folder, config, job)
 
 
 def _describe_run(config: RunConfig, progress: Progress) -> str:
     trained = "all" if progress.trainable == progress.weights else f"{progress.trainable:,}"
     step = policy_of(config).describe_step(make_recipe(config).description)
     first = f", continuing with step {progress.step}" if progress.step else ""
-    replicas = "1 replica" if progress.replicas == 1 else f"{progress.replicas} replicas"
+    replicas = counted(progress.replicas, "replica")
     return f"{progress.weights:,} weights, {trained} of them trained; {step}; {replicas}{first}"
 
 

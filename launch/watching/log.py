@@ -13,17 +13,14 @@ from rich.table import Table
 
 from launch.summary import in_progress, to_json
 from launch.terminal.console import plain_console
+from launch.watching.growth import show_schedule, size_columns
 from zoray._core.codecs.slopes import commit_integers
-from zoray._core.ledger.commits import Commit
-from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import Ledger
-from zoray._core.pace import pace_before
 from zoray._core.runs import RunFolder
 from zoray._core.sites import site_columns
 from zoray.errors import ConfigError, RunError
 
 _SHOWN = ("step", "loss", "learning_rate", "gradient_rms", "norm", "seconds")
-_SHOWN_OF_PACE = ("size", "progress")
 _METRICS = ("learning_rate", "gradient_rms", "seconds")
 _ROWS_AT_ONCE = 256
 _TERMS_AT_ONCE = 1 << 24
@@ -51,12 +48,9 @@ def log(
     console = plain_console()
     ledger = open_ledger(folder)
     if schedule:
-        from launch.watching._schedule import show_schedule
-
         show_schedule(folder, ledger, as_json)
         return
-    has_paces = pace_before(ledger) is not None
-    rows = _rows(ledger, max(0, ledger.next_step - last) if last else 0, folder, has_paces)
+    rows = _rows(ledger, max(0, ledger.next_step - last) if last else 0, folder)
     if parquet is not None:
         console.print(f"{_write_parquet(rows, parquet)} commits: {parquet}")
     elif as_json:
@@ -64,7 +58,7 @@ def log(
             print(to_json({**row, "coefficients": row["coefficients"].tolist()}))
     else:
         lists = site_columns(ledger.header)
-        shown = _SHOWN + _SHOWN_OF_PACE if has_paces else _SHOWN
+        shown = [*_SHOWN, *(name for name in size_columns(ledger) if name != "gain")]
         table = Table(*shown, "hash", *lists, box=None, pad_edge=False)
         for row in rows:
             numbers = (_cell(row[name]) for name in shown)
@@ -88,16 +82,17 @@ def open_ledger(folder: RunFolder, quick: bool = True) -> Ledger:
     return ledger
 
 
-def _rows(ledger: Ledger, start: int, folder: RunFolder, has_paces: bool) -> Iterator[dict[str, Any]]:
+def _rows(ledger: Ledger, start: int, folder: RunFolder) -> Iterator[dict[str, Any]]:
     """Yield the row of each commit from `start` on. All rows have the same columns."""
     lists = site_columns(ledger.header)
+    sizes = size_columns(ledger)
     metrics = {int(row["step"]): row for row in folder.rows("steps")}
     is_private = "privacy.epsilon" in ledger.header.get("mathematics", {})
     for commit in ledger.commits(start):
         coefficients = commit_integers(commit)
         yield {
             "step": commit.step,
-            **(_pace_columns(commit, ledger.header) if has_paces else {}),
+            **{name: read(commit) for name, read in sizes.items()},
             "loss": math.nan if is_private else commit.loss,
             "eta": commit.eta,
             **commit.columns(),
@@ -110,16 +105,6 @@ def _rows(ledger: Ledger, start: int, folder: RunFolder, has_paces: bool) -> Ite
             "coefficients": coefficients,
             "hash": commit.hash.hex(),
         }
-
-
-def _pace_columns(commit: Commit, header: Header) -> dict[str, float]:
-    """Return a step's size, its gain and the progress after it, also if the batch has changed only later."""
-    if commit.pace is not None:
-        return {"size": commit.pace.size, "gain": commit.pace.gain, "progress": commit.pace.progress}
-    keys = header["mathematics"]
-    sizes = keys.get("batch_size") or keys["directions"]  # a run records only its own estimator's
-    size = sizes["0"] if isinstance(sizes, dict) else sizes
-    return {"size": size, "gain": 1.0, "progress": commit.step + 1.0}
 
 
 def _write_parquet(rows: Iterator[dict[str, Any]], path: Path) -> int:

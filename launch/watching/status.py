@@ -3,48 +3,50 @@
 from __future__ import annotations
 
 import math
-import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+import os
+from collections.abc import Iterator
 
 from rich.table import Table
 
-from actors.reporting.status import Progress, with_batch_of
+from actors.reporting.growth import batch_facts
+from actors.reporting.status import Progress, RunStatus, counted, position
 from launch._status import show_starting, show_status
+from launch._stored_code import Outline, outline
 from launch.control import Run
 from launch.runtime._scheduled import how_to_continue, job_of
-from launch.summary import Summary, in_progress, stored_position, summarize, to_json
+from launch.summary import as_listed, follow, in_progress, stored_status, to_json
 from launch.terminal._best_step import better_than_last
 from launch.terminal.console import plain_console
 from launch.terminal.display import Display
 from launch.terminal.outcome import outcome
-from launch.terminal.view import batch_facts
 from launch.watching._start_error import explaining_absence, read_start_error
 from zoray._core.runs import RunFolder
-from zoray.errors import ResourceError, RunError
-
-_POLL_SECONDS = 0.5
+from zoray._core.schema.sites import guest_sites
+from zoray.errors import RunError
 
 
 def listing(as_json: bool, output_dir: str) -> None:
     """Show all runs of a folder."""
-    runs = [summarize(folder) for folder in RunFolder.all(output_dir)]
+    runs = [(folder, stored_status(folder)) for folder in RunFolder.all(output_dir)]
     if as_json:
-        print(to_json(runs))
+        print(to_json([as_listed(folder, status) for folder, status in runs]))
         return
     if not runs:
         plain_console().print(f"no runs in {output_dir}: start one with `zoray train CONFIG`")
         return
     table = Table("run", "state", "step", "loss", "held-out", "", box=None, pad_edge=False)
-    for run in runs:
-        loss = "-" if run.loss is None else run.metric.text(run.loss).removeprefix("loss ")
-        reason = "" if run.state in ("done", "stopped") else run.text
-        held_out = "-" if run.held_out_loss is None else run.metric.text(run.held_out_loss)
-        if (run.held_out_accuracy or 0) > 0:
-            held_out = f"{run.held_out_accuracy:.1%} right"
-        if run.held_out_step not in (None, run.step):
-            held_out += f" at step {run.held_out_step}"
-        table.add_row(run.name, run.state, stored_position(run.step, run.done, run.max_steps), loss, held_out, reason)
+    for folder, status in runs:
+        progress = status.progress
+        where = position(progress.step, progress.done, progress.max_steps)
+        loss = "-" if progress.loss is None else progress.metric.text(progress.loss).removeprefix("loss ")
+        reason = "" if status.state in ("done", "stopped") else status.text
+        evaluation = folder.last("evaluations") or {}
+        held_out = "-" if evaluation.get("loss") is None else progress.metric.text(evaluation["loss"])
+        if (evaluation.get("accuracy") or 0) > 0:
+            held_out = f"{evaluation['accuracy']:.1%} right"
+        if evaluation.get("step") not in (None, progress.step):
+            held_out += f" at step {evaluation['step']}"
+        table.add_row(status.run, status.state, where, loss, held_out, reason)
     plain_console().print(table)
 
 
@@ -58,11 +60,11 @@ def show(run: str, as_json: bool, output_dir: str) -> None:
     with explaining_absence(run, output_dir):
         control = Run(run, output_dir)
     if not in_progress(control.folder):
-        summary = summarize(control.folder)
+        status = stored_status(control.folder)
         if as_json:
-            print(to_json(summary))
+            print(to_json(as_listed(control.folder, status)))
         else:
-            show_summary(summary, folder=control.folder)
+            show_end(control.folder, status)
     elif "metrics_url" in control.folder.read_state():
         show_status(control.status(), as_json)
     else:
@@ -71,56 +73,54 @@ def show(run: str, as_json: bool, output_dir: str) -> None:
         plain_console().print(error)
 
 
-def show_summary(summary: Summary, end: str | None = None, folder: RunFolder | None = None) -> None:
+def show_end(folder: RunFolder, status: RunStatus, end: str | None = None, known: Outline | None = None) -> None:
     """Say what came of a run that is not in progress, and how it can go on.
 
     Args:
         end: How it ended, if more is known than what the run's folder tells.
-        folder: The run's folder, if it is open already.
+        known: As in `launch.summary.stored_status`.
     """
-    folder = folder or RunFolder(summary.path)
     console = plain_console()
-    if summary.state != "damaged":
-        for text in outcome(folder, summary.step or 0, summary.metric):
+    progress = status.progress
+    if status.state != "damaged":
+        for text in outcome(folder, progress.step, progress.metric):
             console.print(text)
-        for label, text in batch_facts(with_batch_of(Progress(0, 0), folder.last("steps") or {})):
+        for label, text in batch_facts(progress):
             console.print(f"{label}: {text}")
-    if summary.epsilon is not None:
-        console.print(f"privacy: epsilon {summary.epsilon:g} is spent")
-    if summary.goodput is not None:
-        console.print(f"goodput: {summary.goodput:.1%} of the replicas' time went into committed passes")
-    console.print(end or f"{summary.name}: {summary.text}{_what_is_left(summary)}")
-    for command in next_commands(summary, folder):
+    if progress.epsilon is not None:
+        console.print(f"privacy: epsilon {progress.epsilon:g} is spent")
+    if progress.goodput is not None:
+        console.print(f"goodput: {progress.goodput:.1%} of the replicas' time went into committed passes")
+    console.print(end or f"{status.run}: {status.text}{_what_is_left(progress)}")
+    for command in commands_after(folder, status, known):
         console.print(f"  {command}")
 
 
-def _what_is_left(summary: Summary) -> str:
+def _what_is_left(progress: Progress) -> str:
     """Return the end of a sentence about a run. Once its batch has changed, the number of its steps is not known."""
-    length = summary.max_steps or 0
-    left = length - ((summary.step or 0) if summary.done is None else summary.done)
+    left = progress.max_steps - progress.completed
     if left <= 0:
         return ""
-    if summary.done is None:
+    if progress.done is None:
         return f"; {left} steps are left"
-    return f"; {math.ceil(100 * left / length)}% of the run is left"
+    return f"; {math.ceil(100 * left / progress.max_steps)}% of the run is left"
 
 
-def next_commands(summary: Summary, folder: RunFolder | None = None) -> list[str]:
-    """Return what can be done with a run that is not in progress."""
-    if summary.state == "damaged":
+def commands_after(folder: RunFolder, status: RunStatus, known: Outline | None = None) -> list[str]:
+    """Return what can be done with a run that is not in progress. `known` is as in `show_end`."""
+    if status.state == "damaged":
         return []
-    folder = folder or RunFolder(summary.path)
-    name = summary.reference
     commands = []
-    if summary.state != "done":
+    if status.state != "done":
         if job := job_of(folder):
             commands.append(f"{job.delete_command}  # once it has ended; then apply its objects again")
         else:
-            commands.append(f"zoray resume {name}")
-    if summary.step:
-        best = better_than_last(folder, summary.step)
+            commands.append(f"zoray resume {folder.reference}")
+    if status.progress.step:
+        best = better_than_last(folder, status.progress.step)
         step = "" if best is None else f" --step {best}"
-        commands.append(f"zoray export {name}{step} --to DIR" + (" --adapter" if summary.adapter_only else ""))
+        adapter = " --adapter" if (known or outline(folder)).adapter_only else ""
+        commands.append(f"zoray export {folder.reference}{step} --to DIR{adapter}")
     return commands
 
 
@@ -133,28 +133,16 @@ def watch(run: str, output_dir: str) -> None:
     control = Run(run, output_dir)
     try:
         with Display(control.folder) as display:
-            show_until_end(control, display)
+            follow(control.folder, control.status, display.show)
     except KeyboardInterrupt:
         name = control.folder.reference
         plain_console().print(f"{name} goes on; `zoray stop {name}` ends it")
         return
-    summary = summarize(control.folder)
-    if summary.state == "lost":
+    status = stored_status(control.folder)
+    if status.state == "lost":
         advice = f"nothing that was committed is lost: {how_to_continue(control.folder)}"
-        raise RunError(f"{summary.name} is lost: {summary.text}.", where=summary.path, advice=advice)
-    show_summary(summary)
-
-
-def show_until_end(run: Run, display: Display, signals: Sequence[Callable[[], object]] = ()) -> None:
-    """Show a run while a coordinator works on it. Each new element of `signals` is called once."""
-    handled = 0
-    while in_progress(run.folder):
-        if len(signals) > handled:
-            signals[handled]()
-            handled += 1
-        with suppress(ResourceError, RunError):  # it is busy, or has just ended
-            display.show(run.status())
-        time.sleep(_POLL_SECONDS)
+        raise RunError(f"{status.run} is lost: {status.text}.", where=control.folder.address, advice=advice)
+    show_end(control.folder, status)
 
 
 def scale(run: str, replicas: int, output_dir: str, memory: str | None = None, grow: bool | None = None) -> None:
@@ -163,11 +151,42 @@ def scale(run: str, replicas: int, output_dir: str, memory: str | None = None, g
     Raises:
         RunError, ResourceError, ConfigError: As in `launch.control.Run.scale`.
     """
-    from launch.watching._scale import report_scaling, requested
+    from actors.storage._scaling import idle_warning
+    from launch.watching.growth import requested, show_scaled_batch
 
     control = Run(run, output_dir)
+    folder = control.folder
     before = control.scale(replicas, memory, grow)
-    report_scaling(control.folder, requested(control.folder, memory, grow), before, replicas)
+    config = requested(folder, memory, grow)
+    say = plain_console().print
+    warn = plain_console(stderr=True).print
+    own = before.target - sum(before.guests.values())
+    sites = len((config.sites or {}).keys() - guest_sites(config.sites))
+    earlier = f" at each site, {own // sites}" if sites else f", {own}"
+    say(f"{before.run}: {counted(replicas, 'replica')} wanted{earlier} before")
+    if before.guests:
+        whose = f"guest {before.lead} leads it, and starts none for that" if before.lead else "guests come on top"
+        say(f"this number is for the run's own cluster: {whose}. `zoray join --replicas` sets a guest's")
+    show_scaled_batch(folder, config, before, replicas)
+    if idle := idle_warning(config, replicas, before.progress.step, folder.reference):
+        warn(f"warning: {idle}")
+    for text in _missing_pods(folder, replicas, own):
+        warn(text)
+
+
+def _missing_pods(folder: RunFolder, replicas: int, earlier: int) -> Iterator[str]:
+    """Yield what to do on Kubernetes, if the replicas get no pods by themselves."""
+    limit = os.environ.get("ZORAY_MAX_REPLICAS", "")
+    if limit.isdecimal() and replicas > int(limit):
+        yield (
+            f"warning: this cluster began with pods for at most {limit} replicas. Unless you have done so, raise "
+            "`maxReplicas` with `kubectl edit raycluster`; for the clusters of later retries and suspensions, also "
+            f"apply the run again with `--max-replicas {replicas}`"
+        )
+    job = job_of(folder)
+    if job is not None and job.kind == "job" and replicas > earlier:
+        command = f"kubectl -n {job.namespace} scale deployment/{job.name}-workers --replicas=PODS"
+        yield f"note: a plain run gets more pods only from `{command}`"
 
 
 def stop(run: str, output_dir: str) -> None:

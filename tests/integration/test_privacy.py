@@ -8,7 +8,7 @@ import pytest
 
 from launch.results.export import export
 from launch.results.verify import verify
-from launch.summary import summarize
+from launch.summary import stored_status
 from launch.terminal.view import facts
 from tests.integration.conftest import after, assert_same_result, kill
 from tests.integration.test_adamw import KEYS, grow_to
@@ -39,7 +39,8 @@ def test_kills_a_resume_and_shards_give_one_ledger_within_the_budget(inputs, lau
     assert all(math.isnan(row["loss"]) and not row["tokens"] for row in rows)
     metrics = {one.name: one.value for family in ran.coordinator.exporter.registry.collect() for one in family.samples}
     assert (
-        metrics["zoray_privacy_epsilon"] == summarize(ran.folder).epsilon == spent[-1] and "zoray_loss" not in metrics
+        metrics["zoray_privacy_epsilon"] == stored_status(ran.folder).progress.epsilon == spent[-1]
+        and "zoray_loss" not in metrics
     )
     assert f"{spent[-1]:g}" in str(facts(ran.coordinator.progress()))
     stored = b"".join(path.read_bytes() for path in ran.folder.path.rglob("*") if path.is_file())

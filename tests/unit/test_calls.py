@@ -27,7 +27,7 @@ from launch._program.rows import write_rows
 from launch._stored_code import replaying
 from launch.results.export import export
 from launch.results.verify import verify
-from launch.summary import summarize
+from launch.summary import stored_status
 from zoray._core import pickles
 from zoray._core.config.load import RunFile
 from zoray._core.data.readers.columnar import class_names, read_parquet
@@ -272,8 +272,8 @@ def test_a_summary_loads_no_stored_class_and_replay_only_with_trust():
             return gradient.sign()
 
     folder = without_its_pickles(config_of(optimizer=Sign, learning_rate=1e-3, task={"kind": Own, "train": ROWS}))
-    summary = summarize(folder)
-    assert (summary.state, summary.max_steps, summary.metric) == ("stopped", 2, Own.metric)
+    status = stored_status(folder)
+    assert (status.state, status.progress.max_steps, status.progress.metric) == ("stopped", 2, Own.metric)
     assert zoray.open(folder.name).status().state == "stopped"
     for command in (functools.partial(verify, folder.name), functools.partial(export, folder.name, "to", None, False)):
         with pytest.raises(ConfigError, match="pickled:Sign and pickled:Own") as raised:

@@ -12,8 +12,9 @@ from prometheus_client import generate_latest
 from actors.reporting._noise import Sample, estimate
 from actors.reporting.describe import first_estimate
 from actors.reporting.exporter import Exporter
+from actors.reporting.growth import describe_noise, with_batch_of
 from actors.reporting.journal import Journal
-from actors.reporting.status import Progress, describe_noise, with_batch_of
+from actors.reporting.status import Progress
 from actors.reporting.trackers import Trackers
 from launch.terminal.view import facts, line
 from tests.simulation.model import spsa

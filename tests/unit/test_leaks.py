@@ -30,7 +30,7 @@ from launch.jobs.job_client import JobServer
 from launch.jobs.submit import resume, submit
 from launch.kubernetes.transfer import _files_to_upload
 from launch.runtime._preflight import check_inputs
-from launch.summary import summarize
+from launch.summary import stored_status
 from launch.terminal.view import facts, line
 from launch.watching.plot import plot
 from tests.conftest import SENTENCES
@@ -124,8 +124,8 @@ def test_the_status_works_without_times(project):
     progress = replace(journal.progress, activity="training")
     assert line(progress) == "step 3/3  epsilon 0.2 spent"
     assert [label for label, _ in facts(progress)] == ["epsilon", "exchanged"]
-    summary = summarize(journal.folder)
-    assert (summary.epsilon, summary.goodput) == (0.2, None)
+    stored = stored_status(journal.folder).progress
+    assert (stored.epsilon, stored.goodput) == (0.2, None)
     assert LogReader(journal.folder).new_lines()[-1] == ("INFO", "the last line")
     assert ":" not in journal.folder.log.read_text().replace("--:--:--", "")
     metric = journal.exporter.registry.get_sample_value

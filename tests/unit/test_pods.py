@@ -8,13 +8,13 @@ import os
 import sys
 import tarfile
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import yaml
 from typer.testing import CliRunner
 
+from actors.reporting.status import Progress, RunStatus
 from actors.storage._scaling import record_scaling
 from launch.cli import app
 from launch.kubernetes import archive, follower
@@ -144,7 +144,7 @@ class World:
         self.pods = pods
 
     def status(self) -> Any:
-        return SimpleNamespace(progress=SimpleNamespace(replicas=self.replicas), guests={})
+        return RunStatus("r", "running", self.replicas, (), Progress(0, 1, replicas=self.replicas), {})
 
     def scale(self, target: int) -> None:
         self.targets.append(target)

@@ -27,8 +27,8 @@ from launch.compat.aliases import handler_for
 from launch.results.export import export
 from launch.serving.routes import application
 from launch.serving.serve import Served, VllmServedModel
-from launch.summary import summarize
-from launch.watching.status import next_commands
+from launch.summary import stored_status
+from launch.watching.status import commands_after
 from tests.commands import ZORAY
 from tests.conftest import make_model
 from tests.unit.run_builder import BuiltRun, build_run
@@ -177,6 +177,7 @@ def test_vllm_trains_and_serves_an_adapter_that_others_can_read(tmp_path: Path) 
                 served.follow()
         assert texts[0] != texts[1]
         assert ask(f"{url}/completions", stream=True, **ASKED).count("data: ") > 2
-    assert next_commands(summarize(run.built.folder))[-1].endswith("--to DIR --adapter")
+    folder = run.built.folder
+    assert commands_after(folder, stored_status(folder))[-1].endswith("--to DIR --adapter")
     with pytest.raises(RunError, match=r"(?s)vLLM.*--adapter"):
         export("tiny", str(tmp_path / "merged"), None, False, run.built.output_dir)

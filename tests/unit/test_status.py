@@ -13,7 +13,7 @@ from rich.console import Console
 
 from actors.reporting.status import Progress, ReplicaStatus, RunStatus, Split
 from launch.control import Run
-from launch.summary import summarize
+from launch.summary import stored_status
 from launch.terminal.display import Display
 from launch.terminal.outcome import outcome
 from launch.terminal.view import chart
@@ -177,7 +177,7 @@ def test_a_signal_counts_once_while_the_coordinator_does_not_answer(
 
 def test_a_killed_job_is_an_error_that_says_how_to_go_on(folder: RunFolder) -> None:
     folder.write_state({"state": "running"})
-    assert summarize(folder).state == "lost"
+    assert stored_status(folder).state == "lost"
     with pytest.raises(RunError, match="is lost") as caught:
         commands.watch("tiny", str(folder.path.parent))
     assert f"zoray resume {folder.reference}" in str(caught.value.advice)
@@ -259,6 +259,28 @@ def test_status_and_list_as_json(folder: RunFolder, capsys: pytest.CaptureFixtur
         "noise_is_lower_bound": False,
         "sites": 0,
     }
+
+
+def test_the_released_summary_tells_what_the_commands_do(folder: RunFolder, capsys: pytest.CaptureFixture[str]) -> None:
+    from launch.summary import Summary, summarize, to_json
+
+    folder.write_state({"state": "stopped", "step": 6, "text": "stopped at step 6"})
+    summary = summarize(folder)
+    assert isinstance(summary, Summary) and replace(summary, rewards=True).rewards and not summary.rewards
+    commands.show(folder.address, True, "runs")
+    assert json.loads(capsys.readouterr().out) == json.loads(to_json(summary))
+    commands.show(folder.address, False, "runs")
+    shown = capsys.readouterr().out
+    commands.show_summary(summary)
+    assert capsys.readouterr().out == shown
+    assert all(command in shown for command in commands.next_commands(summary))
+
+
+def test_a_program_gets_the_status_of_a_stored_run_with_its_history(folder: RunFolder) -> None:
+    progress = Run(folder.address, after_end=True).status().progress
+    assert progress.curve == tuple((row["step"], row["loss"]) for row in folder.rows("steps"))
+    assert progress.last.loss == folder.last("evaluations")["loss"]
+    assert replace(progress, curve=(), first=None, last=None) == stored_status(folder).progress
 
 
 def test_evaluations_on_other_data_are_not_compared(folder: RunFolder, capsys: pytest.CaptureFixture[str]) -> None:

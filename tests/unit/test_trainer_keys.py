@@ -10,8 +10,8 @@ import transformers
 from launch.results.evaluate import evaluate
 from launch.results.export import export
 from launch.serving.served import Served
-from launch.summary import summarize
-from launch.watching.status import show_summary
+from launch.summary import stored_status
+from launch.watching.status import show_end
 from tests.unit.run_builder import build_run
 from zoray._core.config.load import dump, load
 from zoray._core.plan import _dealt
@@ -137,7 +137,7 @@ def test_the_best_step_is_named_and_can_be_the_runs_model(load_best, tmp_path, c
     last = run.folder.last("evaluations")
     for step, loss in ((1, 0.5), (2, float("nan")), (3, last["loss"])):
         run.folder.append("evaluations", {**last, "step": step, "loss": loss, "loss_sum": loss * last["count"]})
-    show_summary(summarize(run.folder))
+    show_end(run.folder, stored_status(run.folder))
     assert re.search("0.5000.*--step 1", capsys.readouterr().out, re.DOTALL)
     expected = 1 if load_best else 3
     export("tiny", str(tmp_path / "out"), None, True, run.output_dir)
