@@ -1,4 +1,4 @@
-"""The child process of `zoray.train` and `launch.control.Run`: it calls the function of a command for a program."""
+"""The child process of `zoray.train` and `zoray.Run`: it calls the function of a command for a program."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A run as an object: what `zoray.train` and `zoray.open` return, and how commands reach a run in progress.
+"""The Python call: `zoray.train`, `zoray.open`, and the `zoray.Run` that they return.
 
 Example::
 
@@ -10,34 +10,27 @@ Example::
 
 from __future__ import annotations
 
-import json
+import inspect
 import os
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Literal, Self, Unpack
 
 from launch._program import calls
+from launch._program.keys import RunKeys
 from launch._program.records import full_status, history
 from launch.runtime._scheduled import how_to_continue
 from launch.summary import in_progress, stored_status
+from launch.watching.client import RunClient
 from zoray._core.runs import RunFolder
-from zoray._core.store.base import NoReply, Request
-from zoray.errors import ResourceError, RunError, ZorayError
+from zoray.errors import RunError
 
 if TYPE_CHECKING:
     import pyarrow
 
     from actors.reporting.status import RunStatus
-    from launch._program.keys import RunKeys
 
-_TIMEOUT = 30.0
-"""Seconds for a reply, which leave time for a takeover."""
-
-_REQUEST_TIMEOUT = 15.0
-"""Seconds for the reply of one coordinator."""
-
-_RETRY_SECONDS = 0.2
+__all__ = ["Run"]  # a program's `import *` must not hide Python's `open`
 
 
 class Run:
@@ -55,7 +48,8 @@ class Run:
     """
 
     def __init__(self, run: str, output_dir: str = "runs", *, after_end: bool = False) -> None:
-        self.folder = RunFolder.find(run, output_dir)
+        self._client = RunClient(run, output_dir)
+        self.folder = self._client.folder
         self._after_end = after_end
         self._generator: tuple[object, Any] | None = None
 
@@ -85,12 +79,12 @@ class Run:
             ResourceError: Its coordinator does not reply.
         """
         if not self._after_end:
-            return self._ask("/status")
+            return self._client.status()
         job = calls.job_of(self.folder)
         is_starting = job.status is None if job and job.is_alive else "metrics_url" not in self.folder.read_state()
         if not is_starting and in_progress(self.folder):
             with suppress(RunError):  # it has just ended
-                return self._ask("/status")
+                return self._client.status()
         return calls.last_status(self.folder) or full_status(self.folder)
 
     def wait(self) -> Self:
@@ -124,22 +118,8 @@ class Run:
             ConfigError: An argument is invalid, or the run cannot grow.
             RunError, ResourceError: As in `status`; or the run is in progress under a release without growth.
         """
-        from actors.storage._scaling import with_growth
-        from zoray._core.config.load import with_memory
-        from zoray._core.protocol.membership import check_target
-
-        check_target(replicas)
-        query: dict[str, object] = {"replicas": replicas}
-        if memory is not None:
-            with_memory(self.folder.config(), memory)
-            query["memory"] = memory
-        if grow is not None:
-            with_growth(self.folder.config(), grow)
-            query["grow"] = grow
         calls.wait_for_coordinator(self.folder)
-        if grow:
-            self._require_growth()
-        return self._ask("/scale", **query)
+        return self._client.scale(replicas, memory, grow)
 
     def stop(self) -> None:
         """End the run at its last committed step; called twice, without comparing weights. It can be resumed.
@@ -150,7 +130,7 @@ class Run:
             RunError, ResourceError: As in `status`.
         """
         if not calls.stop(self.folder) and (not self._after_end or in_progress(self.folder)):
-            self._ask("/stop")
+            self._client.stop()
 
     def resume(
         self, *, wait: bool = True, break_lock: bool = False, repair: bool = False, **keys: Unpack[RunKeys]
@@ -247,37 +227,45 @@ class Run:
         completions: str | list[str] = self._generator[1](prompts, options)
         return completions
 
-    def _require_growth(self) -> None:
-        """Refuse a coordinator of a release without growth, which would ignore the argument."""
-        if "grow" not in json.loads(self._request({"path": "/status"})):
-            what = f"{self.folder.name} is in progress under an earlier release of Zoray, whose batch cannot grow."
-            run = self.folder.reference
-            advice = f"run `zoray stop {run}`, then `zoray resume {run}` with this release, and scale it again"
-            raise RunError(what, where=self.folder.address, advice=advice)
 
-    def _ask(self, path: str, **query: object) -> RunStatus:
-        from pydantic import TypeAdapter
+def train(file: str | os.PathLike[str] | None = None, /, *, wait: bool = True, **keys: Unpack[RunKeys]) -> Run:
+    """Train as `zoray train` does, and return the run (docs/python.md).
 
-        from actors.reporting.status import RunStatus
+    It joins the Ray that the program has started or that `RAY_ADDRESS` names, and otherwise starts one for this run.
 
-        return TypeAdapter(RunStatus).validate_json(self._request({"path": path, **query}))
+    Args:
+        file: A run file. `keys` win over it, and a section is merged into the file's.
+        wait: Whether to show the run until it ends. If False, return as soon as it has passed the first checks.
+        keys: The keys of a run file. In place of the path of data there may be a list of dicts, a `datasets.Dataset`,
+            a DataFrame, an Arrow table or a Ray Dataset. In place of `module:name` there may be the function or the
+            class. Both are stored with the run.
 
-    def _request(self, request: Request) -> bytes:
-        """Return the coordinator's reply. While one takes over from another, ask again."""
-        deadline = time.monotonic() + _TIMEOUT
-        while True:
-            try:
-                return self.folder.store.ask(request, _REQUEST_TIMEOUT)
-            except NoReply as error:
-                if not error.retry or time.monotonic() > deadline or not in_progress(self.folder):
-                    raise self._unavailable(str(error)) from error
-            time.sleep(_RETRY_SECONDS)
+    Raises:
+        ZorayError: The run cannot start, or failed.
+        KeyboardInterrupt: The program was interrupted. The run has stopped at its last commit, and can be resumed.
+    """
+    return Run.start(file, keys, wait)
 
-    def _unavailable(self, reason: str) -> ZorayError:
-        """Return the error for a coordinator that cannot be asked: its run has ended, or there is another `reason`."""
-        if in_progress(self.folder):
-            what = f"The coordinator of {self.folder.name} does not answer: {reason}."
-            return ResourceError(what, where=self.folder.store.log_place, advice="try again in a moment")
-        status = stored_status(self.folder)
-        advice = "" if status.state == "done" else how_to_continue(self.folder)
-        return RunError(f"{status.run} is not in progress: {status.text}.", where=self.folder.address, advice=advice)
+
+def open(run: str | os.PathLike[str], output_dir: str | os.PathLike[str] = "runs") -> Run:
+    """Return a run, as `zoray.train` does. It may be in progress, also in another program.
+
+    Args:
+        run: Its name, the path of its folder, or its address in a bucket.
+        output_dir: Folder of the runs.
+
+    Raises:
+        RunError: There is no such run.
+    """
+    return Run(os.fspath(run), os.fspath(output_dir), after_end=True)
+
+
+def _signature_with_keys() -> inspect.Signature:
+    """Return the signature of `train` with a parameter for each key. Jupyter completes these, and ignores `Unpack`."""
+    signature = inspect.signature(train)
+    *named, rest = signature.parameters.values()
+    keys = [inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=...) for name in RunKeys.__annotations__]
+    return signature.replace(parameters=[*named, *keys, rest])
+
+
+train.__signature__ = _signature_with_keys()  # type: ignore[attr-defined]

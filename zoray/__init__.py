@@ -14,9 +14,9 @@ from zoray._core import __version__
 from zoray.compat import aliases
 
 if TYPE_CHECKING:
-    from launch._calls import open as open
-    from launch._calls import train as train
     from launch.control import Run as Run
+    from launch.control import open as open
+    from launch.control import train as train
     from zoray._core.data.base import Task as Task
     from zoray._core.data.encoders.base import Encoder as Encoder
     from zoray._core.evaluation import Metric as Metric
@@ -61,7 +61,7 @@ _HOMES = {
     "train_steps": "zoray._core.step:train_steps",
 }
 
-_OF_LAUNCH = {"Run": "launch.control:Run", "open": "launch._calls:open", "train": "launch._calls:train"}
+_OF_LAUNCH = {"Run": "launch.control:Run", "open": "launch.control:open", "train": "launch.control:train"}
 """They are not in `__all__`: `from zoray import *` must neither hide Python's `open` nor take the name `launch`."""
 
 __all__ = [*_HOMES, "__version__"]

@@ -1,4 +1,4 @@
-"""What `zoray.train` and `launch.control.Run` do in the user's own process.
+"""What `zoray.train` and `zoray.Run` do in the user's own process.
 
 That is little, so that the program stays as it was. `arguments` turns the keys of a call into the overrides of a
 command, with `rows` and `code` for the objects among them. `child` runs the command's own function in another process,

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import NoReturn
 
 from actors.storage._scaling import scaled
-from launch.control import Run
 from launch.kubernetes.api import RunObjects
 from launch.kubernetes.sizing import pods_for, replicas_on
+from launch.watching.client import RunClient
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig
 from zoray.errors import ZorayError
@@ -73,7 +73,7 @@ class PodFollower:
         if target == self._target:
             return
         with suppress(ZorayError):  # the run is starting or ending
-            run = Run(os.path.join(self._config.output_dir, self._config.run_name or ""))
+            run = RunClient(os.path.join(self._config.output_dir, self._config.run_name or ""))
             # Kubernetes chooses which pods go. Until their replicas have left, a lower target might end other ones.
             if run.status().own_replicas <= target:
                 run.scale(target)

@@ -12,7 +12,6 @@ from actors.reporting.growth import batch_facts
 from actors.reporting.status import Progress, RunStatus, counted, position
 from launch._status import show_starting, show_status
 from launch._stored_code import Outline, outline
-from launch.control import Run
 from launch.runtime._scheduled import how_to_continue, job_of
 from launch.summary import as_listed, follow, in_progress, stored_status, to_json
 from launch.terminal._best_step import better_than_last
@@ -20,6 +19,7 @@ from launch.terminal.console import plain_console
 from launch.terminal.display import Display
 from launch.terminal.outcome import outcome
 from launch.watching._start_error import explaining_absence, read_start_error
+from launch.watching.client import RunClient
 from zoray._core.runs import RunFolder
 from zoray._core.schema.sites import guest_sites
 from zoray.errors import RunError
@@ -58,18 +58,18 @@ def show(run: str, as_json: bool, output_dir: str) -> None:
         ResourceError: Its coordinator does not reply.
     """
     with explaining_absence(run, output_dir):
-        control = Run(run, output_dir)
-    if not in_progress(control.folder):
-        status = stored_status(control.folder)
+        client = RunClient(run, output_dir)
+    if not in_progress(client.folder):
+        status = stored_status(client.folder)
         if as_json:
-            print(to_json(as_listed(control.folder, status)))
+            print(to_json(as_listed(client.folder, status)))
         else:
-            show_end(control.folder, status)
-    elif "metrics_url" in control.folder.read_state():
-        show_status(control.status(), as_json)
+            show_end(client.folder, status)
+    elif "metrics_url" in client.folder.read_state():
+        show_status(client.status(), as_json)
     else:
-        show_starting(control.folder.name, as_json)
-    if not as_json and (error := read_start_error(control.folder)):
+        show_starting(client.folder.name, as_json)
+    if not as_json and (error := read_start_error(client.folder)):
         plain_console().print(error)
 
 
@@ -130,33 +130,33 @@ def watch(run: str, output_dir: str) -> None:
     Raises:
         RunError: There is no such run, or its job was killed.
     """
-    control = Run(run, output_dir)
+    client = RunClient(run, output_dir)
     try:
-        with Display(control.folder) as display:
-            follow(control.folder, control.status, display.show)
+        with Display(client.folder) as display:
+            follow(client.folder, client.status, display.show)
     except KeyboardInterrupt:
-        name = control.folder.reference
+        name = client.folder.reference
         plain_console().print(f"{name} goes on; `zoray stop {name}` ends it")
         return
-    status = stored_status(control.folder)
+    status = stored_status(client.folder)
     if status.state == "lost":
-        advice = f"nothing that was committed is lost: {how_to_continue(control.folder)}"
-        raise RunError(f"{status.run} is lost: {status.text}.", where=control.folder.address, advice=advice)
-    show_end(control.folder, status)
+        advice = f"nothing that was committed is lost: {how_to_continue(client.folder)}"
+        raise RunError(f"{status.run} is lost: {status.text}.", where=client.folder.address, advice=advice)
+    show_end(client.folder, status)
 
 
 def scale(run: str, replicas: int, output_dir: str, memory: str | None = None, grow: bool | None = None) -> None:
     """Change how many replicas a run should have, the memory of new ones, and whether the batch follows them.
 
     Raises:
-        RunError, ResourceError, ConfigError: As in `launch.control.Run.scale`.
+        RunError, ResourceError, ConfigError: As in `zoray.Run.scale`.
     """
     from actors.storage._scaling import idle_warning
     from launch.watching.growth import requested, show_scaled_batch
 
-    control = Run(run, output_dir)
-    folder = control.folder
-    before = control.scale(replicas, memory, grow)
+    client = RunClient(run, output_dir)
+    folder = client.folder
+    before = client.scale(replicas, memory, grow)
     config = requested(folder, memory, grow)
     say = plain_console().print
     warn = plain_console(stderr=True).print
@@ -193,10 +193,10 @@ def stop(run: str, output_dir: str) -> None:
     """End a run at its next step boundary.
 
     Raises:
-        RunError, ResourceError: As in `launch.control.Run.stop`.
+        RunError, ResourceError: As in `zoray.Run.stop`.
     """
-    control = Run(run, output_dir)
-    control.stop()
-    begun = control.folder.store.has_ledger()
-    later = f"at its last committed step; {how_to_continue(control.folder)}" if begun else "before its first step"
-    plain_console().print(f"{control.folder.reference} stops {later}")
+    client = RunClient(run, output_dir)
+    client.stop()
+    begun = client.folder.store.has_ledger()
+    later = f"at its last committed step; {how_to_continue(client.folder)}" if begun else "before its first step"
+    plain_console().print(f"{client.folder.reference} stops {later}")

@@ -179,7 +179,7 @@ def test_the_run_of_a_kubernetes_job_is_continued_by_kubernetes(stopped, run_fil
         with pytest.raises(RunError) as raised:
             zoray(*words)
         advice.append(raised.value.advice)
-    monkeypatch.setattr("launch.control.Run.stop", lambda run: None)
+    monkeypatch.setattr("launch.watching.client.RunClient.stop", lambda run: None)
     advice.append(zoray("stop", stopped.address).stdout)
     assert all(DELETE in text and "zoray resume" not in text for text in advice), advice
 

@@ -14,8 +14,8 @@ import pytest
 import yaml
 
 from actors.reporting.status import Progress, RunStatus
-from launch.control import Run
 from launch.serving.served import Served
+from launch.watching.client import RunClient
 from tests.conftest import S3
 from tests.unit.private_runs import notes, run_file, write_rows
 from tests.unit.run_builder import BuiltRun, build_run
@@ -194,7 +194,7 @@ def scale(folder: RunFolder, zoray: Zoray, monkeypatch: pytest.MonkeyPatch) -> A
         config = folder.config(list(keys))
         folder.write_config(config)
         before = RunStatus("tiny", "running", 2, (), replace(Progress(3, 10), **progress), {}, grow=config.grow)
-        monkeypatch.setattr(Run, "scale", lambda *_: before)
+        monkeypatch.setattr(RunClient, "scale", lambda *_: before)
         return zoray("scale", folder.address, *words)
 
     return run

@@ -152,7 +152,7 @@ class World:
 
 def test_a_new_head_follows_its_pods_from_the_size_that_the_run_had(tmp_path, monkeypatch):
     world: Any = World()
-    monkeypatch.setattr(follower, "Run", lambda _: world)
+    monkeypatch.setattr(follower, "RunClient", lambda _: world)
     keys = {"replicas": 2, "output_dir": str(tmp_path), "run_name": "a"}
     config = RunConfig.model_validate(yaml.safe_load(run_file("t.jsonl", **keys)))
     folder = RunFolder.create(config, "")
@@ -184,7 +184,7 @@ def test_a_log_is_downloaded_into_a_new_file(volume):
 
 def test_the_run_follows_its_pods(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     world: Any = World()
-    monkeypatch.setattr(follower, "Run", lambda _: world)
+    monkeypatch.setattr(follower, "RunClient", lambda _: world)
     config = RunConfig.model_validate(yaml.safe_load(run_file("t.jsonl", replicas=6, gpus_per_replica=0.5)))
 
     def new_head(job: str) -> follower.PodFollower:

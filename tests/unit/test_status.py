@@ -18,6 +18,7 @@ from launch.terminal.display import Display
 from launch.terminal.outcome import outcome
 from launch.terminal.view import chart
 from launch.watching import status as commands
+from launch.watching.client import RunClient
 from zoray._core.evaluation import Evaluation
 from zoray._core.runs import RunFolder
 from zoray.errors import ResourceError, RunError
@@ -144,7 +145,7 @@ def test_watch_shows_a_run_until_it_ends(
         if answers.__length_hint__() == 0:
             folder.write_state({"state": "done", "step": 6, "text": "all 6 steps are committed"})
 
-    monkeypatch.setattr(Run, "status", status)
+    monkeypatch.setattr(RunClient, "status", status)
     monkeypatch.setattr("time.sleep", sleep)
     commands.watch("tiny", str(folder.path.parent))
     lock.release()
@@ -165,7 +166,7 @@ def test_a_signal_counts_once_while_the_coordinator_does_not_answer(
             folder.write_state({"state": "stopped"})
         raise ResourceError("no answer")
 
-    monkeypatch.setattr(Run, "status", blocked)
+    monkeypatch.setattr(RunClient, "status", blocked)
     monkeypatch.setattr("time.sleep", lambda seconds: None)
     with folder.store.lock(), Display(folder) as display:
         commands.show_until_end(Run(str(folder.path)), display, [lambda: calls.append("stop")])
