@@ -27,9 +27,9 @@ from benchmarks.episode_tools import ORDERS, brevity, find_order
 from launch.results.stored import open_run
 from zoray._core.cpus import physical_cores
 from zoray._core.devices import keep_freed_memory
-from zoray._core.rollouts import sampling
-from zoray._core.rollouts.episodes import Episodes
-from zoray._core.rollouts.generator import draw_tokens
+from zoray._core.models.generator import draw_tokens
+from zoray._core.rollouts import player
+from zoray._core.rollouts.tool_loop import ToolLoop
 from zoray._core.schema import RunConfig
 from zoray._core.step import LocalRun
 
@@ -82,13 +82,11 @@ def script(tokenizer: Any, context: Sequence[int], row: int) -> list[int]:
 
 def our_step(run: LocalRun, steps: Any, played: set[tuple[int, ...]]) -> float:
     """Return the seconds of a step, and add its episodes to `played`."""
-    player = run.task.objective.player
-    begin = player.begin
     scripts: dict[int, list[int]] = {}
-    batches: list[Episodes] = []
+    batches: list[ToolLoop] = []
 
-    def begin_and_keep(*arguments: Any) -> Episodes:
-        batches.append(begin(*arguments))
+    def begin_and_keep(*arguments: Any) -> ToolLoop:
+        batches.append(ToolLoop(*arguments))
         return batches[-1]
 
     def scripted(logits: torch.Tensor, temperature: float, seeds: Sequence[int], position: int) -> Any:
@@ -98,9 +96,9 @@ def our_step(run: LocalRun, steps: Any, played: set[tuple[int, ...]]) -> float:
         _, logprobs = draw_tokens(logits, temperature, seeds, position)
         return torch.tensor([scripts[seed][position] for seed in seeds]), logprobs
 
-    with patch.object(player, "begin", begin_and_keep), patch.object(sampling, "draw_tokens", scripted):
+    with patch.object(player, "ToolLoop", begin_and_keep), patch.object(player, "draw_tokens", scripted):
         spent = seconds(lambda: next(steps))
-    played.update((*(each.prompt or ()), *each.tokens) for batch in batches for each in batch.completions())
+    played.update((*each.prompt, *each.tokens) for batch in batches for each in batch.episodes)
     return spent
 
 

@@ -20,7 +20,7 @@ from benchmarks import tiny
 from benchmarks.commands import evaluate, load_adapter, trl_adapter
 from benchmarks.common import Row, cpu_seconds
 from benchmarks.reward import configure, held_out
-from zoray._core.rollouts.sampling import prompt_tokens
+from zoray._core.data.tasks.reward import prompt_tokens
 from zoray._core.schema import RunConfig
 from zoray._core.step import LocalRun
 

@@ -20,7 +20,7 @@ from benchmarks.long_work import write_run
 from zoray._core.config.load import load
 from zoray._core.cpus import physical_cores
 from zoray._core.devices import keep_freed_memory
-from zoray._core.forward.row_cache import RowCache
+from zoray._core.rollouts.row_cache import RowCache
 from zoray._core.step import LocalRun
 
 PROMPT = 40

@@ -15,8 +15,8 @@ from zoray._core.forward.objective import Candidates
 from zoray._core.loading import make_batches
 from zoray._core.models.seq2seq import is_seq2seq
 from zoray._core.models.source import load_tokenizer
-from zoray._core.rollouts.generator import Completion
-from zoray._core.rollouts.rewards import Rewarded, is_lost
+from zoray._core.rollouts.episodes import Episode
+from zoray._core.rollouts.rewards import Rewarded
 from zoray._core.schema import RunConfig
 from zoray._core.schema.tasks.reward import RewardTask
 from zoray._core.schema.tasks.supervised import LabelWordsTask
@@ -50,8 +50,9 @@ def show_answers(run: str, count: int, output_dir: str, overrides: Sequence[str]
 
     def evaluate() -> tuple[RowLosses, list[str]]:
         losses = replica.evaluate(inputs)
-        scorer = task.objective
-        return losses, list(map(_shown, scorer.completions, scorer.latest)) if isinstance(scorer, Rewarded) else []
+        if not isinstance(task.objective, Rewarded):
+            return losses, []
+        return losses, list(map(_shown, task.objective.completions, task.objective.scoring.latest))
 
     before, old_completions = evaluate()
     replay(replica, ledger, folder.snapshots_of(config), folder.agreed_digests(ledger), None)
@@ -71,20 +72,20 @@ def show_answers(run: str, count: int, output_dir: str, overrides: Sequence[str]
         console.print(f"    after,  reward {_reward(after, row)}:{new_completions[row]}")
 
 
-def _shown(text: str, completion: Completion) -> str:
+def _shown(text: str, episode: Episode) -> str:
     """Return what follows a completion's reward: its text, or a line for each message of an episode."""
-    if completion.messages is None:
+    if not (episode.messages or episode.failure):
         return f" {text!r}"
-    lines = [f"added to the prompt: {completion.observation!r}"] if completion.observation else []
-    for message in completion.messages:
+    lines = [f"added to the prompt: {episode.observation!r}"] if episode.observation else []
+    for message in episode.messages:
         calls = [call["function"] for call in message.get("tool_calls", ())]
         if thought := message.get("reasoning_content"):
             lines.append(f"assistant thinks: {thought!r}")
         if message["content"] or not calls:
             lines.append(f"{message['role']}: {message['content']!r}")
         lines += [f"assistant calls {call['name']!r} with {call['arguments']!r}" for call in calls]
-    if is_lost(completion):
-        lines.append(f"lost: {completion.reward!r}")
+    if episode.failure:
+        lines.append(f"lost: {episode.failure!r}")
     return "".join(f"\n        {line}" for line in lines)
 
 

@@ -14,7 +14,6 @@ from launch._policy import policy_of
 from launch.results.stored import open_for_held_out, open_task, place_of, restore
 from launch.terminal._best_step import step_to_load
 from launch.terminal.console import plain_console
-from zoray._core.engines import make_engine
 from zoray._core.evaluation import Evaluation, Metric
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.loss import RowLosses, evaluate_in_parts
@@ -60,7 +59,6 @@ def evaluation(run: str, step: int | None, output_dir: str, overrides: Sequence[
     estimator = make_recipe(config).estimator
     losses_of: Callable[[Batch], RowLosses] = replica.evaluate
     if estimator.has_own_evaluation:
-        make_engine(config).equip(task.objective)  # a loss that samples does so with the run's engine
         losses_of = partial(estimator.for_ledger(ledger.header).evaluate, replica)
     result = Evaluation.total(evaluate_in_parts(batches.of_evaluation(number), losses_of) for number in numbers)
     report = task.objective.report()

@@ -190,3 +190,18 @@ def test_an_objective_may_bring_its_engine():
     objective.engine = lambda *arguments: made.append(arguments)
     zoray.Replica(torch.nn.Linear(2, 2), objective=objective).prove({})
     assert made[0][2] is objective
+
+
+@pytest.mark.slow
+def test_a_program_makes_the_objective_of_a_reward_function(tmp_path):
+    from tests.unit.test_prompts import opened
+    from zoray.data.reward import Rewarded
+
+    name = "tests.unit.reward_functions:same"
+    _, task = opened(tmp_path, [{"prompt": "a film"}], {"kind": "reward", "reward": name})
+    batch = task.batch([0])
+    expected = task.objective.rated(["a"], batch).sums.tolist()
+    generator = task.objective.write
+    for objective in (Rewarded(generator, name, 30.0), Rewarded(write=generator, name=name, seconds=30.0)):
+        assert objective.identity == task.objective.identity
+        assert objective.rated(["a"], batch).sums.tolist() == expected and objective.answers == ["a"]

@@ -68,7 +68,7 @@ def test_vllm_plays_episodes_with_the_current_adapter(inputs, launch, tmp_path):
         with actor.replica.prepared_sketcher.inference() as losses_of:
             both = losses_of(rows.batch).by_token, rows.reference
         gaps = [float((costs + rows.sampled).abs().max()) for costs in both]
-        return *gaps, max(episode.sums.turns for episode in actor.task.objective.latest)
+        return *gaps, max(episode.sums.turns for episode in actor.task.objective.scoring.latest)
 
     async def ask(coordinator):
         (replica,) = coordinator.fleet._replicas.values()

@@ -17,10 +17,9 @@ from torch.utils.backend_registration import _setup_privateuseone_for_python_bac
 from torch.utils.checkpoint import set_checkpoint_early_stop
 
 from zoray._core.config.load import load
-from zoray._core.forward.turn_cache import TurnCache
 from zoray._core.loading import load_model
 from zoray._core.rollouts.groups import with_samples
-from zoray._core.rollouts.sampling import sample
+from zoray._core.rollouts.turn_cache import TurnCache
 from zoray._core.step import LocalRun
 
 NAME = "imitated"
@@ -148,7 +147,7 @@ def of_tokens(config):
         tally.clear()
 
     with run.model.get_input_embeddings().register_forward_pre_hook(note):
-        sample(run.replica, run.task.objective, rows, 1.0)
+        run.task.objective.player.with_replica(run.replica, rows, 1.0)
     return tallies[2:]
 
 

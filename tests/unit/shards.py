@@ -35,7 +35,6 @@ from zoray._core.recipe import Recipe, make_recipe, plain_recipe
 from zoray._core.records import Step
 from zoray._core.replica import Replica
 from zoray._core.rollouts.groups import with_samples
-from zoray._core.rollouts.sampling import sample
 from zoray._core.snapshot import load_newest, save
 from zoray._core.step import Committer, LocalRun, Worker
 from zoray._core.trainables.new_tokens import add_token_rows
@@ -180,13 +179,13 @@ def check_policy_gradient(folder: Path) -> None:
     weight = model.get_decoder().layers[0].mlp.up_proj.base_layer.weight
     rows = with_samples(*resident.batches.of_pass(0, RANK % 2), 4, 0, 0)
     assert resident.header["packed"]
-    expected = sample(resident.replica, resident.task.objective, rows, 1.0)
+    expected = resident.task.objective.player.with_replica(resident.replica, rows, 1.0)
     for free, is_once in ((2**40, True), (2**40 * RANK, False)):
         with (
             patch("zoray._core.memory.zero3.free_bytes", return_value=free),
             patch.object(weight, "all_gather", wraps=weight.all_gather) as gather,
         ):
-            assert sample(replica, resident.task.objective, rows, 1.0) == expected
+            assert resident.task.objective.player.with_replica(replica, rows, 1.0) == expected
         assert (gather.call_count == 1) == is_once and weight.numel() == 0
     for has_gradient in (True, RANK > 0, False):
         with (

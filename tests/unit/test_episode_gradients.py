@@ -16,7 +16,6 @@ from tests.unit.test_rewards import ROWS
 from zoray._core.protocol.messages import Item, Kind
 from zoray._core.protocol.wire import decode_reply, encode_request
 from zoray._core.rollouts.groups import with_samples
-from zoray._core.rollouts.sampling import sample
 from zoray._core.rollouts.statistics import CompletionSums
 from zoray._core.schema import RunConfig
 from zoray._core.step import LocalRun
@@ -61,9 +60,9 @@ def test_the_gradient_is_that_of_the_generated_tokens_in_plain_torch(case, tmp_p
         run = start(tmp_path, {"chat_template": REWRITING})
     next(run.steps())
     rollouts = samples_of(run, 1, run.task.batch([0, 3]))
-    episodes = run.task.objective.latest
+    episodes = run.task.objective.scoring.latest
     assert run.header["packed"] and {episode.sums.turns for episode in episodes} == {1, 2, 3}
-    rewards = torch.tensor([episode.reward for episode in episodes], dtype=torch.float64).view(2, 8)
+    rewards = torch.tensor([episode.environment_reward for episode in episodes], dtype=torch.float64).view(2, 8)
     total = 0
     for episode, advantage in zip(episodes, (rewards - rewards.mean(1, keepdim=True)).flatten(), strict=True):
         logits = run.model(torch.tensor([episode.prompt + episode.tokens])).logits[0, len(episode.prompt) - 1 : -1]
@@ -77,16 +76,16 @@ def test_the_gradient_is_that_of_the_generated_tokens_in_plain_torch(case, tmp_p
 def test_no_token_is_read_twice_and_equal_episodes_are_those_of_transformers(tmp_path):
     run = start(tmp_path)
     next(run.steps())
-    scorer = run.task.objective
+    player = run.task.objective.player
     rows = with_samples(run.task.batch([0, 3]), 8, 0, 1)
     read = []
     run.model.get_input_embeddings().register_forward_pre_hook(lambda _, inputs: read.append(inputs[0].numel()))
     for temperature in (1.0, 0.0):  # greedy episodes of one prompt are often equal
         read.clear()
-        episodes = sample(run.replica, scorer, rows, temperature)
+        episodes = player.with_replica(run.replica, rows, temperature)
         prompts = {tuple(episode.prompt) for episode in episodes}
         assert sum(read) <= sum(map(len, prompts)) + sum(len(episode.tokens) - 1 for episode in episodes)
-        plain = scorer.player.play(rows, scorer.generator.turns(run.model, temperature, torch.device("cpu")))
+        plain = player.with_model(run.model, rows, temperature)
         assert [episode.tokens for episode in episodes] == [episode.tokens for episode in plain]
 
 
@@ -94,7 +93,7 @@ def test_subspace_adapters_get_their_bases_from_the_generated_tokens(tmp_path):
     run = start(tmp_path)
     ((batch, weights),) = run.task.sample_completions(run.model, [0, 1], 8)
     assert weights.any()
-    for labels, episode in zip(batch["labels"], run.task.objective.latest, strict=True):
+    for labels, episode in zip(batch["labels"], run.task.objective.scoring.latest, strict=True):
         assert labels[labels >= 0].tolist() == torch.tensor(episode.tokens)[episode.mask].tolist()
 
 
@@ -115,5 +114,5 @@ def test_at_a_site_no_text_of_an_episode_leaves(tmp_path):
         logging.getLogger("zoray").removeHandler(actor._warnings)
     assert CompletionSums.of(outcome.payload.statistics).episodes.tool_errors
     assert b"a secret" in (tmp_path / "cache/logs/replicas.log").read_bytes()
-    texts = [message["content"] for episode in actor.task.objective.latest for message in episode.messages]
+    texts = [message["content"] for episode in actor.task.objective.scoring.latest for message in episode.messages]
     assert not [text for text in ("a secret", *texts) if len(text) > 7 and text.encode() in sent]

@@ -2,6 +2,7 @@
 
 import copy
 import json
+from contextlib import nullcontext
 
 import psutil
 import pytest
@@ -48,7 +49,8 @@ def play(task, *scripts, ids=None, step=0, end="<|end|>"):
         (tokens,) = generator.token_ids([next(remaining[row]) + end])
         return generator.completion(tokens, [-1.0] * len(tokens), generator.end_tokens)
 
-    return task.objective.player.play(batch, lambda contexts: {row: turn(row) for row in contexts}, f"{step}"), batch
+    engine = nullcontext(lambda contexts: {row: turn(row) for row in contexts})
+    return task.objective.player.play(batch, engine, f"{step}"), batch
 
 
 def replies(episode):
@@ -89,7 +91,7 @@ def test_errors_and_malformed_calls_become_messages(with_tools):
     for episode, fact in zip(episodes, calls.values(), strict=True):
         (reply,) = replies(episode)
         assert "error" in reply and fact in reply
-        assert (episode.text, episode.reward, episode.sums.tool_errors) == ("Sorry.", None, 1)
+        assert (episode.text, episode.failure, episode.sums.tool_errors) == ("Sorry.", None, 1)
 
 
 def test_the_tools_of_all_episodes_run_at_the_same_time(with_tools, tmp_path):
@@ -101,8 +103,8 @@ def test_a_tool_that_hangs_or_ends_its_process_costs_its_episode_alone(tmp_path)
     task = task_of(tmp_path, tools=TOOLS, reward=f"{FUNCTIONS}:messages", tool_timeout=3)
     good = [call("add", a=1, b=1), "2"]
     hanging = [call("start_child"), call("misbehave", how="hang")]
-    episodes, batch = play(task, hanging, good, [call("misbehave", how="exit")], ["No."])
-    rewards = task.objective.score_groups(episodes, batch, 4)
+    episodes, _ = play(task, hanging, good, [call("misbehave", how="exit")], ["No."])
+    rewards = task.objective.scoring.of_groups(episodes, 4)
     assert str(rewards) == "[nan, 3.0, nan, 1.0]"
     hung, ended = task.objective.report().reasons
     assert "misbehave" in hung and "3 s" in hung and "last words" in ended
@@ -142,9 +144,9 @@ def test_a_class_for_trl_works_unchanged(tmp_path):
     task = task_of(tmp_path, rows, environment=f"{FUNCTIONS}:Counter", reward=f"{FUNCTIONS}:counted", tools=TOOLS[:1])
     scripts = [call("increment", step=2), call("increment", step=3), "Done."], [call("step", action="up"), "Done."]
     for _ in range(2):  # the second time, the instances are used again
-        episodes, batch = play(task, *scripts)
+        episodes, _ = play(task, *scripts)
         assert [replies(episode) for episode in episodes] == [["2", "5"], ["up"]]
-        assert task.objective.score_groups(episodes, batch, 2) == [5 + 1, 0]
+        assert task.objective.scoring.of_groups(episodes, 2) == [5 + 1, 0]
     prompt = CHAT_TOKENIZER.decode(episodes[0].prompt)
     assert prompt.endswith("Count. The target is 5.<|end|>\n<|assistant|>")
     assert [tool["function"]["name"] for tool in json.loads(prompt.partition("<|user|>")[0])] == [
@@ -182,9 +184,9 @@ def test_an_episode_has_the_same_id_whenever_its_pass_runs(parrot):
 
 def test_a_fault_of_the_environment_costs_its_episode(parrot):
     (good, *lost), _ = play(parrot, *["abc"] * 4, ids=[2, 3, 4, 5])
-    assert good.reward == 1
+    assert good.environment_reward == 1
     for episode, facts in zip(lost, (("reset", "no server"), ("step", "7"), ("get_reward", "nan")), strict=True):
-        assert all(fact in episode.reward for fact in facts)
+        assert all(fact in episode.failure for fact in facts)
 
 
 def test_without_a_template_replies_continue_the_text(tmp_path):

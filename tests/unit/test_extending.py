@@ -18,12 +18,17 @@ from pathlib import Path
 from tests.unit.run_builder import build_run, weights
 from launch.cli import app
 from zoray._core.loading import load_model
+from zoray._core.step import LocalRun
 
 keys = {"method": "clipped", "learning_rate": None, "trainable": "attention", "estimator": "one_batch"}
 run = build_run(Path(sys.argv[1]), task={"max_length": 32}, max_steps=2, **keys)
 before, after = weights(load_model(run.config)), weights(run.model)
 for command in (["preview", str(run.folder.config_path)], ["verify", str(run.folder.path)]):
     app(command, standalone_mode=False)
+
+task = {"prompt": "{text}", "reward": "tests.unit.reward_functions:same", "max_new_tokens": 2, "max_length": 32}
+task = LocalRun(build_run(Path(sys.argv[1] + "-reward"), kind="reward", task=task, max_steps=1).config).task
+print(task.objective.score_completions(["a", "b"], task.batch([0, 0]), [[1], [1, 2, 3]]).sums.diff().item())
 print(json.dumps([name for name in before if not before[name].equal(after[name])]))
 """
 
@@ -49,6 +54,7 @@ def test_a_run_trains_with_what_the_page_adds(tmp_path):
     command = [sys.executable, "-c", TRAIN, str(tmp_path / "run")]
     done = subprocess.run(command, cwd=copy, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    *said, trained = done.stdout.splitlines()
+    *said, cost_of_two_tokens, trained = done.stdout.splitlines()
     assert "verified" in said
+    assert float(cost_of_two_tokens) == pytest.approx(0.02)
     assert json.loads(trained) and all("attn" in name for name in json.loads(trained))

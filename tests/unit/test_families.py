@@ -14,8 +14,7 @@ from tests.unit.families import FAMILIES, TOKEN_IDS, check_exports, make_family
 from tests.unit.run_builder import BuiltRun, build_run, write_config
 from zoray._core.config.load import load
 from zoray._core.models.checkpoint import read_checkpoint
-from zoray._core.rollouts.groups import Episode, trained_rows, with_samples
-from zoray._core.rollouts.sampling import prompt_tokens, sample
+from zoray._core.rollouts.groups import trained_rows, with_samples
 from zoray._core.step import LocalRun
 
 pytestmark = pytest.mark.slow
@@ -108,8 +107,7 @@ def test_a_policy_gradient_samples_and_trains_with_the_plain_models_probabilitie
     run = LocalRun(load(write_config(tmp_path, kind="reward", base=base, task=task, optimizer="adamw", batch_size=1)))
     next(run.steps())
     rows = with_samples(run.task.batch([0, 1]), 2, 0, 0)
-    completions = sample(run.replica, run.task.objective, rows, 1.0)
-    episodes = [Episode(*pair, 1.0) for pair in zip(prompt_tokens(rows), completions, strict=True)]
+    episodes = run.task.objective.player.with_replica(run.replica, rows, 1.0)
     collated = trained_rows(episodes, 1.0, torch.device("cpu"))
     batch = collated.batch
     with run.replica.sketcher(batch).inference() as losses_of:

@@ -11,7 +11,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from zoray._core.forward.packing import _attend_by_row
 from zoray._core.forward.prefix_tree import PrefixTree
-from zoray._core.rollouts.generator import _search_floats, _search_integers, draw_tokens
+from zoray._core.models.generator import _search_floats, _search_integers, draw_tokens
 
 
 def test_a_gpu_samples_with_sums_of_integers():

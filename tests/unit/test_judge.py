@@ -3,7 +3,7 @@
 import asyncio
 import json
 import math
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
 
@@ -22,7 +22,7 @@ from tests.unit.test_rewards import ROWS, TASK
 from tests.unit.test_serve import address_of
 from zoray._core.engines.vllm_prober import VllmProber
 from zoray._core.loading import load_model
-from zoray._core.rollouts.generator import Completion
+from zoray._core.models.generator import Completion
 from zoray._core.rollouts.groups import with_samples
 from zoray._core.step import LocalRun
 from zoray.errors import ConfigError
@@ -36,13 +36,18 @@ def keys_of(judge, **keys):
     return {"reward": None, "judge": f"{JUDGES}:{judge}", **keys}
 
 
+def rewards_of(task, texts, batch, size):
+    """Return the rewards of a text for each row of a batch."""
+    turns = {row: Completion(text, [1], [0.0], False) for row, text in enumerate(texts)}
+    return task.objective.scoring.of_groups(task.objective.player.play(batch, nullcontext(lambda _: turns)), size)
+
+
 def judged(folder, judge, groups, rows=ROWS, **keys):
     """Return the reward of each text of some groups, or None, and the reasons for those."""
     _, task = opened(folder, rows, TASK | keys_of(judge, **keys), trainable=LORA)
     size = len(groups[0])
     batch = with_samples(task.batch(range(len(groups))), size, 0, 0)
-    completions = [Completion(text, [1], [0.0], False) for group in groups for text in group]
-    rewards = task.objective.score_groups(completions, batch, size)
+    rewards = rewards_of(task, [text for group in groups for text in group], batch, size)
     return [None if math.isnan(reward) else reward for reward in rewards], task.objective.report().reasons
 
 
@@ -109,9 +114,9 @@ def test_what_is_no_judge_is_refused(judge, words, tmp_path):
 @pytest.mark.slow
 def test_a_judge_compares_whole_episodes_and_leaves_out_lost_ones(tmp_path):
     task = task_of(tmp_path, tools=TOOLS, judge=f"{JUDGES}:more_messages")
-    episodes, batch = play(task, [call("add", a=1, b=2), "Three."], ["Three."], ["Four."])
-    episodes[2] = episodes[2]._replace(reward="a tool hangs")
-    *rewards, lost = task.objective.score_groups(episodes, batch, 3)
+    episodes, _ = play(task, [call("add", a=1, b=2), "Three."], ["Three."], ["Four."])
+    episodes[2].failure = "a tool hangs"
+    *rewards, lost = task.objective.scoring.of_groups(episodes, 3)
     assert rewards == [1, -1] and math.isnan(lost)
 
 
@@ -277,9 +282,8 @@ def test_the_server_and_its_model_are_never_guessed(tmp_path, monkeypatch):
         assert (ask(), requests[0][2]["model"]) == ("second", "other")
     monkeypatch.delenv("ZORAY_JUDGE_URL")
     _, task = opened(tmp_path, ROWS, TASK | {"reward": None, "judge": "zoray.rewards:llm_judge"}, trainable=LORA)
-    completions = [Completion(text, [1], [0.0], False) for text in "ab"]
     with pytest.raises(ConfigError, match="ZORAY_JUDGE_URL"):
-        task.objective.score_groups(completions, task.batch([0, 0]), 2)
+        rewards_of(task, "ab", task.batch([0, 0]), 2)
 
 
 @pytest.mark.slow
@@ -300,6 +304,5 @@ def test_zoray_serve_can_be_the_judge(tmp_path, monkeypatch):
     with address_of(served) as url:
         use_server(monkeypatch, url)
         _, task = opened(tmp_path, ROWS, TASK | {"reward": None, "judge": "zoray.rewards:llm_judge"}, trainable=LORA)
-        completions = [Completion(text, [1], [0.0], False) for text in "yxy"]
-        rewards = task.objective.score_groups(completions, task.batch([0] * 3), 3)
+        rewards = rewards_of(task, "yxy", task.batch([0] * 3), 3)
     assert not task.objective.report().reasons and rewards == [-1, 2, -1]

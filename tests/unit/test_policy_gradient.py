@@ -10,11 +10,11 @@ from pydantic import ValidationError
 
 from tests.unit.test_prompts import TOKENIZER, opened
 from tests.unit.test_rewards import FUNCTIONS, ROWS, TASK
+from zoray._core.data.tasks.reward import prompt_tokens
 from zoray._core.protocol.messages import Item, Kind, Reply
 from zoray._core.protocol.wire import decode_reply, encode_reply
 from zoray._core.records import PassSketches, Step
 from zoray._core.rollouts.groups import with_samples
-from zoray._core.rollouts.sampling import prompt_tokens, sample
 from zoray._core.schema import RunConfig
 from zoray._core.step import Committer, LocalRun
 
@@ -108,7 +108,7 @@ def test_the_gradient_with_beta_is_trls(rules, options, tmp_path, monkeypatch):
     prompts = run.task.batch([0, 3])
     rollouts = samples_of(run, 1, prompts)
     rows = with_samples(prompts, 8, 0, 1)
-    completions = sample(run.replica, run.task.objective, rows, 1.0)
+    completions = run.task.objective.player.with_replica(run.replica, rows, 1.0)
     rewards = torch.tensor(rollouts.rewards).view(2, 8)
     inputs = {
         "prompt_ids": rows["prompt_ids"],
@@ -170,7 +170,7 @@ def test_a_prompt_is_read_once_for_sampling_and_once_for_the_gradient(run):
 def test_samples_depend_on_run_step_and_prompt_and_not_on_the_batch(run, monkeypatch):
     def texts(ids, seed=0, step=0):
         rows = with_samples(run.task.batch(ids), 4, seed, step)
-        return [each.text for each in sample(run.replica, run.task.objective, rows, 1.0)]
+        return [each.text for each in run.task.objective.player.with_replica(run.replica, rows, 1.0)]
 
     alone = texts([1])
     assert len({*alone, *texts([1], seed=1), *texts([1], step=1)}) == 12

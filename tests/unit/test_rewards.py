@@ -34,8 +34,8 @@ from zoray._core.data.load import load_task
 from zoray._core.engines.vllm_prober import VllmProber
 from zoray._core.engines.vllm_server import VllmServer
 from zoray._core.loading import load_model, make_batches
+from zoray._core.models.generator import Completion
 from zoray._core.reward_process import RewardProcess, rate
-from zoray._core.rollouts.generator import Completion
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, DataError, ModelError, RunError
 
@@ -205,10 +205,10 @@ def test_a_completion_without_a_reward_says_nothing_of_its_direction(tmp_path: P
     _, task = opened(tmp_path, ROWS, TASK)
     batch = task.batch([0, 1, 0, 1, 2])
     rated = {"a": 1.0, "b": "it failed", "c": 0.0, "d": 0.5}
-    task.objective._summed = lambda completions, by_term: [rated[each.text] for each in completions]
+    task.objective.scoring.scorers[0].score = lambda groups: [rated[episode.text] for (episode,) in groups]
     losses = task.objective.score_completions(["a", "b", "c", "d", "b"], batch)
     assert losses.sums.tolist() == [-1.0, -0.5, 0.0, -0.5, 0.0] and losses.counts.tolist() == [1, 1, 1, 1, 0]
-    assert task.objective.report().reasons == ["it failed"]
+    assert task.objective.report().reasons == [f"{TASK['reward']}: it failed"]
 
 
 def test_completions_are_sampled_with_the_same_seeds_for_both_signs(tmp_path: Path) -> None:
@@ -310,7 +310,7 @@ def test_vllm_gets_an_adapter_for_each_direction_and_sign(tmp_path: Path) -> Non
 
     config, task = opened(tmp_path, ROWS, TASK, trainable={"lora": {"r": 1}}, method="evolution")
     objective, model = task.objective, load_model(config)
-    objective._results = lambda completions, batch: [[float(each.text) for each in completions]]
+    objective.scoring.scorers[0].score = lambda groups: [float(episode.text) for (episode,) in groups]
     replica = zoray.Replica(model, objective=objective, engine=lambda *parts: VllmProber(*parts, Server()))
     slopes = [probe.slope for probe in replica.run_pass(0, range(4), [task.batch([0, 1])] * 4, 1e-2)]
     assert len(set(slopes)) == 4 and objective.report().answers == 16

@@ -6,12 +6,12 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from tests.unit.run_builder import write_config
 from zoray._core.config.load import load
-from zoray._core.forward.row_cache import RowCache, follows_trees
+from zoray._core.data.tasks.reward import prompt_tokens
 from zoray._core.loading import load_model, make_replica
 from zoray._core.memory.streamed import Streamed
 from zoray._core.recipe import make_recipe
 from zoray._core.rollouts.groups import with_samples
-from zoray._core.rollouts.sampling import prompt_tokens, sample
+from zoray._core.rollouts.row_cache import RowCache, follows_trees
 from zoray._core.step import LocalRun, Worker
 
 CPU = torch.device("cpu")
@@ -80,7 +80,7 @@ def test_adapters_are_merged_only_where_no_probability_changes(tmp_path, model, 
     merged = []
     head = run.model.get_output_embeddings()
     with head.register_forward_pre_hook(lambda *_: merged.append(torch.is_inference_mode_enabled())):
-        completions = sample(run.replica, run.task.objective, rows, 1.0)
+        completions = run.task.objective.player.with_replica(run.replica, rows, 1.0)
     assert any(merged) == (dtype == "float32") and run.replica.base_digest() == digest
     for prompt, completion in zip(prompt_tokens(rows), completions, strict=True):
         logits = run.model(torch.tensor([prompt + completion.tokens])).logits[0, len(prompt) - 1 : -1]
@@ -96,6 +96,6 @@ def test_streamed_weights_give_the_same_samples_bit_for_bit(run):
     trained_weights = run.replica.memory.parameters
     streamed.memory.load(lambda spec, start, stop: trained_weights[spec.name].detach().flatten()[start:stop])
     rows = with_samples(run.task.batch([0]), 4, 0, 0)
-    expected = sample(run.replica, run.task.objective, rows, 1.0)
+    expected = run.task.objective.player.with_replica(run.replica, rows, 1.0)
     assert max(len(completion.tokens) for completion in expected) > 8
-    assert sample(streamed, run.task.objective, rows, 1.0) == expected
+    assert run.task.objective.player.with_replica(streamed, rows, 1.0) == expected

@@ -15,12 +15,12 @@ from tests.unit.test_policy_gradient import distance, gradient, plain_gradient, 
 from tests.unit.test_prompts import MODEL
 from tests.unit.test_rewards import ROWS, TASK
 from zoray._core.config.load import dump, load
+from zoray._core.data.tasks.reward import prompt_tokens
 from zoray._core.functions import SOURCE
 from zoray._core.memory_plan import needs, shapes_of
 from zoray._core.models.source import pin_revision
-from zoray._core.rollouts.generator import Completion
+from zoray._core.rollouts.episodes import Episode, EpisodeBatch
 from zoray._core.rollouts.groups import with_samples
-from zoray._core.rollouts.sampling import prompt_tokens
 from zoray._core.rollouts.statistics import CompletionSums, step_columns
 from zoray._core.schema.fixed import fixed_keys
 from zoray.errors import ConfigError, ModelError
@@ -64,7 +64,9 @@ def test_each_tokens_advantage_is_the_teachers_log_probability_less_its_own(task
     plain = AutoModelForCausalLM.from_pretrained(teacher)
     rewards = torch.tensor(rollouts.rewards).view(2, 8)
     advantages = torch.zeros(16) if task == ALONE else (rewards - rewards.mean(1, keepdim=True)).flatten()
-    rows = zip(prompt_tokens(with_samples(prompts, 8, 0, 1)), run.task.objective.latest, advantages, strict=True)
+    rows = zip(
+        prompt_tokens(with_samples(prompts, 8, 0, 1)), run.task.objective.scoring.latest, advantages, strict=True
+    )
     total = 0
     means = []
     for prompt, completion, advantage in rows:
@@ -80,11 +82,27 @@ def test_each_tokens_advantage_is_the_teachers_log_probability_less_its_own(task
 @pytest.mark.slow
 def test_only_the_generated_tokens_of_an_episode_get_an_advantage(teacher, tmp_path):
     run = start(tmp_path, ALONE, teacher=str(teacher))
-    played = Completion("", [5, 6, 7], [-1.0, 0.0, -2.0], False, generated=[True, False, True], prompt=[8, 9])
-    lost = Completion("", [], [], False, reward="a tool hangs")
-    score, none = run.task.objective.scores_of([played, lost], run.task.batch([0, 0]), 2, list)
+    run.worker.recipe.source.start(run.replica)
+    played = Episode([8, 9], tokens=[5, 6, 7], mask=[True, False, True], logprobs=[-1.0, 0.0, -2.0])
+    _, none = run.task.objective.scoring.of_groups([played, Episode([8], failure="a tool hangs")], 2)
     first, _, last = logprobs(AutoModelForCausalLM.from_pretrained(teacher), [8, 9], [5, 6, 7]).tolist()
-    assert score.by_token == pytest.approx([first + 1, 0, last + 2], abs=1e-4) and math.isnan(none.reward)
+    assert played.by_token == pytest.approx([first + 1, 0, last + 2], abs=1e-4) and math.isnan(none)
+
+
+@pytest.mark.slow
+def test_a_lost_episode_keeps_its_place_in_the_groups_for_subspace_bases(teacher, tmp_path, monkeypatch):
+    run = start(tmp_path, ALONE, teacher=str(teacher))
+    next(run.steps())
+    ((_, whole),) = run.task.sample_completions(run.model, [0, 1], 8)
+
+    def lose_the_first(played):
+        played.episodes[0].failure = "a tool hangs"
+        return played.episodes
+
+    monkeypatch.setattr(EpisodeBatch, "finish", lose_the_first)
+    ((_, weights),) = run.task.sample_completions(run.model, [0, 1], 8)
+    assert weights[0] == pytest.approx(0, abs=1e-9) and weights[1:4].all()
+    assert torch.allclose(weights[4:] / weights[4], whole[4:] / whole[4], atol=1e-3)
 
 
 @pytest.mark.slow
@@ -94,7 +112,7 @@ def test_the_held_out_loss_is_the_kl_of_sampled_tokens(teacher, tmp_path):
     loss = run.worker.evaluate(batch).loss
     models = run.model, AutoModelForCausalLM.from_pretrained(teacher)
     ratios = []
-    for prompt, completion in zip(prompt_tokens(batch), run.task.objective.latest, strict=True):
+    for prompt, completion in zip(prompt_tokens(batch), run.task.objective.scoring.latest, strict=True):
         own, theirs = (logprobs(model, prompt, completion.tokens).detach() for model in models)
         ratios.append(float((own - theirs).mean()))
     assert loss == pytest.approx(sum(ratios) / len(ratios), abs=1e-3)

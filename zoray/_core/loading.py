@@ -147,7 +147,6 @@ def make_replica(
     """Return a replica at step 0, from the loaded model and the run's core.safetensors."""
     model = make_trainable(config).attach(model, file)
     engine = make_engine(config)
-    engine.equip(objective)
     optimizer = make_recipe(config).optimizer.make_state
     return Replica(
         model, config.seed, objective=objective, memory=memory, engine=engine.make_prober, optimizer=optimizer

@@ -17,6 +17,7 @@ from typing_extensions import TypeVar
 
 from zoray._core.codecs.base import Codec
 from zoray._core.codecs.scalars import ScalarCodec
+from zoray._core.engines import make_engine
 from zoray._core.gradients import private
 from zoray._core.gradients.backprop import Backprop
 from zoray._core.gradients.base import Estimator
@@ -28,7 +29,7 @@ from zoray._core.methods.descent import Mezo
 from zoray._core.methods.probes import ProbeResult
 from zoray._core.optimizers.base import GradientOptimizer, MethodOptimizer, Optimizer
 from zoray._core.plan import DirectionPlan, ExamplePlan, Plan, SharedBatchPlan
-from zoray._core.registry import ESTIMATOR_VARIANTS, LOSSES, OPTIMIZERS
+from zoray._core.registry import ESTIMATOR_VARIANTS, LOSSES, OPTIMIZERS, SCORERS
 from zoray._core.rollouts.source import Examples, Source
 from zoray._core.schema import RunConfig
 from zoray._core.schema.names import find_part
@@ -39,6 +40,7 @@ from zoray._core.schema.tasks import section_of
 from zoray.errors import ConfigError
 
 if TYPE_CHECKING:
+    from zoray._core.data.tasks.reward import Reward
     from zoray._core.forward.objective import Objective
 
 # The stages are checked against each other where a recipe is made. Whoever only runs one may leave these out.
@@ -78,6 +80,28 @@ class Recipes(RecipeRules[RunConfig]):
     @abstractmethod
     def recipe(cls, config: RunConfig) -> Recipe:
         """Return the stages of a run's steps."""
+
+    @classmethod
+    def reward_objective(cls, config: RunConfig, task: Reward) -> Objective:
+        """Return the player and the scorers of a reward task, and start the processes of the user's code.
+
+        Raises:
+            ConfigError: The user's code cannot be imported or called, or nothing scores the episodes.
+            ModelError: The teacher is missing, or has another vocabulary.
+        """
+        from zoray._core.rollouts.player import Player
+        from zoray._core.rollouts.rewards import Rewarded
+        from zoray._core.rollouts.scoring import Scoring
+        from zoray._core.rollouts.tool_loop import Tools
+
+        keys = task.settings
+        tools = Tools(config, task) if keys.has_turns else None
+        scorers = [scorer for kind in SCORERS.values() for scorer in kind.of(config, task)]
+        if not scorers:
+            what = f"Nothing scores the episodes: {keys.environment} has no method get_reward."
+            raise ConfigError(what, where="task.environment", advice="add one, or name a function in task.reward")
+        scoring = Scoring(scorers, config.reward_names, config.data_rules, keys.temperature, config.has_adapter)
+        return Rewarded(Player(task.generator, tools, make_engine(config).make_sampler()), scoring)
 
     @classmethod
     def check_private(cls, config: RunConfig) -> None:

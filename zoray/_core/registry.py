@@ -63,6 +63,14 @@ LOSSES = Registry(
 )
 """Values of `loss`, which may also name a class of the user's."""
 
+SCORERS = Registry(
+    reward="zoray._core.rollouts.reward_function:RewardFunction",
+    environment="zoray._core.rollouts.reward_function:EnvironmentReward",
+    judge="zoray._core.rollouts.judge:Judge",
+    teacher="zoray._core.rollouts.teacher:Teacher",
+)
+"""The kinds of scorers. Each is asked for those that a reward task has."""
+
 ENGINES = Registry(
     transformers="zoray._core.engines.base:Engine",
     vllm="zoray._core.engines.vllm:Vllm",

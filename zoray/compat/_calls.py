@@ -91,3 +91,43 @@ def with_engine_of_objective(current: Function) -> Function:
 def engine_of(objective: object) -> Any:
     """Return `Objective.engine`, which a program may set in place of the argument `engine` of a `Replica`."""
     return getattr(objective, "engine", None)
+
+
+def rewarded_of_functions(current: Function) -> Function:
+    """Let `Rewarded` take a generator and the names of reward functions, in place of a player and scorers."""
+
+    def earlier(
+        self: object,
+        generator: Any,
+        name: Any,
+        seconds: float,
+        folder: str | None = None,
+        weights: list[float] | None = None,
+        rules: int = 3,
+    ) -> None:
+        from zoray._core.rollouts.player import Player
+        from zoray._core.rollouts.reward_function import RewardFunction
+        from zoray._core.rollouts.scoring import Scoring
+
+        names = [name] if isinstance(name, str) else list(name)
+        pairs = zip(names, weights or [1.0] * len(names), strict=True)
+        scorers = [RewardFunction(function, seconds, folder, weight, rules) for function, weight in pairs]
+        current(self, Player(generator), Scoring(scorers, names, rules))
+
+    def oldest(self: object, write: Any, name: str, seconds: float) -> None:
+        earlier(self, write, name, seconds)
+
+    call = either(earlier, either(oldest, current))
+    vars(call)["_forms"] = [earlier, oldest, current]
+    return call
+
+
+def can_pack_without_trial(current: Function) -> Function:
+    """Accept `Sketcher.can_pack(batch)`."""
+
+    def earlier(self: object, batch: Any) -> Any:
+        from zoray._core.rollouts.row_cache import follows_trees
+
+        return current(self, batch, follows_trees)
+
+    return either(earlier, current)

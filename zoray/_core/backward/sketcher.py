@@ -31,7 +31,6 @@ from zoray._core.forward.modules import replaced_forwards
 from zoray._core.forward.objective import Objective
 from zoray._core.forward.packing import PackedLoss, keeps_rows_apart
 from zoray._core.forward.prefix_tree import TreeLoss
-from zoray._core.forward.row_cache import follows_trees
 from zoray._core.ledger.commits import Ranks
 from zoray._core.memory.base import Resident, WeightStore
 from zoray._core.memory.blocks import listed_modules
@@ -87,8 +86,8 @@ class Sketcher:
         """Return the estimate of whether a pass needs checkpointing."""
         return Headroom(self._model, self.fused and all(map(self._fused_layers.is_lean, self._blocks)))
 
-    def can_pack(self, batch: Batch) -> bool:
-        """Try whether the model gives packed rows the outputs of padded ones."""
+    def can_pack(self, batch: Batch, follows_trees: Callable[[nn.Module, Batch], bool]) -> bool:
+        """Try whether the model gives packed rows the outputs of padded ones. `follows_trees` tries it for trees."""
         if self.as_tree:
             with self.inference():
                 is_causal = isinstance(self._losses, ModelLoss) and self._losses.shifted

@@ -14,9 +14,9 @@ if TYPE_CHECKING:
     import psutil
     from torch import nn
 
-    from zoray._core.forward.objective import Objective
     from zoray._core.models.checkpoint import Checkpoint
     from zoray._core.replica import MakeProber
+    from zoray._core.rollouts.player import Sampler
 
 
 class Engine(EngineRules[RunConfig]):
@@ -51,5 +51,6 @@ class Engine(EngineRules[RunConfig]):
         """Return the other processes that compute for this replica."""
         return []
 
-    def equip(self, objective: Objective | None) -> None:
-        """Give a task's objective the sampler of this engine, if it has one."""
+    def make_sampler(self) -> Sampler | None:
+        """Return what samples for a policy gradient, or None if the replica's model does."""
+        return None

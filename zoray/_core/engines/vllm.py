@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 
     from zoray._core.directions import Directions
     from zoray._core.engines.vllm_prober import VllmProber
-    from zoray._core.forward.batch import Batch
     from zoray._core.forward.objective import Objective
     from zoray._core.models.checkpoint import Checkpoint
+    from zoray._core.models.generator import Completion, Generator
     from zoray._core.replica import MakeProber
-    from zoray._core.rollouts.generator import Completion, Context, Generator, Turns
+    from zoray._core.rollouts.episodes import Context, Turns
 
 _MAX_RANK = 512
 
@@ -108,10 +108,8 @@ class Vllm(_WithServer):
 class VllmBesideTorch(_WithServer):
     """Keeps the model in the replica's process, and lets vLLM only sample."""
 
-    def equip(self, objective: Any) -> None:
-        """Let vLLM sample for a `Rewarded` objective: only a reward task has the key `engine`."""
-        if objective is not None:
-            objective.sampler = VllmSampler(self._keys)
+    def make_sampler(self) -> VllmSampler:
+        return VllmSampler(self._keys)
 
 
 class VllmSampler:
@@ -125,15 +123,6 @@ class VllmSampler:
         from zoray._core.engines.vllm_server import VllmServer
 
         self._server = VllmServer(self._config, 1, self._config.task.max_length)
-
-    def __call__(self, model: Any, generator: Generator, batch: Batch, temperature: float) -> list[Completion]:
-        """Return a completion for each row, with the log-probabilities that vLLM gave its tokens."""
-        from zoray._core.rollouts.sampling import prompt_tokens
-        from zoray._core.trainables.adapter_files import save_adapter
-
-        adapter = save_adapter(model, self._server.folder / "0")
-        rows = [(0, *row) for row in zip(prompt_tokens(batch), batch["draws"].tolist(), strict=True)]
-        return self._server.completions([adapter], rows, generator, model, temperature=temperature, logprobs=0)
 
     @contextmanager
     def turns(self, model: Any, generator: Generator, temperature: float) -> Iterator[Turns]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from functools import cache
 from pathlib import Path
 from typing import Any, cast
@@ -24,10 +25,11 @@ from zoray._core.forward.slots import Point, Slots
 from zoray._core.memory.blocks import transformer_blocks
 from zoray._core.methods.probes import MeanLoss
 from zoray._core.models.checkpoint import align, load_checkpoint, meta_model
+from zoray._core.models.generator import Completion
 from zoray._core.models.quantized import can_dequantize, load_quantized
 from zoray._core.models.quiet import quiet
 from zoray._core.models.source import digest_of_weights
-from zoray._core.rollouts.generator import Completion
+from zoray._core.rollouts.episodes import Context, Episode
 from zoray._core.schema.replica_keys import EngineKeys
 from zoray._core.trainables.adapter_files import save_adapter
 from zoray.errors import ModelError, reason
@@ -38,7 +40,7 @@ class VllmProber:
 
     Args:
         model: A model whose only trained parameters are LoRA or subspace adapters.
-        objective: The scorer of the completions.
+        objective: The `Rewarded` of the run's task.
     """
 
     def __init__(self, model: nn.Module, directions: Directions, objective: Any, server: VllmServer) -> None:
@@ -54,28 +56,33 @@ class VllmProber:
         all_rows = join_batches(batches)
         sizes = [count_rows(batch) for batch in batches]
         folders = [self._write_adapter(number, point, epsilon) for number, point in enumerate(points)]
-        losses = self._objective.losses_of(self._completions(folders, batches), all_rows)
+        losses = self._objective.losses_of(self._play(folders, sizes, all_rows))
         costs = map(self._objective.minimized, losses.split(sizes), split_batch(all_rows, sizes))
         return mean_losses(self._objective.compared(list(costs), batches))
 
     def evaluate(self, batch: Batch) -> RowLosses:
-        """Return the scorer's losses of held-out prompts, at the unperturbed weights."""
+        """Return the losses of held-out prompts, at the unperturbed weights."""
 
-        def generate(temperature: float, base: bool = False) -> list[Completion]:
+        def play(temperature: float, base: bool) -> list[Episode]:
             unperturbed = ((0, 0), 0)  # any direction, with the sign 0
             folder = self._write_zeros() if base else self._write_adapter(0, unperturbed, 0.0)
-            return self._completions([folder], [batch])
+            return self._play([folder], [count_rows(batch)], batch)
 
-        losses: RowLosses = self._objective.held_out(generate, batch)
+        objective = self._objective
+        losses: RowLosses = objective.scoring.held_out(play, objective.generator.temperature, torch.device("cpu"))
         return losses
 
-    def _completions(self, folders: Sequence[Path], batches: Sequence[Batch]) -> list[Completion]:
-        """Complete each batch with the adapter in its folder, at the generator's temperature."""
-        requests = []
-        for number, batch in enumerate(batches):
-            for ids, mask, seed in zip(batch["prompt_ids"], batch["prompt_mask"], batch["draws"], strict=True):
-                requests.append((number, ids[mask.bool()].tolist(), int(seed)))
-        return self._server.completions(folders, requests, self._objective.generator, self._model)
+    def _play(self, folders: Sequence[Path], sizes: Sequence[int], batch: Batch) -> list[Episode]:
+        """Play the rows at the run's temperature. `sizes` has the number of rows of the adapter in each folder."""
+        adapters = [number for number, size in enumerate(sizes) for _ in range(size)]
+
+        def turns(contexts: Mapping[int, Context]) -> dict[int, Completion]:
+            rows = [(adapters[row], *context) for row, context in contexts.items()]
+            completions = self._server.completions(folders, rows, self._objective.generator, self._model)
+            return dict(zip(contexts, completions, strict=True))
+
+        episodes: list[Episode] = self._objective.player.play(batch, nullcontext(turns))
+        return episodes
 
     def _write_zeros(self) -> Path:
         """Save an adapter that leaves the base model as it is, and return its folder."""

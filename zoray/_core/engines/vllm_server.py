@@ -31,7 +31,7 @@ from zoray._core.schema.replica_keys import EngineKeys
 from zoray.errors import EngineEnded, ModelError
 
 if TYPE_CHECKING:
-    from zoray._core.rollouts.generator import Completion, Generator
+    from zoray._core.models.generator import Completion, Generator
 
 
 _START_SECONDS = 900.0

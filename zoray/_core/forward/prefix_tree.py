@@ -2,7 +2,7 @@
 
 The completions of a prompt share the prompt, all prompts share the system prompt, and samples often share their first
 words. The tree's tokens go through the model as one row, and each attends to its ancestors. Not every model allows
-that, so `row_cache.follows_trees` tries it.
+that, so `rollouts.row_cache.follows_trees` tries it.
 """
 
 from __future__ import annotations

@@ -59,11 +59,13 @@ class Backprop(Estimator[Samples, Gradient]):
 
     def prepare(self, replica: Replica, data: Data, header: Prepared) -> Prepared:
         """Find out whether rows can be packed, and try a backward pass."""
+        from zoray._core.rollouts.row_cache import follows_trees
+
         batch = data.first()
         sketcher = self.set_up(replica.sketcher(batch))
         prepared: Prepared = {}
         if self.fused:
-            sketcher.packed = sketcher.can_pack(batch)
+            sketcher.packed = sketcher.can_pack(batch, follows_trees)
             prepared["packed"] = sketcher.packed
         sketcher.check(batch, recorded_ranks(header), self.checkpointing and not self.has_room(sketcher, batch))
         return prepared

@@ -1,275 +1,109 @@
-"""Episodes of many turns: the model generates, tools or an environment reply, and the model goes on.
-
-The episodes of a batch take their turns together, so that what the model computes at once never depends on how long a
-tool took. Tokens are only appended: what was generated is not rendered or tokenized again.
-"""
+"""An episode is one sample of a reward task: a prompt, and the model's turns after it. Most have a single turn."""
 
 from __future__ import annotations
 
-import hashlib
-import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol
-from uuid import uuid4
+from typing import Any, NamedTuple
 
-import numpy as np
-
-from zoray._core.forward.batch import Batch
-from zoray._core.forward.objective import references
-from zoray._core.rollouts.generator import Completion, Context, Turns
+from zoray._core.data.tasks.reward import Prompt, prompt_tokens, prompts_and_cells
+from zoray._core.forward.batch import IGNORED, Batch
+from zoray._core.models.generator import Completion
 from zoray._core.rollouts.statistics import EpisodeSums
-from zoray._core.schema.tasks.reward import RewardTask
-from zoray._core.tools.processes import Outcome, Request, ToolProcesses
-from zoray._core.tools.server import Call, error_reply
-from zoray._core.tools.toolbox import EnvironmentCopy
-from zoray.errors import DataError
-
-Message = dict[str, Any]
-
-_CHARACTERS_OF_ID = 32
-
-
-class Replies(NamedTuple):
-    """What follows a turn, up to the first token of the next one.
-
-    Attributes:
-        messages: The replies, as the model reads them.
-        cut: Number of those that were too long.
-    """
-
-    tokens: list[int]
-    messages: list[Message]
-    cut: int
-
-
-class Dialogue(Protocol):
-    """Turns one row's messages into tokens, and its turns into messages. DataError: the template refuses them."""
-
-    def prompt(self, observation: str) -> tuple[list[int], str]:
-        """Return the tokens of the first prompt, and what they have of the text that the environment adds to it."""
-
-    def message(self, turn: Completion) -> Message:
-        """Return the message of a turn, or raise ValueError if it has a malformed call."""
-
-    def replies(self, turn: Completion, messages: Sequence[Message], room: int) -> Replies | None:
-        """Return at most `room` tokens with the replies to a turn, or None if they cannot be cut to that."""
+from zoray._core.versions import versioned
 
 
 @dataclass
-class _Episode:
-    """An episode so far.
+class Episode:
+    """A prompt and what follows it. Tokens are only appended: what was generated is never tokenized again.
 
     Attributes:
-        failure: Why it is lost, if it is.
+        prompt: The tokens before the first turn.
+        question: The prompt as text or messages. An environment's `observation` is at its end.
+        example, cells: Index and columns of the row of the data.
+        tokens: All tokens after the prompt, with those that ended a turn, and those of replies.
+        mask: Whether the model generated each token.
+        logprobs: Log-probability with which each token was sampled; 0 for greedy decoding, and for replies.
+        text: Text of the last turn.
+        is_cut: Whether `max_new_tokens` ended a turn, or `max_length` the episode.
+        messages: All turns and replies, if the task has tools or an environment.
+        failure: Why the episode is lost, if it could not be played to its end. No scorer sees it then.
+        environment, environment_reward: A copy of the environment at the end, and the result of its `get_reward`.
+        advantage: Weight of all generated tokens in the gradient.
+        by_token: What each token adds to that weight.
     """
 
-    dialogue: Dialogue
-    seed: int
-    prompt: list[int] = field(default_factory=list)
+    prompt: list[int]
+    question: Prompt = ""
+    example: int = 0
+    cells: dict[str, object] = field(default_factory=dict)
     observation: str = ""
     tokens: list[int] = field(default_factory=list)
+    mask: list[bool] = field(default_factory=list)
     logprobs: list[float] = field(default_factory=list)
-    generated: list[bool] = field(default_factory=list)
-    messages: list[Message] = field(default_factory=list)
     text: str = ""
     is_cut: bool = False
+    messages: list[dict[str, Any]] = field(default_factory=list)
     failure: str | None = None
+    environment: object = None
+    environment_reward: float | None = None
     sums: EpisodeSums = field(default_factory=EpisodeSums)
+    advantage: float = 0.0
+    by_token: list[float] | None = None
 
-    def context(self) -> Context:
-        """Return what its next turn is generated from. Each turn has random numbers of its own."""
-        seed = np.random.default_rng((self.seed, int(self.sums.turns), 1)).integers(2**62)
-        return Context(self.prompt + self.tokens, int(seed))
+    @property
+    def length(self) -> int:
+        return len(self.prompt) + len(self.tokens)
+
+    @property
+    def labels(self) -> list[int]:
+        """Return a label for each token, those of the prompt too. Only generated tokens are not ignored."""
+        pairs = zip(self.tokens, self.mask, strict=True)
+        return [IGNORED] * len(self.prompt) + [token if is_generated else IGNORED for token, is_generated in pairs]
 
     def add_turn(self, turn: Completion) -> None:
         self.tokens += turn.tokens
+        self.mask += [True] * len(turn.tokens)
         self.logprobs += turn.logprobs or [0.0] * len(turn.tokens)
-        self.generated += turn.mask
         self.text = turn.text
         self.is_cut |= turn.is_cut
-        self.sums.turns += 1
-
-    def add_replies(self, replies: Replies) -> None:
-        self.tokens += replies.tokens
-        self.logprobs += [0.0] * len(replies.tokens)
-        self.generated += [False] * len(replies.tokens)
-        self.messages += replies.messages
-        self.sums.cut_replies += replies.cut
 
 
-class Player:
-    """Has a task's tools and environment, and begins the episodes of batches.
+class Context(NamedTuple):
+    """All tokens before a turn, and the seed with which it is sampled."""
 
-    Args:
-        dialogues: Function that returns the dialogue of each row of a batch.
+    tokens: list[int]
+    seed: int
 
-    Attributes:
-        identity: The tools and the environment, with digests of their source.
+
+Turns = Callable[[Mapping[int, Context]], dict[int, Completion]]
+"""Generates a turn for some rows of a batch. A row's context continues the context and the turn that it had last."""
+
+
+class EpisodeBatch:
+    """An episode for each row of a batch. Generate a turn for each of `contexts`, and call `advance`, until all end.
+
+    Here nothing replies to the model, so each episode ends after its first turn. In a `ToolLoop`, it may go on.
     """
 
-    def __init__(
-        self, task: RewardTask, processes: ToolProcesses, dialogues: Callable[[Batch], list[Dialogue]]
-    ) -> None:
-        self._task = task
-        self.identity = processes.identity
-        self._processes = processes
-        self._dialogues = dialogues
-
-    def play(self, batch: Batch, turns: Turns, occasion: str | None = None) -> list[Completion]:
-        """Return the episodes of a batch, in a process that runs its model alone."""
-        episodes = self.begin(batch, occasion)
-        while episodes.contexts:
-            episodes.advance(turns(episodes.contexts))
-        return episodes.completions()
-
-    def begin(self, batch: Batch, occasion: str | None) -> Episodes:
-        """Reset an environment for each row.
-
-        Args:
-            occasion: What sets this batch apart from others with the same rows and seeds, such as its step. The ids of
-                the episodes follow from these three. None: ids that no other episodes have.
-        """
-        seeds = batch["draws"].tolist()
-        occasion = occasion or uuid4().hex
-        requests: dict[int, Request] = {}
-        for row, (seed, (_, cells)) in enumerate(zip(seeds, references(batch), strict=True)):
-            name = hashlib.sha256(json.dumps([occasion, seed, cells]).encode()).hexdigest()[:_CHARACTERS_OF_ID]
-            requests[row] = ("reset", (name, seed, cells))
-        episodes = Episodes(self._task, self._processes, list(map(_Episode, self._dialogues(batch), seeds)))
-        episodes.reset(requests)
-        return episodes
-
-
-class Episodes:
-    """The episodes of one batch. Generate a turn for each of `contexts` and call `advance`, until there are none."""
-
-    def __init__(self, task: RewardTask, processes: ToolProcesses, episodes: list[_Episode]) -> None:
-        self._task = task
-        self._processes = processes
-        self._episodes = episodes
-        self._has_step = task.toolbox.has_step
-        self.contexts: dict[int, Context] = {}
-        self.max_length = task.max_length
-
-    def __len__(self) -> int:
-        return len(self._episodes)
-
-    def reset(self, requests: Mapping[int, Request]) -> None:
-        """Make the first prompts."""
-        for row, observation in self._run(requests).items():
-            episode = self._episodes[row]
-            try:
-                episode.prompt, episode.observation = episode.dialogue.prompt(observation)
-            except DataError as error:
-                episode.failure = error.what
-                continue
-            episode.sums.cut_replies += episode.observation != observation
-            if (room := self._room(episode)) < 0:
-                needed = self._task.max_length - room
-                episode.failure = f"its prompt has {len(episode.prompt)} tokens, which needs task.max_length {needed}"
-                episode.prompt = []
-            else:
-                self.contexts[row] = episode.context()
+    def __init__(self, batch: Batch) -> None:
+        rows = zip(prompt_tokens(batch), prompts_and_cells(batch), batch["examples"].tolist(), strict=True)
+        self.episodes = [Episode(tokens, question, example, cells) for tokens, (question, cells), example in rows]
+        self.seeds: list[int] = batch["draws"].tolist()
+        self.contexts = {row: Context(self.episodes[row].prompt, seed) for row, seed in enumerate(self.seeds)}
 
     def advance(self, turns: Mapping[int, Completion]) -> None:
-        """Let tools or the environment reply to each row's turn."""
-        requests: dict[int, Request] = {}
-        replies: dict[int, list[Message]] = {}
+        """Add each row's turn to its episode."""
         for row, turn in turns.items():
-            episode = self._episodes[row]
-            episode.add_turn(turn)
-            try:
-                message = episode.dialogue.message(turn)
-            except ValueError as error:
-                episode.messages.append({"role": "assistant", "content": turn.text})
-                replies[row] = [_tool_message("unknown", error_reply(f"The call is malformed: {error}"))]
-                episode.sums.tool_calls += 1
-                episode.sums.tool_errors += 1
-                continue
-            episode.messages.append(message)
-            if calls := _calls(message):
-                requests[row] = ("call", (calls,))
-                episode.sums.tool_calls += len(calls)
-            elif self._has_step:
-                requests[row] = ("step", (turn.text,))
-        for row, result in self._run(requests).items():
-            episode = self._episodes[row]
-            if calls := _calls(episode.messages[-1]):
-                replies[row] = [_tool_message(call.name, text) for call, (text, _) in zip(calls, result, strict=True)]
-                episode.sums.tool_errors += sum(is_error for _, is_error in result)
-            elif result is not None:
-                replies[row] = [{"role": "user", "content": result}]
+            self.episodes[row].add_turn(turn)
         self.contexts = {}
-        for row in sorted(replies):
-            self._continue(row, turns[row], replies[row])
 
-    def completions(self) -> list[Completion]:
-        """Return the whole episodes, with the environment's rewards."""
-        task = self._task
-        scored = [row for row, episode in enumerate(self._episodes) if task.environment and not episode.failure]
-        results = self._run(dict.fromkeys(scored, ("get_reward", (bool(task.reward),))))
-        completions = []
-        for row, episode in enumerate(self._episodes):
-            reward, attributes = results.get(row, (episode.failure, {}))
-            completions.append(
-                Completion(
-                    episode.text,
-                    episode.tokens,
-                    episode.logprobs,
-                    episode.is_cut,
-                    generated=episode.generated,
-                    prompt=episode.prompt,
-                    messages=episode.messages,
-                    reward=reward,
-                    environment=EnvironmentCopy(task.toolbox, attributes) if task.environment else None,
-                    sums=episode.sums,
-                    observation=episode.observation,
-                )
-            )
-        return completions
-
-    def _continue(self, row: int, turn: Completion, messages: Sequence[Message]) -> None:
-        """Give an episode its replies and another turn, unless it has no turn or no room left."""
-        episode = self._episodes[row]
-        if episode.sums.turns == self._task.max_turns:
-            return
-        try:
-            replies = episode.dialogue.replies(turn, messages, self._room(episode))
-        except DataError as error:  # such as a template that takes only one call in a turn
-            episode.failure = error.what
-            return
-        if replies is None:
-            episode.is_cut = True
-            return
-        episode.add_replies(replies)
-        self.contexts[row] = episode.context()
-
-    def _room(self, episode: _Episode) -> int:
-        """Return the number of tokens that may still come before another turn."""
-        return self._task.max_length - self._task.max_new_tokens - len(episode.prompt) - len(episode.tokens)
-
-    def _run(self, requests: Mapping[int, Request]) -> dict[int, Any]:
-        """Return the results of the requests that succeed. The episodes of the others are lost."""
-        outcomes: dict[int, Outcome] = self._processes(requests)
-        for row, outcome in outcomes.items():
-            episode = self._episodes[row]
-            episode.sums.tool_seconds += outcome.seconds
-            if outcome.failure is not None:
-                episode.failure = f"{self._title(requests[row])}: {outcome.failure}"
-                episode.sums.tool_errors += 1
-        return {row: outcome.result for row, outcome in outcomes.items() if outcome.failure is None}
-
-    def _title(self, request: Request) -> str:
-        method, arguments = request
-        if method == "call":
-            return f"the tool {', '.join(sorted({call.name for call in arguments[0]})):.100}"
-        return f"{self._task.environment}.{method}" if self._task.environment else "the start of the tools"
+    def finish(self) -> list[Episode]:
+        """Return the whole episodes."""
+        return self.episodes
 
 
-def _calls(message: Message) -> list[Call]:
-    return [Call(call["function"]["name"], call["function"]["arguments"]) for call in message.get("tool_calls", ())]
-
-
-def _tool_message(name: str, content: str) -> Message:
-    return {"role": "tool", "name": name, "content": content}
+@versioned("rules", rules_2="_rewards:stripped")
+def as_scored(rules: int, texts: list[str]) -> list[str]:
+    """Return generated texts as reward functions get them under a run's `data_rules`."""
+    return texts

@@ -8,12 +8,13 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from statistics import fmean, stdev
-from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 import numpy as np
 
 from zoray._core.methods.base import total
 from zoray._core.rollouts.source import Source, reference_losses, without_adapter
+from zoray.errors import ConfigError
 
 if TYPE_CHECKING:
     import torch
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from zoray._core.forward.batch import Batch
     from zoray._core.forward.loss import RowLosses
     from zoray._core.replica import Replica
-    from zoray._core.rollouts.generator import Completion
+    from zoray._core.rollouts.episodes import Episode
     from zoray._core.rollouts.rewards import Rewarded
 
 _T = TypeVar("_T")
@@ -30,24 +31,7 @@ _BACKWARD_TOKENS = 4096
 """Number of tokens from which on a larger backward pass takes more memory, and no less time for a token."""
 
 
-class Episode(NamedTuple):
-    """A prompt's tokens, one completion of it, and that completion's advantage.
-
-    Attributes:
-        by_token: What each of the completion's tokens adds to the advantage.
-    """
-
-    prompt: list[int]
-    completion: Completion
-    advantage: float
-    by_token: list[float] | None = None
-
-    @property
-    def length(self) -> int:
-        return len(self.prompt) + len(self.completion.tokens)
-
-
-Row = list[Episode]
+Row = list["Episode"]
 """Episodes with the same tokens."""
 
 
@@ -87,7 +71,7 @@ class Rollouts(NamedTuple):
 
 @dataclass(frozen=True)
 class Groups(Source[Rollouts]):
-    """Samples completions from the replica's own weights, and has the task's reward functions score them.
+    """Samples completions from the replica's own weights, and has the run's scorers score them.
 
     Attributes:
         size: Completions for each prompt.
@@ -104,10 +88,11 @@ class Groups(Source[Rollouts]):
 
     def start(self, replica: Replica) -> None:
         """Load a teacher, and start the engine that samples, unless the replica's model does."""
-        scorer = _scorer(replica)
-        scorer.start(replica.prepared_sketcher.device)
-        if scorer.sampler:
-            scorer.sampler.start()
+        rewarded = _rewarded(replica)
+        for scorer in rewarded.scoring.scorers:
+            scorer.start(replica.prepared_sketcher.device)
+        if rewarded.player.sampler:
+            rewarded.player.sampler.start()
 
     def samples(self, replica: Replica, step: int, batch: Batch) -> Rollouts:
         """Sample and score the groups of a batch of prompts."""
@@ -145,49 +130,51 @@ class Groups(Source[Rollouts]):
         return samples.rows.batch if samples.rows else {}
 
     def evaluate(self, replica: Replica, batch: Batch) -> RowLosses:
-        """Return the scorer's losses of held-out prompts."""
-        from zoray._core.rollouts.sampling import sample
+        """Return the losses of held-out prompts."""
+        rewarded = _rewarded(replica)
 
-        scorer = _scorer(replica)
-
-        def generate(temperature: float, base: bool = False) -> list[Completion]:
+        def play(temperature: float, base: bool) -> list[Episode]:
             with without_adapter(replica.model) if base else nullcontext():
-                return sample(replica, scorer, batch, temperature, with_torch=base)
+                return rewarded.player.with_replica(replica, batch, temperature, base)
 
-        return scorer.held_out(generate, batch)
+        return rewarded.scoring.held_out(play, rewarded.generator.temperature, batch["prompt_ids"].device)
 
     def _scored(self, replica: Replica, step: int, batch: Batch) -> tuple[list[float], list[Episode], list[Episode]]:
         """Return the rewards, all episodes, and those that add to the gradient."""
         from zoray._core.forward.batch import in_parts
-        from zoray._core.rollouts.sampling import prompts_read, sample
 
-        scorer = _scorer(replica)
+        rewarded = _rewarded(replica)
         repeated = partial(with_samples, samples=self.size, run_seed=replica.directions.run_seed, step=step)
-        sampled = in_parts(batch, lambda part: sample(replica, scorer, repeated(part), self.temperature))
-        completions = [completion for part in sampled for completion in part]
-        prompts = repeated(batch)
-        of_group = partial(advantages, floor=self.deviation_floor)
-        scores = replica.memory.together(lambda: scorer.scores_of(completions, prompts, self.size, of_group))
-        rewards = [score.reward for score in scores]
-        rows = zip(prompts_read(prompts, completions), completions, scores, strict=True)
-        episodes = [Episode(prompt, each, score.advantage, score.by_token) for prompt, each, score in rows]
+        parts = in_parts(batch, lambda part: rewarded.player.with_replica(replica, repeated(part), self.temperature))
+        episodes = [episode for part in parts for episode in part]
+        rewards = replica.memory.together(lambda: rewarded.scoring.of_groups(episodes, self.size))
+        for first in () if rewarded.scoring.is_dense else range(0, len(episodes), self.size):
+            group = slice(first, first + self.size)
+            for episode, gain in zip(episodes[group], advantages(rewards[group], self.deviation_floor), strict=True):
+                episode.advantage = gain
         used = [episode for episode, reward in zip(episodes, rewards, strict=True) if self._is_used(episode, reward)]
         return rewards, episodes, used
 
     def _rows(self, replica: Replica, episodes: Sequence[Episode]) -> TrainedRows:
         rows = trained_rows(episodes, self.temperature, replica.prepared_sketcher.device)
-        sampled = rows.sampled if _scorer(replica).sampler else None
+        sampled = rows.sampled if _rewarded(replica).player.sampler else None
         reference = reference_losses(replica, rows.batch).by_token if self.with_reference else None
         return rows._replace(sampled=sampled, reference=reference)
 
     def _is_used(self, episode: Episode, reward: float) -> bool:
-        if math.isnan(reward) or (episode.completion.is_cut and self.masks_truncated):
+        if math.isnan(reward) or (episode.is_cut and self.masks_truncated):
             return False
         return bool(episode.advantage) or any(episode.by_token or ()) or self.with_reference
 
 
-def _scorer(replica: Replica) -> Rewarded:
-    return cast("Rewarded", replica.objective)
+def _rewarded(replica: Replica) -> Rewarded:
+    """Return the objective that `zoray._core.recipe` has built for the replica's task."""
+    from zoray._core.rollouts.rewards import Rewarded
+
+    if not isinstance(replica.objective, Rewarded):
+        what = "A policy gradient needs rewards, and the replica has another objective."
+        raise ConfigError(what, where="loss", advice="give the replica the objective of a task of kind reward")
+    return replica.objective
 
 
 def backward_tokens(longest: int) -> int:
@@ -198,16 +185,8 @@ def backward_tokens(longest: int) -> int:
 def _equal(episodes: Sequence[Episode]) -> list[Row]:
     rows: dict[tuple[int, ...], Row] = {}
     for episode in episodes:
-        rows.setdefault((*episode.prompt, *episode.completion.tokens, *labels_of(episode)), []).append(episode)
+        rows.setdefault((*episode.prompt, *episode.tokens, *episode.labels), []).append(episode)
     return list(rows.values())
-
-
-def labels_of(episode: Episode) -> list[int]:
-    """Return a label for each token of the prompt and the completion. Only generated tokens are not ignored."""
-    from zoray._core.forward.batch import IGNORED
-
-    pairs = zip(episode.completion.tokens, episode.completion.mask, strict=True)
-    return [IGNORED] * len(episode.prompt) + [token if is_generated else IGNORED for token, is_generated in pairs]
 
 
 def _parts(rows: Sequence[Row], limit: int | None, replica: Replica) -> list[list[Row]]:
@@ -222,7 +201,7 @@ def _parts(rows: Sequence[Row], limit: int | None, replica: Replica) -> list[lis
         if not (replica.prepared_sketcher.packed and can_pack_length(replica.model, width, width * len(part))):
             return width * len(part)
         prompts = {tuple(episode.prompt) for episode in episodes}
-        return sum(map(len, prompts)) + sum(len(episode.completion.tokens) for episode in episodes)
+        return sum(map(len, prompts)) + sum(len(episode.tokens) for episode in episodes)
 
     parts: list[list[Row]] = []
     for row in rows:
@@ -291,11 +270,11 @@ def trained_rows(episodes: Sequence[Episode], temperature: float, device: torch.
 
     equal = _equal(episodes)
     rows = [same[0] for same in equal]
-    tokens = [row.prompt + row.completion.tokens for row in rows]
+    tokens = [row.prompt + row.tokens for row in rows]
     batch = {
         "input_ids": padded(tokens, 0),
         "attention_mask": padded([[1] * len(ids) for ids in tokens], 0),
-        "labels": padded([labels_of(row) for row in rows], IGNORED),
+        "labels": padded([row.labels for row in rows], IGNORED),
         TEMPERATURE: torch.tensor(temperature, device=device),
     }
     summed = [total([episode.advantage for episode in same]) for same in equal]
@@ -311,6 +290,6 @@ def trained_rows(episodes: Sequence[Episode], temperature: float, device: torch.
         batch,
         advantages=torch.tensor(summed, dtype=torch.float64, device=device),
         counts=torch.tensor([len(same) for same in equal], device=device),
-        sampled=padded([[0.0] * len(row.prompt) + row.completion.logprobs for row in rows], 0),
+        sampled=padded([[0.0] * len(row.prompt) + row.logprobs for row in rows], 0),
         by_token=by_token,
     )

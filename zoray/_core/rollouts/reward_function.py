@@ -1,15 +1,19 @@
-"""A reward function of the user's: which arguments it gets, and how the results of several are added."""
+"""The scorers `task.reward` and `task.environment`: the user's functions, and the arguments that they get."""
 
 from __future__ import annotations
 
 import inspect
 import logging
-import math
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Self
 
-from zoray._core.functions import import_function
+from zoray._core.data.tasks.reward import Reward
+from zoray._core.functions import SOURCE, implementation_of, import_function
 from zoray._core.reward_process import NO_REWARD, Arguments, Result, RewardProcess
+from zoray._core.rollouts.episodes import as_scored
+from zoray._core.rollouts.scorer import Group, Scorer
+from zoray._core.schema import RunConfig
+from zoray._core.schema.section import listed
 from zoray.errors import ConfigError
 
 _log = logging.getLogger(__name__)
@@ -21,21 +25,56 @@ _LOST_IN_A_ROW = 3
 """Number of successive completions that may each kill the function's process before the rest of a call is skipped."""
 
 
-class RewardFunction:
-    """One function, in its process. The arguments are those of `RewardProcess`, and the function's weight.
+class RewardFunction(Scorer):
+    """One function, in its process. The first arguments are those of `RewardProcess`.
 
     Attributes:
+        source: Digest of the function's source.
         from_data: Names in `ARGUMENTS` under which the function gets the column of that name instead.
     """
 
-    def __init__(self, name: str, seconds: float, folder: str | None, weight: float) -> None:
+    def __init__(self, name: str, seconds: float, folder: str | None, weight: float, rules: int) -> None:
         self.name = name
         self.weight = weight
         self.from_data: set[str] = set()
-        self.process = RewardProcess(name, seconds, folder)
+        self.process = RewardProcess(implementation_of(name, rules), seconds, folder)
+        self.source = self.process.identity.partition(SOURCE)[2]
         self._folder = folder
+        self._rules = rules
 
-    def __call__(self, arguments: Arguments, columns: Arguments) -> list[Result]:
+    @classmethod
+    def of(cls, config: RunConfig, task: Reward) -> list[Self]:
+        keys = task.settings
+        names = listed(keys.reward)
+        pairs = zip(names, keys.reward_weights or [1.0] * len(names), strict=True)
+        scorers = [
+            cls(name, keys.reward_timeout, keys.functions_dir, weight, config.data_rules) for name, weight in pairs
+        ]
+        for scorer in scorers:
+            task.warnings += scorer.match_arguments(task.columns, keys.environment is not None)
+        return scorers
+
+    def score(self, groups: Sequence[Group]) -> list[Result]:
+        """Call the function with `ARGUMENTS` and the columns of the data, each a list with an element per episode."""
+        episodes = [episode for group in groups for episode in group]
+        names = dict.fromkeys(name for episode in episodes for name in episode.cells)
+        columns = {name: [episode.cells.get(name) for episode in episodes] for name in names}
+        texts = as_scored(self._rules, [episode.text for episode in episodes])
+        arguments: dict[str, Sequence[object]] = {
+            "prompts": [episode.question for episode in episodes],
+            "answers": texts,
+            # As in TRL, the completion of a chat is a list of messages.
+            "completions": [
+                each.messages or (text if isinstance(each.question, str) else [{"role": "assistant", "content": text}])
+                for each, text in zip(episodes, texts, strict=True)
+            ],
+            "completion_ids": [episode.tokens for episode in episodes],
+        }
+        if episodes[0].environment is not None:
+            arguments["environments"] = [episode.environment for episode in episodes]
+        return self._call(arguments, columns)
+
+    def _call(self, arguments: Arguments, columns: Arguments) -> list[Result]:
         """Return the result for each completion. One that hangs the function, or ends it, costs only itself."""
         given = {**columns, **arguments} | {name: columns[name] for name in self.from_data & columns.keys()}
         results = self.process(given)
@@ -56,7 +95,7 @@ class RewardFunction:
         Raises:
             ConfigError: An argument cannot be given.
         """
-        function, _ = import_function(self.name, "task.reward", self._folder)
+        function, _ = import_function(implementation_of(self.name, self._rules), "task.reward", self._folder)
         parameters = inspect.signature(function).parameters
         takes_kwargs = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
         given = (*ARGUMENTS, "environments") if has_environment else ARGUMENTS
@@ -81,19 +120,22 @@ class RewardFunction:
         return [f"{self.name} gets the model's {name}, and not the column {name!r} of the data." for name in hidden]
 
 
-class Term(NamedTuple):
-    """A term of the reward that is no `RewardFunction`."""
+class EnvironmentReward(Scorer):
+    """What the environment's `get_reward` has returned at the end of each episode."""
 
-    name: str
-    weight: float = 1.0
+    def __init__(self, name: str) -> None:
+        self.name = name
 
+    @classmethod
+    def of(cls, config: RunConfig, task: Reward) -> list[Self]:
+        keys = task.settings
+        return [cls(keys.environment)] if keys.environment and keys.toolbox.has_reward else []
 
-def weighted_sum(functions: Sequence[RewardFunction | Term], results: Sequence[Result]) -> Result:
-    """Return a completion's reward. A function that returned None does not apply; any other fault costs the reward."""
-    terms = []
-    for function, result in zip(functions, results, strict=True):
-        if not isinstance(result, str):
-            terms.append(function.weight * result)
-        elif result != NO_REWARD:
-            return result if result.startswith(function.name) else f"{function.name}: {result}"
-    return math.fsum(terms) if terms else f"{', '.join(function.name for function in functions)} returned None"
+    @property
+    def identity(self) -> str:
+        """Return nothing: the identity of the tools has the environment's."""
+        return ""
+
+    def score(self, groups: Sequence[Group]) -> list[Result]:
+        rewards = (episode.environment_reward for group in groups for episode in group)
+        return [NO_REWARD if reward is None else reward for reward in rewards]

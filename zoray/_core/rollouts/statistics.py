@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, astuple, dataclass, field, fields
 from itertools import islice
+from operator import attrgetter
 
 OF_FUNCTION = "reward/"
 """Prefix of the column with a reward function's mean. The function's name follows."""
@@ -59,9 +60,9 @@ class CompletionSums:
     rewards: list[float] = field(default_factory=list)
     episodes: EpisodeSums = field(default_factory=EpisodeSums)
 
-    def count_episodes(self, episodes: Iterable[EpisodeSums | None]) -> None:
-        """Add the `sums` of completions."""
-        rows = [astuple(sums) for sums in (self.episodes, *episodes) if sums is not None]
+    def count_episodes(self, episodes: Iterable[EpisodeSums]) -> None:
+        """Add the `sums` of episodes. Only those with tools or an environment have counted anything."""
+        rows = map(attrgetter(*EPISODE_COLUMNS), (self.episodes, *episodes))
         self.episodes = EpisodeSums(*map(sum, zip(*rows, strict=True)))
 
     def count_texts(self, texts: Sequence[str]) -> None:

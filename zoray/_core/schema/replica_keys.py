@@ -118,6 +118,7 @@ class DataKeys(Keys):
     objective: str
     loss: str | None
     loss_objective: Any
+    reward_objective: Callable[[Any], Any]
     recipe_rules: type[RecipeRules[Any]]
     seed: int
     plan: StepShape
@@ -126,4 +127,3 @@ class DataKeys(Keys):
     rows_read: int
     max_eval_samples: int | None
     size_warnings: Callable[[int], list[str]]
-    teacher_keys: ModelKeys | None = None

@@ -126,6 +126,11 @@ class RecipeRules(Generic[_Config]):
         return None
 
     @classmethod
+    def reward_objective(cls, config: _Config, task: Any) -> Any:
+        """Return the `Objective` of a reward task, with its player and its scorers."""
+        raise NotImplementedError
+
+    @classmethod
     def used_keys(cls, given: Mapping[str, Any]) -> set[str]:
         """Return which of all estimators' `keys` a run with the given keys reads."""
         return set(cls.keys)

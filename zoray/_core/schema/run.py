@@ -202,6 +202,10 @@ class RunConfig(TopLevelKeys):
         """Return the `Objective` that the run's loss puts in place of a multiple choice's own, or None."""
         return self.recipe_rules.objective(self)
 
+    def reward_objective(self, task: Any) -> Any:
+        """Return the `Objective` that the run's recipe builds for its reward task."""
+        return self.recipe_rules.reward_objective(self, task)
+
     @property
     def device(self) -> str:
         """Return where a replica's weights are: `cuda` or `cpu`."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, cast
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -12,22 +13,19 @@ from torch import nn
 
 from zoray._core.data import DataConfig
 from zoray._core.data.base import Task, WeightedBatch
-from zoray._core.data.dialogue import Dialogues
 from zoray._core.data.examples import Examples
 from zoray._core.data.source import Cells
 from zoray._core.forward.batch import IGNORED, Batch
-from zoray._core.rollouts.episodes import Player
-from zoray._core.rollouts.generator import Generator
-from zoray._core.rollouts.groups import Episode, labels_of
-from zoray._core.rollouts.rewards import Prompt, Rewarded, prompts_and_cells
-from zoray._core.rollouts.sampling import prompts_read
-from zoray._core.rollouts.scorers import make_scorer
+from zoray._core.forward.objective import references
+from zoray._core.models.generator import Generator
 from zoray._core.schema.tasks.reward import RewardTask
-from zoray._core.tools.processes import ToolProcesses
-from zoray.errors import ConfigError, DataError
+from zoray.errors import DataError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
+
+Prompt = str | list[dict[str, object]]
+"""A text, or the messages of a chat."""
 
 COMPLETIONS_PER_PROMPT = 4
 """The size of the group that advantages are computed in, for the bases of subspace adapters."""
@@ -47,9 +45,12 @@ class Reward(Task[RewardTask]):
     - `examples` (rows,): the index of the prompt.
     - `draws` (rows,): the seed for sampling the completion.
     - `input_ids`, `labels`: the prompt again, only for the self-check of the fast paths.
+
+    Attributes:
+        objective: The `Rewarded` that the run's recipe has built, with a player and the scorers.
     """
 
-    objective: Rewarded
+    objective: Any
 
     def __init__(self, config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> None:
         super().__init__(config, tokenizer)
@@ -61,11 +62,17 @@ class Reward(Task[RewardTask]):
         self._samples = task.samples if samples_here else 1
         temperature = task.temperature if samples_here else 0.0
         ends = self.prompting["stop_tokens"] if self.prompting else []
-        generator = Generator(tokenizer, self.pad_id, task.max_new_tokens, task.stop, temperature, ends)
-        self.objective = make_scorer(config, generator)
-        self.warnings += self.objective.match_arguments(self._columns())
-        if task.has_turns:
-            self.objective.player = self._player(config)
+        self.generator = Generator(tokenizer, self.pad_id, task.max_new_tokens, task.stop, temperature, ends)
+        self.objective = config.reward_objective(self)
+
+    @cached_property
+    def columns(self) -> list[str]:
+        """Return the columns that the first training row and the first held-out row both have."""
+        _, cells = rows_of(self.batch([0]))[0]
+        if not self.eval_batches:
+            return list(cells)
+        _, held_out_cells = rows_of(self.eval_batch(0))[0]
+        return [name for name in cells if name in held_out_cells]
 
     def batch(self, ids: Iterable[int], step: int = 0) -> Batch:
         """Return the prompts of those indices, each `samples` times. Every step has other seeds."""
@@ -99,27 +106,16 @@ class Reward(Task[RewardTask]):
         batch = super().batch(ids)
         batch = {**batch, "draws": batch["draws"] * len(ids) + torch.arange(len(ids))}
         device = cast("torch.device", model.device)
-        generator = self.objective.generator
-        completions = []
-        for first in range(0, len(ids), self._rows_per_pass):
-            part = {name: value[first : first + self._rows_per_pass].to(device) for name, value in batch.items()}
-            if player := self.objective.player:
-                completions += player.play(part, generator.turns(model, 1.0, device), occasion="bases")
-            else:
-                completions += generator.complete(model, part, 1.0)
-
-        rewards = self.objective.rewards_for_bases(completions, batch, COMPLETIONS_PER_PROMPT)
-        rewards = rewards.view(-1, COMPLETIONS_PER_PROMPT)
-        advantages = (rewards - rewards.mean(1, keepdim=True)).flatten()
-        advantages /= advantages.abs().max().clamp(1e-9)
-        pairs = zip(prompts_read(batch, completions), completions, strict=True)
-        episodes = [Episode(prompt, completion, 0.0) for prompt, completion in pairs]
-        sequences = [torch.tensor(each.prompt + each.completion.tokens) for each in episodes]
-        labels = [torch.tensor(labels_of(each)) for each in episodes]
+        parts = [
+            {name: value[first : first + self._rows_per_pass].to(device) for name, value in batch.items()}
+            for first in range(0, len(ids), self._rows_per_pass)
+        ]
+        episodes = self.objective.for_bases(model, parts, COMPLETIONS_PER_PROMPT)
         for first in range(0, len(ids), rows):
-            chosen = slice(first, first + rows)
-            padded = self.padded(sequences[chosen], torch.zeros(len(sequences[chosen])))
-            yield {**padded, "labels": self.pad(labels[chosen], IGNORED)}, advantages[chosen]
+            chosen = episodes[first : first + rows]
+            padded = self.padded([torch.tensor(each.prompt + each.tokens) for each in chosen], torch.zeros(len(chosen)))
+            labels = self.pad([torch.tensor(each.labels) for each in chosen], IGNORED)
+            yield {**padded, "labels": labels}, torch.tensor([each.advantage for each in chosen], dtype=torch.float64)
 
     def gradient_batches(self, model: nn.Module, ids: npt.NDArray[np.int64], rows: int) -> list[WeightedBatch]:
         """Return as many of the model's own completions as there are `ids`, weighted by their advantages."""
@@ -131,29 +127,16 @@ class Reward(Task[RewardTask]):
         advice = "Reward what is partly right, or use trainable: {lora: {r: 1, target_modules: all-linear}}."
         return DataError(what, where="task.reward", advice=advice)
 
-    def _player(self, config: DataConfig) -> Player:
-        """Start the tools, and refuse what would fail in every episode."""
-        task = self.settings
-        toolbox = task.toolbox
-        processes = ToolProcesses(toolbox, task.tool_timeout)
-        toolbox.check_columns(self._columns())
-        if task.environment and not (toolbox.has_reward or task.reward or task.judge or config.teacher_keys):
-            what = f"Nothing scores the episodes: {task.environment} has no method get_reward."
-            raise ConfigError(what, where="task.environment", advice="add one, or name a function in task.reward")
-        dialogues = Dialogues(config, self.encoder)
-        tokens, _ = dialogues(self.batch([0]))[0].prompt("")
-        if (needed := len(tokens) + task.max_new_tokens) > task.max_length:
-            what = f"With the tools, the first prompt and one turn have {needed} tokens."
-            raise ConfigError(what, where="task.max_length", advice="raise it: it bounds a whole episode")
-        return Player(task, processes, dialogues)
 
-    def _columns(self) -> list[str]:
-        """Return the columns that the first training row and the first held-out row both have."""
-        _, cells = rows_of(self.batch([0]))[0]
-        if not self.eval_batches:
-            return list(cells)
-        _, held_out_cells = rows_of(self.eval_batch(0))[0]
-        return [name for name in cells if name in held_out_cells]
+def prompt_tokens(batch: Batch) -> list[list[int]]:
+    """Return the tokens of each row's prompt, without padding."""
+    rows = zip(batch["prompt_ids"].cpu(), batch["prompt_mask"].cpu(), strict=True)
+    return [ids[mask.bool()].tolist() for ids, mask in rows]
+
+
+def prompts_and_cells(batch: Batch) -> list[tuple[Prompt, dict[str, object]]]:
+    """Return the prompt of each row, and the row's cells by column."""
+    return cast("list[tuple[Prompt, dict[str, object]]]", references(batch))
 
 
 def rows_of(batch: Batch) -> list[tuple[str, Cells]]:

@@ -17,7 +17,7 @@ from zoray._core.data.source import Row
 from zoray._core.data.tokens import Example, common_tokens, join
 from zoray._core.forward.batch import IGNORED, Batch
 from zoray._core.forward.objective import Candidates, Objective, Text
-from zoray._core.rollouts.generator import Generator
+from zoray._core.models.generator import Generator
 from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.schema.tasks.supervised import ClassificationTask, GenerationTask, LabelWordsTask, MultipleChoiceTask
 

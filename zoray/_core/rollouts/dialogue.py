@@ -11,7 +11,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 from zoray._core.data import DataConfig
 from zoray._core.data.chat.calls import CallParser
@@ -24,8 +24,7 @@ from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.prompting import own_template
 from zoray._core.data.tokens import clipped, prompt_ids, token_ids
 from zoray._core.forward.batch import Batch
-from zoray._core.rollouts.episodes import Dialogue, Replies
-from zoray._core.rollouts.generator import Completion
+from zoray._core.models.generator import Completion
 from zoray._core.schema.tasks.reward import RewardTask
 from zoray.errors import ConfigError
 
@@ -36,6 +35,19 @@ _BREAK = "zqbreakqz"
 """Marker within a special token. The texts before and after it are tokenized apart. No template escapes letters."""
 
 _PLACE = "task.chat_template"
+
+
+class Replies(NamedTuple):
+    """What follows a turn, up to the first token of the next one.
+
+    Attributes:
+        messages: The replies, as the model reads them.
+        cut: Number of those that were too long.
+    """
+
+    tokens: list[int]
+    messages: list[Message]
+    cut: int
 
 
 class Dialogues:
@@ -113,7 +125,7 @@ class Dialogues:
             what = "Tools need the chat template, and the prompts are texts that do not go through it."
             raise ConfigError(what, where="task.chat", advice="leave that key out")
         if isinstance(prompt, str):
-            return _Text(self, prompt)
+            return Dialogue(self, prompt)
         options = prompt["options"] | ({"tools": self.schemas} if self.schemas else {})
         return _Chat(self, Chat(tuple(map(Turn, prompt["messages"])), "task.prompt", options))
 
@@ -130,8 +142,11 @@ class Dialogues:
         return CallParser(renderer, self.stops, self.schemas, self.task.response_template)
 
 
-class _Text:
-    """The dialogue of a prompt without a chat template. Replies continue the text as they are."""
+class Dialogue:
+    """Turns a row's messages into tokens, and its turns into messages. DataError: the chat template refuses them.
+
+    This class is for a prompt without a chat template. Replies continue the text as they are.
+    """
 
     def __init__(self, dialogues: Dialogues, text: str) -> None:
         self._dialogues = dialogues
@@ -139,6 +154,7 @@ class _Text:
         self._prompts: dict[str, tuple[list[int], str]] = {}
 
     def prompt(self, observation: str) -> tuple[list[int], str]:
+        """Return the tokens of the first prompt, and as much of the environment's observation as they hold."""
         if observation not in self._prompts:
             dialogues = self._dialogues
             kept = dialogues.shortened(observation, dialogues.task.max_reply_tokens)
@@ -148,9 +164,11 @@ class _Text:
         return self._prompts[observation]
 
     def message(self, turn: Completion) -> Message:
+        """Return the message of a turn, or raise ValueError if it has a malformed call."""
         return {"role": "assistant", "content": turn.text}
 
     def replies(self, turn: Completion, messages: Sequence[Message], room: int) -> Replies | None:
+        """Return at most `room` tokens with the replies to a turn, or None if they cannot be cut to that."""
         dialogues = self._dialogues
         limit = dialogues.task.max_reply_tokens
         while limit > 0:
@@ -175,7 +193,7 @@ class _Text:
         return self._dialogues.tokens(messages[0]["content"], "\n")
 
 
-class _Chat(_Text):
+class _Chat(Dialogue):
     """The dialogue of a prompt that goes through the chat template."""
 
     def __init__(self, dialogues: Dialogues, chat: Chat) -> None:

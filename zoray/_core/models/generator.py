@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -13,7 +12,6 @@ from torch import nn
 from zoray._core.devices import upload
 from zoray._core.forward.batch import Batch
 from zoray._core.models.seq2seq import generate
-from zoray._core.rollouts.statistics import EpisodeSums
 
 if TYPE_CHECKING:
     from transformers import GenerationConfig, PreTrainedTokenizerBase
@@ -24,49 +22,19 @@ _FIXED_POINT = 2.0**52
 
 
 class Completion(NamedTuple):
-    """A completion of one turn or many, as it was generated. It is never tokenized again.
+    """One turn of the model, as it was generated.
 
     Attributes:
-        text: Text of the last turn up to the first stop, without special tokens.
-        tokens: All token ids after the prompt, with those that ended a turn, and those of replies.
-        logprobs: Log-probabilities with which they were sampled; 0 for greedy decoding, and for replies.
-        is_cut: Whether `max_new_tokens` ended a turn, or `max_length` the episode.
-        generated: Whether the model generated each token. None: it generated all.
-        prompt: Tokens that the model read first, if they are not those of the batch's row.
-        messages: All turns and replies of an episode.
-        reward: The environment's reward, or the reason why the episode is lost, or None if there is neither.
-        environment: What reward functions get for it in `environments`.
-        observation: What the environment has added to the prompt.
-        sums: What an episode adds to the statistics of its pass.
+        text: The text up to the first stop, without special tokens.
+        tokens: All token ids, with the one that ended the turn.
+        logprobs: Log-probabilities with which they were sampled; 0 for greedy decoding.
+        is_cut: Whether `max_new_tokens` ended the turn.
     """
 
     text: str
     tokens: list[int]
     logprobs: list[float]
     is_cut: bool
-    generated: list[bool] | None = None
-    prompt: list[int] | None = None
-    messages: list[dict[str, Any]] | None = None
-    reward: float | str | None = None
-    environment: object = None
-    observation: str = ""
-    sums: EpisodeSums | None = None
-
-    @property
-    def mask(self) -> list[bool]:
-        """Return whether the model generated each token."""
-        return [True] * len(self.tokens) if self.generated is None else self.generated
-
-
-class Context(NamedTuple):
-    """All tokens before a turn, and the seed with which it is sampled."""
-
-    tokens: list[int]
-    seed: int
-
-
-Turns = Callable[[Mapping[int, Context]], dict[int, Completion]]
-"""Generates a turn for some rows of a batch. A row's context continues the context and the turn that it had last."""
 
 
 class Generator:
@@ -98,7 +66,7 @@ class Generator:
         self.end_tokens = list(end_tokens)
         self.tokens = 0
         self.max_new_tokens = max_new_tokens
-        self._padding = padding
+        self.padding = padding
         self._stop_tokens = {ids[0] for ids in self.token_ids(self.stops) if len(ids) == 1}
         self._settings: dict[str, object] = {
             "max_new_tokens": max_new_tokens,
@@ -143,23 +111,6 @@ class Generator:
         generated = generate(model, prompts, batch["prompt_mask"], **settings)
         return [self.completion(*row, end_tokens) for row in zip(generated.tolist(), logprobs.tolist(), strict=True)]
 
-    def turns(self, model: nn.Module, temperature: float, device: torch.device) -> Turns:
-        """Return `Turns` for any model. Each reads its whole context."""
-
-        def generate_turns(contexts: Mapping[int, Context]) -> dict[int, Completion]:
-            # The processes of a sharded replica all run the model, whether they have rows or not.
-            rows = list(contexts.values()) or [Context([0], 0)]
-            width = max(len(row.tokens) for row in rows)
-            batch = {
-                "prompt_ids": [[self._padding] * (width - len(row.tokens)) + row.tokens for row in rows],
-                "prompt_mask": [[0] * (width - len(row.tokens)) + [1] * len(row.tokens) for row in rows],
-                "draws": [row.seed for row in rows],
-            }
-            tensors = {name: torch.tensor(values, device=device) for name, values in batch.items()}
-            return dict(zip(contexts, self.complete(model, tensors, temperature), strict=False))
-
-        return generate_turns
-
     def completion(self, tokens: list[int], logprobs: list[float], end_tokens: Sequence[int]) -> Completion:
         """Cut a row of generated tokens after its end, decode it, and count it."""
         end = next((end for end in range(1, len(tokens) + 1) if self.has_ended(tokens[:end], end_tokens)), None)
@@ -186,19 +137,6 @@ class Generator:
         if not isinstance(of_model, list):
             of_model = [of_model]
         return sorted({*self._stop_tokens, *self.end_tokens, *of_model, self.tokenizer.eos_token_id} - {None})
-
-
-class Sampler(Protocol):
-    """Another engine, which generates with a model's current adapter."""
-
-    def start(self) -> None:
-        """Start the engine, and wait until it is ready."""
-
-    def __call__(self, model: nn.Module, generator: Generator, batch: Batch, temperature: float) -> list[Completion]:
-        """Return a completion for each row, with the log-probabilities that the engine gave its tokens."""
-
-    def turns(self, model: nn.Module, generator: Generator, temperature: float) -> AbstractContextManager[Turns]:
-        """Yield what generates the turns of a batch's episodes."""
 
 
 def draw_tokens(

@@ -11,7 +11,7 @@ import torch
 
 from zoray._core.devices import upload
 from zoray._core.forward.attention import as_one_row, attend, causal_mask, joined
-from zoray._core.forward.row_cache import RowCache
+from zoray._core.rollouts.row_cache import RowCache
 
 
 class TurnCache(RowCache):

@@ -1,0 +1,192 @@
+"""Episodes of many turns: the model generates, tools or an environment reply, and the model goes on.
+
+The episodes of a batch take their turns together, so that what the model computes at once never depends on how long a
+tool took.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+from uuid import uuid4
+
+import numpy as np
+
+from zoray._core.data import DataConfig
+from zoray._core.data.chat.turns import Message
+from zoray._core.data.tasks.reward import Prompt, Reward
+from zoray._core.forward.batch import Batch
+from zoray._core.models.generator import Completion
+from zoray._core.rollouts.dialogue import Dialogues
+from zoray._core.rollouts.episodes import Context, Episode, EpisodeBatch
+from zoray._core.tools.processes import Outcome, Request, ToolProcesses
+from zoray._core.tools.server import Call, error_reply
+from zoray._core.tools.toolbox import EnvironmentCopy
+from zoray.errors import ConfigError, DataError
+
+_CHARACTERS_OF_ID = 32
+
+
+class Tools:
+    """A task's tools and environment, in their processes.
+
+    Raises:
+        ConfigError: Every episode would fail.
+    """
+
+    def __init__(self, config: DataConfig, task: Reward) -> None:
+        self.settings = settings = task.settings
+        self.processes = ToolProcesses(settings.toolbox, settings.tool_timeout)
+        settings.toolbox.check_columns(task.columns)
+        self.dialogues = Dialogues(config, task.encoder)
+        tokens, _ = self.dialogues(task.batch([0]))[0].prompt("")
+        if (needed := len(tokens) + settings.max_new_tokens) > settings.max_length:
+            what = f"With the tools, the first prompt and one turn have {needed} tokens."
+            raise ConfigError(what, where="task.max_length", advice="raise it: it bounds a whole episode")
+
+
+class ToolLoop(EpisodeBatch):
+    """Episodes in which tools or an environment reply. It begins by resetting an environment for each row.
+
+    Args:
+        occasion: What sets this batch apart from others with the same rows and seeds, such as its step. The ids of the
+            episodes follow from these three. None: ids that no other episodes have.
+    """
+
+    def __init__(self, batch: Batch, tools: Tools, occasion: str | None) -> None:
+        super().__init__(batch)
+        self._task = tools.settings
+        self._processes = tools.processes
+        self._dialogues = tools.dialogues(batch)
+        self._has_step = self._task.toolbox.has_step
+        self.contexts = {}
+        occasion = occasion or uuid4().hex
+        requests: dict[int, Request] = {}
+        for row, (seed, episode) in enumerate(zip(self.seeds, self.episodes, strict=True)):
+            name = hashlib.sha256(json.dumps([occasion, seed, episode.cells]).encode()).hexdigest()[:_CHARACTERS_OF_ID]
+            requests[row] = ("reset", (name, seed, episode.cells))
+        for row, observation in self._run(requests).items():
+            self._begin(row, observation)
+
+    def advance(self, turns: Mapping[int, Completion]) -> None:
+        """Add each row's turn to its episode, and let tools or the environment reply."""
+        super().advance(turns)
+        requests: dict[int, Request] = {}
+        replies: dict[int, list[Message]] = {}
+        for row, turn in turns.items():
+            episode = self.episodes[row]
+            episode.sums.turns += 1
+            try:
+                message = self._dialogues[row].message(turn)
+            except ValueError as error:
+                episode.messages.append({"role": "assistant", "content": turn.text})
+                replies[row] = [_tool_message("unknown", error_reply(f"The call is malformed: {error}"))]
+                episode.sums.tool_calls += 1
+                episode.sums.tool_errors += 1
+                continue
+            episode.messages.append(message)
+            if calls := _calls(message):
+                requests[row] = ("call", (calls,))
+                episode.sums.tool_calls += len(calls)
+            elif self._has_step:
+                requests[row] = ("step", (turn.text,))
+        for row, result in self._run(requests).items():
+            episode = self.episodes[row]
+            if calls := _calls(episode.messages[-1]):
+                replies[row] = [_tool_message(call.name, text) for call, (text, _) in zip(calls, result, strict=True)]
+                episode.sums.tool_errors += sum(is_error for _, is_error in result)
+            elif result is not None:
+                replies[row] = [{"role": "user", "content": result}]
+        for row in sorted(replies):
+            self._reply(row, turns[row], replies[row])
+
+    def finish(self) -> list[Episode]:
+        """Return the whole episodes, with the environment's rewards."""
+        task = self._task
+        scored = [row for row, episode in enumerate(self.episodes) if task.environment and not episode.failure]
+        results = self._run(dict.fromkeys(scored, ("get_reward", (bool(task.reward),))))
+        for row, (reward, attributes) in results.items():
+            episode = self.episodes[row]
+            episode.environment = EnvironmentCopy(task.toolbox, attributes)
+            if isinstance(reward, str):
+                episode.failure = reward
+            else:
+                episode.environment_reward = reward
+        return self.episodes
+
+    def _begin(self, row: int, observation: str) -> None:
+        """Give an episode its prompt, with the tools and the environment's observation, and its first turn."""
+        episode = self.episodes[row]
+        try:
+            prompt, episode.observation = self._dialogues[row].prompt(observation)
+        except DataError as error:
+            episode.failure = error.what
+            return
+        episode.sums.cut_replies += episode.observation != observation
+        if (needed := len(prompt) + self._task.max_new_tokens) > self._task.max_length:
+            episode.failure = f"its prompt has {len(prompt)} tokens, which needs task.max_length {needed}"
+            return
+        episode.prompt = prompt
+        episode.question = _extended(episode.question, episode.observation)
+        self._ask_for_turn(row)
+
+    def _reply(self, row: int, turn: Completion, messages: Sequence[Message]) -> None:
+        """Give an episode its replies and another turn, unless it has no turn or no room left."""
+        episode = self.episodes[row]
+        if episode.sums.turns == self._task.max_turns:
+            return
+        room = self._task.max_length - self._task.max_new_tokens - episode.length
+        try:
+            replies = self._dialogues[row].replies(turn, messages, room)
+        except DataError as error:  # such as a template that takes only one call in a turn
+            episode.failure = error.what
+            return
+        if replies is None:
+            episode.is_cut = True
+            return
+        episode.tokens += replies.tokens
+        episode.mask += [False] * len(replies.tokens)
+        episode.logprobs += [0.0] * len(replies.tokens)
+        episode.messages += replies.messages
+        episode.sums.cut_replies += replies.cut
+        self._ask_for_turn(row)
+
+    def _ask_for_turn(self, row: int) -> None:
+        """Add the context of an episode's next turn. Each turn has random numbers of its own."""
+        episode = self.episodes[row]
+        seed = np.random.default_rng((self.seeds[row], int(episode.sums.turns), 1)).integers(2**62)
+        self.contexts[row] = Context(episode.prompt + episode.tokens, int(seed))
+
+    def _run(self, requests: Mapping[int, Request]) -> dict[int, Any]:
+        """Return the results of the requests that succeed. The episodes of the others are lost."""
+        outcomes: dict[int, Outcome] = self._processes(requests)
+        for row, outcome in outcomes.items():
+            episode = self.episodes[row]
+            episode.sums.tool_seconds += outcome.seconds
+            if outcome.failure is not None:
+                episode.failure = f"{self._title(requests[row])}: {outcome.failure}"
+                episode.sums.tool_errors += 1
+        return {row: outcome.result for row, outcome in outcomes.items() if outcome.failure is None}
+
+    def _title(self, request: Request) -> str:
+        method, arguments = request
+        if method == "call":
+            return f"the tool {', '.join(sorted({call.name for call in arguments[0]})):.100}"
+        return f"{self._task.environment}.{method}" if self._task.environment else "the start of the tools"
+
+
+def _extended(prompt: Prompt, text: str) -> Prompt:
+    """Return a prompt with a text at its end, or at the end of its last message."""
+    if isinstance(prompt, str):
+        return prompt + text
+    return [*prompt[:-1], prompt[-1] | {"content": f"{prompt[-1].get('content') or ''}{text}"}] if text else prompt
+
+
+def _calls(message: Message) -> list[Call]:
+    return [Call(call["function"]["name"], call["function"]["arguments"]) for call in message.get("tool_calls", ())]
+
+
+def _tool_message(name: str, content: str) -> Message:
+    return {"role": "tool", "name": name, "content": content}
