@@ -1,12 +1,17 @@
 """A user's function may start processes of its own."""
 
+import subprocess
+import sys
+import time
 from contextlib import suppress
 
 import psutil
 import pytest
 
-from zoray._core.functions import import_function
-from zoray._core.reward_process import RewardProcess
+from zoray._core.user_code.functions import import_function
+from zoray._core.user_code.rewards import RewardProcess
+from zoray._core.user_code.toolbox import Toolbox
+from zoray._core.user_code.tools import Call, ToolProcesses
 
 pytestmark = pytest.mark.slow
 
@@ -63,6 +68,29 @@ def test_a_pool_ends_with_the_process_of_its_reward(tmp_path):
     with suppress(psutil.TimeoutExpired):  # nothing may reap an orphan in a container
         worker.wait(15)
     assert not worker.is_running() or worker.status() == psutil.STATUS_ZOMBIE
+
+
+def test_the_forks_of_tools_end_with_their_process_and_are_replaced(tmp_path):
+    (tmp_path / "forked.py").write_text("import os\ndef pid():\n    return os.getpid()\n")
+    tools = ToolProcesses(Toolbox(("forked:pid",), None, str(tmp_path)), 60.0)
+
+    def fork():
+        assert tools({0: ("reset", ("id", 0, {}))})[0].failure is None
+        ((pid, _),) = tools({0: ("call", ([Call("pid", {})],))})[0].result
+        return psutil.Process(int(pid))
+
+    first = fork()
+    first.parent().kill()
+    with suppress(psutil.NoSuchProcess):
+        while first.status() != psutil.STATUS_ZOMBIE:
+            time.sleep(0.05)
+    assert fork() != first
+
+
+def test_a_script_that_holds_a_process_exits_quietly():
+    script = f"import {RewardProcess.__module__} as r, os\nos.kept = r.RewardProcess('zoray.rewards:exact', 60.0)"
+    done = subprocess.run([sys.executable, "-W", "error", "-c", script], capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, "")
 
 
 def test_a_failure_quotes_what_the_pool_printed(tmp_path, monkeypatch):

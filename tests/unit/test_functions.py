@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import launch
-from zoray._core.functions import import_function
-from zoray._core.reward_process import RewardProcess
+from zoray._core.user_code.functions import import_function
+from zoray._core.user_code.rewards import RewardProcess
 from zoray.errors import ConfigError
 
 SOURCE = "from neighbor import VALUE\n\ndef score(completions):\n    return [VALUE] * len(completions)\n"

@@ -76,7 +76,7 @@ def test_a_judge_gets_its_groups_prompt_and_columns_and_adds_to_a_reward(tmp_pat
 @pytest.mark.slow
 @pytest.mark.parametrize("judge", ["moody", "moody_async"])
 def test_a_failed_call_costs_its_pair_in_both_orders(judge, tmp_path, monkeypatch):
-    monkeypatch.setattr("zoray._core.reward_process._GRACE_SECONDS", 0.5)
+    monkeypatch.setattr("zoray._core.user_code.rewards._GRACE_SECONDS", 0.5)
     groups = [["a", "raise"], ["a", "bb"], ["a", "exit"], ["a", "bb"], ["a", "hang"], ["a", "shy"], ["a", "bb"]]
     rewards, reasons = judged(tmp_path, judge, groups, reward_timeout=0.2)
     assert rewards == [None, None, -1, 1] * 2 + [None] * 4 + [-1, 1]

@@ -64,7 +64,7 @@ print(asyncio.run(rewards.tests(["x = 1"], [["assert x == 1", "assert x == 2"]])
 
 DEAD_REWARD = """
 import os, signal, psutil
-from zoray._core.reward_process import RewardProcess
+from zoray._core.user_code.rewards import RewardProcess
 
 reward = RewardProcess("zoray.rewards:exact", 60.0)
 call = {"answers": ["yes"], "answer": ["yes"]}

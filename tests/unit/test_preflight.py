@@ -71,7 +71,7 @@ def test_a_reward_that_cannot_be_imported_is_refused_before_the_run(
 ) -> None:
     (tmp_path / "unusable.py").write_text(code)
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr("zoray._core.reward_process.IMPORT_TIMEOUT", seconds)
+    monkeypatch.setattr("zoray._core.user_code.host.IMPORT_TIMEOUT", seconds)
     model, prompts = tiny_model("gpt2", tmp_path), data(tmp_path / "prompts.jsonl", {"prompt": "a"})
     task = {"kind": "reward", "train": str(prompts), "reward": "unusable:reward"}
     with pytest.raises(ConfigError, match=rf"(?s)unusable:reward cannot be imported: .*{words}.*task\.reward"):

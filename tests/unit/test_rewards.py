@@ -35,8 +35,8 @@ from zoray._core.engines.vllm_prober import VllmProber
 from zoray._core.engines.vllm_server import VllmServer
 from zoray._core.loading import load_model, make_batches
 from zoray._core.models.generator import Completion
-from zoray._core.reward_process import RewardProcess, rate
 from zoray._core.schema import RunConfig
+from zoray._core.user_code.rewards import RewardProcess, rate
 from zoray.errors import ConfigError, DataError, ModelError, RunError
 
 SCHEMA = {"type": "object", "properties": {"age": {"type": "integer"}}, "required": ["age"]}
@@ -123,7 +123,7 @@ def test_a_function_that_returns_no_rewards_is_refused(function: Any, words: str
     ],
 )
 def test_a_reward_that_fails_is_missing(function: Any, expected: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zoray._core.reward_process._GRACE_SECONDS", 10.0 if function is not hangs else 0.0)
+    monkeypatch.setattr("zoray._core.user_code.rewards._GRACE_SECONDS", 10.0 if function is not hangs else 0.0)
     call = RewardProcess(f"{FUNCTIONS}:{function.__name__}", 0.5)
     for _ in range(2):  # the function can be called again
         assert call({"answers": ["a", "", "cc"], "prompts": ["p"] * 3}) == expected

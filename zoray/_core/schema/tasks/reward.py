@@ -16,14 +16,11 @@ from pydantic import (
 )
 
 from zoray._core.evaluation import REWARD
-from zoray._core.judge_process import JudgeProcess
-from zoray._core.reward_process import RewardProcess
 from zoray._core.schema.rules import EngineName
 from zoray._core.schema.section import invalid, key, listed
 from zoray._core.schema.tasks.base import CHAT_DESCRIPTION, FUNCTION, PromptTask, RunKeys, require_room
 from zoray._core.schema.tasks.chat import Template, Variables, template_key, variables_key
-from zoray._core.tools.processes import ToolProcesses
-from zoray._core.tools.toolbox import Toolbox
+from zoray._core.user_code.toolbox import Toolbox
 
 _DEFAULTS = {"method": "evolution", "directions": 32, "directions_per_pass": 8}
 """SPSA's defaults. Generation costs little more for many rows than for few, so a pass has many directions."""
@@ -215,15 +212,6 @@ class RewardTask(PromptTask):
         if config.method_rule.estimator != "two_sided":
             what = f"Method {config.method} needs a loss, and the task has rewards."
             raise invalid("method", what, "Leave method out, or use mezo with a learning_rate.")
-
-    def try_functions(self) -> None:
-        """Import each of the functions in a process of its own, as replicas will."""
-        for name in listed(self.reward):
-            RewardProcess(name, self.reward_timeout, self.functions_dir).close()
-        if self.has_turns:
-            ToolProcesses(self.toolbox, self.tool_timeout).close()
-        if self.judge:
-            JudgeProcess(self.judge, self.reward_timeout, self.functions_dir).close()
 
     @model_validator(mode="before")
     @classmethod

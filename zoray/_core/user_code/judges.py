@@ -1,20 +1,21 @@
-"""Calls a judge in a process of its own, as `reward_process` does a reward function. It imports neither torch nor Ray.
+"""Calls a judge in a process of its own, and checks what it returns.
 
 A call shows the judge two completions of a prompt, or all of a group. Its verdict is the place of each: 0 for the best.
 """
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from numbers import Integral
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
-from zoray._core.functions import import_function
-from zoray._core.reward_process import Arguments, RewardProcess
-from zoray.errors import ConfigError, reason
+from zoray._core.user_code.calls import accepted, call_all, describe, is_async, required
+from zoray._core.user_code.functions import import_function
+from zoray._core.user_code.rewards import FunctionProcess
+from zoray.errors import ConfigError
 
 _log = logging.getLogger(__name__)
 
@@ -26,11 +27,10 @@ _PLACES = {"first": [0, 1], "second": [1, 0], "tie": [0, 0]}
 _AT_ONCE = 32
 """Number of concurrent calls of an `async` judge. The time in a server's queue counts toward their timeout."""
 
+_ADVICE = "docs/judges.md says what a judge returns"
+
 _LOST_IN_A_ROW = 3
 """Number of successive calls that may each kill the judge's process before the remaining ones are skipped."""
-
-_runner = asyncio.Runner()
-"""One event loop for all calls: a client that a module keeps cannot go on in another loop."""
 
 
 class Call(NamedTuple):
@@ -41,8 +41,8 @@ class Call(NamedTuple):
     completions: Sequence[object]
 
 
-class JudgeProcess(RewardProcess):
-    """Gets verdicts from the function `task.judge`. The arguments are those of `RewardProcess`.
+class JudgeProcess(FunctionProcess):
+    """Gets verdicts from the function `task.judge`.
 
     Attributes:
         ranks: Whether the judge takes whole groups, and not pairs.
@@ -51,13 +51,11 @@ class JudgeProcess(RewardProcess):
         ConfigError: The function cannot be imported, or takes neither pairs nor groups.
     """
 
-    advice = "docs/reward.md says what a judge returns"
-
     def __init__(self, name: str, seconds: float, folder: str | None = None) -> None:
-        super().__init__(name, seconds, folder, "task.judge", f"{__name__}:call_judge")
+        super().__init__(name, seconds, folder, "task.judge")
         function, _ = import_function(name, "task.judge", folder)
         self._parameters = inspect.signature(function).parameters
-        self._at_once = _AT_ONCE if _is_async(function) else 1
+        self._at_once = _AT_ONCE if is_async(function) else 1
         self.ranks = not _takes_pairs(function)
         if self.ranks and "completions" not in self._parameters:
             what = f"{name} does not take the completions; its arguments are ({', '.join(self._parameters)})."
@@ -72,9 +70,8 @@ class JudgeProcess(RewardProcess):
         """
         shown = ("completions",) if self.ranks else ("first", "second")
         given = ("prompt", *shown)
-        for name, parameter in self._parameters.items():
-            is_variadic = parameter.kind in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL)
-            if name not in (*columns, *given) and parameter.default is parameter.empty and not is_variadic:
+        for name in required(self._parameters.values()):
+            if name not in (*columns, *given):
                 what = (
                     f"{self.name} needs {name!r}; there are {', '.join(given)}, and the columns {', '.join(columns)}."
                 )
@@ -94,8 +91,7 @@ class JudgeProcess(RewardProcess):
         lost = 0
         while len(verdicts) < len(calls) and lost < _LOST_IN_A_ROW:
             sent = calls[len(verdicts) : len(verdicts) + at_once]
-            # `RewardProcess` returns a result for each element of `answers`.
-            replies = cast(list[Verdict], self({"answers": sent}))
+            replies = self._call(_judge, sent, len(sent), _ADVICE)
             if self.is_alive() or len(sent) == 1:
                 verdicts += replies
                 lost = 0 if self.is_alive() else lost + 1
@@ -105,38 +101,14 @@ class JudgeProcess(RewardProcess):
         return verdicts + verdicts[-1:] * (len(calls) - len(verdicts))
 
 
-def call_judge(function: Callable[..., Any], arguments: Arguments, seconds: float) -> list[Verdict]:
-    """Make calls, in the judge's process.
+def _judge(function: Callable[..., Any], calls: Sequence[Call], seconds: float) -> list[Verdict]:
+    """Return the verdict of each call. This runs in the judge's process.
 
     Raises:
         TypeError: The judge returns something that is no verdict, or raises a `ConfigError`.
     """
-    calls = cast(Sequence[Call], arguments["answers"])
-    if _is_async(function):
-        outcomes = _runner.run(_call_concurrently(function, calls, seconds))
-    else:
-        outcomes = [_call(function, call) for call in calls]
+    outcomes = call_all([partial(function, **_arguments(function, call)) for call in calls], seconds)
     return [_verdict(function, outcome, len(call.completions)) for outcome, call in zip(outcomes, calls, strict=True)]
-
-
-def _call(function: Callable[..., Any], call: Call) -> object:
-    """Return what the judge returns or raises."""
-    try:
-        return function(**_arguments(function, call))
-    except Exception as error:
-        return error
-
-
-async def _call_concurrently(function: Callable[..., Any], calls: Sequence[Call], seconds: float) -> list[object]:
-    async def call_one(call: Call) -> object:
-        limit = asyncio.timeout(seconds)
-        try:
-            async with limit:
-                return await function(**_arguments(function, call))
-        except Exception as error:  # it may have a TimeoutError of its own
-            return TimeoutError(f"it takes longer than {seconds:g} s") if limit.expired() else error
-
-    return list(await asyncio.gather(*map(call_one, calls)))
 
 
 def _arguments(function: Callable[..., Any], call: Call) -> dict[str, object]:
@@ -145,17 +117,15 @@ def _arguments(function: Callable[..., Any], call: Call) -> dict[str, object]:
         given["first"], given["second"] = call.completions
     else:
         given["completions"] = list(call.completions)
-    accepted = inspect.signature(function).parameters
-    takes_kwargs = any(parameter.kind is parameter.VAR_KEYWORD for parameter in accepted.values())
-    return {name: value for name, value in given.items() if takes_kwargs or name in accepted}
+    return accepted(function, given)
 
 
 def _verdict(function: Callable[..., Any], outcome: Any, count: int) -> Verdict:
     name = getattr(function, "__name__", "the judge")
     if isinstance(outcome, ConfigError):
         raise TypeError(f"{outcome.what} {outcome.advice or ''}".strip())
-    if isinstance(outcome, Exception):
-        return f"{type(outcome).__name__}: {reason(outcome)}"
+    if isinstance(outcome, BaseException):
+        return describe(outcome)
     if outcome is None:
         return "it gave no verdict"
     if _takes_pairs(function):
@@ -180,7 +150,3 @@ def _as_list(level: Any) -> list[Any]:
 
 def _takes_pairs(function: Callable[..., Any]) -> bool:
     return {"first", "second"} <= inspect.signature(function).parameters.keys()
-
-
-def _is_async(function: Callable[..., Any]) -> bool:
-    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)

@@ -7,9 +7,12 @@ import pickle
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
-from zoray._core.functions import import_function, import_name
+from zoray._core.user_code.calls import required
+from zoray._core.user_code.functions import import_function, import_name
+from zoray._core.user_code.values import dumps
 from zoray.errors import ConfigError, reason
 
 ENVIRONMENT = "task.environment"
@@ -38,6 +41,10 @@ class Toolbox:
         keys = dict.fromkeys(self.tools, TOOLS) | ({self.environment: ENVIRONMENT} if self.environment else {})
         return ", ".join(import_function(name, key, self.folder)[1] for name, key in keys.items())
 
+    def factory(self) -> Callable[[], Any] | None:
+        """Return what makes an environment, if the task has one: its class, or a `functools.partial` of that."""
+        return import_name(self.environment, ENVIRONMENT, self.folder) if self.environment else None
+
     def environment_class(self) -> type | None:
         """Return the class of the environment, if there is one.
 
@@ -46,14 +53,15 @@ class Toolbox:
         """
         if self.environment is None:
             return None
-        found = import_name(self.environment, ENVIRONMENT, self.folder)
+        factory: Any = self.factory()
+        found = factory.func if isinstance(factory, partial) else factory
         if not isinstance(found, type):
-            advice = "name a class, and let its __init__ do what the factory did"
+            advice = "give a class or a functools.partial of one, and let its __init__ do what the factory did"
             raise ConfigError(f"{self.environment} is not a class.", where=ENVIRONMENT, advice=advice)
         if not callable(getattr(found, "reset", None)):
             advice = "add `def reset(self, **row)`, which begins an episode"
             raise ConfigError(f"{self.environment} has no method reset.", where=ENVIRONMENT, advice=advice)
-        if needed := _required(inspect.signature(found).parameters):
+        if needed := required(inspect.signature(factory).parameters.values()):
             what = f"{self.environment} is made without arguments, and needs {needed[0]!r}."
             raise ConfigError(what, where=ENVIRONMENT, advice="give it a default, or take it in reset, as a column")
         return found
@@ -121,20 +129,11 @@ class Toolbox:
     def check_columns(self, columns: Collection[str]) -> None:
         """Raise ConfigError if `reset` needs an argument that is not among the columns of the data."""
         environment: Any = self.environment_class()
-        parameters = list(inspect.signature(environment.reset).parameters.items())[1:] if environment else []
-        if missing := [name for name in _required(dict(parameters)) if name not in columns]:
+        parameters = list(inspect.signature(environment.reset).parameters.values())[1:] if environment else []
+        if missing := [name for name in required(parameters) if name not in columns]:
             what = f"The reset of {self.environment} needs {missing[0]!r}; the columns are {', '.join(columns)}."
             advice = f"give the training and held-out data a column {missing[0]!r}, or rename the argument"
             raise ConfigError(what, where=ENVIRONMENT, advice=advice)
-
-
-def _required(parameters: Mapping[str, inspect.Parameter]) -> list[str]:
-    return [
-        name
-        for name, parameter in parameters.items()
-        if parameter.default is parameter.empty
-        and parameter.kind not in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL)
-    ]
 
 
 @dataclass(frozen=True)
@@ -153,12 +152,12 @@ class EnvironmentCopy:
 
 
 def pickled_attributes(environment: object) -> dict[str, bytes]:
-    """Return `EnvironmentCopy.attributes`."""
+    """Return the pickle of each attribute of an environment that can be pickled."""
     slots = [name for name, member in inspect.getmembers(type(environment), inspect.ismemberdescriptor)]
     attributes = {}
     for name in (*getattr(environment, "__dict__", ()), *slots):
         with suppress(Exception):  # a function that reads it gets an AttributeError, which the run reports
-            attributes[name] = pickle.dumps(getattr(environment, name))
+            attributes[name] = dumps(getattr(environment, name))
     return attributes
 
 

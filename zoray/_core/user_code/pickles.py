@@ -1,14 +1,18 @@
 """The format of the functions and classes that `zoray.train` stores with a run.
 
-They are named `module:name`, as all code of a run is. The module is a *stub*: it holds one literal, which says in which
-pickle each name is. So a stub can be read without running anything. A pickle lies in `task.functions_dir`, is named
-after its SHA-256, and holds a mapping of `module:name` to objects.
+They are named `module:name`, as all code of a run is, and lie in `task.functions_dir`. The program's own modules are
+copied there. Objects without a module are pickled, and a *stub* stands for their module: it holds one literal, which
+says in which pickle each name is. So a stub can be read without running anything. A pickle is named after its SHA-256,
+and holds a mapping of `module:name` to objects.
+
+Runs of release 0.4.0 have a stub in place of each of the program's modules, too.
 """
 
 from __future__ import annotations
 
 import ast
 import hashlib
+import io
 import pickle
 import pprint
 import re
@@ -24,6 +28,15 @@ from zoray.errors import ConfigError, reason
 PYTHON = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
 """What decides whether pickled bytecode can run."""
 
+STUB = "pickled"
+"""The module of objects that have none of their own, such as lambdas and all that a script or a notebook defines.
+
+It also has an entry `module:name` for each given object of a copied module, so that commands can avoid that import.
+"""
+
+STORED_CLASSES: dict[int, tuple[Path, int]] = {}
+"""The arguments of `stored_class` for each class that a loaded pickle has defined, by the `id` of the class."""
+
 _HEAD = '"""Stands for objects that `zoray.train` has stored with cloudpickle. Loading them runs their code."""\n\n'
 _VARIABLE = "__zoray_pickles__"
 _FILE = re.compile(r"[0-9a-f]{64}\.pickle")
@@ -37,7 +50,7 @@ class Entry(TypedDict):
         file: Name of the pickle.
         python: The writer's `PYTHON`.
         versions: Versions of cloudpickle, and of the libraries that the pickle refers to.
-        imports: Modules beside the stub that the code imports when it runs.
+        imports: Modules beside the stub that the pickle refers to, or that its code imports when it runs.
         metric: For the class of a task, the name and the sign of its metric.
     """
 
@@ -104,7 +117,7 @@ def load_on_use(stub: ModuleType, name: str, folder: str) -> None:
             what = f"{name}:{asked} was stored by {entry['python']}, and cannot run on {PYTHON}."
             raise ConfigError(what, where=str(path), advice=f"use {entry['python']} on every machine of this run")
         try:
-            return _load(path)[f"{name}:{asked}"]
+            return _load(path)[0][f"{name}:{asked}"]
         except Exception as error:
             what = f"{name}:{asked} cannot be loaded: {type(error).__name__}: {reason(error)}."
             versions = " ".join(f"{library}=={version}" for library, version in entry["versions"].items())
@@ -114,11 +127,27 @@ def load_on_use(stub: ModuleType, name: str, folder: str) -> None:
     vars(stub).setdefault("__getattr__", attribute)
 
 
+def stored_class(path: Path, index: int) -> type:
+    """Return a class that a pickle defines. Its index in the pickle's memo is the same in every process."""
+    return _load(path)[1][index]
+
+
 @cache
-def _load(path: Path) -> dict[str, Any]:
-    """Unpickle a file once, so that its objects share their variables as they did in the program."""
+def _load(path: Path) -> tuple[dict[str, Any], dict[int, type]]:
+    """Return the objects and the classes of a pickle. It is loaded once, so that they share their variables."""
     content = path.read_bytes()
     if file_name(content) != path.name:
         raise ValueError("the file was changed or cut short")
-    objects: dict[str, Any] = pickle.loads(content)
-    return objects
+    unpickler: Any = pickle.Unpickler(io.BytesIO(content))
+    objects = unpickler.load()
+    classes = {index: value for index, value in unpickler.memo.copy().items() if _lacks_module(value)}
+    STORED_CLASSES.update({id(value): (path, index) for index, value in classes.items()})
+    return objects, classes
+
+
+def _lacks_module(value: object) -> bool:
+    """Return whether a value is a class that cannot be imported by its name."""
+    if not isinstance(value, type) or value.__module__ == "builtins":
+        return False
+    module = sys.modules.get(value.__module__)
+    return module is None or vars(module).get(value.__qualname__) is not value

@@ -1,4 +1,4 @@
-"""Imports the user's functions, `package.module:function`: rewards and objectives.
+"""Imports the user's functions and classes by their names, `package.module:function`.
 
 A module is looked for beside the run file, then where Python looks, then in the working directory. `sys.path` stays as
 it is, so a user's `launch.py` or `json.py` never takes the place of another module.
@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import hashlib
 import inspect
+import json
 import multiprocessing
 import os
 import sys
+import sysconfig
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from importlib import import_module, invalidate_caches
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, module_from_spec
@@ -21,7 +24,7 @@ from types import ModuleType
 from typing import Any
 
 from zoray._core.files import local_copy
-from zoray._core.pickles import is_stub, load_on_use
+from zoray._core.user_code.pickles import is_stub, load_on_use
 from zoray._core.versions import versioned
 from zoray.errors import ConfigError
 
@@ -36,7 +39,11 @@ _PACKAGE = "_beside_run_file"
 
 
 class _UserModuleFinder:
-    """Finds modules in the user's folder. It is the last of Python's finders, so it gets only names that are free."""
+    """Finds modules in the user's folder. They take the place of no library.
+
+    They do take that of the user's modules elsewhere. Ray puts the working directory on `sys.path`, which has the
+    originals of a run's copies, and a process with both would have each class twice.
+    """
 
     def __init__(self) -> None:
         self.folder = ""
@@ -47,9 +54,16 @@ class _UserModuleFinder:
         spec = PathFinder.find_spec(name, [self.folder]) if path is None else None
         if spec is None:
             return None
+        finders = [finder for finder in sys.meta_path if finder is not self and hasattr(finder, "find_spec")]
+        if other := next(filter(None, (finder.find_spec(name, None) for finder in finders)), None):
+            folder = folder_of_own(other)
+            is_only_a_folder = spec.origin is None and other.origin is not None
+            if folder is None or is_only_a_folder or folder.resolve() == Path(self.folder).resolve():
+                return None
         self._names.add(name)
         if spec.origin is None:  # the path of a namespace package would be computed again from sys.path
-            spec.submodule_search_locations = [os.path.join(self.folder, name)]
+            elsewhere = other.submodule_search_locations if other else None
+            spec.submodule_search_locations = [os.path.join(self.folder, name), *(elsewhere or ())]
         return spec
 
     def use(self, folder: str) -> None:
@@ -60,7 +74,7 @@ class _UserModuleFinder:
             self.folder = folder
             self._names.clear()
         if self not in sys.meta_path:
-            sys.meta_path.append(self)
+            sys.meta_path.insert(0, self)
         if _PACKAGE not in sys.modules:
             spec = ModuleSpec(_PACKAGE, None, is_package=True)
             spec.submodule_search_locations = [folder]
@@ -80,6 +94,27 @@ _finder = _UserModuleFinder()
 def _finder_of(folder: str) -> _UserModuleFinder:
     _finder.use(folder)
     return _finder
+
+
+def folder_of_own(spec: ModuleSpec) -> Path | None:
+    """Return the folder that has a top-level module of the user's, or None if it is Zoray's or a library's."""
+    source = spec.origin if spec.origin and spec.origin.endswith(".py") else None
+    place = next(iter(spec.submodule_search_locations or ()), source)
+    if spec.name in ("zoray", "actors", "launch", "__main__") or place is None or not os.path.exists(place):
+        return None
+    folder = Path(place).absolute().parent
+    is_installed = not {"site-packages", "dist-packages"}.isdisjoint(folder.parts) or any(folder.glob("*.dist-info"))
+    return None if is_installed or folder == Path(sysconfig.get_path("stdlib")) or _is_editable(spec.name) else folder
+
+
+def _is_editable(top: str) -> bool:
+    """Return whether a package is installed from its checkout, as `pip install -e` does."""
+    from importlib import metadata  # slow to import, and seldom needed
+
+    with suppress(metadata.PackageNotFoundError, ValueError):
+        origin = json.loads(metadata.distribution(top).read_text("direct_url.json") or "{}")
+        return bool(origin.get("dir_info", {}).get("editable"))
+    return False
 
 
 def has_module(folder: str | Path, name: str) -> bool:

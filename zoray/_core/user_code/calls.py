@@ -1,0 +1,76 @@
+"""Calls the user's functions, plain or `async`, with the arguments that they take."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Any
+
+from zoray.errors import reason
+
+_runner = asyncio.Runner()
+"""One event loop for all calls of a process: a client that a module keeps cannot go on in another loop."""
+
+
+class _CallTimeoutError(Exception):
+    """An `async` call has run out of time. A function may raise a `TimeoutError` of its own."""
+
+
+def call_all(calls: Iterable[Callable[[], Any]], seconds: float | None = None) -> list[Any]:
+    """Return what each call returns or raises. Plain calls run in turn, and then all `async` ones concurrently.
+
+    Args:
+        seconds: Timeout of each `async` call. Only the end of its process can stop a plain one.
+    """
+    results = []
+    for call in calls:
+        try:
+            results.append(call())  # outside the event loop, since it may start a loop of its own
+        except Exception as error:
+            results.append(error)
+    return _runner.run(_gather(results, seconds)) if any(map(inspect.isawaitable, results)) else results
+
+
+def awaited(result: Any) -> Any:
+    """Return the result of one call, after waiting for it if the function is `async`."""
+    return _runner.run(_wait(result, None)) if inspect.isawaitable(result) else result
+
+
+async def _gather(results: list[Any], seconds: float | None) -> list[Any]:
+    return list(await asyncio.gather(*(_wait(result, seconds) for result in results), return_exceptions=True))
+
+
+async def _wait(result: Awaitable[Any] | object, seconds: float | None) -> Any:
+    limit = asyncio.timeout(seconds)
+    try:
+        async with limit:
+            return await result if inspect.isawaitable(result) else result
+    except Exception:
+        if limit.expired():
+            raise _CallTimeoutError(f"it takes longer than {seconds:g} s") from None
+        raise
+
+
+def describe(error: BaseException) -> str:
+    """Return why a call has failed, in one line."""
+    return str(error) if isinstance(error, _CallTimeoutError) else f"{type(error).__name__}: {reason(error)}"
+
+
+def is_async(function: Callable[..., Any]) -> bool:
+    """Return whether a function, or a callable object, is `async`."""
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
+
+
+def accepted(function: Callable[..., Any], arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return those of the keyword arguments that a function takes."""
+    parameters = inspect.signature(function).parameters
+    takes_all = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
+    return {name: value for name, value in arguments.items() if takes_all or name in parameters}
+
+
+def required(parameters: Iterable[inspect.Parameter]) -> list[str]:
+    """Return the names of the parameters that every call must give."""
+    variadic = (inspect.Parameter.VAR_KEYWORD, inspect.Parameter.VAR_POSITIONAL)
+    named = [parameter for parameter in parameters if parameter.kind not in variadic]
+    return [parameter.name for parameter in named if parameter.default is parameter.empty]

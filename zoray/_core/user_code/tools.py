@@ -1,0 +1,169 @@
+"""Runs tools and environments, each episode in a fork of one process that has imported them.
+
+A fork that hangs or dies costs only its own episode.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import random
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+from zoray._core.user_code.calls import accepted, awaited, call_all
+from zoray._core.user_code.host import LIMITS_ADVICE, Host, Outcome, Request, Worker, ask
+from zoray._core.user_code.toolbox import Toolbox, pickled_attributes
+from zoray.errors import RunError
+
+EPISODE_VARIABLE = "ZORAY_EPISODE"
+"""The environment variable in which tools find the id of their episode."""
+
+_MAX_CHARACTERS = 1 << 20
+"""Length at which a text is cut before it leaves its process."""
+
+
+class Call(NamedTuple):
+    """A call of a tool, as the model wrote it."""
+
+    name: str
+    arguments: dict[str, Any]
+
+
+def error_reply(text: str) -> str:
+    """Return what the model is told of an error, in TRL's form."""
+    return str({"error": text})
+
+
+class ToolProcesses(Host):
+    """A worker for each row of a batch. It is forked on first use, and serves that row of later batches too.
+
+    Args:
+        seconds: Timeout of a request.
+    """
+
+    def __init__(self, toolbox: Toolbox, seconds: float) -> None:
+        self._workers: dict[int, Worker] = {}
+        self._seconds = seconds
+        super().__init__(partial(_Service, toolbox), toolbox.identity, f"The code of {toolbox.key}", toolbox.key)
+
+    def __call__(self, requests: Mapping[int, Request]) -> dict[int, Outcome]:
+        """Run each row's request, all at the same time. A request names a method of `_Service`.
+
+        Raises:
+            RunError: The tools have to be loaded again, and their source has changed.
+        """
+        self._provide_workers([row for row, (method, _) in requests.items() if method == "reset"])
+        replies = ask({self._workers[row]: request for row, request in requests.items()}, self._seconds)
+        output = self._quoted_output() if any(reply.is_lost for reply in replies.values()) else ""
+        return {
+            row: reply._replace(failure=f"it {reply.failure}{output}") if reply.is_lost else reply
+            for row, reply in zip(requests, replies.values(), strict=True)
+        }
+
+    def _provide_workers(self, rows: list[int]) -> None:
+        """Give each of the rows a living worker. If the process to fork is gone, all get a new one."""
+        with suppress(OSError):
+            self._fork_missing(rows)
+            return
+        if import_error := self._restart():
+            raise import_error
+        try:
+            self._fork_missing(rows)
+        except OSError as error:
+            what = f"No process can be started for each of {len(rows)} episodes: {error}{self._quoted_output()}."
+            advice = f"lower per_pass_batch_size, or {LIMITS_ADVICE}"
+            raise RunError(what, where=self._where, advice=advice) from error
+
+    def _fork_missing(self, rows: list[int]) -> None:
+        for row in rows:
+            worker = self._workers.get(row)
+            # Between episodes a worker has nothing to say, unless it has died.
+            if worker and not worker.pipe.closed and worker.pipe.poll():
+                worker.kill()
+            if worker is None or worker.pipe.closed:
+                self._workers[row] = self._fork()
+
+
+class _Service:
+    """Plays one episode after another. The environment is made once in each fork, and reset for each episode."""
+
+    def __init__(self, toolbox: Toolbox) -> None:
+        self._toolbox = toolbox
+        toolbox.environment_class()  # refuses what is no environment
+        self._factory = toolbox.factory()
+        self._tools = toolbox.functions()
+        self._environment: Any = None
+
+    def reset(self, episode: str, seed: int, row: Mapping[str, Any]) -> str:
+        """Begin an episode, and return what the environment adds to its prompt."""
+        os.environ[EPISODE_VARIABLE] = episode
+        if self._environment is None and self._factory:
+            self._environment = self._factory()
+            self._tools |= {name: getattr(self._environment, name) for name in self._toolbox.methods()}
+        _seed(seed)
+        if self._environment is None:
+            return ""
+        return _message(self._environment.reset(**accepted(self._environment.reset, row))) or ""
+
+    def call(self, calls: Sequence[Call]) -> list[tuple[str, bool]]:
+        """Return the reply to each of a turn's calls, and whether it is an error. Async tools run together."""
+        results = call_all(partial(self._call_tool, call) for call in calls)
+        return [
+            (_text(error_reply(str(result))), True) if isinstance(result, BaseException) else (_text(result), False)
+            for result in results
+        ]
+
+    def step(self, text: str) -> str | None:
+        """Return the user's next message, or None at the end."""
+        return _message(self._environment.step(text))
+
+    def get_reward(self, with_attributes: bool) -> tuple[float | None, dict[str, bytes]]:
+        """Return the environment's reward, if it gives one, and perhaps its attributes."""
+        reward = awaited(self._environment.get_reward()) if self._toolbox.has_reward else None
+        if reward is not None and (isinstance(reward, str) or not math.isfinite(reward)):
+            raise ValueError(f"it returned {reward!r:.60}, not a finite number")
+        attributes = pickled_attributes(self._environment) if with_attributes else {}
+        return None if reward is None else float(reward), attributes
+
+    def _call_tool(self, call: Call) -> Any:
+        if call.name not in self._tools:
+            raise ValueError(f"Tool {call.name} not found.")
+        return self._tools[call.name](**call.arguments)
+
+
+def _message(result: Any) -> str | None:
+    """Return the text that `reset` or `step` has returned, or None."""
+    result = awaited(result)
+    if not (result is None or isinstance(result, str) or _are_parts(result)):
+        raise TypeError(f"it returned {result!r:.60}, not a text or None")
+    return None if result is None else _text(result)
+
+
+def _are_parts(result: Any) -> bool:
+    """Return whether a result is a message's content in parts, as multimodal templates take it."""
+    if not isinstance(result, list) or not result:
+        return False
+    kinds = [part.get("type") if isinstance(part, dict) else None for part in result]
+    return all(kind in ("text", "image") and kind in part for kind, part in zip(kinds, result, strict=True))
+
+
+def _text(result: Any) -> str:
+    """Return a result as the model reads it, without unpaired surrogates."""
+    if _are_parts(result):
+        if any(part["type"] != "text" for part in result):
+            raise TypeError("it returned an image, and a reply can only be text")
+        result = "".join(str(part["text"]) for part in result)
+    return str(result)[:_MAX_CHARACTERS].encode(errors="replace").decode()
+
+
+def _seed(seed: int) -> None:
+    """Seed the global generators, so that an episode draws the same numbers in whichever process it runs."""
+    random.seed(seed)
+    if numpy := sys.modules.get("numpy"):
+        numpy.random.seed(seed % 2**32)
+    if torch := sys.modules.get("torch"):
+        torch.manual_seed(seed)
