@@ -22,7 +22,6 @@ import psutil
 
 from actors.worker._redaction import Redaction, redaction_for
 from actors.worker.yielding import Yielding
-from zoray._core.code_copies import keep_code
 from zoray._core.devices import require_gpu
 from zoray._core.engines import make_engine
 from zoray._core.evaluation import Evaluation
@@ -39,6 +38,7 @@ from zoray._core.schema.replica_keys import EngineKeys, LoadCheckKeys, Placement
 from zoray._core.step import Worker
 from zoray._core.transport.comparison import check_training_data, is_here
 from zoray._core.transport.records import HandshakeReply, JoinReply, Position, ProcessReport
+from zoray._core.user_code.copies import keep_code
 from zoray.errors import EngineEnded, ResourceError, RunError
 
 if TYPE_CHECKING:

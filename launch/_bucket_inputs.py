@@ -17,11 +17,11 @@ from pathlib import Path
 
 from launch._policy import policy_of
 from zoray._core import files as stores
-from zoray._core.functions import has_module
-from zoray._core.pickles import read_stub
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import Paths, listed
 from zoray._core.store.objects import Objects, in_parallel
+from zoray._core.user_code.functions import has_module
+from zoray._core.user_code.pickles import STUB, read_stub
 from zoray.errors import ConfigError
 
 _DATASET_FILES = ("dataset_dict.json", "dataset_info.json", "state.json")
@@ -98,7 +98,7 @@ def with_inputs_in_bucket(config: RunConfig, runs: str, upload: bool = True) -> 
             task[key] = addresses if isinstance(paths, list) else addresses[0]
     folder = config.task.functions_dir or "."
     if modules := [name.partition(":")[0] for name in config.functions if has_module(folder, name)]:
-        task["functions_dir"] = moved(folder, partial(imported_files, modules=modules))
+        task["functions_dir"] = moved(folder, partial(imported_files, modules=[*modules, STUB]))
     changes: dict[str, object] = {
         "model": moved(config.model, _model_files),
         "teacher": config.teacher and moved(config.teacher, _model_files),
@@ -146,14 +146,15 @@ def imported_files(folder: Path, modules: Sequence[str]) -> list[Path]:
         for file in (*packages, folder.joinpath(*parts[:-1], f"{parts[-1]}.py")):
             if file.is_file() and file not in files:
                 files.append(file)
-                pending += _imports(file, file.parent.relative_to(folder).parts)
+                pending += imports_of(file, file.parent.relative_to(folder).parts)
                 for entry in read_stub(file).values():
                     files.append(folder / entry["file"])
                     pending += entry["imports"]
     return list(dict.fromkeys(files))
 
 
-def _imports(file: Path, package: tuple[str, ...]) -> Iterator[str]:
+def imports_of(file: Path, package: tuple[str, ...]) -> Iterator[str]:
+    """Yield each name that may be a module which a file of this package imports."""
     try:
         tree = ast.parse(file.read_bytes())
     except (OSError, SyntaxError, ValueError) as error:

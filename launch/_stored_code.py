@@ -1,4 +1,7 @@
-"""Lets commands read a run without unpickling its classes, which checking its configuration would do."""
+"""Lets commands read a run without loading the classes that `zoray.train` has stored.
+
+Checking its configuration would load them.
+"""
 
 from __future__ import annotations
 
@@ -8,10 +11,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zoray._core.evaluation import Metric
 from zoray._core.files import StoreError, local_copy
-from zoray._core.pickles import Entry, read_stub, stub_path
 from zoray._core.registry import ENGINES, LOSSES
 from zoray._core.runs import RunFolder
 from zoray._core.store.base import CONFIG
+from zoray._core.user_code.pickles import STUB, Entry, read_stub, stub_path
 from zoray.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -41,7 +44,7 @@ def stored_keys(folder: RunFolder) -> dict[str, Any]:
 
 
 def outline(folder: RunFolder) -> Outline:
-    """Return the outline of a run. Its configuration is checked too, unless that has a pickled class.
+    """Return the outline of a run. Its configuration is checked too, unless that has a stored class.
 
     Raises:
         ZorayError: config.yaml cannot be read, or is wrong.
@@ -62,7 +65,7 @@ def outline(folder: RunFolder) -> Outline:
 
 @contextmanager
 def replaying(run: str, output_dir: str, trust: bool) -> Iterator[None]:
-    """Let a block replay a run without loading a pickle. A stand-in takes the place of a pickled loss.
+    """Let a block replay a run without loading stored code. A stand-in takes the place of a stored loss.
 
     Args:
         trust: Whether to load the classes that replay cannot do without.
@@ -77,7 +80,7 @@ def replaying(run: str, output_dir: str, trust: bool) -> Iterator[None]:
     task = keys["task"] if isinstance(keys.get("task"), dict) else {}
     needed = [str(name) for name in (keys.get("optimizer"), task.get("kind")) if _entry(name, task)]
     if needed and not trust:
-        what = f"This needs {' and '.join(needed)}, which the run has stored as a pickle. Loading that runs its code."
+        what = f"This needs {' and '.join(needed)}, which is stored with the run. Loading that runs its code."
         raise ConfigError(what, where=folder.store.locate(CONFIG), advice="if you trust the run, add --trust")
     if not _entry(keys.get("loss"), task):
         yield
@@ -102,10 +105,11 @@ def replaying(run: str, output_dir: str, trust: bool) -> Iterator[None]:
 
 
 def _entry(name: object, task: object) -> Entry | None:
-    """Return where the value of a key is pickled, or None if it is not."""
+    """Return the entry of a key's value if `zoray.train` has stored it, as a pickle or in a copy of its module."""
     folder = task.get("functions_dir") if isinstance(task, Mapping) else None
     if isinstance(name, str) and ":" in name and isinstance(folder, str):
         module, _, attribute = name.partition(":")
         with suppress(StoreError):  # checking the configuration reports it
-            return read_stub(stub_path(local_copy(folder), module)).get(attribute)
+            local = local_copy(folder)
+            return read_stub(stub_path(local, module)).get(attribute) or read_stub(stub_path(local, STUB)).get(name)
     return None

@@ -13,9 +13,9 @@ from launch._program.code import Code
 from launch._program.pickling import own_folder
 from launch._program.rows import write_rows
 from zoray._core.files import StoreError, local_copy
-from zoray._core.functions import has_module
 from zoray._core.schema.privacy import hiding_key
 from zoray._core.schema.tasks.base import FUNCTION
+from zoray._core.user_code.functions import has_module
 from zoray.errors import ConfigError
 
 _DATA_KEY = re.compile(r"task\.(train|eval|prompts)|sites\.[^.]+\.(train|eval)")

@@ -2,26 +2,27 @@
 
 from __future__ import annotations
 
+import ast
 import hashlib
 import re
 import shutil
 import sys
+import warnings
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
-from launch._bucket_inputs import imported_files
+from launch._bucket_inputs import imported_files, imports_of
 from launch._program.pickling import Pickled, own_folder, pickle_objects
-from zoray._core.functions import has_module
-from zoray._core.pickles import PYTHON, Entry, file_name, read_stub, stub_path, write_stub
 from zoray._core.registry import LOSSES, OPTIMIZERS, TASKS
 from zoray._core.schema.tasks.base import TaskSection
+from zoray._core.user_code.functions import has_module
+from zoray._core.user_code.pickles import PYTHON, STUB, Entry, file_name, stub_path, write_stub
 from zoray.errors import ConfigError
-
-_MODULE = "pickled"
-"""The module of objects that have none of their own, such as lambdas and all that a script or a notebook defines."""
 
 _CLASS_KEYS = {"optimizer": OPTIMIZERS, "loss": LOSSES, "task.kind": TASKS}
 """Keys whose class has a pickle of its own, because commands load it without the run's functions."""
@@ -56,7 +57,7 @@ class Code:
             self.keys[f"{module}:{name}"] = key
             return f"{module}:{name}"
         if not (is_offered and own_folder(module)):
-            module = _MODULE
+            module = STUB
         if not _IDENTIFIER.fullmatch(name):
             name = key.rpartition(".")[2]
         names = (f"{module}:{name}" if number == 1 else f"{module}:{name}_{number}" for number in count(1))
@@ -66,13 +67,15 @@ class Code:
         return free
 
     def write(self, parent: Path, named: Mapping[str, Path]) -> Path:
-        """Write the objects into a new folder of `parent`, and return that. It is named after its content.
+        """Copy the modules of the objects into a new folder of `parent`, and pickle those objects that have none.
+
+        Return the folder, which is named after its content.
 
         Args:
             named: The run's other modules, each with its folder. They are copied, because a run has one such folder.
 
         Raises:
-            ConfigError: An object cannot be pickled, or its module is among those that are copied.
+            ConfigError: An object cannot be pickled, or a copy of its module cannot be imported.
         """
         groups = defaultdict[str, dict[str, Any]](dict)
         for name, value in self.objects.items():
@@ -80,40 +83,65 @@ class Code:
         pickles = [(objects, pickle_objects(objects, self.keys)) for objects in groups.values()]
         folder = parent / "code"
         folder.mkdir()
-        _copy_modules(named.items(), folder)
-        for _, pickled in pickles:
-            _copy_modules(pickled.imports.items(), folder)
+        own = {name: source for _, pickled in pickles for name in pickled.imports if (source := own_folder(name))}
+        _copy_modules({**own, **named}, folder)
+        imported = {file for name, source in own.items() for file in imported_files(source, [name])}
+        for module in list(sys.modules.values()):
+            if type(module) is ModuleType and Path(str(vars(module).get("__file__"))).absolute() in imported:
+                _check_state(module)
+        if has_module(folder, STUB):
+            what = f"The program has a module `{STUB}`, and the run needs that name for the objects that it stores."
+            raise ConfigError(what, where=STUB, advice="rename the module")
+        entries: dict[str, Entry] = {}
         for objects, pickled in pickles:
             (folder / file_name(pickled.content)).write_bytes(pickled.content)
-            for name, value in objects.items():
-                _add_to_stub(folder, name, self.keys[name], _entry(pickled, value))
+            entries |= {name.removeprefix(f"{STUB}:"): _entry(pickled, value) for name, value in objects.items()}
+        write_stub(stub_path(folder, STUB), entries)
         digest = hashlib.sha256()
         for path in sorted(folder.rglob("*.py")):
             digest.update(bytes(path.relative_to(folder)) + path.read_bytes())
         return folder.replace(parent / f"code-{digest.hexdigest()[:16]}")
 
 
-def _copy_modules(modules: Iterable[tuple[str, Path]], folder: Path) -> None:
-    for module, source in modules:
+def _copy_modules(modules: Mapping[str, Path], folder: Path) -> None:
+    """Copy modules, each from its folder, with all of the program's own modules that they import."""
+    pending = list(modules.items())
+    while pending:
+        module, source = pending.pop()
         for file in imported_files(source, [module]):
             target = folder / file.relative_to(source)
+            if target.exists():
+                continue
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(file, target)
+            names = imports_of(file, file.parent.relative_to(source).parts) if file.suffix == ".py" else ()
+            pending += [(name, other) for name in names if not has_module(source, name) and (other := own_folder(name))]
+
+
+def _check_state(module: ModuleType) -> None:
+    """Refuse a module whose import starts this run, and warn of variables that an import would not reproduce."""
+    name = module.__name__
+    if getattr(module.__spec__, "_initializing", False):
+        what = f"The run has to import the module {name}, whose import starts a run."
+        raise ConfigError(what, where=module.__file__, advice="call zoray.train in a function, or from another file")
+    literals: dict[str, object] = {}
+    tree = ast.parse(Path(str(module.__file__)).read_bytes())
+    for node in tree.body:
+        if isinstance(node, ast.Assign | ast.AnnAssign) and node.value:
+            with suppress(ValueError, TypeError):
+                target = node.targets[0] if isinstance(node, ast.Assign) else node.target
+                literals[ast.unparse(target)] = ast.literal_eval(node.value)
+    for variable, literal in literals.items():
+        with suppress(ValueError, RuntimeError):  # of an array or a tensor, which no literal is
+            if vars(module).get(variable, literal) == literal:
+                continue
+        what = f"{name}.{variable} has changed since its file assigned it, and the run imports a copy of that file."
+        warnings.warn(f"{what} If this program has changed it, give the value with functools.partial.", stacklevel=1)
 
 
 def _entry(pickled: Pickled, value: object) -> Entry:
     file = file_name(pickled.content)
-    entry = Entry(file=file, python=PYTHON, versions=pickled.versions, imports=list(pickled.imports))
+    entry = Entry(file=file, python=PYTHON, versions=pickled.versions, imports=pickled.imports)
     if isinstance(value, type) and issubclass(value, TaskSection):
         entry["metric"] = (value.metric.name, value.metric.sign)
     return entry
-
-
-def _add_to_stub(folder: Path, name: str, key: str, entry: Entry) -> None:
-    module, _, attribute = name.partition(":")
-    path = stub_path(folder, module)
-    entries = read_stub(path)
-    if has_module(folder, name) and not entries:
-        what = f"{name} is given as an object, and the run also imports the file of module {module}."
-        raise ConfigError(what, where=key, advice=f"Give its name in place of the object: '{name}'.")
-    write_stub(path, entries | {attribute: entry})

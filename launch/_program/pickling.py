@@ -1,19 +1,14 @@
-"""Pickles a program's functions and classes by value, or says which of their variables is in the way."""
+"""Pickles the functions and classes that have no module, or says which of their variables is in the way."""
 
 from __future__ import annotations
 
 import dis
 import functools
 import io
-import json
-import os
 import sys
-import sysconfig
-import threading
 import typing
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
-from importlib import metadata
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
@@ -21,11 +16,10 @@ from typing import Any, NamedTuple
 
 import cloudpickle
 
+from zoray._core.user_code.functions import folder_of_own
 from zoray.errors import ConfigError, reason
-from zoray.own_process import PACKAGES
 
-_by_value = threading.Lock()
-"""cloudpickle has one list of the modules that it pickles by value, for the whole process."""
+_CachedFunction: Any = type(functools.cache(len))
 
 
 class Pickled(NamedTuple):
@@ -33,43 +27,24 @@ class Pickled(NamedTuple):
 
     Attributes:
         versions: Versions of the libraries that it refers to.
-        imports: The program's own modules that its functions import when they run, each with its folder.
+        imports: The program's own modules that it refers to, or that its functions import when they run.
     """
 
     content: bytes
     versions: dict[str, str]
-    imports: dict[str, Path]
+    imports: list[str]
 
 
 def own_folder(module: str) -> Path | None:
     """Return the folder from which the program imports a module of its own, or None if that is a library's."""
-    top = module.partition(".")[0]
-    if top in ("zoray", "__main__", *PACKAGES):
-        return None
-    spec = None
     with suppress(ImportError, ValueError, AttributeError):  # programs put anything into `sys.modules`
-        spec = find_spec(top)
-    if spec is None:
-        return None
-    source = spec.origin if spec.origin and spec.origin.endswith(".py") else None
-    place = next(iter(spec.submodule_search_locations or ()), source)
-    if place is None or not os.path.exists(place):
-        return None
-    folder = Path(place).absolute().parent
-    is_installed = not {"site-packages", "dist-packages"}.isdisjoint(folder.parts) or any(folder.glob("*.dist-info"))
-    return None if is_installed or folder == Path(sysconfig.get_path("stdlib")) or _is_editable(top) else folder
-
-
-def _is_editable(top: str) -> bool:
-    """Return whether a package is installed from its checkout, as `pip install -e` does."""
-    with suppress(metadata.PackageNotFoundError, ValueError):
-        origin = json.loads(metadata.distribution(top).read_text("direct_url.json") or "{}")
-        return bool(origin.get("dir_info", {}).get("editable"))
-    return False
+        spec = find_spec(module.partition(".")[0])
+        return folder_of_own(spec) if spec else None
+    return None
 
 
 def pickle_objects(objects: Mapping[str, object], keys: Mapping[str, str]) -> Pickled:
-    """Pickle some objects together. What the program has defined goes by value, and libraries by reference.
+    """Pickle some objects together. What a module offers goes by reference, and all else by value.
 
     Args:
         objects: The objects, by their `module:name`.
@@ -78,55 +53,42 @@ def pickle_objects(objects: Mapping[str, object], keys: Mapping[str, str]) -> Pi
     Raises:
         ConfigError: One cannot be pickled.
     """
-    with _own_modules_by_value() as own:
-        pickler = _Pickler()
-        try:
-            pickler.dump(dict(objects))
-        except Exception as error:
-            name = next((name for name, value in objects.items() if _fails(value)), next(iter(objects)))
-            raise _refusal(objects[name], name.partition(":")[2], keys[name], error) from error
-    libraries = {"cloudpickle", *pickler.modules, *(name.partition(".")[0] for name in pickler.imports)} - own
+    pickler = _Pickler()
+    try:
+        pickler.dump(dict(objects))
+    except Exception as error:
+        name = next((name for name, value in objects.items() if _fails(value)), next(iter(objects)))
+        raise _refusal(objects[name], name.partition(":")[2], keys[name], error) from error
+    own = {name for name in pickler.modules if own_folder(name)}
+    libraries = {"cloudpickle", *(name.partition(".")[0] for name in pickler.modules - own)} - {"__main__"}
     versions = {name: str(getattr(sys.modules.get(name), "__version__", "")) for name in sorted(libraries)}
     return Pickled(
         pickler.file.getvalue(),
         {name: version for name, version in versions.items() if version and name not in sys.stdlib_module_names},
-        {name: folder for name in sorted(pickler.imports) if (folder := own_folder(name))},
+        sorted(own),
     )
 
 
-@contextmanager
-def _own_modules_by_value() -> Iterator[set[str]]:
-    """Have cloudpickle treat the program's own modules as it treats `__main__`. Yield their top-level names."""
-    with _by_value:
-        modules = {name: module for name, module in sys.modules.copy().items() if "." not in name}
-        own = {name for name in modules if own_folder(name) and getattr(modules[name], "__name__", None) == name}
-        added = [modules[name] for name in own - cloudpickle.list_registry_pickle_by_value()]
-        for module in added:
-            cloudpickle.register_pickle_by_value(module)
-        try:
-            yield {*own, "__main__"}
-        finally:
-            for module in added:
-                cloudpickle.unregister_pickle_by_value(module)
-
-
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Notes the top-level `modules` of what it pickles, and the `imports` inside of functions."""
+    """Notes the `modules` that a pickle needs: those that it refers to, and those that its functions import."""
 
     def __init__(self) -> None:
         self.file = io.BytesIO()
         self.modules: set[str] = set()
-        self.imports: set[str] = set()
         super().__init__(self.file)
 
     def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, _CachedFunction) and (value.__module__ == "__main__" or "<" in value.__qualname__):
+            # It would go by its name, which only this program has. The copy begins with an empty cache.
+            arguments = (value.__wrapped__, value.cache_parameters())
+            return (lambda function, parameters: functools.lru_cache(**parameters)(function)), arguments
         reduced = super().reducer_override(value)
         if isinstance(value, ModuleType):
-            self.modules.add(value.__name__.partition(".")[0])
-        elif isinstance(value, type | FunctionType):
-            self.modules.add(str(value.__module__).partition(".")[0])
-        if isinstance(value, FunctionType) and reduced is not NotImplemented:
-            self.imports.update(_imports(value.__code__))
+            self.modules.add(value.__name__)
+        elif reduced is NotImplemented and isinstance(value, (type, FunctionType, _CachedFunction)):
+            self.modules.add(str(value.__module__))
+        elif isinstance(value, FunctionType):
+            self.modules.update(_imports(value.__code__))
             _evaluate_annotations(value, reduced)
         return reduced
 
@@ -168,7 +130,7 @@ def _refusal(value: object, name: str, key: str, error: Exception) -> ConfigErro
     variable, culprit = _culprit(value, name, set()) or (name, value)
     subject = "it is" if culprit is value else f"it uses `{variable}`, which is"
     what = f"{name} cannot be stored with the run: {subject} of type {type(culprit).__name__} ({reason(error)})."
-    advice = "Create that object inside of the function. Or put the code into a module, and name it: 'module:name'."
+    advice = "Create that object inside of the function. Or put the code into a module, and import it from there."
     return ConfigError(what, where=key, advice=advice)
 
 

@@ -13,18 +13,23 @@ import psutil
 
 from launch._policy import policy_of
 from zoray._core import files as stores
-from zoray._core.functions import import_function
 from zoray._core.memory_plan import least_host_bytes, needs, shapes_of, stored_shapes
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.schema.prompt import columns
+from zoray._core.schema.section import listed
 from zoray._core.schema.tasks.base import PromptTask
+from zoray._core.schema.tasks.reward import RewardTask
 from zoray._core.schema.tasks.supervised import CausalLMTask, GenerationTask, LabelWordsTask
+from zoray._core.user_code.functions import import_function
+from zoray._core.user_code.judges import JudgeProcess
+from zoray._core.user_code.rewards import RewardProcess
+from zoray._core.user_code.tools import ToolProcesses
 from zoray.errors import ConfigError, ModelError, ResourceError, RunError
 
 
 def check_inputs(config: RunConfig) -> None:
-    """Look for the model and the data, read the first rows, and import the user's objective.
+    """Look for the model and the data, read the first rows, and import the user's functions.
 
     Raises:
         ModelError, DataError, ConfigError: One of them is missing or does not fit the task.
@@ -41,8 +46,20 @@ def check_inputs(config: RunConfig) -> None:
         check_prompt(config.task.prompt or "", isinstance(config.task, LabelWordsTask | GenerationTask))
     policy.check_data()
     config.task.try_functions()
+    if isinstance(config.task, RewardTask):
+        _try_imports(config.task)
     if ":" in config.objective:
         import_function(config.objective, "objective", config.task.functions_dir)
+
+
+def _try_imports(task: RewardTask) -> None:
+    """Import each of the task's functions in a process of its own, as replicas will."""
+    for name in listed(task.reward):
+        RewardProcess(name, task.reward_timeout, task.functions_dir).close()
+    if task.has_turns:
+        ToolProcesses(task.toolbox, task.tool_timeout).close()
+    if task.judge:
+        JudgeProcess(task.judge, task.reward_timeout, task.functions_dir).close()
 
 
 def check_prompt(prompt: str, needs_columns: bool) -> None:

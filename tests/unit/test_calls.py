@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import collections
+import enum
 import functools
 import json
 import shutil
@@ -20,7 +22,7 @@ import pytest
 
 import zoray
 import zoray.rewards
-from launch._bucket_inputs import imported_files
+from launch._joining.code import find_code
 from launch._program.arguments import as_arguments
 from launch._program.child import Mailbox
 from launch._program.rows import write_rows
@@ -28,12 +30,15 @@ from launch._stored_code import replaying
 from launch.results.export import export
 from launch.results.verify import verify
 from launch.summary import stored_status
-from zoray._core import pickles
 from zoray._core.config.load import RunFile
 from zoray._core.data.readers.columnar import class_names, read_parquet
-from zoray._core.functions import import_function
 from zoray._core.recipe import make_recipe
 from zoray._core.runs import RunFolder
+from zoray._core.user_code import pickles
+from zoray._core.user_code.functions import import_function
+from zoray._core.user_code.rewards import RewardProcess
+from zoray._core.user_code.toolbox import EnvironmentCopy
+from zoray._core.user_code.tools import ToolProcesses
 from zoray.errors import ConfigError, DataError
 
 MODEL = Path(__file__).parents[1] / "model"
@@ -194,32 +199,100 @@ def test_stored_functions_keep_their_names_their_signatures_and_their_shared_var
 
 
 @pytest.mark.slow
-def test_the_programs_own_modules_are_stored_with_the_run(own_module, tmp_path):
-    own_module("late_helper", "FACTOR = 3")
+def test_the_programs_own_modules_are_copied_into_the_run(own_module, tmp_path, monkeypatch):
+    (tmp_path / "elsewhere").mkdir()
+    (tmp_path / "elsewhere/late_helper.py").write_text("FACTOR = 3")
+    monkeypatch.syspath_prepend(tmp_path / "elsewhere")
     own_module("named_helper", "def one(completions): return 1")
-    source = "LIMIT = 1\ndef score():\n    from late_helper import FACTOR\n    return FACTOR * LIMIT"
-    module = own_module("my_scores", source)
-    module.LIMIT = 5
-    task = config_of(task={"prompts": ROWS, "reward": [module.score, "named_helper:one"]}).task
-    assert task.reward == ["my_scores:score", "named_helper:one"]
+    used = own_module("used_helper", "import threading\nLOCK = threading.Lock()\ndef two(): return LOCK and 2")
+    module = own_module("my_scores", "def score():\n    from late_helper import FACTOR\n    return FACTOR * 5")
+    task = config_of(task={"prompts": ROWS, "reward": [module.score, "named_helper:one", lambda: used.two()]}).task
+    assert task.reward == ["my_scores:score", "named_helper:one", "pickled:reward"]
 
     folder = Path(task.functions_dir)
-    assert set(imported_files(folder, ["my_scores", "named_helper"])) == set(folder.iterdir())
+    shown_to_guests = find_code({"task": {"reward": task.reward, "functions_dir": str(folder)}}).files
+    assert set(shown_to_guests) == {path.name for path in folder.iterdir()}
     shutil.rmtree(tmp_path / "project")
-    calls = f"f('my_scores:score', '', {str(folder)!r})(), f('named_helper:one', '', {str(folder)!r})([])"
-    script = f"from zoray._core.functions import import_name as f; print({calls})"
-    assert subprocess.check_output([sys.executable, "-c", script], text=True) == "15 1\n"
+    calls = "f('my_scores:score')(), f('named_helper:one')([]), f('pickled:reward')()"
+    script = f"from {import_function.__module__} import import_name\nf = lambda name: import_name(name, '', '{folder}')"
+    assert subprocess.check_output([sys.executable, "-c", f"{script}\nprint({calls})"], text=True) == "15 1 2\n"
 
 
-def test_what_cannot_be_pickled_is_refused_with_its_variable(own_module):
+def test_a_variable_that_the_program_has_changed_in_a_module_is_named(own_module):
+    module = own_module("my_limits", "LIMIT = 1\nWORDS = {'a', 'b'}\ndef score(completions): return LIMIT")
+    module.LIMIT = np.arange(2)
+    with pytest.warns(UserWarning, match=r"my_limits\.LIMIT") as caught:
+        config_of(task={"prompts": ROWS, "reward": module.score})
+    assert len(caught) == 1
+
+
+def test_a_module_whose_import_starts_the_run_is_refused(own_module):
+    with pytest.raises(ConfigError, match="my_experiment, whose import"):
+        own_module("my_experiment", "import zoray\ndef score(completions): ...\nzoray.train(task={'reward': score})")
+
+
+@pytest.mark.slow
+def test_a_reward_of_a_module_may_have_a_process_pool(own_module):
     module = own_module(
-        "my_judge",
+        "my_pool",
+        "import multiprocessing\ndef grade(text): return len(text)\ndef score(answers):\n"
+        "    with multiprocessing.get_context('spawn').Pool(1) as pool: return pool.map(grade, answers)",
+    )
+    task = config_of(task={"prompts": ROWS, "reward": module.score}).task
+    assert RewardProcess(task.reward, 60.0, task.functions_dir)({"answers": ["ab", "c"]}) == [2.0, 1.0]
+
+
+@pytest.mark.slow
+def test_a_reward_gets_the_state_of_an_environment_in_the_programs_own_classes(own_module):
+    """The original of the module is on the path of their processes too."""
+    module = own_module("my_state", "import dataclasses\n@dataclasses.dataclass\nclass Score:\n    points: int")
+    Phase = enum.Enum("Phase", "PLAYING WON")
+    clients = []
+
+    class Game:
+        def __init__(self, points):
+            self.score = module.Score(points)
+            self.visits = collections.defaultdict(lambda: 7)
+
+        def reset(self):
+            clients.append(threading.Lock())
+            self.phase = Phase.WON
+            self.move = Move()
+
+    class Move:
+        def is_by_the_reward(self):
+            return clients == ["of the reward"]
+
+    @functools.cache
+    def triangle(number):
+        return number and number + triangle(number - 1)
+
+    def score(answers, environments):
+        (game,) = environments
+        clients.append("of the reward")
+        own = sys.modules["my_state"]
+        assert game.phase is Phase.WON and game.move.is_by_the_reward() and "inputs" in own.__file__
+        return [(game.score == own.Score(3)) + game.visits["door"] + triangle(3)]
+
+    keys = {"prompts": ROWS, "reward": score, "environment": functools.partial(Game, points=3)}
+    task = config_of(optimizer="adamw", task=keys).task
+    tools = ToolProcesses(task.toolbox, 60.0)
+    assert tools({0: ("reset", ("id", 0, {}))})[0].failure is None
+    _, attributes = tools({0: ("get_reward", (True,))})[0].result
+    arguments = {"answers": ["a"], "environments": [EnvironmentCopy(task.toolbox, attributes)]}
+    assert RewardProcess(task.reward, 60.0, task.functions_dir)(arguments) == [14.0]
+
+
+def test_what_cannot_be_pickled_is_refused_with_its_variable():
+    script = {"__name__": "__main__"}
+    exec(
         "import threading\nclass Client:\n    def __init__(self): self.guard = threading.Lock()\n"
         "client = Client()\ndef ask(text): return score, client\n"
         "def score(completions): return [ask(c) for c in completions]",
+        script,
     )
     settings = {"lock": threading.Lock()}
-    for reward, variable in [(module.score, r"`client\.guard`"), (lambda: settings, r"`settings\['lock'\]`")]:
+    for reward, variable in [(script["score"], r"`client\.guard`"), (lambda: settings, r"`settings\['lock'\]`")]:
         with pytest.raises(ConfigError, match=variable) as raised:
             zoray.train(model=MODEL, task={"prompts": ROWS, "reward": reward})
         assert raised.value.where == "task.reward"
@@ -281,6 +354,18 @@ def test_a_summary_loads_no_stored_class_and_replay_only_with_trust():
         assert "--trust" in raised.value.advice
         with pytest.raises(ConfigError, match="cannot be loaded"):
             command("runs", trust=True)
+
+
+def test_nor_is_the_copied_module_of_a_class_imported_without_trust(own_module):
+    source = "import zoray\nclass Sign(zoray.SlopeOptimizer):\n    def direction(self, gradient, moments, count): ..."
+    task = {"train": ROWS, "kind": "causal_lm", "text_column": "prompt"}
+    folder = without_its_pickles(config_of(optimizer=own_module("my_sign", source).Sign, learning_rate=1e-3, task=task))
+    (copy,) = folder.path.rglob("my_sign.py")
+    copy.write_text("raise SystemExit('it was imported')")
+    assert stored_status(folder).state == "stopped"
+    with pytest.raises(ConfigError, match="my_sign:Sign") as raised:
+        verify(folder.name, "runs")
+    assert "--trust" in raised.value.advice
 
 
 def test_replay_loads_no_stored_loss():

@@ -23,11 +23,11 @@ from zoray._core import file_clients, files
 from zoray._core.config.load import _PATHS, dump
 from zoray._core.files import cache_root
 from zoray._core.models.confined import with_confined_models
-from zoray._core.pickles import PYTHON, write_stub
 from zoray._core.registry import TASKS
 from zoray._core.runs import RunFolder, StorageError
 from zoray._core.schema import RunConfig
 from zoray._core.store.folder import FolderStore
+from zoray._core.user_code.pickles import PYTHON, write_stub
 from zoray.errors import ModelError, RunError, ZorayError
 
 MODEL = Path(__file__).parents[1] / "model"

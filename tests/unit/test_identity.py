@@ -13,7 +13,6 @@ from torch import nn
 
 from zoray import __version__
 from zoray._core.forward.self_check import SelfCheck
-from zoray._core.functions import SOURCE
 from zoray._core.identity import (
     Identity,
     check_base,
@@ -25,6 +24,7 @@ from zoray._core.identity import (
 )
 from zoray._core.replica import Replica
 from zoray._core.schema import RunConfig
+from zoray._core.user_code.functions import SOURCE
 from zoray.errors import LedgerError, RunError
 
 

@@ -7,9 +7,9 @@ from tests.unit.test_prompts import opened
 from tests.unit.test_rewards import FUNCTIONS, ROWS, TASK
 from zoray import rewards
 from zoray._core.evaluation import REWARD
-from zoray._core.functions import import_function
 from zoray._core.loading import load_model
 from zoray._core.rollouts.statistics import CompletionSums, by_function, step_columns
+from zoray._core.user_code.functions import import_function
 
 DIFFERENT = """
 C++|C#|C  x > 5|x < 5|x >= 5|x 5  1,5|15|1.5|1/5|1-5|1:5  1, 2|12  5%|5|$5|€5|5°|5!|-5|.5|5'|5"|~5  2^3|23|2³|2*3|2+3

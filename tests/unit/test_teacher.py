@@ -16,13 +16,13 @@ from tests.unit.test_prompts import MODEL
 from tests.unit.test_rewards import ROWS, TASK
 from zoray._core.config.load import dump, load
 from zoray._core.data.tasks.reward import prompt_tokens
-from zoray._core.functions import SOURCE
 from zoray._core.memory_plan import needs, shapes_of
 from zoray._core.models.source import pin_revision
 from zoray._core.rollouts.episodes import Episode, EpisodeBatch
 from zoray._core.rollouts.groups import with_samples
 from zoray._core.rollouts.statistics import CompletionSums, step_columns
 from zoray._core.schema.fixed import fixed_keys
+from zoray._core.user_code.functions import SOURCE
 from zoray.errors import ConfigError, ModelError
 
 ALONE = {"reward": None}

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from zoray._core import __version__
-from zoray._core.functions import SOURCE, source_digests
 from zoray._core.ledger.header import Header, RecordedIdentity
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import UNRECORDED, fixed_keys
+from zoray._core.user_code.functions import SOURCE, source_digests
 from zoray._core.versions import versioned
 from zoray.errors import LedgerError, RunError
 

@@ -21,7 +21,6 @@ from zoray._core.config.column_forms import CHAT_OPTION_COLUMNS, TaskKeys, ident
 from zoray._core.config.yaml12 import Keys
 from zoray._core.data.chat.messages import is_chat
 from zoray._core.files import File, exists
-from zoray._core.functions import has_module
 from zoray._core.registry import TASKS
 from zoray._core.schema.defaults import rules_for
 from zoray._core.schema.privacy import hiding_key
@@ -30,6 +29,7 @@ from zoray._core.schema.run import MAX_DEFAULT_STEPS, RunConfig
 from zoray._core.schema.section import Paths, listed
 from zoray._core.schema.sites import AT_SITES
 from zoray._core.schema.tasks.supervised import ClassificationTask, LabelWordsTask
+from zoray._core.user_code.functions import has_module
 from zoray.errors import ConfigError, DataError, ModelError, shorten
 
 _log = logging.getLogger(__name__)

@@ -32,11 +32,11 @@ from zoray._core.data.tokens import Example
 from zoray._core.forward.batch import IGNORED, Batch, Divisible
 from zoray._core.forward.objective import Objective
 from zoray._core.forward.score import ACCURACY, F1, Score
-from zoray._core.functions import import_function, source_digests
 from zoray._core.ledger.header import Prompting
 from zoray._core.models.source import padding_id
 from zoray._core.schema.section import Paths, named
 from zoray._core.schema.tasks.base import TaskSection
+from zoray._core.user_code.functions import import_function, source_digests
 from zoray.errors import ConfigError, DataError
 
 if TYPE_CHECKING:

@@ -15,7 +15,6 @@ from zoray._core.data.examples import fingerprint
 from zoray._core.data.private_rows import PrivateRows, PrivateSplit, columns_of
 from zoray._core.data.prompting import template_inputs
 from zoray._core.directions import shape_of
-from zoray._core.functions import class_of
 from zoray._core.models.source import find, model_file
 from zoray._core.privacy.account import check_rows
 from zoray._core.privacy.binding import bind
@@ -23,6 +22,7 @@ from zoray._core.privacy.key import explained, read_key
 from zoray._core.privacy.sites import SiteFiles, check_first_run
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import fixed_keys
+from zoray._core.user_code.functions import class_of
 from zoray.errors import ModelError
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from zoray._core.evaluation import CompletionReport
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.score import ACCURACY, F1, Score
-from zoray._core.functions import implementation_of
+from zoray._core.user_code.functions import implementation_of
 
 Losses = Callable[[], RowLosses]
 """A function that runs the model, and returns the losses of the batch's rows."""

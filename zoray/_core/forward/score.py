@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 
-from zoray._core.functions import import_function
+from zoray._core.user_code.functions import import_function
 from zoray.errors import ConfigError, NumericsError, RunError
 from zoray.rewards import overlap
 

@@ -10,10 +10,10 @@ from itertools import accumulate, combinations, pairwise
 from typing import Self
 
 from zoray._core.data.tasks.reward import Reward
-from zoray._core.judge_process import Call, JudgeProcess, Verdict
-from zoray._core.reward_process import Result
 from zoray._core.rollouts.scorer import Group, Scorer
 from zoray._core.schema import RunConfig
+from zoray._core.user_code.judges import Call, JudgeProcess, Verdict
+from zoray._core.user_code.rewards import Result
 
 _Contest = Sequence[Sequence[int]]
 """The different completions of a call, each as the rows that have it."""

@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from typing import Self
 
 from zoray._core.data.tasks.reward import Reward
-from zoray._core.functions import SOURCE, implementation_of, import_function
-from zoray._core.reward_process import NO_REWARD, Arguments, Result, RewardProcess
 from zoray._core.rollouts.episodes import as_scored
 from zoray._core.rollouts.scorer import Group, Scorer
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import listed
+from zoray._core.user_code.functions import SOURCE, implementation_of, import_function
+from zoray._core.user_code.rewards import NO_REWARD, Arguments, Result, RewardProcess
 from zoray.errors import ConfigError
 
 _log = logging.getLogger(__name__)

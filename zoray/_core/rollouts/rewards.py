@@ -15,7 +15,6 @@ from zoray._core.forward.batch import Batch, batch_device
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.modules import zeroed
 from zoray._core.forward.objective import Losses, Objective
-from zoray._core.functions import SOURCE
 from zoray._core.models.generator import Completion, Generator
 from zoray._core.rollouts.episodes import Episode, EpisodeBatch, as_scored
 from zoray._core.rollouts.player import Player
@@ -23,6 +22,7 @@ from zoray._core.rollouts.reward_function import RewardFunction
 from zoray._core.rollouts.scoring import Scoring, as_losses, in_pairs
 from zoray._core.rollouts.source import without_adapter
 from zoray._core.rollouts.statistics import CompletionSums
+from zoray._core.user_code.functions import SOURCE
 
 
 class Rewarded(Objective):

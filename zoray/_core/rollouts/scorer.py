@@ -9,9 +9,9 @@ from typing import Self
 import torch
 
 from zoray._core.data.tasks.reward import Reward
-from zoray._core.reward_process import Result as Result
 from zoray._core.rollouts.episodes import Episode
 from zoray._core.schema import RunConfig
+from zoray._core.user_code.rewards import Result as Result
 
 Group = Sequence[Episode]
 """Episodes of one prompt. Lost ones are left out, so a group may be empty."""

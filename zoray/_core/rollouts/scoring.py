@@ -12,10 +12,10 @@ import torch
 
 from zoray._core.evaluation import CompletionReport
 from zoray._core.forward.loss import RowLosses
-from zoray._core.reward_process import NO_REWARD, Result
 from zoray._core.rollouts.episodes import Episode, as_scored
 from zoray._core.rollouts.scorer import Scorer
 from zoray._core.rollouts.statistics import CompletionSums
+from zoray._core.user_code.rewards import NO_REWARD, Result
 
 _log = logging.getLogger(__name__)
 

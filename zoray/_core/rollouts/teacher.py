@@ -23,13 +23,13 @@ from zoray._core.models.checks import check_lengths
 from zoray._core.models.quiet import quiet
 from zoray._core.models.seq2seq import is_seq2seq
 from zoray._core.models.source import about_teacher, digest_of_weights, load_tokenizer, read_config
-from zoray._core.reward_process import Result
 from zoray._core.rollouts.episodes import Episode
 from zoray._core.rollouts.groups import backward_tokens, trained_rows
 from zoray._core.rollouts.row_cache import follows_trees
 from zoray._core.rollouts.scorer import Group, Scorer
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import ModelKeys
+from zoray._core.user_code.rewards import Result
 from zoray.errors import ModelError
 
 if TYPE_CHECKING:

@@ -21,9 +21,9 @@ from zoray._core.forward.batch import Batch
 from zoray._core.models.generator import Completion
 from zoray._core.rollouts.dialogue import Dialogues
 from zoray._core.rollouts.episodes import Context, Episode, EpisodeBatch
-from zoray._core.tools.processes import Outcome, Request, ToolProcesses
-from zoray._core.tools.server import Call, error_reply
-from zoray._core.tools.toolbox import EnvironmentCopy
+from zoray._core.user_code.host import Outcome, Request
+from zoray._core.user_code.toolbox import EnvironmentCopy
+from zoray._core.user_code.tools import Call, ToolProcesses, error_reply
 from zoray.errors import ConfigError, DataError
 
 _CHARACTERS_OF_ID = 32

@@ -27,7 +27,7 @@ _PLACES = {"first": [0, 1], "second": [1, 0], "tie": [0, 0]}
 _AT_ONCE = 32
 """Number of concurrent calls of an `async` judge. The time in a server's queue counts toward their timeout."""
 
-_ADVICE = "docs/judges.md says what a judge returns"
+_ADVICE = "docs/reward.md says what a judge returns"
 
 _LOST_IN_A_ROW = 3
 """Number of successive calls that may each kill the judge's process before the remaining ones are skipped."""

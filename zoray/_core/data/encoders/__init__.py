@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 from zoray._core.data import DataConfig
 from zoray._core.data.encoders.base import Encoder
-from zoray._core.functions import class_of
 from zoray._core.schema import RunConfig
 from zoray._core.schema.tasks.base import TaskSection
+from zoray._core.user_code.functions import class_of
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
