@@ -8,14 +8,18 @@ from dataclasses import replace
 from typing import Any, Protocol, cast
 
 from zoray._core.ledger.commits import HASH_SIZE, HEADER_SIZE, read_header
+from zoray._core.ledger.header import Header
+from zoray._core.protocol.member import THROUGH_STORE
 from zoray._core.protocol.messages import Failed, Item, replica_guest
 from zoray._core.protocol.wire import decode_reply, decode_request
 from zoray._core.schema import RunConfig
+from zoray._core.schema.sites import guest_sites
 from zoray._core.store.lock import Term
 from zoray._core.transport import records
 from zoray._core.transport.base import Link, Outcome
+from zoray._core.transport.guests import check_guest
 from zoray._core.transport.mail import Answer, AskDtype, AwaitLoad, Order
-from zoray._core.transport.records import MalformedRecord, ProcessReport, Request, Result
+from zoray._core.transport.records import HandshakeReply, MalformedRecord, ProcessReport, Request, Result
 from zoray.errors import ResourceError, RunError, ZorayError
 
 _MEMORY_KINDS = ("resident", "peak", "reserved")
@@ -48,13 +52,14 @@ class GuestLink(Link):
         own_name: The guest's name for the replica.
     """
 
-    reads_ledger = True
+    reported = (ConnectionError,)
+    round_trip = THROUGH_STORE
 
     def __init__(
         self, name: str, nodes: tuple[str, ...], config: RunConfig, term: Term, mailbox: Mailbox, own_name: str
     ) -> None:
         super().__init__(name, nodes, config, term)
-        self.guest = replica_guest(name)
+        self.may_found = replica_guest(name) in {term.guest, *guest_sites(config.sites)}
         self.own_name = own_name
         self._mailbox = mailbox
         self._reports: list[list[ProcessReport]] = []
@@ -79,6 +84,11 @@ class GuestLink(Link):
     def refuse(self, error: ZorayError) -> None:
         if not isinstance(error, ResourceError):  # its next replica would be the same
             self._mailbox.turn_away(error.what if error.advice is None else f"{error.what} ({error.advice})")
+
+    def checked(self, reply: HandshakeReply, config: RunConfig, recorded: Header | None) -> HandshakeReply:
+        """Leave out the header, whose size a stranger decides, and the checksum by which others would skip a digest."""
+        check_guest(reply, config, recorded, f"replica {self.name}")
+        return replace(reply, header=cast(Header, {}), base_checksum="")
 
     async def missing_files(self, paths: list[str]) -> list[str]:
         return []

@@ -26,6 +26,7 @@ from zoray._core.schema import RunConfig
 from zoray._core.schema.sites import guest_sites
 from zoray._core.store.lock import Term
 from zoray._core.transport.base import ORPHAN_TIMEOUT, Link, ProcessFailed, RoomTaken, Stage, Transport, explained
+from zoray._core.transport.guests import left_to_guests
 from zoray._core.transport.records import HandshakeReply, MalformedRecord, UnexpectedError
 from zoray._core.transport.sites import comparison_for
 from zoray.errors import ResourceError, StoppedAtStart, ZorayError, shorten
@@ -123,10 +124,7 @@ class Fleet:
         self._handshake.dtype = self.dtype
         self._handshake.comparison = self.comparison
         self._handshake.recorded = self._recorded
-        self._handshake.founders = guest_sites(self._config.sites)
-        if term.guest:  # its replicas are a guest's like any other
-            self.members.left_to_guests = frozenset(self.members.all_owners)
-            self._handshake.founders |= {term.guest}
+        self.members.left_to_guests = left_to_guests(self._config, term)
         self.handshakes = self._handshake.replies
         if handover is not None:
             self._adopt(handover)
@@ -206,8 +204,7 @@ class Fleet:
             replica = self._replicas.pop(name)
             replica.reason = reason
             replica.end(healthy=not fault)
-            if replica.guest:
-                self.handshakes.pop(name, None)
+            self.handshakes.pop(name, None)
             self._events.put_nowait(messages.ReplicaLost(name, reason))  # without effect if it has been released
             self._journal.exporter.changed("lost" if fault else "left")
             if not fault:
@@ -306,7 +303,7 @@ class Fleet:
             self.end(name, "other work was faster to take its machine", fault=False)
             return
         except Exception as error:
-            if not (replica.guest and isinstance(error, replica.lost)):  # its transport says why
+            if not isinstance(error, replica.reported):
                 self._cannot_join(name, self._explain(name, error))
             return
         replica.joining = None
@@ -350,7 +347,7 @@ class Fleet:
             self.end(name, str(error), fault=True)
             return
         except Exception as error:
-            if name in self._replicas and not (replica.guest and isinstance(error, replica.lost)):
+            if name in self._replicas and not isinstance(error, replica.reported):
                 self.end(name, self._explain(name, error).what, fault=True)
             return
         if items[0].kind in (Kind.DIGEST, Kind.SNAPSHOT) and name in self._replicas:

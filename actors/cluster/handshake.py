@@ -5,18 +5,15 @@ from __future__ import annotations
 import asyncio
 import socket
 from dataclasses import replace
-from typing import cast
 
 from actors.reporting.journal import Journal
 from zoray._core.identity import check_newcomer
 from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import Ledger
-from zoray._core.protocol.messages import replica_guest
 from zoray._core.schema import RunConfig
 from zoray._core.transport import records
 from zoray._core.transport.base import Link, Stage
 from zoray._core.transport.comparison import Comparison, is_here, missing_files_error
-from zoray._core.transport.guests import check_guest
 from zoray._core.transport.records import HandshakeReply
 from zoray.errors import ResourceError
 
@@ -44,7 +41,6 @@ class Handshake:
         dtype: The run's dtype. While it is `auto`, the first replica that is asked chooses it.
         comparison: What refuses a replica whose model or data are not the run's.
         recorded: Header of the ledger, if the run has begun before.
-        founders: Guests whose handshakes `first` may be made of. Other guests wait for it.
     """
 
     def __init__(self, snapshots: str, journal: Journal) -> None:
@@ -55,7 +51,7 @@ class Handshake:
         self.dtype = "auto"
         self.comparison = Comparison()
         self.recorded: Header | None = None
-        self.founders: frozenset[str] = frozenset()
+        self._base_digests: dict[str, str] = {}  # by checksum, also from replicas that have ended
         self._snapshots = snapshots
         self._journal = journal
         self._making_file = asyncio.Lock()
@@ -68,7 +64,7 @@ class Handshake:
             ZorayError: The replica cannot load the model or the data, differs from the others, or hangs.
             Exception: `Link.lost`, if it has died.
         """
-        if replica.guest and replica.guest not in self.founders:
+        if not replica.may_found:
             await asyncio.wait([self.first])
         config = await self._load(replica)
         await self._compare(replica, config)
@@ -116,35 +112,32 @@ class Handshake:
     async def _compare(self, replica: Link, config: RunConfig) -> None:
         """Get the handshake of a replica that has loaded, and compare it with this process and the other replicas."""
         async with self._making_file:  # if this replica dies meanwhile, the next one makes the file
-            may_have_file = config.trainable_rule.has_file or not replica.guest  # a guest's round trip is long
+            may_have_file = config.trainable_rule.has_file or replica.round_trip.is_short
             if not self.trainable_file and not self._has_asked_for_file and may_have_file:
                 stage = Stage.TRAINABLE if config.trainable_rule.has_file else Stage.LOADING
                 self.trainable_file = await _ask(replica, stage, records.MakeTrainableFile())
                 self._has_asked_for_file = True
         stage = Stage.VLLM if config.engine_rule.has_server else Stage.CHECKING
         by_row = self.first.done() and bool(self.first.result().identity.proof.get("by_row"))
-        digests = {other.base_checksum: other.identity.base for other in self._own_replies() if other.base_checksum}
+        digests = dict(self._base_digests)
         by_rank = await replica.reach(stage, replica.ask(records.Identify(self.trainable_file, by_row, digests)))
         reply = replace(by_rank[0], pids=tuple(pid for process in by_rank for pid in process.pids))
         who = f"replica {replica.name}"
         check_newcomer(reply.identity, config, who)
-        if replica.guest:
-            check_guest(reply, config, self.recorded, who)
+        kept = replica.checked(reply, config, self.recorded)
         self.comparison.add(config, reply, who)
         self._journal.note_held_out(config.site or "", reply.eval_digest)
         if not self.first.done() and not self.comparison.missing:
             self.first.set_result(self.comparison.of_run())
-        # A stranger decides the size of its header, and the run has its own by now.
-        self.replies[replica.name] = replace(reply, header=cast(Header, {})) if replica.guest else reply
+        self.replies[replica.name] = kept
+        if kept.base_checksum:
+            self._base_digests[kept.base_checksum] = kept.identity.base
         self._journal.warn(*self.comparison.warnings, *reply.warnings)
-
-    def _own_replies(self) -> list[HandshakeReply]:
-        return [reply for name, reply in self.replies.items() if not replica_guest(name)]
 
     async def _replay(self, replica: Link, ledger: Ledger, step: int) -> int:
         while ledger.next_step - step > _COMMITS_WITH_FIRST_REQUEST:
             stop = min(ledger.end_of_chunk(step), step + _COMMITS_AT_ONCE)
-            if replica.reads_ledger:
+            if replica.round_trip.reads_ledger:
                 stop = ledger.next_step
                 step = stop - 1
             is_last = stop == ledger.next_step

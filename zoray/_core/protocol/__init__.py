@@ -7,8 +7,8 @@ replicas there are, and on which machines. The coordinator (`actors.coordinator`
 Every item and every replica has an owner, the holder of a data set. A replica runs its owner's items, and those of the
 unnamed owner "", which need no data of a particular one. A run with one data set has only that owner.
 
-A guest's replicas are replicas like others, with three exceptions. Their times are planned for (`shares`), a step waits
-for them only where no other replica can stand in, and nothing that they send ends the run.
+One scheduler (`assign`, `shares`) serves replicas in Ray and those of guests, which differ by the values of a `member`.
+`guests` says how far a run trusts the latter.
 
 Read `messages` and `state` first, then `state_machine`. It leaves to `assign` who runs what, to `digests` and `checks`
 whether a replica is wrong, and to `decide` the commit.

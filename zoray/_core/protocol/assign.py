@@ -1,5 +1,9 @@
 """Which replica runs what: assigning items, taking them back, and covering for stragglers.
 
+A replica with a short round trip takes the next waiting items whenever it is idle, and so gets its share without a
+plan. One with a long round trip gets its whole share at once, as `shares` plans it. At each tick, the same plan lets
+idle replicas repeat the items that they would finish sooner.
+
 A pass without examples or directions of its own is a *joining pass*. It completes what its owner's other passes have
 begun, and so waits for their results.
 """
@@ -8,15 +12,17 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 from itertools import islice, takewhile
 from statistics import median_low
 
 from zoray._core.ledger.log import READ_CHUNK
 from zoray._core.protocol import shares
+from zoray._core.protocol.guests import has_stand_in
+from zoray._core.protocol.member import FIRST_DEADLINE, Member
 from zoray._core.protocol.messages import Action, Assign, Item, Kind, Release, Rewind, Warn
-from zoray._core.protocol.state import Member, Phase, State
+from zoray._core.protocol.state import Phase, State
 
 AT_STOP = 1
 """The `part` of a digest that is asked for because the run stops. Its replica gets no further work."""
@@ -36,12 +42,6 @@ _LATE_FACTOR = 3.0
 _EARLIEST_DEADLINE = 1.0
 """Seconds before which no item is late."""
 
-_FIRST_DEADLINE = 60.0
-"""Seconds after which an item is late while the time of its kind is not known."""
-
-_WORTH_REPEATING = 1.5
-"""Remaining time of a pass, as a multiple of the median, above which an idle replica runs it too."""
-
 _WITNESSES = 2
 """Number of proven replicas whose digests a newcomer's is compared with."""
 
@@ -55,9 +55,9 @@ def catch_up(state: State, now: float, actions: list[Action]) -> None:
     fitting = READ_CHUNK // state.commit_size
     for name in tuple(state.idle):
         member = state.members[name]
-        if member.guest or state.step - member.held <= fitting:
+        if member.round_trip.reads_ledger or state.step - member.held <= fitting:
             continue
-        if member.is_silent:
+        if member.silent_since is not None:
             first = stop = max(member.held, member.sent)
         else:
             first = member.held
@@ -82,78 +82,86 @@ def assign_work(state: State, now: float, actions: list[Action]) -> None:
         for name in tuple(state.idle):
             if _must_give_digest(state, name):
                 give(state, name, (Item(Kind.DIGEST, state.step, AT_STOP if state.stopping else 0),), now, actions)
-    if _has_shares(state):
-        _share_out(state, now, actions)
+    # A kept batch goes to its reader, and needs no plan.
+    unplanned = [name for name in state.idle if state.members[name].round_trip.is_short or state.settings.keeps_batches]
+    needs_plan = bool(state.queue) and len(unplanned) < len(state.idle)
+    groups = _grouped(state, state.work if needs_plan else ())
+    for items in groups:
+        _share_out(state, items, now, actions)
+        _give_trials(state, items, now, actions)
+    for name in unplanned:
+        if state.queue and name in state.idle and (next_items := _next_items(state, name, now)):
+            _take(state, name, next_items, now, actions)
+
+
+def assign_late_items(state: State, now: float, actions: list[Action]) -> None:
+    """Let idle replicas run the items of stragglers too. The first reply counts."""
+    if state.idle:
+        running = {item for member in state.members.values() for item in member.items if item.kind is not Kind.SNAPSHOT}
+        for items in _grouped(state, running):
+            _share_out(state, items, now, actions)
+
+
+def _grouped(state: State, items: Iterable[Item]) -> list[list[Item]]:
+    """Return the items that can run now, by kind and owner: first a snapshot, then the evaluation, then passes."""
+    groups = defaultdict[tuple[Kind, str], list[Item]](list)
+    for item in sorted(items, key=lambda item: (-item.kind, item.part)):
+        if is_open(state, item) and not _must_wait(state, item):
+            groups[item.kind, state.settings.owner(item)].append(item)
+    return list(groups.values())
+
+
+def _share_out(state: State, items: list[Item], now: float, actions: list[Action]) -> None:
+    """Give idle replicas their shares of a group of items. A snapshot is written once, by any replica that may."""
+    kind = items[0].kind
+    idle = [name for name in state.idle if _may_take(state, name, items[0])]
+    if not idle:
+        return
+    if kind is Kind.SNAPSHOT:
+        if items[0] in state.queue:
+            _take(state, idle[0], (items[0],), now, actions)
+        return
+    names = [name for name in state.members if _may_take(state, name, items[0])]
+    late = {name for name in names if is_late(state, state.members[name], now)}
+    planned = shares.plan(state, items, names, late, now)
+    for name in filter(planned.__contains__, idle):
+        share = _at_once(state, state.members[name], planned[name])
+        if any(item not in state.queue for item in share):
+            state.count("late")
+        _take(state, name, share, now, actions)
+
+
+def _give_trials(state: State, items: list[Item], now: float, actions: list[Action]) -> None:
+    """Let replicas that have no share run one round now and then, so that their speed is known."""
+    kind = items[0].kind
+    if kind is Kind.SNAPSHOT:
         return
     for name in tuple(state.idle):
-        if state.queue and (items := _next_items(state, name, now)):
-            _take(state, name, items, now, actions)
-
-
-def _has_shares(state: State) -> bool:
-    """Return whether items go by `shares`. Those with a kept batch go to its reader instead."""
-    return bool(state.guests) and not state.settings.keeps_batches
-
-
-def _share_out(state: State, now: float, actions: list[Action]) -> None:
-    """Give idle replicas their shares of the open items: first of a snapshot, then of the evaluation, then passes."""
-    if not state.idle:
-        return
-    groups = defaultdict[tuple[Kind, str], list[Item]](list)
-    for item in sorted(state.work - state.results.keys(), key=lambda item: (-item.kind, item.part)):
-        if not _must_wait(state, item):
-            groups[item.kind, state.settings.owner(item)].append(item)
-    late = {name for name, member in state.members.items() if is_late(state, member, now)}
-    for (kind, _), items in groups.items():
-        names = [name for name, member in state.members.items() if _may_take(state, member, items[0])]
-        idle = [name for name in names if name in state.idle]
-        if not idle:
-            continue
-        if kind is Kind.SNAPSHOT:
-            if items[0] in state.queue:
-                _take(state, idle[0], (items[0],), now, actions)
-            continue
-        planned = shares.plan(state, items, names, late, now)
-        for name in sorted(idle, key=lambda name: (name not in planned, name in state.guests)):
-            share = planned.get(name) or _without_share(state, name, items)
-            if share:
-                _take(state, name, _at_once(state, state.members[name], share), now, actions)
-
-
-def _without_share(state: State, name: str, items: Sequence[Item]) -> list[Item]:
-    """Return what a replica runs that no plan counts on: the lead's own takes what waits, and any has its trials."""
-    member = state.members[name]
-    is_trial = shares.is_due_for_trial(state, member, items[0].kind)
-    if member.guest and not is_trial:
-        return []
-    waiting = [item for item in items if item in state.queue]
-    if waiting or not is_trial:
-        return waiting[: member.width]
-    holders = Counter(item for other in state.members.values() for item in other.items)
-    return [min(items, key=holders.__getitem__)]
+        member = state.members[name]
+        if _may_take(state, name, items[0]) and shares.is_due_for_trial(state, member, kind):
+            waiting = tuple(islice(filter(set(state.queue).__contains__, items), member.width))
+            holders = Counter(item for other in state.members.values() for item in other.items)
+            _take(state, name, _front_items(state, waiting) or (min(items, key=holders.__getitem__),), now, actions)
 
 
 def _at_once(state: State, member: Member, share: list[Item]) -> tuple[Item, ...]:
-    """Return the part of a share that is one assignment."""
-    if not member.guest:
+    """Return the part of a share that is one assignment. It is one round until any replica's speed is known."""
+    is_timed = share[0].kind in state.durations_of(member.owner)
+    if member.round_trip.is_short or not is_timed or state.settings.keeps_batches:
         return _front_items(state, tuple(share[: member.width]))
     return tuple(share) if member.width == 1 else _front_items(state, tuple(share))
 
 
-def _may_take(state: State, member: Member, item: Item) -> bool:
-    """Return whether a replica may be given an item. Some are a guest's only if the lead cannot run them itself."""
-    if not state.settings.may_run(member, item):
+def _may_take(state: State, name: str, item: Item) -> bool:
+    """Return whether a replica may be given an item. Some items go to the most trusted replicas that can run them."""
+    needs_trust = item.kind is Kind.SNAPSHOT or state.settings.keeps_batches or bool(state.doubted)
+    if needs_trust and has_stand_in(state.members, name, state.settings.owner(item)):
         return False
-    is_leads = item.kind is Kind.SNAPSHOT or state.settings.keeps_batches or bool(state.doubted)
-    return not (member.guest and is_leads and state.own_can_run(item))
+    return state.settings.may_run(state.members[name], item)
 
 
 def _take(state: State, name: str, items: tuple[Item, ...], now: float, actions: list[Action]) -> None:
     """Assign items that wait in the queue, or that a slower replica runs."""
-    is_repeated = any(item not in state.queue for item in items)
-    member = state.members[name]
-    if is_repeated and not shares.is_due_for_trial(state, member, items[0].kind):
-        state.count("late")
     state.queue = _without(state.queue, items)
     give(state, name, items, now, actions)
 
@@ -164,24 +172,6 @@ def _without(queue: tuple[Item, ...], items: tuple[Item, ...]) -> tuple[Item, ..
     return tuple(item for item in queue if item not in items)
 
 
-def assign_late_items(state: State, now: float, actions: list[Action]) -> None:
-    """Let idle replicas run the items of stragglers too. The first reply counts."""
-    if _has_shares(state):
-        return  # they cover for stragglers
-    ends: dict[Item, float] = {}
-    for member in state.members.values():
-        for item in member.items:
-            if is_open(state, item) and item.kind is not Kind.SNAPSHOT:
-                ends[item] = min(_expected_end(state, member, now), ends.get(item, math.inf))
-    settings = state.settings
-    for item in sorted(ends, key=ends.__getitem__, reverse=True):
-        is_late_enough = ends[item] > now + _WORTH_REPEATING * _median_time(state, item.kind, settings.owner(item))
-        helpers = (name for name in state.idle if _may_take(state, state.members[name], item))
-        if is_late_enough and (name := next(helpers, None)):
-            state.count("late")
-            give(state, name, (item,), now, actions)
-
-
 def give(state: State, name: str, items: tuple[Item, ...], now: float, actions: list[Action]) -> None:
     """Assign items to an idle replica, with the commits that it lacks."""
     member = state.members[name]
@@ -189,13 +179,19 @@ def give(state: State, name: str, items: tuple[Item, ...], now: float, actions: 
     must_read = _keeps_batch(state, items[0]) and state.readers.get((items[0].kind, items[0].part)) != name
     is_unusual = must_read or _joins(state, items[0])  # the time of other passes says nothing of it
     rounds = math.ceil(len(items) / member.width)
-    least = _FIRST_DEADLINE if is_unusual else 0.0
-    if state.guests:  # the others' times say nothing of this replica's
-        usual = shares.round_time(member, items[0].kind)
-        least = max(least, _FIRST_DEADLINE if usual is None else _LATE_FACTOR * rounds * usual)
+    least = max(FIRST_DEADLINE if is_unusual else 0.0, _own_timeout(state, member, items[0].kind, rounds))
     step = items[0].step
     state.members[name] = replace(member, items=items, since=now, timeout=least, rounds=rounds, sent=step)
-    actions.append(Assign(name, items, max(0, step - 1) if member.guest else min(member.held, step), state.extent))
+    commits_from = max(0, step - 1) if member.round_trip.reads_ledger else min(member.held, step)
+    actions.append(Assign(name, items, commits_from, state.extent))
+
+
+def _own_timeout(state: State, member: Member, kind: Kind, rounds: int) -> float:
+    """Return the seconds before which some rounds are not late by a replica's own measure."""
+    usual = member.round_time(kind)
+    if usual is not None:
+        return _LATE_FACTOR * rounds * usual
+    return max(state.first_timeout, (rounds - 1) * deadline(state, kind, member.owner))
 
 
 def end_items(state: State, name: str, items: Collection[Item], actions: list[Action]) -> None:
@@ -229,7 +225,6 @@ def remove(state: State, name: str) -> bool:
     """Forget a replica and assign its items to others. Return whether there was such a replica."""
     member = state.members.pop(name, None)
     state.idle.pop(name, None)
-    state.guests -= {name}
     queue_again(state, member.items if member else ())
     return member is not None
 
@@ -265,8 +260,8 @@ def is_open(state: State, item: Item) -> bool:
 
 def deadline(state: State, kind: Kind, owner: str = "") -> float:
     """Return the seconds after which an item of this kind is late."""
-    known = kind in state.durations_of(owner)
-    usual = max(_LATE_FACTOR * _median_time(state, kind, owner), _EARLIEST_DEADLINE) if known else _FIRST_DEADLINE
+    times = state.durations_of(owner).get(kind)
+    usual = max(_LATE_FACTOR * median_low(times), _EARLIEST_DEADLINE) if times else FIRST_DEADLINE
     return max(usual, state.settings.snapshot_timeout) if kind is Kind.SNAPSHOT else usual
 
 
@@ -279,19 +274,6 @@ def timeout(state: State, member: Member) -> float:
 def is_late(state: State, member: Member, now: float) -> bool:
     """Return whether a replica should have replied by now."""
     return bool(member.items) and now - member.since > timeout(state, member)
-
-
-def _expected_end(state: State, member: Member, now: float) -> float:
-    """Estimate from its last pass when a busy replica will reply: never if it is late, and 0 if that is unknown."""
-    if is_late(state, member, now):
-        return math.inf
-    # An idle replica would first have to read a batch that this one keeps.
-    known = member.kind is Kind.PASS and not state.settings.keeps_batches
-    return member.since + member.pass_seconds if known else 0.0
-
-
-def _median_time(state: State, kind: Kind, owner: str) -> float:
-    return median_low(state.durations_of(owner).get(kind, (0.0,)))
 
 
 def note_duration(state: State, kind: Kind, seconds: float, owner: str = "") -> None:
@@ -309,8 +291,8 @@ def note_reader(state: State, name: str, item: Item) -> None:
 
 def _reader(state: State, item: Item) -> Member | None:
     """Return the replica that keeps the batch of an item, and may run it."""
-    member = state.members.get(state.readers.get((item.kind, item.part), ""))
-    return None if member is None or (member.guest and state.own_can_run(item)) else member
+    name = state.readers.get((item.kind, item.part), "")
+    return state.members[name] if name in state.members and _may_take(state, name, item) else None
 
 
 def _keeps_batch(state: State, item: Item) -> bool:
@@ -338,7 +320,7 @@ def _must_wait(state: State, item: Item) -> bool:
 def _next_items(state: State, name: str, now: float) -> tuple[Item, ...]:
     """Return what an idle replica runs next: first what it has read, then what nobody has, or whose reader is late."""
     member = state.members[name]
-    queue = (item for item in state.queue if _may_take(state, member, item) and not _must_wait(state, item))
+    queue = (item for item in state.queue if _may_take(state, name, item) and not _must_wait(state, item))
     if not state.settings.keeps_batches:
         return _front_items(state, tuple(islice(queue, member.width)))
     readers = {item: _reader(state, item) for item in queue}

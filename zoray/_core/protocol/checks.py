@@ -107,20 +107,21 @@ def _pair_up(state: State, now: float, actions: list[Action]) -> None:
     """Let the replicas that are due repeat others' passes. Agreement speaks for both, so one pair is enough for each.
 
     A straggler may have no result in this step, and still be busy. It is waited for until it is overdue. A replica
-    that writes a snapshot is left to the next check, if there will be one, and so is a guest that is such a straggler.
-    The lead's own replicas are asked first, because a guest may be slow.
+    that writes a snapshot is left to the next check, if there will be one, and so is such a straggler if its round
+    trip is long. Replicas with a short round trip are asked first.
     """
     due = {name for name in state.due if name in state.members and not state.members[name].misses}
     if not state.may_be_last:
         due = {name for name in due if state.members[name].kind is not Kind.SNAPSHOT}
-        due -= state.guests - state.idle.keys() - _authors(state)
+        at_hand = state.idle.keys() | _authors(state)
+        due = {name for name in due if name in at_hand or state.members[name].round_trip.is_short}
     idle = sorted(due & state.idle.keys())
     if idle:
         rng = random.Random(f"{state.secret}/{state.step}/{len(state.asked)}")
         passes = sorted(item for item in state.results if item.kind is Kind.PASS)
         rng.shuffle(passes)
         rng.shuffle(idle)
-        idle.sort(key=state.guests.__contains__)
+        idle.sort(key=lambda name: not state.members[name].round_trip.is_short)
         independent = _independence(state)
         for name in (name for name in idle if name in due):
             due.remove(name)

@@ -10,6 +10,7 @@ from zoray._core.evaluation import LOSS, Evaluation
 from zoray._core.protocol.assign import discard_results, release
 from zoray._core.protocol.checks import check_passes, note_unchecked
 from zoray._core.protocol.digests import awaits_digest, compare_digests, keep_digests
+from zoray._core.protocol.guests import has_stand_in
 from zoray._core.protocol.messages import (
     Action,
     AppendCommit,
@@ -52,10 +53,10 @@ def decide(state: State, now: float, actions: list[Action]) -> None:
     try:
         state.update = state.compute(results, partial(settings.committer.commit, known, results), now, actions)
     except NumericsError as error:
-        if not _doubt_guests(state):
+        if not _repeat_doubted(state):
             state.end(Finish("numerics", step, error.what, error.advice), actions)
         return
-    if state.update is None or (not state.update.commit.applied and _doubt_guests(state)):
+    if state.update is None or (not state.update.commit.applied and _repeat_doubted(state)):
         return
     if state.update.commit.applied:
         for name in sorted(state.doubted & state.members.keys()):
@@ -65,10 +66,10 @@ def decide(state: State, now: float, actions: list[Action]) -> None:
     actions.append(AppendCommit(state.update.commit))
 
 
-def _doubt_guests(state: State) -> bool:
-    """Have the lead's replicas repeat the guests' passes of a step that is not finite. Return whether there are any."""
+def _repeat_doubted(state: State) -> bool:
+    """Have trusted replicas repeat the others' passes of a step that is not finite. Return whether there are any."""
     passes = {item: result.replica for item, result in state.results.items() if item.kind is Kind.PASS}
-    names = {name for item, name in passes.items() if replica_guest(name) and state.own_can_run(item)}
+    names = {name for item, name in passes.items() if has_stand_in(state.members, name, state.settings.owner(item))}
     if names:
         state.doubted |= names
         state.update = None

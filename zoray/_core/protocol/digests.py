@@ -12,7 +12,8 @@ from collections import Counter
 from dataclasses import replace
 
 from zoray._core.protocol.assign import await_rewind, discard_results, is_late, release, request_rewind
-from zoray._core.protocol.messages import Action, Finish, Kind, Warn, replica_guest
+from zoray._core.protocol.guests import awaited, has_trusted_digest, may_end_run
+from zoray._core.protocol.messages import Action, Finish, Kind, Warn
 from zoray._core.protocol.state import Phase, State
 
 _KEPT_STEPS = 64
@@ -37,7 +38,9 @@ def compare_digests(state: State, now: float, actions: list[Action]) -> bool:
             others = "another's, and no majority has either"
             _release_wrong(state, state.step, list(state.digests), others, state.step, actions)
         return False
-    is_alone = len(state.awaited) == 1 and not state.expected and _has_own_digest(state)
+    is_alone = (
+        len(awaited(state.members)) == 1 and not state.expected and has_trusted_digest(state.members, state.digests)
+    )
     if len(right) > 1 or is_alone or state.phase is Phase.CLOSING:
         state.agreed = state.digests[right[0]]
     if wrong := [name for name in state.digests if name not in right]:
@@ -59,9 +62,9 @@ def awaits_digest(state: State, name: str) -> bool:
 
     At its end it does not wait for a guest that has contributed nothing.
     """
-    member = state.members[name]
-    is_bystander = name not in state.unproven and all(member is not other for other in state.awaited)
-    return name not in state.digests and not member.draining and not (is_bystander and state.phase is Phase.CLOSING)
+    if name in state.digests or state.members[name].draining:
+        return False
+    return state.phase is not Phase.CLOSING or name in state.unproven or name in awaited(state.members)
 
 
 def keep_digests(state: State) -> None:
@@ -75,13 +78,9 @@ def keep_digests(state: State) -> None:
 def _snapshot_needs_digests(state: State, now: float) -> bool:
     """Return whether a snapshot lacks the two digests that let new replicas start from it. Late ones do not count."""
     saving = state.phase is Phase.PROBING and any(item.kind is Kind.SNAPSHOT for item in state.work)
-    expected = sum(not (member.draining or is_late(state, member, now)) for member in state.awaited)
-    return saving and (len(state.digests) < min(2, expected) or (expected > 0 and not _has_own_digest(state)))
-
-
-def _has_own_digest(state: State) -> bool:
-    """Return whether a replica of the lead has given its digest, or the lead has none."""
-    return state.guests == state.members.keys() or not all(map(replica_guest, state.digests))
+    expected = sum(not (member.draining or is_late(state, member, now)) for member in awaited(state.members).values())
+    lacks_trusted = expected > 0 and not has_trusted_digest(state.members, state.digests)
+    return saving and (len(state.digests) < min(2, expected) or lacks_trusted)
 
 
 def _majority(state: State, step: int, digests: dict[str, int]) -> list[str]:
@@ -123,7 +122,7 @@ def _release_wrong(
             state.count("diverged")
             release(state, name, f"its digest at step {step} differs from {others}", actions, fault=True)
     discard_results(state, names)
-    state.disagreements += not any(map(replica_guest, names))  # a guest that is wrong again and again is turned away
+    state.disagreements += all(map(may_end_run, names))  # a guest that is wrong again and again is turned away
     if state.disagreements > _MAX_DISAGREEMENTS:
         text = f"replicas disagreed on the weights {state.disagreements} times in a row, last at step {step}"
         advice = "a machine computes wrongly: find out which by `zoray verify` on each, then resume without it"

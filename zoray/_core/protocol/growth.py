@@ -3,21 +3,26 @@
 A process counts from when its replica works, and for as long as it or a successor has a machine. So a kill, a rollback
 and a slow start change no step's size. Without a machine it counts for two more minutes, unless the user has asked for
 fewer replicas. A new run counts the replicas that are starting too. A guest's process counts while it works, and for
-those two minutes if it is lost.
+those two minutes if it is lost. Processes that are so slow that a step should not wait for them do not count.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import accumulate
 
 from zoray._core.ledger.commits import Pace
 from zoray._core.pace import Pacing
+from zoray._core.protocol.member import FIRST_DEADLINE, Member
 from zoray._core.protocol.membership import GRACE_PERIOD, Membership, Placement, ReplicaPhase
-from zoray._core.protocol.messages import replica_owner
+from zoray._core.protocol.messages import Kind, replica_owner
 
 _MAX_ATTEMPTS = 3
 """Failures in a row on a machine, after which a replica that starts there is not expected to work."""
+
+_JITTER = 1.0
+"""Seconds by which a replica may be slower than the others without any effect on the batch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,3 +95,31 @@ def _is_dependable(members: Membership, place: Placement) -> bool:
     if place.phase is ReplicaPhase.STARTING:
         return all(members.failing[node].failures <= _MAX_ATTEMPTS for node in place.nodes if node in members.failing)
     return place.is_reachable
+
+
+def slow_processes(members: Sequence[Member], now: float) -> int:
+    """Return the number of processes without which a step of one pass for each would make more passes a second.
+
+    Chance must not change the batch. So a replica is slow only if its best recent time loses to the others' worst.
+    """
+    worst = sorted((max(member.times[Kind.PASS]), member.width) for member in members if Kind.PASS in member.times)
+    best = sorted((_best_time(member, now), member.width) for member in members)
+    if not worst:
+        return 0
+    seconds_per_pass = min(seconds / processes for seconds, processes in _with_all_faster(worst))
+    kept = max(count for seconds, count in _with_all_faster(best) if seconds - _JITTER <= count * seconds_per_pass)
+    return sum(member.width for member in members) - kept
+
+
+def _with_all_faster(replicas: list[tuple[float, int]]) -> list[tuple[float, int]]:
+    """Take ascending pairs of seconds and processes, and add to each pair the processes of those before it."""
+    return list(zip((seconds for seconds, _ in replicas), accumulate(width for _, width in replicas), strict=True))
+
+
+def _best_time(member: Member, now: float) -> float:
+    """Return the least seconds that a replica needs for a pass, as far as that is known."""
+    times = member.times.get(Kind.PASS, ())
+    if len(times) > 1:
+        return min(times)
+    so_far = now - member.asked_at if member.kind is Kind.PASS else 0.0
+    return (times[0] if times else so_far) - FIRST_DEADLINE  # a first pass warms the replica up

@@ -19,8 +19,6 @@ from enum import Enum
 from zoray._core.protocol.messages import Avoid, replica_guest, replica_name, replica_owner
 from zoray.errors import ConfigError
 
-_GUEST = "guest "
-
 _FIRST_DELAY = 1.0
 """Seconds before the third replica in a row is started on a machine on which two have failed."""
 
@@ -283,7 +281,7 @@ class Membership:
 
     def host(self, node: str) -> str:
         """Return the name of a machine for the user; the start of Ray's id if its host name is not known."""
-        return node if node.startswith(_GUEST) else self.hosts.get(node) or node[:8]
+        return self.hosts.get(node) or node[:8]
 
     def hosts_of(self, name: str) -> str:
         """Return the names of a replica's machines, for the user."""
@@ -304,7 +302,7 @@ class Membership:
 
 def guest_machine(guest: str) -> str:
     """Return what stands for a guest among the ids of machines."""
-    return _GUEST + guest
+    return f"guest {guest}"
 
 
 def check_target(target: int) -> None:
@@ -321,29 +319,36 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
     """
     if state.over:
         return state, ()
-    state = replace(state, replicas=state.replicas.copy(), failing=state.failing.copy())
+    state = replace(state, replicas=state.replicas.copy(), guests=state.guests.copy(), failing=state.failing.copy())
     actions: list[MembershipAction] = []
     match event:
         case NodesSeen(nodes, at):
             state.nodes = nodes
             state.seen = at
-            in_use = {node: state.host(node) for place in state.replicas.values() for node in place.nodes}
+            in_use = {node: state.host(node) for place in state.everyone.values() for node in place.nodes}
             state.hosts = in_use | {view.node: view.host for view in nodes}
             state.failing = {node: entry for node, entry in state.failing.items() if _is_failing(state, node, now)}
             for view in nodes:
                 if view.draining:
                     _leave(state, view.node, now, actions)
-        case GuestArrived() | ReplicaJoined() | ReplicaGone() if replica_guest(event.name):
-            _follow_guest(state, event, now)
+        case GuestArrived(name, width):
+            node = guest_machine(replica_guest(name))
+            state.guests[name] = Placement(node, ReplicaPhase.STARTING, now, now, (node,) * (width - 1))
+            state.hosts = state.hosts | {node: node}
+            state.launched += 1
         case ReplicaJoined(name):
-            place = state.replicas.get(name)
-            if place is not None and place.phase is ReplicaPhase.STARTING:
-                state.replicas[name] = replace(place, phase=ReplicaPhase.ACTIVE, since=now)
+            for places in (state.replicas, state.guests):
+                if name in places and places[name].phase is ReplicaPhase.STARTING:
+                    places[name] = replace(places[name], phase=ReplicaPhase.ACTIVE, since=now)
         case ReplicaGone(name, reason, fault):
             place = state.replicas.pop(name, None)
             # One that was leaving has been replaced already, and may have been killed on purpose.
             if place is not None and place.phase is not ReplicaPhase.LEAVING and fault:
                 _record_failure(state, place, reason, now, actions)
+            place = state.guests.pop(name, None)
+            if place is not None and place.phase is ReplicaPhase.ACTIVE and fault:
+                recent = tuple(entry for entry in state.lost_guests if now - entry[1] < GRACE_PERIOD)
+                state.lost_guests = recent + ((replica_owner(name), now),) * len(place.nodes)
         case Contact(name, is_reachable) if name in state.replicas:
             state.replicas[name] = replace(state.replicas[name], is_reachable=is_reachable)
             actions.append(Note(f"replica {name} {'replies again' if is_reachable else 'cannot be reached'}"))
@@ -371,23 +376,6 @@ def rebalance(state: Membership, event: MembershipEvent, now: float) -> tuple[Me
 def has_room(state: Membership, now: float) -> bool:
     """Return whether all replicas have a machine, and one more would have one at once."""
     return not state.unfilled() and all(_choose_machines(state, owner, now) for owner in state.owners)
-
-
-def _follow_guest(state: Membership, event: GuestArrived | ReplicaJoined | ReplicaGone, now: float) -> None:
-    name = event.name
-    state.guests = state.guests.copy()
-    match event:
-        case GuestArrived(_, width):
-            node = guest_machine(replica_guest(name))
-            state.guests[name] = Placement(node, ReplicaPhase.STARTING, now, now, (node,) * (width - 1))
-            state.launched += 1
-        case ReplicaJoined() if name in state.guests:
-            state.guests[name] = replace(state.guests[name], phase=ReplicaPhase.ACTIVE, since=now)
-        case ReplicaGone(_, _, fault) if name in state.guests:
-            place = state.guests.pop(name)
-            recent = tuple(entry for entry in state.lost_guests if now - entry[1] < GRACE_PERIOD)
-            if fault and place.phase is ReplicaPhase.ACTIVE:
-                state.lost_guests = recent + ((replica_owner(name), now),) * len(place.nodes)
 
 
 def _is_failing(state: Membership, node: str, now: float) -> bool:

@@ -206,7 +206,7 @@ Event = ReplicaEvent | SizeEvent | Tick | CommitDurable | Rewound | Computed | S
 class Assign:
     """Send `items` to `replica`, with the commits of steps `commits_from` up to the items' step, and its extent.
 
-    A guest reads commits from the ledger, and is sent only the last. It may get more items than it has processes.
+    A replica with a long round trip may get more items than it has processes.
     """
 
     replica: str

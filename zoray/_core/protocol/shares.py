@@ -1,8 +1,8 @@
-"""Each replica's share of a step, once the run has guests.
+"""Each replica's share of a step, by its speed.
 
-A guest's round trip is long, so it gets its whole share at once. And it may be many times slower or faster than the
-others. So each item goes to the replica that is expected to finish it first, by that replica's own recent times. An
-item that is already running is planned again if another replica would be done sooner. The first reply counts.
+Each item goes to the replica that is expected to finish it first, by that replica's own recent times. A replica that
+has no times yet counts as being of the median speed. An item that is already running is planned again if another
+replica would be done sooner. The first reply counts.
 """
 
 from __future__ import annotations
@@ -13,21 +13,9 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 from statistics import median_low
 
+from zoray._core.protocol.member import FIRST_DEADLINE, Member
 from zoray._core.protocol.messages import Item, Kind
-from zoray._core.protocol.state import Member, State
-
-RECENT = 5
-"""Number of times that a replica is judged by."""
-
-_MARGIN = 0.1
-"""Seconds by which a guest must be sooner than a replica of the lead. A delay is noticed only at the next tick."""
-
-_OVERDUE_GUEST = 4.0
-_OVERDUE = 0.5
-"""Expected further wait for a reply, as a multiple of the time that it is overdue. A guest may be gone unnoticed."""
-
-_WORTH_REPEATING = 1.5
-"""Factor by which another replica must be sooner to repeat an item of the lead's own replica."""
+from zoray._core.protocol.state import State
 
 _TRIAL_INTERVAL = 8
 """Steps after which a replica without a share runs an item all the same, to measure it again."""
@@ -36,21 +24,16 @@ _FASTER = 0.8
 """Share of its usual time below which a replica's last time calls for another trial at once."""
 
 
-def round_time(member: Member, kind: Kind) -> float | None:
-    """Return the expected seconds for an item in each of a replica's processes, or None if that is not known.
-
-    For a guest it is the second longest of its recent times: a step must not rest on its luck.
-    """
-    times = member.times.get(kind)
-    if not times:
-        return None
-    return sorted(times)[-2:][0] if member.guest else median_low(times)
+def expected_time(state: State, member: Member, kind: Kind) -> float:
+    """Return the seconds that a replica is expected to take for a round of items."""
+    own = member.round_time(kind)
+    return median_low(state.durations_of(member.owner).get(kind, (FIRST_DEADLINE,))) if own is None else own
 
 
 def is_due_for_trial(state: State, member: Member, kind: Kind) -> bool:
     """Return whether an idle replica without a share should run an item, so that its speed is known."""
     times = member.times.get(kind, ())
-    usual = round_time(member, kind)
+    usual = member.round_time(kind)
     if usual is None or member.misses:
         return True
     has_got_faster = times[-1] < _FASTER * usual
@@ -73,12 +56,14 @@ def plan(
     slots: list[tuple[float, int, str, float]] = []  # end of a replica's next round, its order, name and round time
     for order, name in enumerate(names):
         member = state.members[name]
-        left = math.inf if name in late or member.misses else _time_left(member, now)
+        left = math.inf if name in late or member.misses else _time_left(state, member, now)
+        # Another replica would first have to read a batch that this one keeps.
+        to_beat = 0.0 if state.settings.keeps_batches and left < math.inf else left / member.round_trip.head_start
         for item in ends.keys() & member.items:
-            ends[item] = min(ends[item], _as_holder(member, left))
-        seconds = round_time(member, kind)
-        if seconds is not None and left is not None and left < math.inf and not member.draining:
-            slots.append((left + seconds + _MARGIN * bool(member.guest), order, name, seconds))
+            ends[item] = min(ends[item], to_beat)
+        if left < math.inf and not member.draining:
+            seconds = expected_time(state, member, kind)
+            slots.append((left + seconds + member.round_trip.margin, order, name, seconds))
     heapq.heapify(slots)
     shares = defaultdict[str, list[Item]](list)
     for item in sorted(items, key=ends.__getitem__, reverse=True):
@@ -91,19 +76,9 @@ def plan(
     return shares
 
 
-def _time_left(member: Member, now: float) -> float | None:
-    """Return the seconds until a replica is expected to be idle, or None if that is not known."""
+def _time_left(state: State, member: Member, now: float) -> float:
+    """Return the seconds until a replica is expected to be idle."""
     if member.kind is None:
         return 0.0
-    seconds = round_time(member, member.kind)
-    if seconds is None:
-        return None
-    left = member.since + member.rounds * seconds - now
-    return left if left >= 0 else -left * (_OVERDUE_GUEST if member.guest else _OVERDUE)
-
-
-def _as_holder(member: Member, left: float | None) -> float:
-    """Return the seconds that another replica must beat to repeat this one's items. An untried guest never wins."""
-    if member.guest:
-        return math.inf if left is None else left
-    return 0.0 if left is None else left / _WORTH_REPEATING
+    left = member.since + member.rounds * expected_time(state, member, member.kind) - now
+    return left if left >= 0 else -left * member.round_trip.overdue

@@ -13,6 +13,9 @@ from zoray._core.evaluation import LOSS, Metric
 from zoray._core.ledger.commits import Pace
 from zoray._core.methods.probes import StepUpdate
 from zoray._core.pace import Extent, Pacing, Stride, completes_interval, progress_at
+from zoray._core.protocol.growth import slow_processes
+from zoray._core.protocol.guests import awaited
+from zoray._core.protocol.member import Member as Member
 from zoray._core.protocol.messages import Action, Compute, Computed, Counters, Event, Finish, Item, Kind, Payload
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.records import PassResult, Step
@@ -136,50 +139,6 @@ class Phase(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
-    """A live replica.
-
-    Attributes:
-        held: Last known step of its weights.
-        items, since: What it runs, and since when. All items are of one step and one kind.
-        misses: Number of assignments in a row without a result.
-        draining: Whether it was asked to leave.
-        proven: Whether its digest has agreed with another replica's since it joined.
-        width: Number of items that it can run at the same time.
-        timeout: Seconds before which its items are not late.
-        pass_seconds: Duration of its last pass, or 0 before the first.
-        guest: Name of the guest that has it, or empty.
-        rounds: Number of its items that each process runs, one after the other.
-        times: Recent seconds of a round, by kind.
-        sent: Step up to which it has been sent the commits.
-        worked: Step at which it has joined, or of its last result. Catching up does not count.
-        is_silent: Whether an assignment has become overdue since its last reply.
-    """
-
-    held: int
-    items: tuple[Item, ...] = ()
-    since: float = 0.0
-    misses: int = 0
-    draining: bool = False
-    proven: bool = False
-    width: int = 1
-    timeout: float = 0.0
-    pass_seconds: float = 0.0
-    owner: str = ""
-    guest: str = ""
-    rounds: int = 1
-    times: Mapping[Kind, tuple[float, ...]] = field(default_factory=dict)
-    sent: int = 0
-    worked: int = 0
-    is_silent: bool = False
-
-    @property
-    def kind(self) -> Kind | None:
-        """Return the kind of the items it runs, or None if it is idle."""
-        return self.items[0].kind if self.items else None
-
-
-@dataclass(frozen=True, slots=True)
 class Result:
     """The first result of an item, and who gave it; the payload is None for a snapshot that failed."""
 
@@ -234,7 +193,7 @@ class State:
         pace, stride: Those of the last commit and of the step in progress, once the batch has changed.
         first_settings: Those of the next step before it is sized, if `settings` were fitted to the step in progress.
         workers: Number of processes of each owner that `grow: replicas` follows. They need not all be alive.
-        guests: The members that are guests' replicas.
+        first_timeout: Longest `RoundTrip.first_timeout` so far. Among distant replicas, speeds differ widely.
         doubted: Guests' replicas whose results made the step unusable, so that the lead's own compute it again.
         commit_size: Bytes of the largest commit that this coordinator has written, or 1 before the first.
         reached: Largest size among the ledger's last steps, until a commit follows them. See `Pacing.stride`.
@@ -291,20 +250,10 @@ class State:
     stride: Stride | None = None
     first_settings: Settings | None = None
     workers: Mapping[str, int] = field(default_factory=dict)
-    guests: frozenset[str] = frozenset()
+    first_timeout: float = 0.0
     doubted: frozenset[str] = frozenset()
     commit_size: int = 1
     reached: int = 0
-
-    @property
-    def awaited(self) -> list[Member]:
-        """Return the replicas whose digests a snapshot waits for: the lead's own, if it has any."""
-        members = list(self.members.values())
-        return [member for member in members if not member.guest] or members
-
-    def own_can_run(self, item: Item) -> bool:
-        """Return whether the lead has a replica of its own for an item."""
-        return any(not member.guest and self.settings.may_run(member, item) for member in self.members.values())
 
     @property
     def run_settings(self) -> Settings:
@@ -428,7 +377,7 @@ def initial_state(
 
 def open_step(state: State, now: float) -> None:
     """Decide the size of `state.step`, and set out its work. The size stays until the step is committed or cut."""
-    _size_step(state)
+    _size_step(state, now)
     set_out_work(state, now)
 
 
@@ -474,19 +423,24 @@ def set_out_work(state: State, now: float) -> None:
     state.computed = None
 
 
-def _size_step(state: State) -> None:
+def _size_step(state: State, now: float) -> None:
     """Decide the size of `state.step`, and fit the settings to it."""
     settings = state.run_settings
     pacing = settings.pacing
-    state.stride = pacing.stride(state.step, state.pace, _fewest_workers(state), state.reached) if pacing else None
+    state.stride = pacing.stride(state.step, state.pace, _fewest_workers(state, now), state.reached) if pacing else None
     state.first_settings = settings if state.stride else None
     state.settings = settings.at(state.extent) if state.extent and state.extent.size else settings
 
 
-def _fewest_workers(state: State) -> int:
+def _fewest_workers(state: State, now: float) -> int:
     """Return the workers of the owner that has the fewest, among those that took part in the step before."""
     absent = {state.settings.owner(item) for item in state.left_out if item.kind is Kind.PASS}
-    return min((count for owner, count in state.workers.items() if count and owner not in absent), default=1)
+    counts = [
+        count - slow_processes([member for member in state.members.values() if member.owner == owner], now)
+        for owner, count in state.workers.items()
+        if count and owner not in absent
+    ]
+    return max(1, min(counts, default=1))
 
 
 def has_newcomers(state: State) -> bool:
@@ -497,7 +451,7 @@ def has_newcomers(state: State) -> bool:
 
 def _snapshot_is_due(state: State) -> bool:
     settings = state.settings
-    members = state.awaited
+    members = awaited(state.members).values()
     writing = any(member.kind is Kind.SNAPSHOT for member in members)
     unconfirmed = sum(not member.misses for member in members) < min(2, len(members))  # the others hang
     if not state.is_complete and (writing or unconfirmed or state.expected):

@@ -12,10 +12,11 @@ import math
 from dataclasses import replace
 
 from zoray._core.evaluation import Evaluation
-from zoray._core.protocol import assign, messages, shares
+from zoray._core.protocol import assign, messages
 from zoray._core.protocol.checks import take_vote
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS, add_early, close, committed, decide, give_up
 from zoray._core.protocol.digests import compare_late_digests
+from zoray._core.protocol.guests import has_stand_in, has_unfit_figures, may_end_run, round_trip_of, trusted
 from zoray._core.protocol.messages import (
     Action,
     DigestValue,
@@ -24,7 +25,6 @@ from zoray._core.protocol.messages import (
     Kind,
     Release,
     Warn,
-    replica_guest,
     replica_owner,
 )
 from zoray._core.protocol.state import Member, Phase, Result, State, has_newcomers, open_step, set_out_work
@@ -50,6 +50,9 @@ _FINAL_TIMEOUT = 30.0
 
 _STOP_TIMEOUT = 10.0
 """Seconds that a run which is stopped waits for a snapshot. Its storage may hang."""
+
+_RECENT = 5
+"""Number of times that a replica's speed is judged by."""
 
 _MAX_FAILURES = 3
 """Errors of one item that end the run, if each is from another replica, or all replicas have had one."""
@@ -147,7 +150,7 @@ def _reply(state: State, event: messages.Reply, now: float, actions: list[Action
                 return
         _note_work(state, name, item, now)
     member = state.members[name]
-    state.members[name] = replace(member, held=max(member.held, item.step), is_silent=False)
+    state.members[name] = replace(member, held=max(member.held, item.step), silent_since=None)
     if item in member.items:
         assign.end_items(state, name, (item,), actions)
 
@@ -160,8 +163,10 @@ def _note_work(state: State, name: str, item: messages.Item, now: float) -> None
     pass_seconds = seconds if last and item.kind is Kind.PASS else member.pass_seconds
     times = member.times
     if last:
-        times = {**times, item.kind: (*times.get(item.kind, ()), seconds)[-shares.RECENT :]}
+        times = {**times, item.kind: (*times.get(item.kind, ()), seconds)[-_RECENT:]}
         assign.note_duration(state, item.kind, seconds, member.owner)
+    elif member.silent_since is not None and item.kind not in times:
+        times = {**times, item.kind: (now - member.silent_since,)}  # or one that is always overdue would stay untried
     worked = max(member.worked, item.step)
     state.members[name] = replace(member, worked=worked, misses=0, pass_seconds=pass_seconds, times=times)
 
@@ -180,8 +185,7 @@ def _defect(state: State, reply: messages.Reply) -> str | None:
                 return "a pass that no step has"
             if not (0 <= result.apply_seconds < math.inf and 0 <= result.probe_seconds < math.inf):
                 return "a time that is negative or not finite"
-            figures = (*result.statistics, result.epsilon or 0.0)
-            if reply.replica in state.guests and not all(map(math.isfinite, figures)):
+            if has_unfit_figures(reply.replica, result):
                 return "a figure that is not finite"
             return committer.defect(reply.item.part, result)
         case Kind.EVAL, Evaluation(square_sum=squares):
@@ -203,7 +207,7 @@ def _accept(state: State, event: messages.Reply, now: float) -> None:
             state.count("stale")
     elif item.kind is Kind.DIGEST and isinstance(payload, DigestValue):
         state.digests[name] = payload.digest
-    elif name in state.guests and state.doubted and state.own_can_run(item):
+    elif state.doubted and has_stand_in(state.members, name, state.settings.owner(item)):
         state.count("stale")
     elif not assign.is_open(state, item):
         if not take_vote(state, event):
@@ -222,12 +226,15 @@ def _ready(state: State, event: messages.ReplicaReady, actions: list[Action]) ->
     if state.phase is Phase.REWINDING:
         actions.append(Release(name, "it joined with commits that are being cut away"))
         return
-    guest = replica_guest(name)
     state.members[name] = Member(
-        event.step, width=event.width, proven=event.proven, owner=replica_owner(name), guest=guest, worked=event.step
+        event.step,
+        width=event.width,
+        proven=event.proven,
+        owner=replica_owner(name),
+        round_trip=round_trip_of(name),
+        worked=event.step,
     )
-    if guest:
-        state.guests |= {name}
+    state.first_timeout = max(state.first_timeout, state.members[name].round_trip.first_timeout)
     state.machines[name] = event.nodes
     state.idle[name] = None
     state.comparing = state.comparing or (state.phase is Phase.PROBING and has_newcomers(state))
@@ -242,7 +249,7 @@ def _failed(state: State, event: messages.Failed, actions: list[Action]) -> None
     state.count("failed")
     why = event.reason.partition("\n")[0]
     advice = f"{event.advice or 'remove the cause'}; then resume: nothing is lost"
-    if event.fatal and member.guest:
+    if event.fatal and not may_end_run(name):
         assign.release(state, name, f"it cannot run the {item}: {why}", actions, fault=True)
         return
     if event.fatal:
@@ -253,18 +260,17 @@ def _failed(state: State, event: messages.Failed, actions: list[Action]) -> None
     if item.kind is Kind.SNAPSHOT and assign.is_open(state, item):
         # A snapshot only shortens replay: the next one will do.
         state.results[item] = Result(name, None)
-    elif item.step == state.step and item not in state.results and not member.guest:
+    elif item.step == state.step and item not in state.results and may_end_run(name):
         failed = (*state.failures.get(item, ()), name)
         state.failures[item] = failed
         # One bad machine must not end the run.
-        able = {other for other, candidate in state.members.items() if state.settings.may_run(candidate, item)}
-        able -= state.guests
+        able = {other for other in trusted(state.members) if state.settings.may_run(state.members[other], item)}
         everywhere = len(set(failed)) >= _MAX_FAILURES or able <= set(failed)
         if len(failed) >= _MAX_FAILURES and everywhere:
             text = f"the {item} failed {len(failed)} times, on every replica that had it: {why}"
             state.end(Finish("failed", state.step, text, advice, lacks_resources=event.lacks_resources), actions)
             return
-    state.members[name] = replace(member, misses=member.misses + 1, is_silent=False)
+    state.members[name] = replace(member, misses=member.misses + 1, silent_since=None)
     if member.misses + 1 >= _MAX_MISSES:
         what = f"it failed {member.misses + 1} times in a row, last in the {item}: {event.reason}"
         assign.release(state, name, what, actions, fault=True)
@@ -283,7 +289,7 @@ def _tick(state: State, now: float, actions: list[Action]) -> None:
         if member.kind is None or now - member.since <= _overdue_after(state, member, ending):
             continue
         state.count("overdue")
-        state.members[name] = replace(member, misses=member.misses + 1, is_silent=True)
+        state.members[name] = replace(member, misses=member.misses + 1, silent_since=member.asked_at)
         if member.misses + 1 >= (_FINAL_MISSES if ending else _MAX_MISSES):
             what = f"no reply to {member.misses + 1} assignments, the last one the {member.items[0]}"
             assign.release(state, name, what, actions, fault=True)

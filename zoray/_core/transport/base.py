@@ -16,6 +16,8 @@ from dataclasses import replace
 from enum import Enum
 from typing import Any, ClassVar
 
+from zoray._core.ledger.header import Header
+from zoray._core.protocol.member import THROUGH_RAY, RoundTrip
 from zoray._core.protocol.membership import Membership, NodesSeen
 from zoray._core.protocol.messages import Failed, Item, Kind, Reply, replica_owner
 from zoray._core.protocol.wire import decode_reply
@@ -111,15 +113,17 @@ class Link(ABC):
         config: Configuration that the processes were started for, with the files of their site.
         joining: Task that loads the model and replays commits, or None once the replica has joined.
         stage: How far that task is.
-        guest: Name of the guest that has the replica, or empty.
-        reads_ledger: Whether the replica needs only the last commit, and finds those before it itself.
+        reported: Errors after which the transport ends the replica itself, and says why.
+        round_trip: How the way to the replica and back bears on its work.
+        may_found: Whether a new run's header may be made from this replica's handshake. Otherwise it waits for one.
         reason: Why the replica has ended, or empty if it has not, or if its coordinator has.
     """
 
     lost: ClassVar[type[Exception]] = ConnectionError
     unreachable: ClassVar[type[Exception]] = ConnectionResetError
-    reads_ledger: ClassVar[bool] = False
-    guest = ""
+    reported: ClassVar[tuple[type[Exception], ...]] = ()
+    round_trip: ClassVar[RoundTrip] = THROUGH_RAY
+    may_found = True
     reason = ""
 
     def __init__(self, name: str, nodes: tuple[str, ...], config: RunConfig, term: Term) -> None:
@@ -160,6 +164,12 @@ class Link(ABC):
 
     def refuse(self, error: ZorayError) -> None:  # noqa: B027
         """Note why the replica cannot join. Its end follows."""
+
+    def checked(
+        self, reply: records.HandshakeReply, config: RunConfig, recorded: Header | None
+    ) -> records.HandshakeReply:
+        """Return what the run may keep of a handshake, or raise a `ZorayError`. `recorded` is the ledger's header."""
+        return reply
 
     async def missing_files(self, paths: list[str]) -> list[str]:
         """Return those of the coordinator's paths that the replica needs too, and lacks."""

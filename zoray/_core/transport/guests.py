@@ -1,4 +1,4 @@
-"""Checks the handshake of a guest before anything rests on it. A run without guests trusts its replicas."""
+"""What a fleet leaves to guests, and the check of a guest's handshake before anything rests on it."""
 
 from __future__ import annotations
 
@@ -13,10 +13,17 @@ from zoray._core.ledger.log import encode_header
 from zoray._core.recipe import make_recipe
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import fixed_keys
+from zoray._core.schema.sites import guest_sites
+from zoray._core.store.lock import Term
 from zoray._core.transport.records import HandshakeReply, MalformedRecord
 from zoray.errors import reason
 
 _MOST = 2**53
+
+
+def left_to_guests(config: RunConfig, term: Term) -> frozenset[str]:
+    """Return the owners for which a coordinator starts no replicas. A guest that leads starts its own, as before."""
+    return frozenset(config.sites or ("",)) if term.guest else guest_sites(config.sites)
 
 
 def check_guest(reply: HandshakeReply, config: RunConfig, recorded: Header | None, who: str) -> None:

@@ -1,0 +1,51 @@
+"""How far a run trusts its guests. A guest may be anybody, and may go at any moment.
+
+So a step waits for a guest only where none of the lead's own replicas can stand in, and nothing that a guest sends ends
+the run. Besides that, a guest's replica differs only by its long round trip.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+
+from zoray._core.protocol.member import THROUGH_RAY, THROUGH_STORE, Member, RoundTrip
+from zoray._core.protocol.messages import replica_guest
+from zoray._core.records import PassResult
+
+
+def round_trip_of(name: str) -> RoundTrip:
+    """Return how a replica is reached."""
+    return THROUGH_STORE if replica_guest(name) else THROUGH_RAY
+
+
+def trusted(names: Iterable[str]) -> list[str]:
+    """Return the lead's own among some replicas."""
+    return [name for name in names if not replica_guest(name)]
+
+
+def may_end_run(name: str) -> bool:
+    """Return whether a replica's errors and wrong digests can end the run. Otherwise they end only the replica."""
+    return not replica_guest(name)
+
+
+def awaited(members: Mapping[str, Member]) -> dict[str, Member]:
+    """Return the replicas whose digests a snapshot waits for: the lead's own, or all if it has none."""
+    return {name: members[name] for name in trusted(members) or members}
+
+
+def has_trusted_digest(members: Mapping[str, Member], digests: Mapping[str, int]) -> bool:
+    """Return whether one of the lead's own replicas has given its digest, or the lead has none."""
+    return bool(trusted(digests)) or not trusted(members)
+
+
+def has_stand_in(members: Mapping[str, Member], name: str, owner: str) -> bool:
+    """Return whether a replica is a guest's, and one of the lead's own can run an owner's items in its place."""
+    if not replica_guest(name):
+        return False
+    return any(owner in ("", member.owner) and not replica_guest(other) for other, member in members.items())
+
+
+def has_unfit_figures(name: str, result: PassResult) -> bool:
+    """Return whether a guest has sent figures that are not finite. They would spoil the run's reports."""
+    return bool(replica_guest(name)) and not all(map(math.isfinite, (*result.statistics, result.epsilon or 0.0)))
