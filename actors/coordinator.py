@@ -41,6 +41,7 @@ from zoray._core.identity import check_header
 from zoray._core.ledger.commits import Pace
 from zoray._core.ledger.header import recorded_dtype
 from zoray._core.ledger.log import Ledger
+from zoray._core.pace_history import largest_recorded_size
 from zoray._core.protocol import messages
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS
 from zoray._core.protocol.handover import Handover
@@ -275,8 +276,7 @@ class Coordinator:
         before = self.status()
         config = None if memory is None else with_memory(self.config, memory)
         check_target(target)
-        if grow is not None:
-            self._set_growth(grow)
+        self._set_growth(grow)
         self._was_scaled = True
         if memory and self._handover_file is not None:
             self._handover_file.memory = memory
@@ -319,8 +319,10 @@ class Coordinator:
         if record.update is not None and not record.update.commit.applied:
             self.fleet.ask_for_reports()  # they may know why nothing was learned
 
-    def _set_growth(self, grow: bool) -> None:
-        """Turn growth on or off, or raise a `ConfigError` before anything has changed."""
+    def _set_growth(self, grow: bool | None) -> None:
+        """Turn growth on or off, or raise a `ConfigError` before anything has changed. None keeps it as it is."""
+        if grow is None:
+            return
         self.grow = with_growth(self.config, grow).grow
         self.events.put_nowait(messages.GrowthRequested(self.grow))
         if self._handover_file is not None:
@@ -346,8 +348,7 @@ class Coordinator:
             return None
         if not resume:  # without a ledger, nothing says what the replicas have been told
             handover = replace(handover, leaving=tuple(handover.replicas))
-        if self._handover_file.grow is not None:
-            self._set_growth(self._handover_file.grow)
+        self._set_growth(self._handover_file.grow)
         memory = self._handover_file.memory
         self.fleet.inherit(handover, self.config if memory is None else with_memory(self.config, memory))
         self.exporter.count_faults(handover.counters)  # before the first scrape, or they would seem to happen again
@@ -454,8 +455,7 @@ def read_end(ledger: Ledger) -> LedgerEnd:
         return LedgerEnd(0, ())
     skipped = list(takewhile(lambda commit: not commit.applied, reversed(last)))
     before = last[-2].pace if len(last) > 1 else None
-    reached = max((commit.pace.size for commit in last if commit.pace), default=0)
-    return LedgerEnd(len(skipped), last[-1].method_state, last[-1].pace, before, reached)
+    return LedgerEnd(len(skipped), last[-1].method_state, last[-1].pace, before, largest_recorded_size(last))
 
 
 def create_ledger(folder: RunFolder, first: HandshakeReply, trainable_file: bytes) -> Ledger:

@@ -13,7 +13,7 @@ from typing import Any
 
 from zoray._core.config.load import validate_keys, with_memory
 from zoray._core.config.yaml12 import Document
-from zoray._core.pace import Pacing
+from zoray._core.pace import Pacing, advice_for_more_passes
 from zoray._core.runs import RunFolder
 from zoray._core.schema import RunConfig
 
@@ -28,24 +28,11 @@ def with_growth(config: RunConfig, grow: bool) -> RunConfig:
 
 def idle_warning(config: RunConfig, replicas: int, step: int = 0, run: str = "RUN") -> str | None:
     """Return the warning that a step has no work for some replicas, with the remedy, or None if it has."""
-    busy = math.ceil(_most_passes(Pacing.of(config), step) / config.memory.shards)
+    busy = math.ceil(Pacing.of(config).most_passes(step) / config.memory.shards)
     if replicas <= busy:
         return None
-    text = f"at most {busy} of {replicas} replicas work at a time, one on each pass"
-    if config.grow:
-        return f"{text}; " + ("resume with a larger max_batch_size" if config.max_batch_size else "no step has more")
-    if config.can_grow:
-        return f"{text}; `zoray scale {run} {replicas} --grow` lets the batch grow with the replicas"
-    return f"{text}; in a new run, {config.plan.more_passes}"
-
-
-def _most_passes(pacing: Pacing, step: int) -> int:
-    """Return the number of passes that can run at the same time in a step. An empty pass waits for the others."""
-    first = pacing.first
-    size = pacing.scheduled(step)
-    if pacing.grow:
-        return math.ceil(max(size, pacing.largest_size) / first.pass_width)
-    return sum(map(bool, (first if size == first.size else first.resized(size)).passes))
+    advice = advice_for_more_passes(config, f"zoray scale {run} {replicas}")
+    return f"at most {busy} of {replicas} replicas work at a time, one on each pass; {advice}"
 
 
 def record_scaling(folder: RunFolder, step: int, replicas: int, memory: str | None, grow: bool | None = None) -> None:
@@ -55,12 +42,8 @@ def record_scaling(folder: RunFolder, step: int, replicas: int, memory: str | No
         memory: The section `memory` as YAML, or None if the request keeps it.
         grow: Whether the batch follows the replicas, or None if the request keeps that.
     """
-    row: dict[str, object] = {"step": step, "replicas": replicas}
-    if memory:
-        row["memory"] = memory
-    if grow is not None:
-        row["grow"] = grow
-    folder.append("scaling", row)
+    row = {"step": step, "replicas": replicas, "memory": memory or None, "grow": grow}
+    folder.append("scaling", {key: value for key, value in row.items() if value is not None})
 
 
 def was_scaled(folder: RunFolder) -> bool:

@@ -111,7 +111,7 @@ def paced(problem: GrowingProblem) -> Paced:
         if is_over:
             break
         stride = problem.pacing.stride(step, pace)
-        extent = Extent(stride.extent.size if stride else problem.pacing.first.size, examples)
+        extent = Extent(stride.extent.size, examples)
         committer = settings.committer.at(extent)
         results = [problem.run(weight, Item(Kind.PASS, step, part), extent) for part in range(len(committer.passes))]
         state = last.method_state if last else ()

@@ -17,6 +17,7 @@ from tests.simulation.simulator import NEVER, Faults
 from zoray._core.protocol import state_machine
 from zoray._core.protocol.growth import GRACE_PERIOD, Workforce
 from zoray._core.protocol.membership import ScaleRequested
+from zoray._core.protocol.messages import replica_name
 
 SCHEDULES = int(os.environ.get("ZORAY_SCHEDULES", "100")) // 5
 KINDS = [None, "replicas", "noise"]
@@ -40,6 +41,13 @@ def test_many_schedules_end_in_the_ledger_of_their_sizes(grow):
     assert happened["shrinkings"] or grow == "noise"
 
 
+def equally_fast(simulation):
+    names = (replica_name(number, owner) for number in range(100) for owner in ("", "x", "y"))
+    simulation.speeds = dict.fromkeys(names, 1.0)
+    simulation.spread = 0.2
+    return simulation
+
+
 def with_steady_replicas(seed):
     """Return the sizes of a run whose replicas are all replaced, some of them after a long time."""
     rng = random.Random(seed)
@@ -47,9 +55,9 @@ def with_steady_replicas(seed):
     faults = Faults(replicas=3, shards=2, machines=MACHINES, longest_start=3 * GRACE_PERIOD)
     if seed % 3 == 0:
         name = "r0@x" if problem.settings.sites else "r0"
-        return GrowingSimulation(seed, problem, faults, corrupt={name: 3}).run()
+        return equally_fast(GrowingSimulation(seed, problem, faults, corrupt={name: 3})).run()
     faults = replace(faults, crash_every=100.0, takeover_every=150.0, stop_every=rng.choice([NEVER, 200.0]))
-    return GrowingSimulation(seed, problem, replace(faults, power_cut=0.005)).run()
+    return equally_fast(GrowingSimulation(seed, problem, replace(faults, power_cut=0.005))).run()
 
 
 @pytest.mark.slow

@@ -1,8 +1,12 @@
 """Guests among the replicas: the same ledger under all faults, no slower steps, and no end of the run by their hand."""
 
+import heapq
+import itertools
 import math
+import random
 from collections import Counter
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,7 +15,9 @@ from tests.simulation.growth import GrowingSimulation, growing, with_any_faults
 from tests.simulation.model import Problem, spsa
 from tests.simulation.simulator import Faults, Simulation, with_guests
 from zoray._core.protocol import messages as m
-from zoray._core.protocol.state import Settings
+from zoray._core.protocol import shares
+from zoray._core.protocol.state import Settings, initial_state
+from zoray._core.protocol.state_machine import transition
 
 
 def settings(passes, steps, **more):
@@ -79,6 +85,65 @@ def test_a_slow_guest_does_not_slow_the_run(slowness, passes, own, spread):
 
 def test_a_slow_lead_does_not_hold_up_fast_guests():
     assert step_time(4, 1, {"desk": 0.05, "cloud": 0.05}, round_trip=0.3)[0] < 2.0
+
+
+def start_together(guests, passes, steps):
+    """Return the times of the commits, and the largest share, of equal guests whose passes take 4.5 to 5.5 s."""
+    problem = Problem(settings(passes, steps + 1, save_steps=1000))
+    state = initial_state(problem.settings, 0, bytes(32))
+    rng = random.Random(0)
+    order = itertools.count()
+    names = [m.replica_name(number, "", f"g{number // 8}") for number in range(guests)]
+    events = [(0.0, next(order), m.ReplicaReady(name, 0, proven=True)) for name in names]
+    events.append((0.25, next(order), m.Tick()))
+    commits = []
+    largest = 0
+    while state.step < steps:
+        now, _, event = heapq.heappop(events)
+        state, actions = transition(state, event, now)
+        if isinstance(event, m.Tick):
+            heapq.heappush(events, (now + 0.25, next(order), event))
+        for action in actions:
+            if isinstance(action, m.Assign):
+                largest = max(largest, len(action.items))
+                end = now + sum(rng.uniform(4.5, 5.5) if item.kind is m.Kind.PASS else 0.05 for item in action.items)
+                for item in action.items:
+                    heapq.heappush(events, (end, next(order), m.Reply(action.replica, item, problem.run(1.0, item))))
+            elif isinstance(action, m.AppendCommit):
+                commits.append(now)
+                heapq.heappush(events, (now, next(order), m.CommitDurable(action.commit.step)))
+    return commits, largest
+
+
+@pytest.mark.parametrize(("guests", "rounds"), [(64, 1), pytest.param(64, 3, marks=pytest.mark.slow)])
+def test_equal_guests_that_start_together_get_equal_shares_at_once(guests, rounds):
+    commits, largest = start_together(guests, guests * rounds, steps=3)
+    assert largest <= rounds + (rounds > 1)
+    assert all(end - start < 7.0 * rounds for start, end in itertools.pairwise([0.0, *commits]))
+
+
+@pytest.mark.slow
+def test_the_plans_of_a_step_do_not_grow_with_the_guests(monkeypatch):
+    plans = Mock(wraps=shares.plan)
+    monkeypatch.setattr(shares, "plan", plans)
+    commits, largest = start_together(256, 256, steps=4)
+    assert largest == 1 and commits[-1] < 4 * 6.0
+    assert plans.call_count < 256 + 4 * 25  # one for each that joins, and one for each tick
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("own", "guests"), [((1.0, 1.0), (20.0,)), ((1.0,), (5.0, 5.0)), ((1.0, 1.0, 20.0), ())])
+def test_a_growing_batch_does_not_count_slow_replicas(own, guests):
+    names = tuple(f"g{number}" for number in range(len(guests)))
+    faults = Faults(len(own), guests=names, round_trip=0.8, longest_start=5.0)
+    simulation = GrowingSimulation(0, growing(first=1, max_steps=100, grow="replicas"), faults)
+    simulation.speeds = {f"r{number}": speed for number, speed in enumerate(own)} | dict(
+        zip(names, guests, strict=True)
+    )
+    simulation.tick = 1.0
+    simulation.spread = 0.02
+    sizes = simulation.run().sizes
+    assert set(sizes[10:]) == {own.count(1.0)}
 
 
 def test_wrong_slopes_of_a_guest_are_found_and_it_is_avoided():

@@ -59,12 +59,12 @@ class Run:
         for _ in range(count):
             step = len(self.committed)
             stride = self.pacing.stride(step, self.pace, replicas * shards)
-            passes = len(self.pacing.first.at(stride.extent if stride else None).passes)
+            passes = len(self.pacing.first.at(stride.sent_extent).passes)
             measured = share if passes * len(sites) > 1 else math.nan
             seconds = math.ceil(passes / (replicas * shards))
             told = record(step, opened=0.0, decided=seconds, durable=seconds, pacing=self.pacing)
             commit = told.update.commit
-            if stride:
+            if stride.is_recorded:
                 commit = commit.with_pace(stride.end(measured, passes * len(sites)))
             self.committed.append(commit)
             everywhere = replicas * len(sites)

@@ -36,10 +36,10 @@ def write(
     with Ledger.create(folder, {}, files=UNSYNCED) as ledger:
         for step, count in enumerate(workers):
             stride = pacing.stride(step, pace, count)
-            size = stride.extent.size if stride else pacing.first.size
+            size = stride.extent.size
             if not size:
                 break
-            pace = stride.end(share(), math.ceil(size / 4)) if stride else None
+            pace = stride.end(share(), math.ceil(size / 4)) if stride.is_recorded else None
             ledger.append(make_commit(step, 0.5, 1.0, 1.0, [step % 100] * size, ledger.head, pace=pace))
         return list(ledger.commits())
 
@@ -171,7 +171,7 @@ def test_a_batch_that_follows_the_noise_is_as_large_again_after_a_resume(shrinks
         settings = Settings(longer.max_steps, spsa(8, 4), lambda progress: 0.1, pacing=longer)
         reached = 0 if shrinks else end.reached
         stride = initial_state(settings, ledger.next_step, ledger.head, pace=end.pace, reached=reached).stride
-        assert stride and stride.extent.size == (8 if shrinks else 16)
+        assert stride.extent.size == (8 if shrinks else 16)
         pace = stride.end(0.01, stride.extent.size // 4)
         ledger.append(make_commit(ledger.next_step, 0.5, 1.0, 1.0, [1] * pace.size, ledger.head, pace=pace))
         assert not any(map(PaceCheck(longer, may_be_lengthened=True).defect, ledger.commits()))

@@ -19,7 +19,7 @@ def steps(passes: int, *seconds: float) -> list[dict[str, float]]:
 def test_the_second_replica_doubles_the_batch() -> None:
     keys = [f"model={ROOT / 'tests' / 'model'}", *QUICKSTART["OVERRIDES"]]
     pacing = Pacing.of(load(QUICKSTART["CONFIG"], keys))
-    assert pacing.stride(5, None, workers=1) is None
+    assert pacing.stride(5, None, workers=1).growth == 1
     assert pacing.stride(5, None, workers=2).growth == 2
 
 

@@ -1,4 +1,4 @@
-"""A batch that changes: the size of each step, and how far that step takes the run.
+"""The size of each step, and how far that step takes the run. A fixed batch is a schedule with one entry.
 
 A pass keeps its size, and so its bits. What changes is the number of passes in a step. Its size, which is `batch_size`
 or `directions`, comes from the run file's schedule, from the replicas at work, or from the gradient's noise. From the
@@ -12,6 +12,7 @@ only on the steps since the size last changed, so a schedule of the same sizes g
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -33,7 +34,7 @@ _STEPS_AFTER_DOUBLING = 20
 
 
 class Extent(NamedTuple):
-    """What a replica must know of a step, once the batch has changed.
+    """The size of a step, and its place in the data.
 
     Attributes:
         size: Its `batch_size` or `directions`. It is 0 behind the run's last step.
@@ -70,24 +71,36 @@ class Signal(NamedTuple):
         return (signal + noise * growth) / (signal + noise)
 
 
-@dataclass(frozen=True)
-class Stride:
-    """A step before its results are in.
+class Stride(NamedTuple):
+    """A step before its results are in. With the defaults, it counts as one step, and its commit has no pace.
 
     Attributes:
         start: Progress before the step.
+        ahead: That progress, less the number of earlier steps.
         examples: Number of examples that it reads.
         growth: Its size, or in a run that counts examples their number, as a multiple of the first.
         signal: Running mean over the steps of this size before it.
         examples_per_step: The examples that count as one step of progress, or None if the gain counts.
+        is_recorded: Whether commits and requests tell the size: from its first change on, or with `grow: noise`.
     """
 
-    extent: Extent
-    start: float
-    examples: int
-    growth: float
-    signal: Signal
-    examples_per_step: int | None
+    extent: Extent = Extent(0, 0)
+    start: float = 0.0
+    ahead: float = 0.0
+    examples: int = 0
+    growth: float = 1.0
+    signal: Signal = Signal()
+    examples_per_step: int | None = None
+    is_recorded: bool = False
+
+    @property
+    def sent_extent(self) -> Extent | None:
+        """Return the extent that a request carries. Without one, a replica goes by the run file."""
+        return self.extent if self.is_recorded else None
+
+    def recorded(self, pace: Pace) -> Pace | None:
+        """Return the pace that the step's commit carries."""
+        return pace if self.is_recorded else None
 
     def end(self, signal_share: float, passes: int) -> Pace:
         """Return the step's record, from the share of signal that its passes have measured."""
@@ -132,8 +145,8 @@ class Pacing:
             counts_examples=config.counts_examples,
         )
 
-    def stride(self, step: int, last: Pace | None, workers: int = 1, reached: int = 0) -> Stride | None:
-        """Return a step's stride, or None while all steps have had the first size and nothing needs recording.
+    def stride(self, step: int, last: Pace | None, workers: int = 1, reached: int = 0) -> Stride:
+        """Return a step's stride.
 
         Args:
             last: Pace of the commit before, if it has one.
@@ -145,17 +158,35 @@ class Pacing:
         is_over = start >= self.max_steps
         size = 0 if is_over else self._within_the_epochs(self._size(step, last, workers, reached), examples)
         if last is None and (is_over or (size == self.first.size and self.grow != "noise")):
-            return None
+            return Stride(Extent(size, examples), start, examples=self.first.distinct_examples)
         read = self.first.resized(size).distinct_examples if size else 0
         return Stride(
             extent=Extent(size, examples),
             start=start,
+            ahead=start - step,
             examples=read,
             # More directions on one sample do not shorten a run of epochs, so they must not lengthen its steps.
             growth=read / self.first.distinct_examples if self.counts_examples else size / self.first.size,
             signal=Signal(last.signal_share, last.samples) if last and last.size == size else Signal(),
             examples_per_step=self.first.distinct_examples if self.counts_examples else None,
+            is_recorded=True,
         )
+
+    def sizes_without_signal(self) -> Iterator[int]:
+        """Yield the size of each step of a run with one worker, whose steps measure no signal."""
+        pace: Pace | None = None
+        step = 0
+        while (stride := self.stride(step, pace)).start < self.max_steps:
+            yield stride.extent.size
+            pace = stride.recorded(stride.end(math.nan, 1))
+            step += 1
+
+    def most_passes(self, step: int) -> int:
+        """Return the number of passes that can run at the same time in a step. An empty pass waits for the others."""
+        size = self.scheduled(step)
+        if self.grow:
+            return math.ceil(max(size, self.largest_size) / self.first.pass_width)
+        return sum(map(bool, (self.first if size == self.first.size else self.first.resized(size)).passes))
 
     def scheduled(self, step: int) -> int:
         """Return the size that the run file gives a step."""
@@ -200,6 +231,15 @@ class Pacing:
         left = self.max_steps * self.first.distinct_examples - examples
         read = self.first.resized(size).distinct_examples if size != self.first.size else self.first.distinct_examples
         return max(1, size * left // read) if self.counts_examples and read > left else size
+
+
+def advice_for_more_passes(config: RunConfig, scale_command: str) -> str:
+    """Return how the user can give a step more passes. `scale_command` is the `zoray scale` that lacks `--grow`."""
+    if config.grow:
+        return "resume with a larger max_batch_size" if config.max_batch_size else "no step has more"
+    if config.can_grow:
+        return f"`{scale_command} --grow` lets the batch grow with the replicas"
+    return f"in a new run, {config.plan.more_passes}"
 
 
 def progress_at(step: int, last: Pace | None) -> float:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from zoray._core.ledger.commits import Commit, Pace
@@ -24,7 +24,7 @@ def recorded_schedule(ledger: Ledger, pacing: Pacing) -> dict[int, int]:
         earlier = {step: size for step, size in sorted(sizes.items()) if step < end - 1}
         without_entry = replace(pacing, grow=None, later_sizes=tuple(earlier.items()))
         stride = without_entry.stride(end - 1, pace_before(ledger, end - 1))
-        if stride is not None and stride.extent.size == last.size:
+        if stride.extent.size == last.size:
             sizes = earlier
     schedule: dict[int, int] = {}
     current = 0
@@ -43,6 +43,11 @@ def _stretches(ledger: Ledger) -> Iterator[tuple[int, int]]:
     while pace := pace_before(ledger, step):
         step = max(0, step - max(1, pace.samples))
         yield step, pace.size
+
+
+def largest_recorded_size(commits: Iterable[Commit]) -> int:
+    """Return the largest size in the paces of some commits, or 0 if they have none."""
+    return max((commit.pace.size for commit in commits if commit.pace), default=0)
 
 
 class PaceCheck:
@@ -92,7 +97,7 @@ class PaceCheck:
         signal = Signal(pace.signal_share, pace.samples)
         if signal != stride.signal and signal.samples != stride.signal.samples + 1:
             return "has a mean of the signal that does not continue that of the steps before"
-        if pace not in self._ends(replace(stride, signal=signal)):
+        if pace not in self._ends(stride._replace(signal=signal)):
             return f"has the gain {pace.gain:g} and the progress {pace.progress:g}, which its size does not give"
         return None
 
@@ -101,9 +106,7 @@ class PaceCheck:
         first = self._pacing.first
         last = last or Pace(first.size, step * first.distinct_examples, step - 1, step, 1.0, *Signal())
         endless = replace(self._pacing, max_steps=sys.maxsize, later_sizes=((step, size),), grow=None)
-        stride = endless.stride(step, last)
-        assert stride is not None
-        return stride
+        return endless.stride(step, last)
 
     def _ends(self, stride: Stride) -> list[Pace]:
         """Return the paces that a stride can end with, if its signal has the step's own measurement already."""

@@ -366,7 +366,7 @@ class OneSidedRecipes(TwoSidedRecipes):
 
 
 def _per_step(config: RunConfig) -> str:
-    return "per step at first" if config.later_sizes or config.grow else "per step"
+    return "per step" if config.has_one_size else "per step at first"
 
 
 def _check_later_passes(config: RunConfig) -> None:
@@ -419,6 +419,6 @@ def memory_share(config: RunConfig) -> float:
     if config.gpus_per_replica:
         return min(1.0, config.gpus_per_replica)  # a GPU that runs out raises an error, and the pass is repeated
     at_once = max(config.replicas, os.cpu_count() or 1)
-    if config.grow is None and not config.later_sizes:
+    if config.has_one_size:
         at_once = min(at_once, math.ceil(config.batch_size / config.per_pass_batch_size))
     return 1 / (1 + at_once)

@@ -175,8 +175,9 @@ class Step(NamedTuple):
 
     Attributes:
         previous, state: Hash and `method_state` of the commit before.
-        stride: Its size and place, once the batch has changed.
-        pace: Its record, which `Committer` sets with `scaled`. A commit that is made without it is hashed again.
+        stride: Its size and place in the run.
+        gain: Number of steps of the first size whose work it does. `scaled` sets it.
+        pace: The pace that its commit carries, also from `scaled`. A commit that is made without it is hashed again.
     """
 
     number: int
@@ -184,20 +185,18 @@ class Step(NamedTuple):
     weight_decay: float = 0.0
     previous: bytes = bytes(HASH_SIZE)
     state: State = ()
-    stride: Stride | None = None
+    stride: Stride = Stride()
+    gain: float = 1.0
     pace: Pace | None = None
-
-    @property
-    def gain(self) -> float:
-        """Return the number of steps of the first size whose work it does."""
-        return self.pace.gain if self.pace else 1.0
 
     def scaled(self, pace: Pace, rate_factor: float) -> Step:
         """Return the step with another learning rate, and with the weight decay of all the steps that it replaces."""
         # (1 - x)^n is about (1 - x) / (1 + (n - 1) x), which stays positive and needs no function of the C library.
         decay = self.weight_decay * pace.worth / (1 + (pace.worth - 1) * self.learning_rate * self.weight_decay)
         rate = self.learning_rate * rate_factor
-        return self._replace(learning_rate=rate, weight_decay=decay / rate_factor, pace=pace)
+        return self._replace(
+            learning_rate=rate, weight_decay=decay / rate_factor, gain=pace.gain, pace=self.stride.recorded(pace)
+        )
 
     def decay(self, loss: float) -> float:
         """Return the float32 factor of the weights. A step without a loss leaves them alone."""

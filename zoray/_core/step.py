@@ -113,13 +113,12 @@ class Committer:
         messages = list(filter(None, results))
         combined = codec.combine(step.number, messages, shares)  # 4: codec
         signal_share = codec.signal_share(combined)
-        if step.stride is None:
-            update = optimizer.commit(step, combined)  # 5: optimizer; `Replica.apply` is its other half
-            return replace(update, signal_share=signal_share)
         pace = step.stride.end(signal_share, len(messages))
         factor = optimizer.rate_factor(pace.gain)
-        update = optimizer.commit(step.scaled(pace, factor), combined)
-        return replace(update, commit=update.commit.with_pace(pace), signal_share=signal_share, rate_factor=factor)
+        step = step.scaled(pace, factor)
+        update = optimizer.commit(step, combined)  # 5: optimizer; `Replica.apply` is its other half
+        commit = update.commit.with_pace(step.pace) if step.pace else update.commit
+        return replace(update, commit=commit, signal_share=signal_share, rate_factor=factor)
 
 
 def run_steps(
@@ -144,7 +143,7 @@ def run_steps(
         if progress >= pacing.max_steps:
             return
         stride = pacing.stride(step, pace)
-        extent = stride.extent if stride else None
+        extent = stride.sent_extent
         parts = range(len(workers[0].recipe.plan.at(extent).passes))
         results = [worker.run_pass(step, part, extent) for worker in workers for part in parts]
         of_step = committer.at(extent) if extent else committer

@@ -2,26 +2,17 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from itertools import pairwise
 
-from zoray._core.ledger.commits import Pace
-from zoray._core.pace import Pacing, progress_at
+from zoray._core.pace import Pacing
 from zoray._core.privacy.accounting import Terms
 from zoray._core.schema import RunConfig
 
 
 def step_sizes(config: RunConfig) -> Iterator[int]:
     """Yield the `batch_size` or `directions` of each step. No step measures its signal, so no data change them."""
-    pacing = Pacing.of(config)
-    pace: Pace | None = None
-    step = 0
-    while progress_at(step, pace) < pacing.max_steps:
-        stride = pacing.stride(step, pace)
-        yield stride.extent.size if stride else pacing.first.size
-        pace = stride.end(math.nan, 1) if stride else None
-        step += 1
+    return Pacing.of(config).sizes_without_signal()
 
 
 def terms_of(config: RunConfig) -> Terms:

@@ -250,19 +250,17 @@ class Commit:
         slopes = None
         pace = None
         flags = _HEADER.unpack_from(data)[0]
-        if flags & _HAS_PACE:
-            if len(rest) < _PACE.size:
-                raise LedgerError(f"the record of step {step} is too short for its pace")
-            pace = Pace(*_PACE.unpack_from(rest))
-            rest = rest[_PACE.size :]
-        if flags & _HAS_SLOPES:
-            slopes = RoundedSlopes.decode(rest)
-            rest = b""
-        elif flags & _HAS_SKETCHES:
-            try:
+        try:
+            if flags & _HAS_PACE:
+                pace = Pace(*_PACE.unpack_from(rest))
+                rest = rest[_PACE.size :]
+            if flags & _HAS_SLOPES:
+                slopes = RoundedSlopes.decode(rest)
+                rest = b""
+            elif flags & _HAS_SKETCHES:
                 sketches, rest = SketchUpdate.decode(rest)
-            except struct.error:
-                raise LedgerError(f"the record of step {step} is too short for its sketches") from None
+        except struct.error:
+            raise LedgerError(f"the record of step {step} is too short for its pace or its sketches") from None
         coefficients = struct.unpack(f"<{len(rest)}b", rest)
         commit = make_commit(step, eta, decay, loss, coefficients, previous, state, sketches, slopes, pace)
         if commit.hash != digest:

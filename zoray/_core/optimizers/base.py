@@ -67,7 +67,7 @@ class MethodOptimizer(Optimizer[list[ProbeResult]]):
             method=self.method,
             state=step.state,
             gain=step.gain,
-            ahead=step.stride.start - step.number if step.stride else 0.0,
+            ahead=step.stride.ahead,
         )
 
 

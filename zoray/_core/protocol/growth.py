@@ -21,8 +21,9 @@ from zoray._core.protocol.messages import Kind, replica_owner
 _MAX_ATTEMPTS = 3
 """Failures in a row on a machine, after which a replica that starts there is not expected to work."""
 
+_SLOWER = 1.5
 _JITTER = 1.0
-"""Seconds by which a replica may be slower than the others without any effect on the batch."""
+"""Factor, and further seconds, by which a replica may be slower than the others without any effect on the batch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +69,7 @@ class Workforce:
         following = replace(pacing, grow="replicas")
         of_guests = sum(len(place.nodes) for place in members.guests.values())
         for count in range(members.target * members.shards * bool(members.owners) + of_guests, 0, -1):
-            stride = following.stride(step - 1, before_last, count)
-            if (stride.extent.size if stride else None) == (last.size if last else None):
+            if following.stride(step - 1, before_last, count).extent.size == (last or pacing.first).size:
                 return dict.fromkeys(members.all_owners, count)
         return self.workers
 
@@ -106,8 +106,12 @@ def slow_processes(members: Sequence[Member], now: float) -> int:
     best = sorted((_best_time(member, now), member.width) for member in members)
     if not worst:
         return 0
-    seconds_per_pass = min(seconds / processes for seconds, processes in _with_all_faster(worst))
-    kept = max(count for seconds, count in _with_all_faster(best) if seconds - _JITTER <= count * seconds_per_pass)
+    round_time, processes = min(_with_all_faster(worst), key=lambda pair: pair[0] / pair[1])  # most passes a second
+    kept = max(
+        count
+        for seconds, count in _with_all_faster(best)
+        if seconds <= round_time * max(_SLOWER, count / processes) + _JITTER
+    )
     return sum(member.width for member in members) - kept
 
 

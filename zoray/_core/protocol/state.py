@@ -75,7 +75,7 @@ class Settings:
         owners: Owner of each pass, and of each item of an evaluation. All other items have the unnamed owner.
         offloads: Whether results are summed and compared by `Compute` actions, and not within `transition`.
         attend: Function that fits an open step's work to the owners that are present. Default: all work stays.
-        pacing: What decides the size of each step. Without it, all steps are alike.
+        pacing: What decides the size of each step. Without it, all steps have the committer's passes.
     """
 
     max_steps: int
@@ -190,8 +190,8 @@ class State:
         left_out: Items that the step does without, because their owners are away.
         computing, computed: The step's latest computation, and its outcome once that is known.
         postponed: Events that could end the run, and wait until the ledger is written.
-        pace, stride: Those of the last commit and of the step in progress, once the batch has changed.
-        first_settings: Those of the next step before it is sized, if `settings` were fitted to the step in progress.
+        pace, stride: Pace that the last commit carries, and stride of the step in progress.
+        unsized_settings: Those of the next step before it is sized. `settings` are fitted to the step in progress.
         workers: Number of processes of each owner that `grow: replicas` follows. They need not all be alive.
         first_timeout: Longest `RoundTrip.first_timeout` so far. Among distant replicas, speeds differ widely.
         doubted: Guests' replicas whose results made the step unusable, so that the lead's own compute it again.
@@ -247,8 +247,8 @@ class State:
     computed: Computed | None = None
     postponed: tuple[Event, ...] = ()
     pace: Pace | None = None
-    stride: Stride | None = None
-    first_settings: Settings | None = None
+    stride: Stride = field(default_factory=Stride)
+    unsized_settings: Settings | None = None
     workers: Mapping[str, int] = field(default_factory=dict)
     first_timeout: float = 0.0
     doubted: frozenset[str] = frozenset()
@@ -258,7 +258,7 @@ class State:
     @property
     def run_settings(self) -> Settings:
         """Return the settings of the run, whose committer has the first size."""
-        return self.first_settings or self.settings
+        return self.unsized_settings or self.settings
 
     @property
     def progress(self) -> float:
@@ -274,12 +274,12 @@ class State:
     def may_be_last(self) -> bool:
         """Return whether the step in progress can complete the run."""
         _, passes = self.progress_of(Kind.PASS)  # the gain depends on how many take part
-        return (self.stride.furthest(passes) if self.stride else self.step + 1) >= self.settings.max_steps
+        return self.stride.furthest(max(1, passes)) >= self.settings.max_steps
 
     @property
     def extent(self) -> Extent | None:
         """Return what replicas are told of the step in progress, once the batch has changed."""
-        return self.stride.extent if self.stride else None
+        return self.stride.sent_extent
 
     @property
     def is_writing(self) -> bool:
@@ -390,7 +390,8 @@ def set_out_work(state: State, now: float) -> None:
     step = state.step
     closing = state.stopping or state.is_complete
     items: list[Item] = []
-    if not state.stopping and settings.evaluates(step, state.pace):
+    evaluating = not state.stopping and settings.evaluates(step, state.pace)
+    if evaluating:
         items += [Item(Kind.EVAL, step, batch) for batch in range(settings.eval_batches)]
     saving = not state.stopping and _snapshot_is_due(state)
     if saving:
@@ -426,9 +427,11 @@ def set_out_work(state: State, now: float) -> None:
 def _size_step(state: State, now: float) -> None:
     """Decide the size of `state.step`, and fit the settings to it."""
     settings = state.run_settings
-    pacing = settings.pacing
-    state.stride = pacing.stride(state.step, state.pace, _fewest_workers(state, now), state.reached) if pacing else None
-    state.first_settings = settings if state.stride else None
+    if settings.pacing is None:
+        state.stride = Stride(start=state.step)
+        return
+    state.stride = settings.pacing.stride(state.step, state.pace, _fewest_workers(state, now), state.reached)
+    state.unsized_settings = settings
     state.settings = settings.at(state.extent) if state.extent and state.extent.size else settings
 
 

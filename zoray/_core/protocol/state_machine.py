@@ -17,6 +17,7 @@ from zoray._core.protocol.checks import take_vote
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS, add_early, close, committed, decide, give_up
 from zoray._core.protocol.digests import compare_late_digests
 from zoray._core.protocol.guests import has_stand_in, has_unfit_figures, may_end_run, round_trip_of, trusted
+from zoray._core.protocol.member import Member
 from zoray._core.protocol.messages import (
     Action,
     DigestValue,
@@ -27,7 +28,7 @@ from zoray._core.protocol.messages import (
     Warn,
     replica_owner,
 )
-from zoray._core.protocol.state import Member, Phase, Result, State, has_newcomers, open_step, set_out_work
+from zoray._core.protocol.state import Phase, Result, State, has_newcomers, open_step, set_out_work
 from zoray._core.records import PassResult
 
 _OVERDUE_FACTOR = 2.0
@@ -106,7 +107,7 @@ def _handle(state: State, event: Event, now: float, actions: list[Action]) -> No
         case messages.WorkersCounted(workers):
             state.workers = workers
         case messages.GrowthRequested(grow) if pacing := state.run_settings.pacing:
-            state.first_settings = replace(state.run_settings, pacing=replace(pacing, grow=grow))
+            state.unsized_settings = replace(state.run_settings, pacing=replace(pacing, grow=grow))
         case messages.Computed() if event.request is state.computing:  # any other is obsolete
             state.computed = event
 
@@ -178,7 +179,7 @@ def _defect(state: State, reply: messages.Reply) -> str | None:
     """
     committer = state.settings.committer
     match reply.item.kind, reply.payload:
-        case Kind.PASS, PassResult() if state.stride and reply.item.step != state.step:
+        case Kind.PASS, PassResult() if reply.item.step != state.step:
             return None  # its step may have had another size, and nothing reads it
         case Kind.PASS, PassResult() as result:
             if reply.item.part not in range(len(committer.passes)):

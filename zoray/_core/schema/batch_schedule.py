@@ -1,6 +1,6 @@
 """Reads a schedule of batches, `batch_size: {0: 16, 200: 64}` or the same in `directions`, and counts its steps.
 
-`zoray._core.pace` follows it in a run.
+It also checks the keys `grow` and `max_batch_size`. `zoray._core.pace` follows all of them in a run.
 """
 
 from __future__ import annotations
@@ -11,12 +11,13 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from fractions import Fraction
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_args
 
 from pydantic_core import PydanticCustomError
 
 from zoray._core.ledger.commits import MAX_DIRECTIONS
-from zoray._core.schema.rules import StepShape
+from zoray._core.schema.names import meant
+from zoray._core.schema.rules import Grow, StepShape
 from zoray._core.schema.section import invalid
 
 LARGEST_SIZES = {"batch_size": StepShape.largest_size, "directions": MAX_DIRECTIONS}
@@ -98,6 +99,45 @@ def spans(sizes: Mapping[int, int], max_steps: int, worth: Callable[[int], Fract
         left -= steps * worth(size)
         result.append(Span(first, size, steps))
     return result
+
+
+def read_grow(value: object) -> object:
+    """Return the value of the key `grow`, with true and false spelled out, or raise `invalid`."""
+    if isinstance(value, bool):
+        return "replicas" if value else None
+    if value not in (None, *get_args(Grow)):
+        close = meant(value, get_args(Grow))
+        advice = f"Did you mean {close}?" if close else "null turns it off, and max_batch_size limits it."
+        raise invalid("grow", f"grow is {value!r:.60}; it must be replicas or noise.", advice)
+    return value
+
+
+def check_growth_is_allowed(grow: Grow | None, *, is_private: bool, is_linear_probe: bool) -> None:
+    """Raise `invalid` for `grow` in a kind of run that cannot use it."""
+    if grow and is_private:
+        what = "A private run's batch cannot grow by itself: its noise is chosen for sizes that are known beforehand."
+        advice = "Leave grow out: replicas share a step as it is. A schedule works, as batch_size: {0: 512, 20: 1024}."
+        raise invalid("grow", what, advice)
+    if grow and is_linear_probe:
+        what = "A linear probe gains nothing by growing: its steps take milliseconds, and it needs as many of them."
+        raise invalid("grow", what, "Leave grow out, or train adapters: set optimizer to adamw, without trainable.")
+
+
+def check_growth(grow: Grow | None, max_batch_size: int | None, plan: Callable[[], StepShape], estimator: str) -> None:
+    """Raise `invalid` unless `grow` and `max_batch_size` fit the run's first step."""
+    if grow is None and max_batch_size is None:
+        return
+    first = plan()
+    if first.size_key is None:
+        name = "grow" if grow else "max_batch_size"
+        what = f"With estimator {estimator}, the steps of this run have one size."
+        raise invalid(name, what, f"Leave {name} out. {name}=null removes it from a file's keys.")
+    if max_batch_size is not None and max_batch_size < first.examples:
+        what = f"max_batch_size is {max_batch_size}, and the first step has {first.examples} examples."
+        raise invalid("max_batch_size", what, f"Raise it to {first.examples} or more, or lower {first.size_key}.")
+    if grow == "noise" and len(first.passes) < 2:
+        what = "grow: noise measures how the passes of a step differ, and the first step has one."
+        raise invalid("grow", what, f"Set grow to replicas, or {first.more_passes}.")
 
 
 def _step(key: str, written: object) -> int:

@@ -63,7 +63,7 @@ def changed(old: RunConfig, new: RunConfig) -> list[tuple[str, Any, Any]]:
         after["max_steps"] = new.max_steps
     keys = dict.fromkeys([*before, *after])
     differences = [(key, before.get(key), after.get(key)) for key in keys if before.get(key) != after.get(key)]
-    if not differences and (old.later_sizes or old.grow or new.grow) and old.counts_examples != new.counts_examples:
+    if not differences and not (old.has_one_size and new.has_one_size) and old.counts_examples != new.counts_examples:
         return [("expected_examples", old.expected_examples, new.expected_examples)]
     return differences
 

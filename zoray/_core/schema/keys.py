@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from typing import Annotated, Literal, get_args
+from typing import Annotated, Literal
 
 from pydantic import Discriminator, Tag, ValidationInfo, field_validator
 
@@ -12,9 +12,8 @@ from zoray._core.files import bucket_fault
 from zoray._core.ledger.commits import MAX_DIRECTIONS
 from zoray._core.methods import METHODS
 from zoray._core.methods.base import Schedule
-from zoray._core.schema.batch_schedule import LARGEST_SIZES, first_size
+from zoray._core.schema.batch_schedule import LARGEST_SIZES, first_size, read_grow
 from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
-from zoray._core.schema.names import meant
 from zoray._core.schema.privacy import PrivacyConfig
 from zoray._core.schema.rules import EstimatorName, Grow
 from zoray._core.schema.section import Section, invalid, key, refuse_credentials
@@ -381,13 +380,7 @@ class TopLevelKeys(Section):
     @field_validator("grow", mode="before")
     @classmethod
     def _is_a_way_to_grow(cls, value: object) -> object:
-        if isinstance(value, bool):
-            return "replicas" if value else None
-        if value not in (None, *get_args(Grow)):
-            close = meant(value, get_args(Grow))
-            advice = f"Did you mean {close}?" if close else "null turns it off, and max_batch_size limits it."
-            raise invalid("grow", f"grow is {value!r:.60}; it must be replicas or noise.", advice)
-        return value
+        return read_grow(value)
 
     @field_validator("sites")
     @classmethod

@@ -186,10 +186,6 @@ def check_privacy(config: Any) -> None:
         raise invalid("check_share", "A private sum is computed once, so it cannot be checked.", "Leave the key out.")
     if config.aggregation != "mean":
         raise invalid("aggregation", f"No clip bounds a row's effect on a {config.aggregation}.", "Leave the key out.")
-    if config.grow is not None:
-        what = "A private run's batch cannot grow by itself: its noise is chosen for sizes that are known beforehand."
-        advice = "Leave grow out: replicas share a step as it is. A schedule works, as batch_size: {0: 512, 20: 1024}."
-        raise invalid("grow", what, advice)
     config.recipe_rules.check_private(config)
 
 

@@ -18,7 +18,15 @@ from zoray._core.methods import METHODS
 from zoray._core.methods.base import Method, learning_rate
 from zoray._core.registry import ENGINES, ESTIMATORS, TRAINABLES
 from zoray._core.schema import replica_keys
-from zoray._core.schema.batch_schedule import BatchSchedule, Span, schedules_in, spans, with_first_sizes
+from zoray._core.schema.batch_schedule import (
+    BatchSchedule,
+    Span,
+    check_growth,
+    check_growth_is_allowed,
+    schedules_in,
+    spans,
+    with_first_sizes,
+)
 from zoray._core.schema.defaults import unused_keys, with_defaults, without_unused
 from zoray._core.schema.keys import ONLY_IF_SET, TopLevelKeys
 from zoray._core.schema.privacy import check_hidden_data, check_privacy, hiding_key
@@ -54,6 +62,11 @@ class RunConfig(TopLevelKeys):
     def scheduled_keys(self) -> dict[str, dict[int, int]]:
         """Return the key that has a schedule, if one has, with its value as a run file spells it."""
         return {self._schedule.key: dict(self._schedule.sizes)} if self._schedule else {}
+
+    @property
+    def has_one_size(self) -> bool:
+        """Return whether the run file gives all steps the same batch size."""
+        return not self.later_sizes and self.grow is None
 
     @property
     def can_grow(self) -> bool:
@@ -347,6 +360,9 @@ class RunConfig(TopLevelKeys):
         check_privacy(self)
         self.engine_rule.check()
         self.trainable_rule.check()
+        check_growth_is_allowed(
+            self.grow, is_private=self.privacy is not None, is_linear_probe=self.trainable_rule.is_linear_probe
+        )
         self.recipe_rules.check(self)
         self.task.check(self)
         check_hidden_data(vars(self), self.task, self.trainable_rule)
@@ -355,19 +371,7 @@ class RunConfig(TopLevelKeys):
 
     @model_validator(mode="after")
     def _batch_can_grow(self) -> Self:
-        if self.grow is None and self.max_batch_size is None:
-            return self
-        plan = self.plan
-        if plan.size_key is None:
-            name = "grow" if self.grow else "max_batch_size"
-            what = f"With estimator {self.estimator}, the steps of this run have one size."
-            raise invalid(name, what, f"Leave {name} out. {name}=null removes it from a file's keys.")
-        if self.max_batch_size is not None and self.max_batch_size < plan.examples:
-            what = f"max_batch_size is {self.max_batch_size}, and the first step has {plan.examples} examples."
-            raise invalid("max_batch_size", what, f"Raise it to {plan.examples} or more, or lower {plan.size_key}.")
-        if self.grow == "noise" and len(plan.passes) < 2:
-            what = "grow: noise measures how the passes of a step differ, and the first step has one."
-            raise invalid("grow", what, f"Set grow to replicas, or {plan.more_passes}.")
+        check_growth(self.grow, self.max_batch_size, lambda: self.plan, self.estimator)
         return self
 
     @model_validator(mode="after")

@@ -66,9 +66,6 @@ class Head(Trainable):
         if self.config.objective != "loss":
             what = f"A linear probe learns from the loss alone, and objective is {self.config.objective}."
             raise invalid("objective", what, "Leave objective out, or use trainable: full or lora.")
-        if self.config.grow is not None:
-            what = "A linear probe gains nothing by growing: its steps take milliseconds, and it needs as many of them."
-            raise invalid("grow", what, "Leave grow out, or train adapters: set optimizer to adamw, without trainable.")
         first = self.config.directions
         for step, directions in self.config.later_sizes:
             if directions < first:
