@@ -78,7 +78,7 @@ def show_scaled_batch(folder: RunFolder, config: RunConfig, before: RunStatus, r
     # The batch of the step after the one in progress, if all replicas work and the run does not end there.
     going_on = replace(pacing, max_steps=progress.step + 2, counts_examples=False)
     stride = going_on.stride(progress.step + 1, None, replicas * config.memory.shards)
-    size = stride.extent.size if stride else config.plan.size
+    size = stride.extent.size
     batch = (config.plan if size == config.plan.size else config.plan.resized(size)).examples
     if config.grow == "replicas":
         now = f", {progress.batch_size:,} now" if progress.batch_size else ""

@@ -19,8 +19,9 @@ from zoray._core.data.base import Task
 from zoray._core.data.load import encoding_of
 from zoray._core.data.private_rows import PrivateRows, PrivateSplit
 from zoray._core.forward.batch import Batch
-from zoray._core.gradients.private_sizes import step_sizes, terms_of
+from zoray._core.gradients.private_sizes import terms_of
 from zoray._core.ledger.header import RecordedPrivacy
+from zoray._core.pace import Pacing
 from zoray._core.privacy.account import Account
 from zoray._core.privacy.accounting import Request, refusal
 from zoray._core.privacy.binding import bind, digests_of
@@ -119,7 +120,7 @@ class Curator:
 
     @cached_property
     def _sizes(self) -> list[int]:
-        return list(step_sizes(self._config))
+        return list(Pacing.of(self._config).sizes_without_signal())
 
     def size_at(self, step: int) -> int:
         """Return the `batch_size` or `directions` that this replica's configuration gives a step."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from itertools import pairwise
 
 from zoray._core.pace import Pacing
@@ -10,17 +9,12 @@ from zoray._core.privacy.accounting import Terms
 from zoray._core.schema import RunConfig
 
 
-def step_sizes(config: RunConfig) -> Iterator[int]:
-    """Yield the `batch_size` or `directions` of each step. No step measures its signal, so no data change them."""
-    return Pacing.of(config).sizes_without_signal()
-
-
 def terms_of(config: RunConfig) -> Terms:
     """Return the terms that a private run needs, without the count and the noise."""
     privacy = config.privacy
     assert privacy is not None
     plan = config.plan
-    sizes = list(step_sizes(config))
+    sizes = list(Pacing.of(config).sizes_without_signal())  # no step measures it, so no data change them
     samples = {size: plan.resized(size).distinct_examples for size in set(sizes)}
     by_step = [samples[size] for size in sizes]
     later = tuple((step, size) for step, (before, size) in enumerate(pairwise(by_step), 1) if size != before)
