@@ -5,11 +5,10 @@ They go beside the runs, into `.inputs/DIGEST/`. So runs share them, and a chang
 
 from __future__ import annotations
 
-import ast
 import hashlib
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import takewhile
@@ -20,8 +19,9 @@ from zoray._core import files as stores
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import Paths, listed
 from zoray._core.store.objects import Objects, in_parallel
+from zoray._core.user_code.copies import imported_files
 from zoray._core.user_code.functions import has_module
-from zoray._core.user_code.pickles import STUB, read_stub
+from zoray._core.user_code.pickles import STUB
 from zoray.errors import ConfigError
 
 _DATASET_FILES = ("dataset_dict.json", "dataset_info.json", "state.json")
@@ -131,39 +131,3 @@ def _data_files(path: Path, rules: int, held_out: bool) -> list[Path]:
     files = {Path(file.path) for file in find_files(str(path), rules=rules, held_out=held_out)}
     folders = {path, *(file.parent for file in files)} if path.is_dir() else set()
     return sorted(files | {folder / name for folder in folders for name in _DATASET_FILES if (folder / name).is_file()})
-
-
-def imported_files(folder: Path, modules: Sequence[str]) -> list[Path]:
-    """Return the files of some modules in a folder, and of all there that they import, also inside of functions.
-
-    The pickles of the objects that `zoray.train` has stored are among them. No code runs.
-    """
-    files: list[Path] = []
-    pending = list(modules)
-    while pending:
-        parts = pending.pop().split(".")
-        packages = [folder.joinpath(*parts[:depth], "__init__.py") for depth in range(1, len(parts) + 1)]
-        for file in (*packages, folder.joinpath(*parts[:-1], f"{parts[-1]}.py")):
-            if file.is_file() and file not in files:
-                files.append(file)
-                pending += imports_of(file, file.parent.relative_to(folder).parts)
-                for entry in read_stub(file).values():
-                    files.append(folder / entry["file"])
-                    pending += entry["imports"]
-    return list(dict.fromkeys(files))
-
-
-def imports_of(file: Path, package: tuple[str, ...]) -> Iterator[str]:
-    """Yield each name that may be a module which a file of this package imports."""
-    try:
-        tree = ast.parse(file.read_bytes())
-    except (OSError, SyntaxError, ValueError) as error:
-        raise ConfigError(f"The module cannot be read: {error}.", where=str(file), advice="correct it") from error
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            yield from (alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom):
-            start = package[: len(package) + 1 - node.level] if node.level else ()
-            module = ".".join(filter(None, (*start, node.module)))
-            yield module
-            yield from (f"{module}.{alias.name}" for alias in node.names)

@@ -10,11 +10,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from launch._bucket_inputs import imported_files
 from zoray._core import files as stores
 from zoray._core.models.bucket import local_name
 from zoray._core.transport.records import printable
-from zoray._core.user_code.copies import digest_of, keep_code
+from zoray._core.user_code.copies import digest_of, imported_files, keep_code
 from zoray._core.user_code.functions import has_module
 from zoray.errors import ConfigError, RunError
 

@@ -16,10 +16,10 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from launch._bucket_inputs import imported_files, imports_of
 from launch._program.pickling import Pickled, own_folder, pickle_objects
 from zoray._core.registry import LOSSES, OPTIMIZERS, TASKS
 from zoray._core.schema.tasks.base import TaskSection
+from zoray._core.user_code.copies import imported_files, imports_of
 from zoray._core.user_code.functions import has_module
 from zoray._core.user_code.pickles import PYTHON, STUB, Entry, file_name, stub_path, write_stub
 from zoray.errors import ConfigError
