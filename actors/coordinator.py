@@ -3,7 +3,7 @@
 `Coordinator.run` is the training loop on a cluster, as `zoray._core.step.LocalRun` is in one process. It takes one
 event at a time, lets the state machine decide what follows from it, and carries that out: assign passes, sum their
 results, append the commit, report the step. Replicas may join, leave, die and straggle meanwhile, and another
-coordinator may take over at any moment (`launch.runtime.supervisor`).
+coordinator may take over at any moment (`actors._internal.supervision.supervisor`).
 """
 
 from __future__ import annotations
@@ -22,26 +22,24 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from actors._guests.reception import Reception
-from actors.cluster._demand import replicas_for_noise
-from actors.cluster._ray_transport import RayTransport
-from actors.cluster.fleet import Events, Fleet
-from actors.cluster.pool import ReplicaPool
-from actors.reporting._frontend import Frontend
-from actors.reporting.describe import describe, describe_progress
-from actors.reporting.exporter import Exporter
-from actors.reporting.journal import Journal
-from actors.reporting.status import Progress, RunStatus
-from actors.reporting.trackers import Trackers, require
-from actors.storage._scaling import record_scaling, was_scaled, with_growth
-from actors.storage.handover import HandoverFile, remove_handover
+from actors._internal.cluster.fleet import Events, Fleet
+from actors._internal.cluster.noise_replicas import replicas_for_noise
+from actors._internal.cluster.pool import ReplicaPool
+from actors._internal.cluster.ray_transport import RayTransport
+from actors._internal.guests.reception import Reception
+from actors._internal.reporting.describe import describe, describe_progress
+from actors._internal.reporting.exporter import Exporter
+from actors._internal.reporting.frontend import Frontend
+from actors._internal.reporting.journal import Journal
+from actors._internal.reporting.status import Progress, RunStatus
+from actors._internal.reporting.trackers import Trackers, require
+from actors._internal.storage.handover import HandoverFile, remove_handover
+from actors._internal.storage.scaling import record_scaling, was_scaled, with_growth
 from zoray._core.config.load import with_memory
-from zoray._core.coordination import protocol_settings
-from zoray._core.identity import check_header
 from zoray._core.ledger.commits import Pace
 from zoray._core.ledger.header import recorded_dtype
 from zoray._core.ledger.log import Ledger
-from zoray._core.pace_history import largest_recorded_size
+from zoray._core.pacing.history import largest_recorded_size
 from zoray._core.protocol import messages
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS
 from zoray._core.protocol.handover import Handover
@@ -49,7 +47,9 @@ from zoray._core.protocol.membership import check_target
 from zoray._core.protocol.messages import Finish
 from zoray._core.protocol.state import State, initial_state
 from zoray._core.protocol.state_machine import transition
-from zoray._core.runs import RunFolder, storage_error
+from zoray._core.run.coordination import protocol_settings
+from zoray._core.run.folder import RunFolder, storage_error
+from zoray._core.run.identity import check_header
 from zoray._core.schema import RunConfig
 from zoray._core.schema.rules import Grow
 from zoray._core.store.base import R

@@ -20,22 +20,22 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 
-from actors.worker._redaction import Redaction, redaction_for
-from actors.worker.yielding import Yielding
-from zoray._core.devices import require_gpu
+from actors._internal.worker.redaction import Redaction, redaction_for
+from actors._internal.worker.yielding import Yielding
 from zoray._core.engines import make_engine
 from zoray._core.evaluation import Evaluation
-from zoray._core.identity import check_optimizer, identify, ledger_header
 from zoray._core.ledger.header import Header
-from zoray._core.memory_plan import check_vllm_share, shortage_error
-from zoray._core.pace import Extent
+from zoray._core.loading.memory_plan import check_vllm_share, shortage_error
+from zoray._core.pacing.pace import Extent
 from zoray._core.protocol.assign import AT_STOP
 from zoray._core.protocol.messages import DigestValue, Failed, Item, Kind, Payload, Reply
 from zoray._core.protocol.wire import decode_request, encode_reply, extent_of, missing_commits
 from zoray._core.recipe import make_recipe
+from zoray._core.run.identity import check_optimizer, identify, ledger_header
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import EngineKeys, LoadCheckKeys, PlacementKeys
 from zoray._core.step import Worker
+from zoray._core.system.devices import require_gpu
 from zoray._core.transport.comparison import check_training_data, is_here
 from zoray._core.transport.records import HandshakeReply, JoinReply, Position, ProcessReport
 from zoray._core.user_code.copies import keep_code
@@ -44,7 +44,7 @@ from zoray.errors import EngineEnded, ResourceError, RunError
 if TYPE_CHECKING:
     from zoray._core.batches import Batches
     from zoray._core.replica import Replica
-    from zoray._core.snapshot import Agreed, Uploads
+    from zoray._core.run.snapshot import Agreed, Uploads
 
 _FIRST_REPLICA = "r0"
 
@@ -103,7 +103,7 @@ class ReplicaActor:
     def choose_dtype(self, config: RunConfig) -> str:
         """Return what `dtype: auto` means on this process's device."""
         _import_libraries()
-        from zoray._core.loading import choose_dtype
+        from zoray._core.loading.load import choose_dtype
 
         return choose_dtype(config)
 
@@ -142,8 +142,8 @@ class ReplicaActor:
         import torch
 
         from zoray._core.data.load import check_tokens, load_task
-        from zoray._core.load_check import Reference
-        from zoray._core.loading import load_placed
+        from zoray._core.loading.check import Reference
+        from zoray._core.loading.load import load_placed
         from zoray._core.memory.process_group import join_process_group
         from zoray._core.models.checks import check_lengths
         from zoray._core.models.confined import with_confined_models
@@ -192,7 +192,7 @@ class ReplicaActor:
 
     def make_trainable_file(self) -> bytes:
         """Compute the run's core.safetensors, which is empty if its trainable has none."""
-        from zoray._core.loading import make_trainable_file
+        from zoray._core.loading.load import make_trainable_file
 
         with self._redaction.errors(), self._explained("preparing the trained parameters"):
             return make_trainable_file(self.config, self._model, self.task)
@@ -210,7 +210,7 @@ class ReplicaActor:
             ZorayError: The model cannot run, or there is too little memory.
         """
         from zoray._core.directions import shape_of
-        from zoray._core.loading import make_batches, make_replica
+        from zoray._core.loading.load import make_batches, make_replica
         from zoray._core.replica import base_checksum
 
         with self._explained("loading the model", loading=True), self._reading_model():
@@ -254,7 +254,7 @@ class ReplicaActor:
             agreed: Digests of the run's steps, which tell the snapshots that are right.
         """
         from zoray._core.memory.blocks import transformer_blocks
-        from zoray._core.snapshot import Uploads, load_newest
+        from zoray._core.run.snapshot import Uploads, load_newest
 
         assert self.replica is not None
         with self._redaction.errors(), self._explained("its first forwards"):
@@ -365,8 +365,8 @@ class ReplicaActor:
     @contextmanager
     def _reading_model(self) -> Iterator[None]:
         """At a site, withhold the errors of a model's files, which the run has chosen: they may quote what was read."""
-        from zoray._core.devices import out_of_memory
         from zoray._core.memory.process_group import peer_failed
+        from zoray._core.system.devices import out_of_memory
 
         try:
             yield
@@ -379,8 +379,8 @@ class ReplicaActor:
     @contextmanager
     def _explained(self, doing: str, loading: bool = False) -> Iterator[None]:
         """Turn out-of-memory errors, and the death of another shard, into errors with advice."""
-        from zoray._core.devices import out_of_memory
         from zoray._core.memory.process_group import peer_failed
+        from zoray._core.system.devices import out_of_memory
 
         try:
             yield

@@ -26,7 +26,7 @@ from torch import distributed
 from benchmarks.commands import rows, start, zoray
 from benchmarks.common import Row, seconds, small_run, write_section
 from benchmarks.learning_tasks import configure
-from launch.results.stored import open_run, restore
+from launch._internal.results.stored import open_run, restore
 from zoray import Ledger, Muon
 from zoray._core.config.load import dump
 from zoray._core.ledger.commits import make_commit
@@ -36,7 +36,7 @@ from zoray._core.protocol.state_machine import transition
 from zoray._core.protocol.wire import decode_reply, encode_reply, encode_request
 from zoray._core.recipe import plain_recipe
 from zoray._core.records import PassResult, PassSketches
-from zoray._core.snapshot import save
+from zoray._core.run.snapshot import save
 from zoray._core.step import Committer
 
 PASSES = 256

@@ -24,11 +24,11 @@ from typing import NamedTuple
 import psutil
 
 from benchmarks.common import Row, small_run, write_section
-from launch.results._copy import copy
+from launch._internal.results.copy import copy
 from tests.bucket import seaweed
 from tests.bucket.proxy import Proxy, Reply, Request, serving
 from zoray._core.ledger.commits import make_commit
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 
 RUNS = f"s3://{seaweed.BUCKET}/benchmark"
 STEPS = 16

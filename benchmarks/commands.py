@@ -12,7 +12,7 @@ from typing import Any
 from benchmarks.common import ROOT
 from zoray._core.config.load import dump
 from zoray._core.evaluation import Evaluation
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.step import LocalRun
 

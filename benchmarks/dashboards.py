@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 
 ROOT = Path(__file__).parents[1]
 

@@ -28,7 +28,7 @@ from typing import Any
 import psutil
 import ray
 
-from actors.worker.yielding import serving_request
+from actors._internal.worker.yielding import serving_request
 from benchmarks.commands import ROOT, rows, zoray
 from benchmarks.common import Row, small_run, write_section
 from benchmarks.liar import corrupt

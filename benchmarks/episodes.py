@@ -24,14 +24,14 @@ from benchmarks import tiny
 from benchmarks.commands import zoray
 from benchmarks.common import MODEL, Ratio, Row, seconds
 from benchmarks.episode_tools import ORDERS, brevity, find_order
-from launch.results.stored import open_run
-from zoray._core.cpus import physical_cores
-from zoray._core.devices import keep_freed_memory
+from launch._internal.results.stored import open_run
 from zoray._core.models.generator import draw_tokens
 from zoray._core.rollouts import player
 from zoray._core.rollouts.tool_loop import ToolLoop
 from zoray._core.schema import RunConfig
 from zoray._core.step import LocalRun
+from zoray._core.system.cpus import physical_cores
+from zoray._core.system.devices import keep_freed_memory
 
 SEEDS = (0, 1)
 PARTS = ("look-up", "trl")

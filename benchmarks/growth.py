@@ -21,7 +21,7 @@ from benchmarks.common import Row, write_section
 from zoray._core.codecs.base import Codec, WrappingCodec
 from zoray._core.config.load import load
 from zoray._core.evaluation import Evaluation
-from zoray._core.pace import Extent, Pacing
+from zoray._core.pacing.pace import Extent, Pacing
 from zoray._core.records import PassResult
 from zoray._core.schema import RunConfig
 from zoray._core.step import Committer, LocalRun, Worker, run_steps

@@ -30,19 +30,19 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from actors._guests.host import Host
-from actors.cluster._server import ReplicaServer
+from actors._internal.cluster.server import ReplicaServer
+from actors._internal.guests.host import Host
+from actors._internal.joining.terms import Offer, accept, on_machines
 from benchmarks.common import Row, small_run, write_section
-from launch._joining.terms import Offer, accept, on_machines
+from launch._internal.results.copy import copy
 from launch.control import Run
-from launch.results._copy import copy
 from tests.bucket import seaweed
 from tests.bucket.machine import Machine
 from tests.bucket.proxy import Proxy, Reply, Request, serving
 from zoray._core.protocol.membership import NodesSeen, NodeView
 from zoray._core.protocol.messages import Kind
 from zoray._core.protocol.wire import decode_request
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.transport import records
 from zoray._core.transport.base import Link, Transport
 from zoray.errors import ZorayError

@@ -19,7 +19,7 @@ from benchmarks.common import Row, peak_memory, reset_peak_memory, spread, write
 from benchmarks.learning_tasks import configure
 from zoray._core.data.examples import sample_ids
 from zoray._core.data.load import load_task
-from zoray._core.loading import load_model
+from zoray._core.loading.load import load_model
 from zoray._core.models.source import load_tokenizer
 from zoray._core.step import LocalRun
 

@@ -45,7 +45,7 @@ def run_replica(model: str, case: str, rank: int, world: str) -> None:
     from torch import distributed
 
     from zoray._core.ledger.commits import make_commit
-    from zoray._core.loading import load_placed
+    from zoray._core.loading.load import load_placed
     from zoray._core.replica import Replica
 
     torch.set_num_threads(1)
@@ -94,7 +94,7 @@ def anonymous_memory(pid: int) -> float:
 
 def main() -> None:
     """Measure and write the section `plan` of RESULTS.md."""
-    from zoray._core.memory_plan import needs, shapes_of
+    from zoray._core.loading.memory_plan import needs, shapes_of
 
     if len(sys.argv) < 2:
         sys.exit(__doc__)

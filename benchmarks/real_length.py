@@ -21,7 +21,7 @@ from tempfile import TemporaryDirectory
 from benchmarks.common import MODEL, Ratio, Row, spread, write_section
 from benchmarks.long_work import WORK, write_run
 from benchmarks.stepper import stepper
-from zoray._core.cpus import physical_cores
+from zoray._core.system.cpus import physical_cores
 
 PAIRS = 2
 MEMORY_TARGET = 0.6

@@ -22,10 +22,10 @@ from benchmarks import real_length, whole_command
 from benchmarks.commands import zoray
 from benchmarks.common import MODEL, Row, commit, machine, table
 from benchmarks.long_work import WORK, passages, write_run
-from zoray._core.devices import best_dtype
 from zoray._core.models.source import find
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.schema.replica_keys import SourceKeys
+from zoray._core.system.devices import best_dtype
 from zoray.errors import ZorayError
 
 COMMAND_ROWS = 300

@@ -20,8 +20,8 @@ from torch.utils.checkpoint import checkpoint
 
 from benchmarks.common import Row, write_section
 from benchmarks.fake_gpu import BANDWIDTH, FakeGPU, Kernel, Synchronization, directions_update
+from zoray._core.backward.runner import BackwardRunner
 from zoray._core.backward.selection import freeze_all_but_matrices
-from zoray._core.backward.sketcher import Sketcher
 from zoray._core.codecs.sketch_shapes import share_slopes
 from zoray._core.codecs.sketches import rounded_sketches
 from zoray._core.directions import Directions, make_layout, trainable_parameters
@@ -158,11 +158,11 @@ def run_backprop(name: str, layers: int, tokens: int = TOKENS) -> Work:
         by_name = share_slopes(specs, share)
         ranks = tuple(by_name[spec.name] for spec in specs)
         losses = ModelLoss(model, True, model.get_output_embeddings())
-        sketcher = Sketcher(model, memory, losses, Objective())
+        runner = BackwardRunner(model, memory, losses, Objective())
         sketches = SketchUpdate(ranks, (1.0,) * len(ranks), bytes(sum(left * right for left, right in ranks)))
         commit = make_commit(0, 0.0, 1.0, 1.0, (), bytes(32), sketches=sketches)
         kernels = {
-            "passes": gpu.run(lambda: [sketched_pass(sketcher, batch, ranks) for _ in range(BACKWARD_PASSES)]),
+            "passes": gpu.run(lambda: [sketched_pass(runner, batch, ranks) for _ in range(BACKWARD_PASSES)]),
             "update": gpu.run(lambda: memory.apply([commit])),
             "plain with weight gradients": BACKWARD_PASSES * gpu.run(lambda: plain_backward(losses, batch)),
         }
@@ -172,9 +172,9 @@ def run_backprop(name: str, layers: int, tokens: int = TOKENS) -> Work:
         return kernels | {"plain": BACKWARD_PASSES * gpu.run(lambda: plain_backward(losses, batch))}
 
 
-def sketched_pass(sketcher: Sketcher, batch: dict[str, torch.Tensor], ranks: tuple[tuple[int, int], ...]) -> None:
+def sketched_pass(runner: BackwardRunner, batch: dict[str, torch.Tensor], ranks: tuple[tuple[int, int], ...]) -> None:
     """A backward pass of Muon, with all that it copies to the host."""
-    losses, taps = sketcher.backward(0, batch, ranks)
+    losses, taps = runner.backward(0, batch, ranks)
     losses.mean()
     rounded_sketches(taps.sketches, ranks, int(losses.counts.sum()))
 

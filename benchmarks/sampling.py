@@ -18,10 +18,10 @@ import torch
 from benchmarks.common import MODEL, ROOT, Ratio, Row, seconds, write_section
 from benchmarks.long_work import write_run
 from zoray._core.config.load import load
-from zoray._core.cpus import physical_cores
-from zoray._core.devices import keep_freed_memory
 from zoray._core.rollouts.row_cache import RowCache
 from zoray._core.step import LocalRun
+from zoray._core.system.cpus import physical_cores
+from zoray._core.system.devices import keep_freed_memory
 
 PROMPT = 40
 EARLIER = 16
@@ -31,13 +31,13 @@ PAIRS = 3
 
 def token_seconds(run: LocalRun, rows: int, merged: bool = True) -> float:
     """Return the time of one token of all rows."""
-    sketcher = run.worker.recipe.estimator.set_up(run.replica.prepared_sketcher)
+    runner = run.worker.recipe.estimator.set_up(run.replica.prepared_runner)
     prompts = [[*range(100, 99 + PROMPT), 200 + row // 8] for row in range(rows)]
     cache = RowCache(run.model, prompts, EARLIER + TOKENS, torch.device("cpu"))
     tokens = {row: 300 + row for row in range(rows)}
-    with sketcher.inference():
+    with runner.inference():
         cache.read_prompts()
-        with sketcher.merged(is_whole=True) if merged else nullcontext():
+        with runner.merged(is_whole=True) if merged else nullcontext():
             return median([seconds(lambda: cache.read(tokens)) for _ in range(EARLIER + TOKENS)][EARLIER:])
 
 

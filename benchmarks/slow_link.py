@@ -87,7 +87,7 @@ def limited() -> Iterator[None]:
 def ray_node(host: int, *options: str) -> Iterator[None]:
     """Run a node of Ray on a host."""
     common = ["start", "--block", f"--node-ip-address={address(host)}", "--object-store-memory=100000000"]
-    command = on(host, sys.executable, "-u", "-m", "launch.kubernetes.lean_ray", *common, *options)
+    command = on(host, sys.executable, "-u", "-m", "launch._internal.kubernetes.lean_ray", *common, *options)
     process = psutil.Popen(command, stdout=subprocess.PIPE, text=True)
     try:
         assert any("Ray runtime started" in line for line in process.stdout)

@@ -99,8 +99,8 @@ def _serve(connection: Connection, run_file: Path, trl_settings: dict[str, Any] 
 
 
 def _zoray(connection: Connection, config: RunConfig) -> None:
-    from zoray._core.devices import prepare_gpu
     from zoray._core.step import LocalRun
+    from zoray._core.system.devices import prepare_gpu
 
     if config.gpus_per_replica:
         prepare_gpu(config.dtype)

@@ -20,7 +20,7 @@ from zoray._core.codecs.rounding import Rounding, rotations
 from zoray._core.ledger.commits import SLOPE_BLOCK, Commit, RoundedSlopes, make_commit
 from zoray._core.ledger.log import Ledger
 from zoray._core.optimizers.adamw import AdamW
-from zoray._core.pace import Pacing
+from zoray._core.pacing.pace import Pacing
 from zoray._core.protocol import messages
 from zoray._core.protocol.state import Settings, initial_state
 from zoray._core.protocol.state_machine import transition

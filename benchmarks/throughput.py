@@ -14,16 +14,16 @@ from typing import Any
 
 import ray
 
-from actors.cluster.pool import CALL_OPTIONS, ReplicaPool
+from actors._internal.cluster.pool import CALL_OPTIONS, ReplicaPool
 from actors.coordinator import Coordinator
 from benchmarks.common import Row, write_section
-from launch.runtime.cluster import connect
+from launch._internal.runtime.cluster import connect
 from zoray import __version__
-from zoray._core.identity import Identity, _config_digest, code_digest
 from zoray._core.protocol.messages import DigestValue, Item, Kind, Reply, StepRecord
 from zoray._core.protocol.wire import decode_request, encode_reply, encode_request
 from zoray._core.records import PassResult
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
+from zoray._core.run.identity import Identity, _config_digest, code_digest
 from zoray._core.schema import RunConfig
 from zoray._core.transport.records import HandshakeReply, Join, is_record, read_request, write_reply
 

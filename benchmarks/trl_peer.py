@@ -28,8 +28,8 @@ from trl import (
 )
 
 from zoray._core.config.load import load
-from zoray._core.devices import keep_freed_memory
 from zoray._core.schema import RunConfig
+from zoray._core.system.devices import keep_freed_memory
 
 
 def make_trainer(config: RunConfig, folder: Path, settings: dict[str, Any]) -> Any:

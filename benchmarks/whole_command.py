@@ -26,10 +26,10 @@ from benchmarks.commands import evaluate, load_adapter, rows, start
 from benchmarks.common import MODEL, ROOT, Row, write_section
 from benchmarks.real_length import memory_row, products_row
 from benchmarks.stepper import ProductTime
-from zoray._core.cpus import physical_cores
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.step import LocalRun
+from zoray._core.system.cpus import physical_cores
 
 HELD_OUT = 96
 RUN_FILE = {"optimizer": "adamw", "max_steps": 20, "batch_size": 8, "learning_rate": 3e-3}

@@ -11,7 +11,7 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic_core import PydanticUndefined
 
-from zoray._core.registry import TASKS
+from zoray._core.lookup.registry import TASKS
 from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
 from zoray._core.schema.privacy import PrivacyConfig
 from zoray._core.schema.run import RunConfig

@@ -13,7 +13,7 @@ PAGES: dict[Path, Callable[[], str]] = {
     _DOCS / "api.md": api.markdown,
     _DOCS / "cli.md": cli.markdown,
     _DOCS / "configuration.md": configuration.markdown,
-    _DOCS.parent / "launch" / "_program" / "keys.py": keys.source,
+    _DOCS.parent / "launch" / "_internal" / "program" / "keys.py": keys.source,
 }
 """What makes the text of each page."""
 

@@ -1,4 +1,4 @@
-"""`launch/_program/keys.py`, from which editors complete the keys of `zoray.train`. It is generated from the schema."""
+"""`launch/_internal/program/keys.py`, generated from the schema. Editors complete `zoray.train`'s keys from it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from zoray._core.registry import TASKS
+from zoray._core.lookup.registry import TASKS
 from zoray._core.schema.run import RunConfig
 
 _HEAD = '''"""The keys of `zoray.train`, for editors and type checkers. `make docs` generates this file."""

@@ -1,4 +1,4 @@
-"""The command `zoray`: gathers the commands of `launch.commands`, and turns errors into exit statuses."""
+"""The command `zoray`: gathers the commands of `launch._internal.commands`, and turns errors into exit statuses."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
-from launch.commands._cluster import download, logs, render, submit, upload
-from launch.commands._prepare import doctor, init, keygen, plan, preview, tune
-from launch.commands._results import answers, copy, evaluate, export, migrate, serve, verify
-from launch.commands._train import join, resume, scale, stop, train
-from launch.commands._watch import listing, log, monitor, plot, status, watch
-from launch.kubernetes import pod_commands
+from launch._internal.commands.cluster import download, logs, render, submit, upload
+from launch._internal.commands.prepare import doctor, init, keygen, plan, preview, tune
+from launch._internal.commands.results import answers, copy, evaluate, export, migrate, serve, verify
+from launch._internal.commands.train import join, resume, scale, stop, train
+from launch._internal.commands.watch import listing, log, monitor, plot, status, watch
+from launch._internal.kubernetes import pod_commands
 from zoray._core import __version__
 from zoray.errors import ZorayError
 

@@ -16,19 +16,19 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Literal, Self, Unpack
 
-from launch._program import calls
-from launch._program.keys import RunKeys
-from launch._program.records import full_status, history
-from launch.runtime._scheduled import how_to_continue
-from launch.summary import in_progress, stored_status
-from launch.watching.client import RunClient
-from zoray._core.runs import RunFolder
+from actors._internal.supervision.kubernetes_job import how_to_continue
+from launch._internal.program import calls
+from launch._internal.program.keys import RunKeys
+from launch._internal.program.records import full_status, history
+from launch._internal.stored.summary import in_progress, stored_status
+from launch._internal.watching.client import RunClient
+from zoray._core.run.folder import RunFolder
 from zoray.errors import RunError
 
 if TYPE_CHECKING:
     import pyarrow
 
-    from actors.reporting.status import RunStatus
+    from actors._internal.reporting.status import RunStatus
 
 __all__ = ["Run"]  # a program's `import *` must not hide Python's `open`
 

@@ -63,7 +63,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Start the one fork server of all commands and replicas, on Linux. The workers of pytest-xdist find it."""
-    from actors.worker._fork_server import server_for_children
+    from actors._internal.worker.fork_server import server_for_children
 
     if not config.getoption("--fresh-workers"):
         server = ExitStack()

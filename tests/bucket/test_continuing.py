@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.storage._scaling import record_scaling
+from actors._internal.storage.scaling import record_scaling
 from tests.unit.run_builder import build_run
 from tests.unit.test_continuing import (  # noqa: F401
     run_file,

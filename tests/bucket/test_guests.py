@@ -12,18 +12,18 @@ import pytest
 import s3fs
 
 from benchmarks.guests import SLEEPING_LOSS
+from launch._internal.results.copy import copy
 from launch.control import Run
-from launch.results._copy import copy
 from tests.bucket import seaweed
 from tests.bucket.machine import Machine, is_allowed
 from tests.commands import ZORAY
 from tests.unit.run_builder import write_config
-from zoray._core import files
 from zoray._core.ledger.commits import make_commit
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.store import bucket_lock, lock, mail
 from zoray._core.store.base import StorageError
 from zoray._core.store.mail import BucketMailboxes, MailDenied
+from zoray._core.system import files
 from zoray.errors import RunError
 
 pytestmark = pytest.mark.slow

@@ -14,18 +14,18 @@ from functools import partial
 import pytest
 import s3fs
 
-from actors.reporting.status import Progress
-from launch.watching.status import show
+from actors._internal.reporting.status import Progress
+from launch._internal.watching.status import show
 from tests.bucket import seaweed
 from tests.bucket.proxy import Request, error
-from zoray._core import file_clients
 from zoray._core.ledger.commits import RoundedSlopes, make_commit
 from zoray._core.ledger.log import Ledger
-from zoray._core.runs import RunFolder, StorageError
+from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.schema import RunConfig
 from zoray._core.store import manifest, objects
 from zoray._core.store.ledger import BLOCK
 from zoray._core.store.lock import JobNotes
+from zoray._core.system import file_clients
 from zoray.errors import LedgerError, RunError
 
 pytestmark = pytest.mark.slow

@@ -7,7 +7,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 from tests.cluster.conftest import TIMEOUT, cluster, free_port, model, until  # noqa: F401
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 
 pytestmark = pytest.mark.slow
 

@@ -17,13 +17,13 @@ import psutil
 import pytest
 import yaml
 
-from actors.reporting.status import ReplicaStatus, RunStatus
+from actors._internal.reporting.status import ReplicaStatus, RunStatus
+from launch._internal.jobs.job_client import JobServer
 from launch.control import Run
-from launch.jobs.job_client import JobServer
 from tests.commands import TOKEN, ZORAY
 from tests.conftest import SENTENCES, make_model
 from tests.ports import free_ports
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT = 240.0
@@ -42,8 +42,8 @@ def likelihood(outputs, batch):
 """
 
 LEAN_RAY = """
-from actors.cluster._ray_private import without_monitors
-from launch.kubernetes.lean_ray import main
+from actors._internal.cluster.ray_private import without_monitors
+from launch._internal.kubernetes.lean_ray import main
 
 with without_monitors():
     main()

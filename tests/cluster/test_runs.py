@@ -11,9 +11,9 @@ import psutil
 import pytest
 import yaml
 
+from launch._internal.jobs.job_client import FOLDER_KEY, JobServer
+from launch._internal.jobs.live_status import fetch
 from launch.control import Run
-from launch.jobs._live_status import fetch
-from launch.jobs.job_client import FOLDER_KEY, JobServer
 from tests.cluster.conftest import TIMEOUT, Cluster, free_port, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]

@@ -7,11 +7,11 @@ import sys
 
 import ray
 
-from actors.cluster.pool import ReplicaPool
-from actors.cluster.processes import ReplicaProcesses
-from actors.in_process import run_here
+from actors._internal.cluster.pool import ReplicaPool
+from actors._internal.cluster.processes import ReplicaProcesses
+from actors._internal.supervision.in_process import run_here
 from zoray._core.config.load import load
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 
 send = ReplicaProcesses.send
 

@@ -13,7 +13,7 @@ import typer
 
 import zoray
 import zoray.rewards
-from actors.reporting.exporter import Exporter
+from actors._internal.reporting.exporter import Exporter
 from launch.cli import app
 from zoray._core.schema import RunConfig
 

@@ -10,16 +10,16 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from launch.compat.legacy.config import translate
-from launch.compat.migrate import migrate
-from launch.results.evaluate import evaluate
-from launch.results.export import export
-from launch.results.verify import verify
-from launch.summary import summarize
-from launch.terminal.outcome import outcome
+from launch._internal.compat.legacy.config import translate
+from launch._internal.compat.migrate import migrate
+from launch._internal.results.evaluate import evaluate
+from launch._internal.results.export import export
+from launch._internal.results.verify import verify
+from launch._internal.stored.summary import summarize
+from launch._internal.terminal.outcome import outcome
 from tests.commands import ZORAY
 from zoray._core.config.yaml12 import read_document
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray.errors import ModelError, RunError
 

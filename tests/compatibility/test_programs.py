@@ -12,7 +12,7 @@ import torch
 import zoray
 from tests.compatibility import programs
 from zoray._core.config.load import load
-from zoray._core.loading import load_model
+from zoray._core.loading.load import load_model
 from zoray._core.privacy.key import make_key
 from zoray._core.step import LocalRun
 from zoray.optimizers import adamw, muon

@@ -16,10 +16,10 @@ from pathlib import Path
 
 import pytest
 
-from launch.results.evaluate import evaluate
-from launch.results.export import export
-from launch.results.stored import base_replica, open_run
-from launch.results.verify import verify
+from launch._internal.results.evaluate import evaluate
+from launch._internal.results.export import export
+from launch._internal.results.stored import base_replica, open_run
+from launch._internal.results.verify import verify
 from tests.commands import ZORAY
 from tests.compatibility.interface import gone, interface
 from tests.compatibility.names import broken, record

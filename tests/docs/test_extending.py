@@ -4,13 +4,13 @@ import re
 
 import pytest
 
-from launch.results.export import export
-from launch.results.verify import verify
+from launch._internal.results.export import export
+from launch._internal.results.verify import verify
 from tests.docs.pages import DOCS, ROOT, code_blocks
 from tests.docs.test_tutorial import shell
 from tests.unit.run_builder import write_data
 from zoray._core.config.load import load
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray.errors import ConfigError, LedgerError
 
 PAGE = (DOCS / "extending.md").read_text("utf-8")

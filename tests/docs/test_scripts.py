@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 import zoray
-from launch._program.arguments import as_arguments
+from launch._internal.program.arguments import as_arguments
 from tests.docs.pages import DOCS, ROOT
 from zoray._core.config.load import RunFile
 

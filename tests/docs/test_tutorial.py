@@ -17,7 +17,7 @@ from safetensors.numpy import load_file
 from launch.cli import app
 from tests.commands import PYTHON, ZORAY
 from tests.docs.pages import DOCS, ROOT, sections, tutorial_commands, tutorial_files
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 
 STEPS = 4
 ON_THE_LAPTOP = ("Preview", "Train", "Export")

@@ -18,7 +18,7 @@ import pytest
 
 from tests.commands import running_ray
 from tests.conftest import SENTENCES, make_model
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 
 LONG = {"max_steps": 24}
@@ -38,7 +38,7 @@ def local_ray(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureR
 @pytest.fixture(scope="package")
 def pool(local_ray: None) -> Iterator[Any]:
     """The processes of replicas: the next test goes on with those of the last one."""
-    from actors.cluster.pool import ReplicaPool
+    from actors._internal.cluster.pool import ReplicaPool
 
     with ReplicaPool(embedded=True) as pool:
         yield pool

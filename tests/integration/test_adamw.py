@@ -4,7 +4,7 @@ import pytest
 from rich.console import Console
 
 from benchmarks.liar import negate_slopes
-from launch.training.tune import Search, Trial, halve
+from launch._internal.training.tune import Search, Trial, halve
 from tests.integration.conftest import after, assert_same_result, until_active
 from zoray._core.step import LocalRun
 

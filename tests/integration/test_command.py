@@ -15,7 +15,7 @@ import yaml
 from tests.commands import ZORAY
 from tests.integration.conftest import Inputs
 from zoray._core.ledger.log import Ledger
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.transport.base import Stage
 
 pytestmark = pytest.mark.slow

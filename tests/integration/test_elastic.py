@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 import ray
 
-import actors.cluster._ray_transport
-import actors.cluster.handshake
-from actors.cluster.machines import find_machines
-from actors.cluster.pool import ReplicaPool
-from actors.cluster.processes import ReplicaProcesses
+import actors._internal.cluster.handshake
+import actors._internal.cluster.ray_transport
+from actors._internal.cluster.machines import find_machines
+from actors._internal.cluster.pool import ReplicaPool
+from actors._internal.cluster.processes import ReplicaProcesses
 from actors.coordinator import Coordinator
 from benchmarks.liar import negate_slopes
 from tests.integration.conftest import LONG, Inputs, Launch, Ran, after, assert_same_result, kill, until, until_active
@@ -25,7 +25,7 @@ from zoray._core.ledger.log import Ledger
 from zoray._core.protocol import membership
 from zoray._core.protocol.membership import NodeView
 from zoray._core.protocol.messages import Kind
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.transport.base import Stage
 from zoray.errors import ConfigError, DataError, RunError
 
@@ -144,12 +144,12 @@ def test_wrong_slopes_are_found_and_their_steps_are_computed_again(estimator, in
 def test_a_replica_with_other_code_is_refused_and_the_run_goes_on(
     undisturbed: Ran, inputs: Inputs, launch: Launch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    check_newcomer = actors.cluster.handshake.check_newcomer
+    check_newcomer = actors._internal.cluster.handshake.check_newcomer
 
     def other_code(identity: Any, config: Any, who: str) -> None:
         check_newcomer(replace(identity, code="x") if who == "replica r1" else identity, config, who)
 
-    monkeypatch.setattr(actors.cluster.handshake, "check_newcomer", other_code)
+    monkeypatch.setattr(actors._internal.cluster.handshake, "check_newcomer", other_code)
 
     async def grow(coordinator: Any) -> None:
         coordinator.scale(2)
@@ -234,7 +234,7 @@ def test_a_machine_that_is_bad_at_the_start_does_not_end_the_run(
             raise DataError(f"there is no train.jsonl on {self.nodes[0]}")
         await load(self, *arguments)
 
-    monkeypatch.setattr(actors.cluster._ray_transport, "find_machines", lambda needs: views)
+    monkeypatch.setattr(actors._internal.cluster.ray_transport, "find_machines", lambda needs: views)
     monkeypatch.setattr(ReplicaPool, "take", lambda self, _, *others: take(self, node.node, *others))
     monkeypatch.setattr(ReplicaProcesses, "load", load_unless_bad)
     ran = launch(inputs.config(replicas=1, **LONG))

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from launch.results.answers import show_answers
-from launch.terminal.view import facts
+from launch._internal.results.answers import show_answers
+from launch._internal.terminal.view import facts
 from tests.conftest import make_model
 from tests.integration.conftest import after, assert_same_result, kill
 from tests.integration.test_adamw import grow_to
@@ -65,7 +65,7 @@ def test_vllm_plays_episodes_with_the_current_adapter(inputs, launch, tmp_path):
     def compare(actor):
         """Return how far vLLM's log-probabilities are from torch's, with the adapter and without, and the turns."""
         rows = actor.worker.recipe.source.samples(actor.replica, 0, actor.task.batch([0, 1])).rows
-        with actor.replica.prepared_sketcher.inference() as losses_of:
+        with actor.replica.prepared_runner.inference() as losses_of:
             both = losses_of(rows.batch).by_token, rows.reference
         gaps = [float((costs + rows.sampled).abs().max()) for costs in both]
         return *gaps, max(episode.sums.turns for episode in actor.task.objective.scoring.latest)

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from tests.integration.test_command import read_until, start, workplace, zoray  # noqa: F401
-from zoray._core.pace import pace_before
-from zoray._core.runs import RunFolder
+from zoray._core.pacing.pace import pace_before
+from zoray._core.run.folder import RunFolder
 
 # ruff: noqa: F811
 

@@ -12,18 +12,18 @@ from types import SimpleNamespace
 import pytest
 from prometheus_client import generate_latest
 
-from actors._guests.host import Host, TurnedAway
-from actors._guests.replicas import OwnReplicas, _Commits
-from actors.cluster._ray_transport import RayTransport
-from actors.reporting.status import Progress
-from launch._joining.site import Site
-from launch._joining.terms import Offer, accept, on_machines
+from actors._internal.cluster.ray_transport import RayTransport
+from actors._internal.guests.host import Host, TurnedAway
+from actors._internal.guests.replicas import OwnReplicas, _Commits
+from actors._internal.joining.site_file import Site
+from actors._internal.joining.terms import Offer, accept, on_machines
+from actors._internal.reporting.status import Progress
 from launch.control import Run
 from tests.integration.conftest import LONG, after, assert_same_result, until
 from tests.integration.test_adamw import KEYS
 from zoray._core.privacy.key import make_key
 from zoray._core.protocol.wire import encode_reply
-from zoray._core.runs import RunFolder, StorageError
+from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.store.mail import FolderMailboxes
 from zoray._core.transport import mail, records
 from zoray.errors import ZorayError
@@ -144,7 +144,7 @@ def test_no_number_in_a_guests_replies_ends_the_lead(inputs, launch, pool, monke
         report = records.ProcessReport({"peak": -1, "mine": 1}, completions, ("\x1b" * 20_000,) * 5)
         return replace(answer, reports=(records.write_reply(report),))
 
-    monkeypatch.setattr("actors._guests.replicas.encode_reply", odd_pass)
+    monkeypatch.setattr("actors._internal.guests.replicas.encode_reply", odd_pass)
     monkeypatch.setattr(OwnReplicas, "carry_out", with_odd_report)
     with ExitStack() as guests:
 

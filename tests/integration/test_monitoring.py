@@ -17,7 +17,7 @@ import pytest
 import yaml
 
 from benchmarks.dashboards import Api, Series, unanswered
-from launch.watching.monitor import SHIPPED
+from launch._internal.watching.monitor import SHIPPED
 from tests.commands import ZORAY
 from tests.integration import prometheus
 from tests.integration.alerts import CASES
@@ -100,7 +100,7 @@ def monitored(programs: Path, tmp_path: Path) -> Iterator[Api]:
 def test_every_panel_has_data_of_a_live_run_and_its_failure_raises_an_alert(
     kind: str, monitored: Api, inputs: Inputs, launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("actors.reporting.exporter._REPLICA_INTERVAL", 0.0)
+    monkeypatch.setattr("actors._internal.reporting.exporter._REPLICA_INTERVAL", 0.0)
     prompts = task(inputs, "variety")
     grows = kind == "backprop"
     keys = KEYS | {"batch_size": {0: 8, 2: 12}} if grows else {"task": {**prompts, "eval": prompts["prompts"]}}

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from launch.terminal.view import facts
+from launch._internal.terminal.view import facts
 from tests.integration.conftest import after, assert_same_result, until
 from tests.integration.test_rewards import FUNCTIONS, POLICY, task
 

@@ -6,10 +6,10 @@ import shutil
 
 import pytest
 
-from launch.results.export import export
-from launch.results.verify import verify
-from launch.summary import stored_status
-from launch.terminal.view import facts
+from launch._internal.results.export import export
+from launch._internal.results.verify import verify
+from launch._internal.stored.summary import stored_status
+from launch._internal.terminal.view import facts
 from tests.integration.conftest import after, assert_same_result, kill
 from tests.integration.test_adamw import KEYS, grow_to
 from zoray._core.data.load import load_task

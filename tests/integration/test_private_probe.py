@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from launch.results.verify import verify
+from launch._internal.results.verify import verify
 from tests.conftest import make_model
 from tests.integration.conftest import after, assert_same_result, kill
 from tests.unit.test_private_learning import write_rows

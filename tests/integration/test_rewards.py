@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from psutil import Process
 
-from actors.worker.yielding import serving_request
-from launch.terminal.view import facts
+from actors._internal.worker.yielding import serving_request
+from launch._internal.terminal.view import facts
 from tests.conftest import make_model
 from tests.integration.conftest import Inputs, Launch, after, assert_same_result, kill, until, until_active
 
@@ -151,7 +151,7 @@ def test_vllm_samples_for_a_policy_gradient_with_the_current_adapter(inputs, lau
     def compare(actor):
         """Return how far vLLM's log-probabilities are from torch's, with the adapter and without."""
         rows = actor.worker.recipe.source.samples(actor.replica, 0, actor.task.batch([0, 1])).rows
-        with actor.replica.prepared_sketcher.inference() as losses_of:
+        with actor.replica.prepared_runner.inference() as losses_of:
             both = losses_of(rows.batch).by_token, rows.reference
         return [float((costs + rows.sampled).abs().max()) for costs in both]
 

@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 
-from actors.cluster.processes import ReplicaProcesses
+from actors._internal.cluster.processes import ReplicaProcesses
+from actors._internal.supervision.in_process import run_here
 from actors.coordinator import Coordinator
-from actors.in_process import run_here
 from tests.conftest import SENTENCES, make_model, make_tokenizer
 from tests.integration.conftest import Inputs, Launch, after
 from zoray._core.ledger.log import Ledger
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.transport.base import Stage
 from zoray.errors import (
     ConfigError,

@@ -8,7 +8,7 @@ import pytest
 
 from tests.conftest import S3
 from tests.integration.conftest import Inputs, Launch
-from zoray._core import files as stores
+from zoray._core.system import files as stores
 
 
 @pytest.mark.slow

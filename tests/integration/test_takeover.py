@@ -8,13 +8,13 @@ import psutil
 import pytest
 import ray
 
-from actors.cluster._server import Superseded
-from actors.cluster.claims import ClaimedReplicaActor
-from actors.cluster.remote import remote_class
+from actors._internal.cluster.claims import ClaimedReplicaActor
+from actors._internal.cluster.remote import remote_class
+from actors._internal.cluster.server import Superseded
+from actors._internal.supervision import supervisor as supervising
+from actors._internal.supervision.supervisor import Supervisor
 from launch.control import Run
-from launch.runtime import supervisor as supervising
-from launch.runtime.supervisor import Supervisor
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray.errors import ResourceError
 
 pytestmark = pytest.mark.slow

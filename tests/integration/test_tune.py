@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from launch.training.tune import Search, Trial, compare, halve
+from launch._internal.training.tune import Search, Trial, compare, halve
 from tests.integration.conftest import Inputs, Launch
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray.errors import RunError
 
 

@@ -15,12 +15,12 @@ from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.commits import HASH_SIZE, Commit
 from zoray._core.methods.base import Method
 from zoray._core.methods.probes import ProbeResult
-from zoray._core.pace import Extent, Pacing
+from zoray._core.pacing.pace import Extent, Pacing
+from zoray._core.protocol.attendance import Sites, follow_sites
 from zoray._core.protocol.messages import GrowthRequested, Item, Kind, Payload
 from zoray._core.protocol.state import Settings
 from zoray._core.records import PassResult, Step
 from zoray._core.schema.rules import Grow
-from zoray._core.sites import Sites, follow_sites
 from zoray._core.step import Committer
 
 MACHINES = "abcdefgh"

@@ -8,13 +8,13 @@ from contextlib import suppress
 from types import SimpleNamespace, coroutine
 from typing import TYPE_CHECKING, Any
 
+from actors._internal.reporting.frontend import Frontend
 from actors.coordinator import Coordinator
-from actors.reporting._frontend import Frontend
 from tests.simulation.disk import FOLDER
 from zoray._core.ledger.commits import Commit
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.state import State
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 
 if TYPE_CHECKING:
     from tests.simulation.simulator import Process

@@ -11,17 +11,17 @@ from tests.simulation.disk import empty_ledger
 from zoray._core.codecs.scalars import ScalarCodec
 from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.commits import HASH_SIZE, Commit
+from zoray._core.lookup.registry import ESTIMATOR_VARIANTS
 from zoray._core.methods import METHODS
 from zoray._core.methods.base import Method
 from zoray._core.methods.probes import MeanLoss, ProbeResult, decide_commit, one_sided_probe, two_sided_probe
 from zoray._core.optimizers.base import MethodOptimizer
-from zoray._core.pace import Extent
+from zoray._core.pacing.pace import Extent
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS
 from zoray._core.protocol.messages import DigestValue, Item, Kind, Payload
 from zoray._core.protocol.state import Settings
 from zoray._core.recipe import Recipe
 from zoray._core.records import PassResult
-from zoray._core.registry import ESTIMATOR_VARIANTS
 from zoray._core.rollouts.source import Examples
 from zoray._core.step import Committer
 

@@ -23,7 +23,7 @@ from tests.simulation.model import START, Problem, Undisturbed, apply, digest, s
 from zoray._core.ledger.commits import Commit
 from zoray._core.ledger.log import Ledger
 from zoray._core.methods import METHODS
-from zoray._core.pace import Extent
+from zoray._core.pacing.pace import Extent
 from zoray._core.protocol import membership
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.growth import Workforce

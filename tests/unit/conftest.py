@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 
 
 @pytest.fixture(scope="session")

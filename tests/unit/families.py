@@ -11,7 +11,7 @@ import peft
 import torch
 import transformers
 
-from launch.results.export import export
+from launch._internal.results.export import export
 from tests.conftest import VOCABULARY, build_once, make_tokenizer
 from tests.unit.run_builder import BuiltRun
 

@@ -17,7 +17,7 @@ from torch.utils.backend_registration import _setup_privateuseone_for_python_bac
 from torch.utils.checkpoint import set_checkpoint_early_stop
 
 from zoray._core.config.load import load
-from zoray._core.loading import load_model
+from zoray._core.loading.load import load_model
 from zoray._core.rollouts.groups import with_samples
 from zoray._core.rollouts.turn_cache import TurnCache
 from zoray._core.step import LocalRun
@@ -138,7 +138,7 @@ def of_tokens(config):
     """Return the number of rows and the tally of each token that a pass samples, but for the first and the last."""
     run = LocalRun(config, device=NAME)
     recipe = run.worker.recipe
-    recipe.estimator.set_up(run.replica.prepared_sketcher)
+    recipe.estimator.set_up(run.replica.prepared_runner)
     rows = with_samples(*run.batches.of_pass(0, 0), config.task.samples, config.seed, 0)
     tallies = []
 

@@ -17,13 +17,13 @@ from zoray._core.config.load import load
 from zoray._core.config.yaml12 import dump_yaml
 from zoray._core.data.base import Task
 from zoray._core.evaluation import Evaluation
-from zoray._core.identity import identify, ledger_header
 from zoray._core.ledger.log import Ledger
 from zoray._core.methods.probes import StepUpdate
 from zoray._core.replica import Replica
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
+from zoray._core.run.identity import identify, ledger_header
+from zoray._core.run.snapshot import save
 from zoray._core.schema import RunConfig
-from zoray._core.snapshot import save
 from zoray._core.step import LocalRun
 
 _SPSA = {"directions": 4, "per_direction_batch_size": 2, "learning_rate": 1e-2, "method": "mezo"}

@@ -27,7 +27,7 @@ from zoray._core.config.load import load as load_config
 from zoray._core.forward.loss import RowLosses
 from zoray._core.gradients.hybrid import Hybrid, HybridCodec, HybridOptimizer, HybridPlan
 from zoray._core.gradients.spsa import Spsa
-from zoray._core.loading import load_model, make_replica
+from zoray._core.loading.load import load_model, make_replica
 from zoray._core.memory.process_group import join_process_group, peer_failed
 from zoray._core.memory.zero3 import Zero3, partitioned_loading
 from zoray._core.optimizers.muon import Muon
@@ -35,7 +35,7 @@ from zoray._core.recipe import Recipe, make_recipe, plain_recipe
 from zoray._core.records import Step
 from zoray._core.replica import Replica
 from zoray._core.rollouts.groups import with_samples
-from zoray._core.snapshot import load_newest, save
+from zoray._core.run.snapshot import load_newest, save
 from zoray._core.step import Committer, LocalRun, Worker
 from zoray._core.trainables.new_tokens import add_token_rows
 from zoray.errors import ModelError

@@ -14,29 +14,29 @@ import torch
 import transformers
 from safetensors.torch import load_file, save_file
 
-from launch.doctor._timing import time_worker
-from launch.results.export import export
-from launch.results.stored import base_replica, open_run
-from launch.results.verify import verify
-from launch.watching.log import log
+from launch._internal.doctor.timing import time_worker
+from launch._internal.results.export import export
+from launch._internal.results.stored import base_replica, open_run
+from launch._internal.results.verify import verify
+from launch._internal.watching.log import log
 from tests.conftest import make_model
 from tests.unit.run_builder import build_run, write_config
 from tests.unit.test_quantization import SIZES
 from zoray import Commit, Replica
 from zoray._core.backward import headroom
-from zoray._core.backward.sketcher import Sketcher
+from zoray._core.backward.runner import BackwardRunner
 from zoray._core.codecs import slopes as slope_codec
 from zoray._core.codecs.columns import Columns, Encoded
 from zoray._core.codecs.rounding import Arrays, Rounding
 from zoray._core.config.load import load
-from zoray._core.coordination import tolerance
-from zoray._core.loading import load_model, make_replica
+from zoray._core.loading.load import load_model, make_replica
+from zoray._core.loading.memory_plan import ledger_bytes
 from zoray._core.memory.streamed import Streamed
-from zoray._core.memory_plan import ledger_bytes
 from zoray._core.optimizers import adamw
 from zoray._core.optimizers.adamw import AdamW, checked_device, trial_digest
 from zoray._core.records import NOT_FINITE, Step
-from zoray._core.snapshot import load_newest
+from zoray._core.run.coordination import tolerance
+from zoray._core.run.snapshot import load_newest
 from zoray._core.step import LocalRun
 from zoray.errors import NumericsError
 
@@ -215,7 +215,7 @@ def test_blocks_run_twice_only_where_memory_is_short(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(headroom, "free_bytes", lambda device: 1000)
         assert forwards() == 2
-    recording = Sketcher.recording
+    recording = BackwardRunner.recording
     attempts = []
 
     def runs_out(self, step, device, ranks, checkpointing):
@@ -224,7 +224,7 @@ def test_blocks_run_twice_only_where_memory_is_short(tmp_path, monkeypatch):
             raise torch.OutOfMemoryError
         return recording(self, step, device, ranks, checkpointing)
 
-    monkeypatch.setattr(Sketcher, "recording", runs_out)
+    monkeypatch.setattr(BackwardRunner, "recording", runs_out)
     assert [forwards(), forwards()] == [2, 2] and attempts == [False, True, True]
 
 

@@ -6,16 +6,16 @@ import pytest
 import torch
 import transformers
 
-from launch.preparing.plan import plan
-from launch.results.export import export
-from launch.results.verify import verify
-from launch.watching.log import log
+from launch._internal.preparing.plan import plan
+from launch._internal.results.export import export
+from launch._internal.results.verify import verify
+from launch._internal.watching.log import log
 from tests.conftest import make_model
 from tests.unit.run_builder import build_run, write_config
 from tests.unit.test_quantization import SIZES
 from zoray import Ledger
 from zoray._core.config.load import dump, load
-from zoray._core.loading import load_model
+from zoray._core.loading.load import load_model
 from zoray._core.recipe import make_recipe
 from zoray._core.records import Work
 from zoray._core.schema.fixed import changed, fixed_keys

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from docs.configuration import markdown
-from launch.preparing.plan import plan
-from launch.training._resuming import check_length, lengthened
-from launch.training.tune import _load
+from launch._internal.preparing.plan import plan
+from launch._internal.training.resuming import check_length, lengthened
+from launch._internal.training.tune import _load
 from zoray._core.config.load import RunFile, dump, load, with_memory
 from zoray._core.ledger.commits import Pace
 from zoray._core.plan import ExamplePlan

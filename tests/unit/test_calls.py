@@ -22,18 +22,18 @@ import pytest
 
 import zoray
 import zoray.rewards
-from launch._joining.code import find_code
-from launch._program.arguments import as_arguments
-from launch._program.child import Mailbox
-from launch._program.rows import write_rows
-from launch._stored_code import replaying
-from launch.results.export import export
-from launch.results.verify import verify
-from launch.summary import stored_status
+from actors._internal.joining.code import find_code
+from launch._internal.program.arguments import as_arguments
+from launch._internal.program.child import Mailbox
+from launch._internal.program.rows import write_rows
+from launch._internal.results.export import export
+from launch._internal.results.verify import verify
+from launch._internal.stored.code import replaying
+from launch._internal.stored.summary import stored_status
 from zoray._core.config.load import RunFile
 from zoray._core.data.readers.columnar import class_names, read_parquet
 from zoray._core.recipe import make_recipe
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.user_code import pickles
 from zoray._core.user_code.functions import import_function
 from zoray._core.user_code.rewards import RewardProcess

@@ -12,9 +12,9 @@ import pytest
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig, PreTrainedTokenizerFast
 
-from launch.results.export import export
-from launch.serving.request import RequestError, parse
-from launch.serving.served import Served
+from launch._internal.results.export import export
+from launch._internal.serving.request import RequestError, parse
+from launch._internal.serving.served import Served
 from tests.unit.chat_templates import CALLS, CONTENT, SWITCH, SYSTEM, TEMPLATES, TOKENS, template, when
 from tests.unit.run_builder import build_run
 from zoray._core.config.load import dump, load

@@ -7,8 +7,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from launch._program import calls, child
-from launch._program.child import Child, Mailbox
+from launch._internal.program import calls, child
+from launch._internal.program.child import Child, Mailbox
 from zoray.errors import ResourceError, RunError
 
 
@@ -68,7 +68,9 @@ def test_an_error_of_loading_an_export_does_not_blame_the_disk(monkeypatch, cach
 
 @pytest.mark.parametrize(("number", "expected"), [(errno.ENOSPC, ResourceError), (errno.ENOENT, FileNotFoundError)])
 def test_only_a_failure_to_write_the_inputs_blames_the_disk(monkeypatch, cache, number, expected):
-    monkeypatch.setattr("launch._program.arguments.write_rows", Mock(side_effect=OSError(number, "fails", "rows.csv")))
+    monkeypatch.setattr(
+        "launch._internal.program.arguments.write_rows", Mock(side_effect=OSError(number, "fails", "rows.csv"))
+    )
     with pytest.raises(expected):
         calls.train(None, {"task": {"train": [{"text": "a"}]}}, until_end=True)
     assert not list(cache.iterdir())

@@ -21,7 +21,7 @@ from tests.unit.reward_functions import variety
 from tests.unit.run_builder import BuiltRun, build_run, write_config
 from zoray import __version__
 from zoray._core.ledger.log import Ledger
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray.errors import RunError, ZorayError
 
 ROOT = Path(__file__).parents[2]
@@ -113,7 +113,7 @@ def test_an_error_is_a_short_message_and_its_exit_status(
     def fail(*arguments: Any) -> None:
         raise kind("It broke [bold].", where="here", advice="fix it")
 
-    monkeypatch.setattr("launch.watching.plot.plot", fail)
+    monkeypatch.setattr("launch._internal.watching.plot.plot", fail)
     assert zoray("plot", "a") == (kind.exit_code, "", "error: It broke [bold].\n  where: here\n  to do: Fix it.\n")
     with pytest.raises(kind):
         zoray("--debug", "plot", "a")
@@ -150,7 +150,7 @@ def test_repair_keeps_the_steps_before_the_damage(
     zoray: Zoray, copied: RunFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     damage(copied, 3)
-    monkeypatch.setattr("launch.training.train._run", lambda *_, **__: None)
+    monkeypatch.setattr("launch._internal.training.train._run", lambda *_, **__: None)
     assert zoray("resume", str(copied.path), "--repair").status == 0
     with Ledger.open(copied.ledger) as ledger:
         assert ledger.next_step == 3
@@ -170,7 +170,7 @@ def test_a_damaged_ledger_is_noticed_by_every_command(
     zoray: Zoray, copied: RunFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "launch.training.train.connect", lambda: pytest.fail("Ray was started for a ledger that is damaged")
+        "launch._internal.training.train.connect", lambda: pytest.fail("Ray was started for a ledger that is damaged")
     )
     offset = damage(copied, 3)
     before = (copied.ledger / "commits.bin").read_bytes()
@@ -193,7 +193,7 @@ def test_an_incomplete_last_record_is_a_warning(zoray: Zoray, copied: RunFolder)
 
 def test_a_finished_run_is_not_started_again(zoray: Zoray, copied: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "launch.training.train.connect", lambda: pytest.fail("Ray was started for a run that is finished")
+        "launch._internal.training.train.connect", lambda: pytest.fail("Ray was started for a run that is finished")
     )
     copied.write_state({"state": "done", "step": 6, "text": "all 6 steps are committed"})
     said = zoray("resume", str(copied.path))
@@ -307,7 +307,7 @@ def test_plot_draws_something_in_each_panel(zoray: Zoray, copied: RunFolder) -> 
 
 
 def test_an_unexpected_exception_keeps_its_traceback(zoray: Zoray, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("launch.watching.plot.plot", lambda *arguments: {}["unexpected"])
+    monkeypatch.setattr("launch._internal.watching.plot.plot", lambda *arguments: {}["unexpected"])
     with pytest.raises(KeyError, match="unexpected"):
         zoray("plot", "a")
 

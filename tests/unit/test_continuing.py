@@ -6,14 +6,14 @@ from unittest.mock import Mock
 import pytest
 from typer.testing import CliRunner
 
-from actors.storage._scaling import record_scaling
-from launch._policy.private import PrivatePolicy
+from actors._internal.storage.scaling import record_scaling
+from launch._internal.jobs.remote import print_output
+from launch._internal.policy.private import PrivatePolicy
+from launch._internal.training import train
+from launch._internal.watching.start_error import read_start_error, write_start_error
 from launch.cli import app
-from launch.jobs.remote import print_output
-from launch.training import train
-from launch.watching._start_error import read_start_error, write_start_error
 from zoray._core.config.load import load
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray.errors import DataError, ResourceError, RunError
 
 DELETE = "kubectl -n team delete rayjob/a configmap/a"
@@ -67,7 +67,7 @@ def start(monkeypatch):
     monkeypatch.setattr(train, "with_inputs_in_bucket", lambda config, _: config)
     monkeypatch.setattr(train, "_describe_run", lambda *_: "")
     monkeypatch.setattr("ray.cluster_resources", dict)
-    monkeypatch.setattr("launch.runtime.supervisor.Supervisor", supervisor)
+    monkeypatch.setattr("actors._internal.supervision.supervisor.Supervisor", supervisor)
 
     def command(*words):
         with pytest.raises(Started):
@@ -146,7 +146,7 @@ def test_the_status_of_a_run_says_why_it_was_not_continued(stopped, run_file, st
 
 @pytest.mark.slow
 def test_a_run_that_another_job_has_or_that_fails_later_has_no_failed_start(stopped, run_file, monkeypatch):
-    monkeypatch.setattr("launch.training.repeat.LOCK_TIMEOUT", 0.0)
+    monkeypatch.setattr("launch._internal.training.repeat.LOCK_TIMEOUT", 0.0)
     with stopped.store.lock(), pytest.raises(RunError):
         zoray("train", "--or-resume", run_file)
     assert read_start_error(stopped) == ""
@@ -155,7 +155,7 @@ def test_a_run_that_another_job_has_or_that_fails_later_has_no_failed_start(stop
         folder.write_state({"state": "failed", "text": "no machine"})
         raise ResourceError("no machine")
 
-    monkeypatch.setattr("launch.training.repeat.continue_run", fail)
+    monkeypatch.setattr("launch._internal.training.repeat.continue_run", fail)
     with pytest.raises(ResourceError):
         zoray("train", "--or-resume", run_file)
     assert read_start_error(stopped) == ""
@@ -179,7 +179,7 @@ def test_the_run_of_a_kubernetes_job_is_continued_by_kubernetes(stopped, run_fil
         with pytest.raises(RunError) as raised:
             zoray(*words)
         advice.append(raised.value.advice)
-    monkeypatch.setattr("launch.watching.client.RunClient.stop", lambda run: None)
+    monkeypatch.setattr("launch._internal.watching.client.RunClient.stop", lambda run: None)
     advice.append(zoray("stop", stopped.address).stdout)
     assert all(DELETE in text and "zoray resume" not in text for text in advice), advice
 
@@ -189,7 +189,7 @@ def test_the_run_of_a_kubernetes_job_is_continued_by_kubernetes(stopped, run_fil
 
 def test_a_run_that_is_started_by_hand_on_the_cluster_of_a_job_is_warned(on_kubernetes, monkeypatch):
     for function in ("train.train", "train.resume", "repeat.train_or_resume"):
-        monkeypatch.setattr(f"launch.training.{function}", lambda *_: None)
+        monkeypatch.setattr(f"launch._internal.training.{function}", lambda *_: None)
     assert DELETE in zoray("resume", "a").stderr and DELETE in zoray("train", "run.yaml").stderr
     assert zoray("train", "--or-resume", "run.yaml").stderr == ""
     monkeypatch.delenv("ZORAY_JOB")

@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from actors.reporting._frontend import serve
-from actors.reporting.exporter import Exporter
-from actors.reporting.status import Progress, RunStatus
-from zoray._core.runs import RunFolder
+from actors._internal.reporting.exporter import Exporter
+from actors._internal.reporting.frontend import serve
+from actors._internal.reporting.status import Progress, RunStatus
+from zoray._core.run.folder import RunFolder
 
 
 class Coordinator:

@@ -7,7 +7,7 @@ import time
 from actors.coordinator import Coordinator
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol import messages as m
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.step import Committer
 from zoray.errors import ResourceError

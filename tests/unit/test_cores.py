@@ -2,9 +2,9 @@
 
 import pytest
 
-from launch.training import repeat, train
+from launch._internal.training import repeat, train
 from tests.unit.run_builder import build_run, write_config
-from zoray._core import cpus
+from zoray._core.system import cpus
 
 
 @pytest.fixture

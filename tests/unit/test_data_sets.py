@@ -11,8 +11,8 @@ from contextlib import nullcontext
 import openpyxl
 import pytest
 
-from launch.local_files import local_files
-from launch.preparing.preview import preview
+from launch._internal.inputs.local_files import local_files
+from launch._internal.preparing.preview import preview
 from tests.unit.test_chats import EOS, MODEL
 from tests.unit.test_recognize import TEMPLATE
 from zoray._core.config import data_size as _data_size

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from zoray._core import devices
-from zoray._core.backward.sketcher import Determinism
+from zoray._core.backward.runner import Determinism
 from zoray._core.engines.vllm_server import starting_alone
+from zoray._core.system import devices
 from zoray.errors import ResourceError
 
 T4, A100, V100 = (7, 5), (8, 0), (7, 0)

@@ -6,15 +6,15 @@ from unittest.mock import create_autospec
 
 import pytest
 
-from launch.doctor import hardware
-from launch.doctor.command import doctor
-from launch.doctor.machines import Inspector, Machine, _require_equal, _trial_place
-from launch.doctor.replicas import TrialProcess, place_replicas
-from launch.doctor.report import Report
-from launch.doctor.sample import sample_config, with_local_sample
-from launch.jobs.job_client import JobServer
+from launch._internal.doctor import hardware
+from launch._internal.doctor.command import doctor
+from launch._internal.doctor.machines import Inspector, Machine, _require_equal, _trial_place
+from launch._internal.doctor.replicas import TrialProcess, place_replicas
+from launch._internal.doctor.report import Report
+from launch._internal.doctor.sample import sample_config, with_local_sample
+from launch._internal.jobs.job_client import JobServer
 from zoray._core.config.load import load
-from zoray._core.loading import load_model
+from zoray._core.loading.load import load_model
 from zoray.errors import ConfigError, NumericsError, ResourceError, ZorayError
 
 
@@ -123,7 +123,7 @@ def test_with_an_address_the_configuration_travels_to_the_head_and_the_status_co
     server = create_autospec(JobServer, instance=True)
     server.follow.return_value = ["failed   device"]
     server.job.return_value = {"driver_exit_code": 7}
-    monkeypatch.setattr("launch.jobs.job_client.JobServer", lambda address: server)
+    monkeypatch.setattr("launch._internal.jobs.job_client.JobServer", lambda address: server)
     with pytest.raises(SystemExit, match="7"):
         doctor(str(path), ["gpus_per_replica=1"], "http://head:8265")
     assert "failed   device" in capsys.readouterr().out

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from launch.preparing.preview import preview
+from launch._internal.preparing.preview import preview
 from zoray._core.config.load import load
 from zoray._core.data.encoders.useless_rows import counting_empty
 from zoray._core.data.load import load_task

@@ -11,10 +11,10 @@ import pytest
 import torch
 from torch import nn
 
-from launch.results.export import export
+from launch._internal.results.export import export
 from tests.unit.run_builder import BuiltRun, build_run, weights
-from zoray._core.export import Export
-from zoray._core.loading import load_model
+from zoray._core.loading.load import load_model
+from zoray._core.run.export import Export
 from zoray.errors import NumericsError, RunError
 
 LORA = {"lora": {"r": 2, "target_modules": ["q_proj", "v_proj"]}}

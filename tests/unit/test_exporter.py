@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from actors.reporting.exporter import Exporter
-from actors.reporting.status import Split
+from actors._internal.reporting.exporter import Exporter
+from actors._internal.reporting.status import Split
 from tests.simulation.model import spsa
 from tests.unit.test_journal import record
 from zoray._core.evaluation import REWARD, Evaluation
@@ -25,7 +25,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "monitoring.md"
 
 @pytest.fixture
 def exporter(monkeypatch: pytest.MonkeyPatch) -> Exporter:
-    monkeypatch.setattr("actors.reporting.exporter._REPLICA_INTERVAL", 0.0)
+    monkeypatch.setattr("actors._internal.reporting.exporter._REPLICA_INTERVAL", 0.0)
     return Exporter("r", "m", 7)
 
 

@@ -17,7 +17,7 @@ import json, sys
 from pathlib import Path
 from tests.unit.run_builder import build_run, weights
 from launch.cli import app
-from zoray._core.loading import load_model
+from zoray._core.loading.load import load_model
 from zoray._core.step import LocalRun
 
 keys = {"method": "clipped", "learning_rate": None, "trainable": "attention", "estimator": "one_batch"}
@@ -39,7 +39,7 @@ def follow_the_page(copy: Path) -> None:
         if title.endswith(".py"):
             (copy / title).write_text(code)
             continue
-        registry = copy / "zoray" / "_core" / ("methods/__init__.py" if title == "METHODS" else "registry.py")
+        registry = copy / "zoray" / "_core" / ("methods/__init__.py" if title == "METHODS" else "lookup/registry.py")
         imports = re.findall(r"`(from zoray\._core\.methods\S+ import \w+)`", page) if title == "METHODS" else []
         (opening,) = re.findall(rf"^{title}\b.*\n", registry.read_text(), re.MULTILINE)
         registry.write_text(registry.read_text().replace(opening, "\n".join([*imports, opening + code])))

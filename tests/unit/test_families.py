@@ -52,12 +52,12 @@ def check_passes(run: BuiltRun, family: str) -> None:
         ids = TOKEN_IDS[:, : lengths[0]]
         mask = torch.arange(lengths[0]) < torch.tensor(lengths)[:, None]
         batch = {"input_ids": ids, "attention_mask": mask.long(), "labels": ids.where(mask, -100)}
-        sketcher = run.replica.sketcher(batch)
+        runner = run.replica.backward_runner(batch)
         rows = [row[None, :length] for row, length in zip(ids, lengths, strict=True)]
         alone = [run.model(input_ids=row, labels=row).loss.item() * (row.numel() - 1) for row in rows]
-        assert sketcher.evaluate(batch).sums.tolist() == pytest.approx(alone, rel=2e-6)
+        assert runner.evaluate(batch).sums.tolist() == pytest.approx(alone, rel=2e-6)
     if family in RECURRENT | PACKED:
-        assert sketcher.packed == (family in PACKED)
+        assert runner.packed == (family in PACKED)
 
 
 @pytest.mark.parametrize("family", FAMILIES)
@@ -110,7 +110,7 @@ def test_a_policy_gradient_samples_and_trains_with_the_plain_models_probabilitie
     episodes = run.task.objective.player.with_replica(run.replica, rows, 1.0)
     collated = trained_rows(episodes, 1.0, torch.device("cpu"))
     batch = collated.batch
-    with run.replica.sketcher(batch).inference() as losses_of:
+    with run.replica.backward_runner(batch).inference() as losses_of:
         trained = losses_of(batch).by_token
     plain = run.replica.loss_function(batch)(batch).by_token
     assert torch.allclose(trained, plain, atol=1e-4) and torch.allclose(-collated.sampled.double(), plain, atol=1e-4)

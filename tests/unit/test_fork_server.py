@@ -14,8 +14,8 @@ from typing import Any
 import psutil
 import pytest
 
-from actors.worker import _stand_in
-from actors.worker._fork_server import is_running, is_supported, start_server
+from actors._internal.worker import stand_in as _stand_in
+from actors._internal.worker.fork_server import is_running, is_supported, start_server
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not is_supported(), reason="the fork server needs Linux")]
 

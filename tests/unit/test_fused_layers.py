@@ -74,7 +74,7 @@ def test_a_pass_keeps_no_logits_and_fewer_activations_for_the_same_gradient(tmp_
     run = LocalRun(load(write_config(tmp_path, "llama", optimizer="adamw", learning_rate=0.01)))
     next(run.steps())
     (batch,) = run.batches.of_pass(1, 0)
-    sketcher = run.replica.prepared_sketcher
+    runner = run.replica.prepared_runner
     weights = {parameter.untyped_storage().data_ptr() for parameter in run.model.parameters()}
 
     def backward(fused):
@@ -84,9 +84,9 @@ def test_a_pass_keeps_no_logits_and_fewer_activations_for_the_same_gradient(tmp_
             kept[tensor.untyped_storage().data_ptr()] = tensor
             return tensor
 
-        sketcher.fused = fused
+        runner.fused = fused
         with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
-            _, taps = sketcher.backward(1, batch, run.worker.recipe.estimator.ranks, checkpointing=False)
+            _, taps = runner.backward(1, batch, run.worker.recipe.estimator.ranks, checkpointing=False)
         return taps.sketches, sum(tensor.nbytes for address, tensor in kept.items() if address not in weights)
 
     ours, our_bytes = backward(True)

@@ -11,22 +11,23 @@ from types import SimpleNamespace
 import pytest
 from pydantic import BaseModel
 
-from actors._guests.host import TurnedAway
+from actors._internal.guests.host import TurnedAway
+from actors._internal.joining import terms
+from actors._internal.joining.gate import ROLES, Role, is_plain
+from actors._internal.joining.site_file import Site
+from actors._internal.joining.terms import Offer, accept, for_takeover
 from actors.replica import ReplicaActor
-from launch._joining import guest, terms
-from launch._joining.gate import ROLES, Role, is_plain
-from launch._joining.site import Site
-from launch._joining.terms import Offer, accept, for_takeover
-from launch.watching.plot import plot
+from launch._internal.training import join
+from launch._internal.watching.plot import plot
 from tests.unit.test_joining import BASE, LOSS, TASK, stored
-from zoray._core import file_clients, files
 from zoray._core.config.load import _PATHS, dump
-from zoray._core.files import cache_root
+from zoray._core.lookup.registry import TASKS
 from zoray._core.models.confined import with_confined_models
-from zoray._core.registry import TASKS
-from zoray._core.runs import RunFolder, StorageError
+from zoray._core.run.folder import RunFolder, StorageError
 from zoray._core.schema import RunConfig
 from zoray._core.store.folder import FolderStore
+from zoray._core.system import file_clients, files
+from zoray._core.system.files import cache_root
 from zoray._core.user_code.pickles import PYTHON, write_stub
 from zoray.errors import ModelError, RunError, ZorayError
 
@@ -97,7 +98,7 @@ def marking(tmp_path, monkeypatch):
 def test_every_key_that_holds_a_text_has_a_role():
     sections = [TASKS[kind] for kind, entry in TASKS.data.items() if isinstance(entry, str)]
     keys = {*text_keys(RunConfig), *(key for section in sections for key in text_keys(section, ("task",)))}
-    assert not keys - ROLES.keys(), "give these keys a role in launch/_joining/gate.py"
+    assert not keys - ROLES.keys(), "give these keys a role in actors/_internal/joining/gate.py"
     assert {key for key, role in ROLES.items() if role is Role.TEXT} <= keys
     assert all(ROLES[key] is not Role.TEXT for key in _PATHS)
 
@@ -228,7 +229,7 @@ def test_the_version_of_a_living_lead_is_compared_first(tmp_path):
 
 def as_guest(run, offer):
     accepted = accept(run, offer)
-    return guest.Guest(run, accepted, offer, lambda: for_takeover(run, accepted, offer), screen=None)
+    return join.Guest(run, accepted, offer, lambda: for_takeover(run, accepted, offer), screen=None)
 
 
 def with_pickled_loss(marking):
@@ -243,7 +244,7 @@ def test_the_end_of_a_run_is_shown_without_loading_its_configuration(has_pickle,
     edit = with_pickled_loss(marking) if has_pickle else {"task/functions_dir": str(marking.folder)}
     run = stored(tmp_path, edit | {"task/kind": "mark:Mine"}, **SITES)
     run.write_state({"state": "stopped", "text": "stopped by a request"})
-    guest._show_end(stay.folder)
+    join._show_end(stay.folder)
     assert not marking.flag.exists() and "5 steps are left" in capsys.readouterr().out
 
 
@@ -285,9 +286,9 @@ def test_a_guest_that_is_turned_away_by_a_new_run_joins_that(tmp_path, monkeypat
         stored(tmp_path, learning_rate=0.5)
         raise TurnedAway("another configuration")
 
-    monkeypatch.setattr(guest, "_stay", stay)
+    monkeypatch.setattr(join, "_stay", stay)
     with pytest.raises(TurnedAway):
-        guest.join.__wrapped__(run.address, "runs", Offer())
+        join.join.__wrapped__(run.address, "runs", Offer())
     assert rates == [0.1, 0.5]
 
 
@@ -302,10 +303,10 @@ def test_a_waiting_guest_outlasts_an_outage_and_warns_once(tmp_path, monkeypatch
         return reply
 
     monkeypatch.setattr(FolderStore, "has", has)
-    monkeypatch.setattr(guest, "time", SimpleNamespace(sleep=lambda seconds: None))
+    monkeypatch.setattr(join, "time", SimpleNamespace(sleep=lambda seconds: None))
     with pytest.raises(StorageError, match="Denied"):
-        guest._wait_for_run(run.address)
-    assert guest._wait_for_run(run.address)[0].address == run.address
+        join._wait_for_run(run.address)
+    assert join._wait_for_run(run.address)[0].address == run.address
     assert capsys.readouterr().out.count("warning") == 1
 
 
@@ -320,14 +321,14 @@ def test_a_guest_says_that_it_waits_for_the_lock_of_a_silent_lead(tmp_path, caps
 
 @pytest.mark.slow
 def test_a_missing_bucket_is_told_from_an_empty_one(s3):
-    assert guest._lacks_bucket(RunFolder(f"s3://{s3.bucket}-missing/runs/first"))
-    assert not guest._lacks_bucket(RunFolder(f"s3://{s3.bucket}/runs/first"))
+    assert join._lacks_bucket(RunFolder(f"s3://{s3.bucket}-missing/runs/first"))
+    assert not join._lacks_bucket(RunFolder(f"s3://{s3.bucket}/runs/first"))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("keeps_ledger", [False, True])
 def test_a_guest_that_leads_a_deleted_run_stops_it_and_frees_its_name(keeps_ledger, s3, monkeypatch):
-    from launch.runtime import supervisor
+    from actors._internal.supervision import supervisor
 
     config = RunConfig.model_validate({**BASE, "task": TASK | {"train": "owner/data"}})
     run = RunFolder(f"s3://{s3.bucket}/runs/first")
@@ -360,7 +361,7 @@ def test_a_guest_that_leads_a_deleted_run_stops_it_and_frees_its_name(keeps_ledg
             return SimpleNamespace(reason="stopped")
 
     monkeypatch.setattr(supervisor, "Supervisor", Supervisor)
-    monkeypatch.setattr(guest, "_DELETION_INTERVAL", 0.05)
+    monkeypatch.setattr(join, "_DELETION_INTERVAL", 0.05)
     farewells = []
     stay = as_guest(run, Offer(name="desk"))
     stay._host = SimpleNamespace(leave=farewells.append)
@@ -425,7 +426,7 @@ def test_a_site_loads_the_copy_that_it_has_checked(s3):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("loader", ["zoray._core.models.source.load_tokenizer", "zoray._core.loading.load_placed"])
+@pytest.mark.parametrize("loader", ["zoray._core.models.source.load_tokenizer", "zoray._core.loading.load.load_placed"])
 def test_the_errors_of_loading_a_model_stay_at_the_site(loader, monkeypatch):
     def fail(*arguments, **keywords):
         raise ModelError("It has read alice's row.")

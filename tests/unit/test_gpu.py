@@ -109,5 +109,5 @@ def test_a_backward_pass_over_several_blocks_of_keys_repeats_its_bits(dtype: tor
     tokens = torch.randint(301, (4, 512), device="cuda")
     batch = {"input_ids": tokens, "attention_mask": torch.ones_like(tokens), "labels": tokens}
     ranks = [(min(8, spec.rows), min(8, spec.cols)) for spec in replica.layout.specs]
-    first, *others = (replica.sketcher(batch).backward(0, batch, ranks)[1].sketches for _ in range(8))
+    first, *others = (replica.backward_runner(batch).backward(0, batch, ranks)[1].sketches for _ in range(8))
     assert first.any() and all(torch.equal(first, other) for other in others)

@@ -13,9 +13,9 @@ import pyarrow.parquet
 import pytest
 import yaml
 
-from actors.reporting.status import Progress, RunStatus
-from launch.serving.served import Served
-from launch.watching.client import RunClient
+from actors._internal.reporting.status import Progress, RunStatus
+from launch._internal.serving.served import Served
+from launch._internal.watching.client import RunClient
 from tests.conftest import S3
 from tests.unit.private_runs import notes, run_file, write_rows
 from tests.unit.run_builder import BuiltRun, build_run
@@ -24,10 +24,10 @@ from tests.unit.test_job_server import Head, head  # noqa: F401
 from zoray._core.config.load import RunFile, load
 from zoray._core.ledger.commits import Commit
 from zoray._core.ledger.log import Ledger
-from zoray._core.pace import Pacing
-from zoray._core.pace_history import PaceCheck
+from zoray._core.pacing.history import PaceCheck
+from zoray._core.pacing.pace import Pacing
 from zoray._core.privacy.key import make_key
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.step import LocalRun
 
 # ruff: noqa: F811

@@ -17,8 +17,8 @@ from zoray._core.config.yaml12 import dump_yaml
 from zoray._core.data.base import Task
 from zoray._core.data.examples import ids_after
 from zoray._core.ledger.commits import Commit, Pace
-from zoray._core.memory_plan import ledger_bytes
-from zoray._core.pace import Extent
+from zoray._core.loading.memory_plan import ledger_bytes
+from zoray._core.pacing.pace import Extent
 from zoray._core.schema import RunConfig
 from zoray._core.step import LocalRun, Worker
 from zoray.errors import ConfigError

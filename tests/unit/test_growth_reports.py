@@ -9,21 +9,21 @@ from dataclasses import replace
 import pytest
 from prometheus_client import generate_latest
 
-from actors.reporting._noise import Sample, estimate
-from actors.reporting.describe import first_estimate
-from actors.reporting.exporter import Exporter
-from actors.reporting.growth import describe_noise, with_batch_of
-from actors.reporting.journal import Journal
-from actors.reporting.status import Progress
-from actors.reporting.trackers import Trackers
-from launch.terminal.view import facts, line
+from actors._internal.reporting.describe import first_estimate
+from actors._internal.reporting.exporter import Exporter
+from actors._internal.reporting.growth import describe_noise, with_batch_of
+from actors._internal.reporting.journal import Journal
+from actors._internal.reporting.noise import Sample, estimate
+from actors._internal.reporting.status import Progress
+from actors._internal.reporting.trackers import Trackers
+from launch._internal.terminal.view import facts, line
 from tests.simulation.model import spsa
 from tests.unit.test_journal import CONFIG, record
-from zoray._core.pace import Pacing, progress_at
+from zoray._core.pacing.pace import Pacing, progress_at
 from zoray._core.plan import DirectionPlan, ExamplePlan
 from zoray._core.protocol.messages import Kind
 from zoray._core.protocol.state import Member, Settings, initial_state
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 
 FIRST = ExamplePlan(batch_size=4, pass_size=2)
 SHARE = 1 / 25

@@ -7,9 +7,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from actors.reporting.status import Progress
-from launch._joining.succession import has_ended
-from launch.training.guest_lead import join_lead, join_successor, lead_until_end, other_job
+from actors._internal.joining.succession import has_ended
+from actors._internal.reporting.status import Progress
+from launch._internal.training.guest_lead import join_lead, join_successor, lead_until_end, other_job
 from zoray._core.protocol.messages import Finish
 from zoray.errors import LedgerError
 
@@ -17,7 +17,7 @@ from zoray.errors import LedgerError
 @pytest.fixture
 def join(monkeypatch):
     join = Mock()
-    monkeypatch.setattr("launch._joining.guest.join_own_run", join)
+    monkeypatch.setattr("launch._internal.training.join.join_own_run", join)
     return join
 
 

@@ -10,7 +10,7 @@ import torch
 import transformers
 from safetensors.torch import load_file
 
-from launch.results.export import export
+from launch._internal.results.export import export
 from tests.conftest import make_model
 from tests.unit.run_builder import build_run
 from tests.unit.test_models import config

@@ -10,8 +10,8 @@ import traceback
 import pytest
 import yaml
 
+from actors._internal.worker.redaction import redaction_for
 from actors.replica import ReplicaActor
-from actors.worker._redaction import redaction_for
 from tests.conftest import SENTENCES, make_model
 from zoray._core.config.load import dump, load
 from zoray._core.data.class_labels.classes import read_classes

@@ -40,7 +40,7 @@ def test_a_library_has_one_module(library: str, module: str) -> None:
 
 def test_one_module_uses_the_private_parts_of_ray() -> None:
     users = [path.name for name in PACKAGES for path in modules(name) if "ray._private" in path.read_text("utf-8")]
-    assert users == ["_ray_private.py"]
+    assert users == ["ray_private.py"]
 
 
 @pytest.mark.slow

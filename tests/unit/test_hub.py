@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from launch.results.export import export
-from launch.results.verify import verify
+from launch._internal.results.export import export
+from launch._internal.results.verify import verify
 from tests.conftest import make_model
 from tests.unit.run_builder import build_run
 from tests.unit.test_models import config
 from zoray._core.engines.vllm_server import VllmServer
-from zoray._core.loading import load_model
+from zoray._core.loading.load import load_model
 from zoray._core.models.source import Snapshot, find_snapshot, pin_revision
 from zoray._core.replica import base_digest
 from zoray.errors import LedgerError, ModelError

@@ -13,7 +13,8 @@ from torch import nn
 
 from zoray import __version__
 from zoray._core.forward.self_check import SelfCheck
-from zoray._core.identity import (
+from zoray._core.replica import Replica
+from zoray._core.run.identity import (
     Identity,
     check_base,
     check_header,
@@ -22,7 +23,6 @@ from zoray._core.identity import (
     identify,
     ledger_header,
 )
-from zoray._core.replica import Replica
 from zoray._core.schema import RunConfig
 from zoray._core.user_code.functions import SOURCE
 from zoray.errors import LedgerError, RunError

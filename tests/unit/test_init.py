@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from launch.preparing.init import EXAMPLES, init
-from launch.runtime._preflight import check_inputs
+from launch._internal.preparing.init import EXAMPLES, init
+from launch._internal.runtime.preflight import check_inputs
 from zoray._core.config.load import load
 from zoray._core.data.load import load_task
 from zoray._core.models.source import load_tokenizer

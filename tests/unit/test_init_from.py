@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from launch._internal.preparing.init import init
 from launch.cli import app
-from launch.preparing.init import init
 from tests.unit.advice import write_inputs
 from zoray._core.config.conversion import convert
 from zoray._core.config.load import RunFile

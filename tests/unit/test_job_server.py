@@ -14,11 +14,11 @@ from typing import Any
 
 import pytest
 
-from launch.jobs.job_client import FOLDER_KEY
-from launch.jobs.remote import listing, logs, run_on_head
-from launch.watching import status
+from launch._internal.jobs.job_client import FOLDER_KEY
+from launch._internal.jobs.remote import listing, logs, run_on_head
+from launch._internal.watching import status
 from tests.unit.test_runs import config
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray.errors import ResourceError
 
 

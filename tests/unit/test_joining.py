@@ -9,12 +9,12 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
-from launch._joining.site import read_site
-from launch._joining.terms import Offer, accept, guest_name, on_machines
+from actors._internal.joining.site_file import read_site
+from actors._internal.joining.terms import Offer, accept, guest_name, on_machines
 from launch.cli import app
 from zoray._core.config.load import dump
 from zoray._core.privacy.key import make_key
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, RunError, ZorayError
 

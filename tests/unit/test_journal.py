@@ -10,18 +10,18 @@ from typing import Any
 
 import pytest
 
-from actors.reporting.describe import first_estimate
-from actors.reporting.exporter import Exporter
-from actors.reporting.journal import Journal
-from actors.reporting.status import Progress
-from actors.reporting.trackers import Trackers
+from actors._internal.reporting.describe import first_estimate
+from actors._internal.reporting.exporter import Exporter
+from actors._internal.reporting.journal import Journal
+from actors._internal.reporting.status import Progress
+from actors._internal.reporting.trackers import Trackers
 from tests.simulation.model import spsa
 from zoray._core.evaluation import Evaluation
 from zoray._core.methods.probes import ProbeResult, decide_commit
 from zoray._core.protocol.messages import Counters, Finish, Kind, StepRecord
 from zoray._core.protocol.state import Member, Settings, initial_state
 from zoray._core.rollouts.statistics import CompletionSums
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 
 EVALUATION = Evaluation(20.0, 42.0, 10, 4)
@@ -185,8 +185,8 @@ def test_the_first_estimate_leaves_out_the_pass_that_warms_a_replica_up() -> Non
 def test_goodput_loses_starts_rollbacks_and_takeovers_but_not_a_pause(tmp_path, monkeypatch):
     now = 0.0
     clock = SimpleNamespace(time=lambda: now, monotonic=lambda: now)
-    monkeypatch.setattr("actors.reporting._figures.time", clock)
-    monkeypatch.setattr("actors.reporting.journal.time", clock)
+    monkeypatch.setattr("actors._internal.reporting.figures.time", clock)
+    monkeypatch.setattr("actors._internal.reporting.journal.time", clock)
 
     def coordinator(step, after, takeover=False):
         nonlocal now

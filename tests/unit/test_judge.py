@@ -13,7 +13,7 @@ from pydantic import ValidationError
 from safetensors.torch import load_file
 
 import zoray
-from launch.serving.serve import Served
+from launch._internal.serving.serve import Served
 from tests.unit.run_builder import build_run
 from tests.unit.test_episodes import TOOLS, call, play, task_of
 from tests.unit.test_policy_gradient import samples_of, start
@@ -21,7 +21,7 @@ from tests.unit.test_prompts import MODEL, opened
 from tests.unit.test_rewards import ROWS, TASK
 from tests.unit.test_serve import address_of
 from zoray._core.engines.vllm_prober import VllmProber
-from zoray._core.loading import load_model
+from zoray._core.loading.load import load_model
 from zoray._core.models.generator import Completion
 from zoray._core.rollouts.groups import with_samples
 from zoray._core.step import LocalRun

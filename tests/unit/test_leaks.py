@@ -17,22 +17,22 @@ import torch
 import yaml
 from prometheus_client import generate_latest
 
+from actors._internal.reporting.describe import describe_progress
+from actors._internal.reporting.exporter import Exporter
+from actors._internal.reporting.journal import Journal
+from actors._internal.reporting.status import Progress
+from actors._internal.reporting.trackers import Trackers
+from actors._internal.storage.run_log import LogReader
+from actors._internal.worker import redaction
+from actors._internal.worker.redaction import redaction_for
 from actors.replica import ReplicaActor
-from actors.reporting.describe import describe_progress
-from actors.reporting.exporter import Exporter
-from actors.reporting.journal import Journal
-from actors.reporting.status import Progress
-from actors.reporting.trackers import Trackers
-from actors.storage.run_log import LogReader
-from actors.worker import _redaction
-from actors.worker._redaction import redaction_for
-from launch.jobs.job_client import JobServer
-from launch.jobs.submit import resume, submit
-from launch.kubernetes.transfer import _files_to_upload
-from launch.runtime._preflight import check_inputs
-from launch.summary import stored_status
-from launch.terminal.view import facts, line
-from launch.watching.plot import plot
+from launch._internal.jobs.job_client import JobServer
+from launch._internal.jobs.submit import resume, submit
+from launch._internal.kubernetes.transfer import _files_to_upload
+from launch._internal.runtime.preflight import check_inputs
+from launch._internal.stored.summary import stored_status
+from launch._internal.terminal.view import facts, line
+from launch._internal.watching.plot import plot
 from tests.conftest import SENTENCES
 from tests.simulation.model import spsa
 from tests.unit.test_journal import record
@@ -43,7 +43,7 @@ from zoray._core.privacy.budget import make_key
 from zoray._core.protocol.messages import Item, Kind
 from zoray._core.protocol.state import Member, Settings, initial_state
 from zoray._core.protocol.wire import decode_reply, encode_request
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray.errors import ConfigError, DataError
 
 MODEL = str(Path(__file__).parents[1] / "model")
@@ -157,7 +157,7 @@ def test_a_remote_tracker_works_and_gets_a_warning(project, monkeypatch):
 @pytest.mark.parametrize(("took", "ends_after"), [(0.1, 30), (29.0, 30), (31.0, 60)])
 def test_a_pass_waits_for_a_multiple_of_its_fixed_time(took, ends_after, project, tmp_path, monkeypatch):
     waits = []
-    monkeypatch.setattr(_redaction, "time", SimpleNamespace(perf_counter=lambda: 100.0, sleep=waits.append))
+    monkeypatch.setattr(redaction, "time", SimpleNamespace(perf_counter=lambda: 100.0, sleep=waits.append))
     redaction_for(load(project / "run.yaml", ["privacy.pass_seconds=30"])).pad_duration(5, took)
     assert took + sum(waits) == pytest.approx(ends_after)
     logged = (tmp_path / "cache/logs/replicas.log").read_text()
@@ -190,7 +190,7 @@ def uploaded(monkeypatch, tmp_path):
         JobServer, "runs", lambda _: {"r": {"status": "FAILED", "metadata": jobs[-1][1]}} if jobs else {}
     )
     monkeypatch.setattr(JobServer, "submit", lambda _, *job: jobs.append(job))
-    monkeypatch.setattr("launch.jobs.submit.print_output", lambda *_: None)
+    monkeypatch.setattr("launch._internal.jobs.submit.print_output", lambda *_: None)
 
     def uploaded():
         command, _, environment = jobs[-1]

@@ -14,14 +14,14 @@ from pydantic import ValidationError
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, DynamicLayer
 
-from launch.results.answers import show_answers
-from launch.results.export import export
-from launch.results.verify import verify
+from launch._internal.results.answers import show_answers
+from launch._internal.results.export import export
+from launch._internal.results.verify import verify
 from tests.unit.run_builder import BuiltRun, build_run
 from zoray._core.data.encoders.choices import prompt_with_examples
 from zoray._core.data.load import load_task
 from zoray._core.ledger.log import Ledger
-from zoray._core.loading import load_model, make_batches
+from zoray._core.loading.load import load_model, make_batches
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
 from zoray._core.trainables.linear_probe import measure_scale

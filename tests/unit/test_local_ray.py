@@ -10,7 +10,7 @@ import pytest
 import ray
 from ray._private import ray_constants, services
 
-from launch.runtime import local_ray
+from launch._internal.runtime import local_ray
 
 
 def is_running(process):

@@ -17,7 +17,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.store.folder_lock import FolderLock, held_by
 from zoray.errors import RunError
 

@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from actors.cluster.autoscaler import request_machines
+from actors._internal.cluster.autoscaler import request_machines
 
 
 @pytest.fixture(autouse=True)
 def one_busy_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ray.nodes", lambda: [{"NodeID": "a", "Alive": True, "Resources": {"CPU": 4.0}}])
     monkeypatch.setattr("ray._private.state.available_resources_per_node", lambda: {"a": {"CPU": 1.0}})
-    monkeypatch.setattr("actors.cluster.autoscaler.draining_nodes", dict)
+    monkeypatch.setattr("actors._internal.cluster.autoscaler.draining_nodes", dict)
 
 
 def test_whole_amounts_are_integers(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,11 +16,11 @@ from torch import nn
 from tests.conftest import SENTENCES
 from tests.macos import as_on_macos
 from zoray._core.config import data_size
-from zoray._core.files import list_files
 from zoray._core.ledger.commits import make_commit
 from zoray._core.ledger.log import Ledger
 from zoray._core.memory import disk
 from zoray._core.schema import RunConfig
+from zoray._core.system.files import list_files
 from zoray.errors import ResourceError
 
 FACILITIES = """
@@ -42,10 +42,10 @@ for attempt in attempts:
 
 NO_FORK_SERVER = """
 import os
-from actors.cluster._fork_servers import _Starter
-from launch.kubernetes import _pods
-from launch.runtime.cluster import importing_ahead
-from launch.runtime.local_ray import _LOOPBACK
+from actors._internal.cluster.fork_servers import _Starter
+from launch._internal.kubernetes import _pods
+from launch._internal.runtime.cluster import importing_ahead
+from launch._internal.runtime.local_ray import _LOOPBACK
 from zoray._core import cpus, devices
 
 with importing_ahead():

@@ -10,9 +10,9 @@ from dataclasses import replace
 
 import pytest
 
-from actors.reporting.exporter import Exporter
-from actors.reporting.journal import Journal
-from actors.reporting.trackers import Trackers
+from actors._internal.reporting.exporter import Exporter
+from actors._internal.reporting.journal import Journal
+from actors._internal.reporting.trackers import Trackers
 from tests.simulation.model import spsa
 from tests.unit.test_journal import CONFIG
 from tests.unit.test_protocol import of
@@ -26,14 +26,14 @@ from zoray._core.methods import METHODS
 from zoray._core.optimizers.adamw import AdamW
 from zoray._core.optimizers.muon import Muon
 from zoray._core.protocol import messages as m
+from zoray._core.protocol.attendance import Sites
 from zoray._core.protocol.state import Settings, initial_state
 from zoray._core.protocol.state_machine import transition
 from zoray._core.protocol.tolerance import Tolerance
 from zoray._core.protocol.wire import decode_reply, encode_reply
 from zoray._core.recipe import plain_recipe
 from zoray._core.records import NOT_FINITE, PassResult, PassSketches
-from zoray._core.runs import RunFolder
-from zoray._core.sites import Sites
+from zoray._core.run.folder import RunFolder
 from zoray._core.step import Committer
 from zoray.errors import RunError
 

@@ -13,14 +13,14 @@ from torch import nn
 
 from tests.conftest import TinyModel
 from tests.unit.helpers import commit_of
-from zoray._core.devices import out_of_memory
-from zoray._core.loading import load_model
+from zoray._core.loading.load import load_model
+from zoray._core.loading.memory_plan import shortage_error
 from zoray._core.memory.disk import is_on_disk, loading_to_disk
 from zoray._core.memory.streamed import Streamed
-from zoray._core.memory_plan import shortage_error
 from zoray._core.replica import Replica
+from zoray._core.run.snapshot import load_newest, save
 from zoray._core.schema import RunConfig
-from zoray._core.snapshot import load_newest, save
+from zoray._core.system.devices import out_of_memory
 from zoray.errors import ConfigError, ResourceError
 
 

@@ -15,7 +15,7 @@ from tests.unit.families import TOKEN_IDS, check_exports, exported, make_family
 from tests.unit.run_builder import build_run, write_config
 from zoray._core.config.load import load
 from zoray._core.directions import trainable_parameters
-from zoray._core.loading import load_model
+from zoray._core.loading.load import load_model
 from zoray._core.models.checkpoint import read_checkpoint
 from zoray._core.models.seq2seq import generate
 from zoray.errors import ConfigError, ModelError
@@ -105,7 +105,7 @@ def test_names_reach_dense_layers_and_all_experts(family: str, parts: list[str],
 def test_an_export_keeps_what_transformers_does_not_load(
     family: str, name: str, shard_size: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zoray._core.export._SHARD_SIZE", shard_size)
+    monkeypatch.setattr("zoray._core.run.export._SHARD_SIZE", shard_size)
     base = make_family(family, tmp_path)
     tensor = torch.randn(3, 5).bfloat16()
     store(base, {name: tensor})

@@ -13,7 +13,7 @@ import transformers
 from torch import nn
 
 from zoray._core.data.load import check_tokens, load_task
-from zoray._core.loading import load_model
+from zoray._core.loading.load import load_model
 from zoray._core.models.checkpoint import align, meta_model
 from zoray._core.models.checks import check_lengths, max_positions
 from zoray._core.models.source import load_tokenizer, needs_download

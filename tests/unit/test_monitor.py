@@ -11,11 +11,11 @@ from types import SimpleNamespace
 import pytest
 import yaml
 
-from launch.watching import monitor
-from launch.watching.monitor import SHIPPED, Server, find_prometheus, write_settings, write_targets
+from launch._internal.watching import monitor
+from launch._internal.watching.monitor import SHIPPED, Server, find_prometheus, write_settings, write_targets
 from tests.unit.run_builder import write_config
 from zoray._core.config.load import load
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.store.folder_lock import FolderLock
 from zoray.errors import ResourceError
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import yaml
 
-from actors.reporting.exporter import Exporter
+from actors._internal.reporting.exporter import Exporter
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDER = ROOT / "k8s" / "monitoring"

@@ -6,9 +6,9 @@ import pytest
 import torch
 from transformers import AutoModelForSequenceClassification
 
-from launch.results.export import export
-from launch.serving._classifier import ServedClassifier
-from launch.serving.request import RequestError
+from launch._internal.results.export import export
+from launch._internal.serving.classifier import ServedClassifier
+from launch._internal.serving.request import RequestError
 from tests.conftest import SENTENCES
 from tests.unit.run_builder import build_run
 from tests.unit.test_chats import MODEL

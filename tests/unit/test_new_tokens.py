@@ -14,7 +14,7 @@ from tests.conftest import make_model
 from tests.unit.families import TOKEN_IDS, check_exports, exported, load_plain, logits
 from tests.unit.run_builder import BuiltRun, build_run, write_config
 from zoray._core.config.load import load
-from zoray._core.loading import load_model
+from zoray._core.loading.load import load_model
 from zoray._core.memory.streamed import Streamed
 from zoray._core.replica import Replica
 from zoray._core.trainables.new_tokens import add_token_rows, untrained_rows
@@ -102,7 +102,7 @@ def test_both_estimators_measure_the_rows(model: str, tmp_path: Path) -> None:
     assert run.replica.self_check and run.replica.self_check.by_row and run.replica.self_check.chunked
     batch = {"input_ids": TOKEN_IDS, "attention_mask": torch.ones_like(TOKEN_IDS), "labels": TOKEN_IDS}
     ranks = [(spec.rows, spec.cols) for spec in run.replica.layout.specs]
-    losses, taps = run.replica.sketcher(batch).backward(0, batch, ranks)
+    losses, taps = run.replica.backward_runner(batch).backward(0, batch, ranks)
     (run.model(**batch).loss * losses.counts.sum()).backward()
     for parameter, tap in taps.items():
         torch.testing.assert_close(tap.sketch.view_as(parameter), parameter.grad, rtol=1e-3, atol=1e-4)

@@ -5,7 +5,7 @@ import json
 import pytest
 import torch
 
-from launch.results.evaluate import evaluate
+from launch._internal.results.evaluate import evaluate
 from tests.unit.run_builder import build_run
 from zoray._core.forward.loss import RowLosses
 from zoray._core.gradients.losses import Likelihood

@@ -16,8 +16,8 @@ from actors.coordinator import read_end
 from tests.simulation.model import spsa
 from zoray._core.ledger.commits import HEADER_SIZE, Commit, make_commit
 from zoray._core.ledger.log import Files, Ledger
-from zoray._core.pace import Pacing
-from zoray._core.pace_history import PaceCheck, recorded_schedule
+from zoray._core.pacing.history import PaceCheck, recorded_schedule
+from zoray._core.pacing.pace import Pacing
 from zoray._core.plan import DirectionPlan
 from zoray._core.protocol.state import Settings, initial_state
 from zoray.errors import LedgerError

@@ -10,10 +10,10 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
+from launch._internal.preparing.plan import Machine
 from launch.cli import app
-from launch.preparing.plan import Machine
-from zoray._core import memory_plan as planning
-from zoray._core.memory_plan import host_bytes, needs, shapes_of
+from zoray._core.loading import memory_plan as planning
+from zoray._core.loading.memory_plan import host_bytes, needs, shapes_of
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import EngineKeys
 from zoray.errors import ResourceError

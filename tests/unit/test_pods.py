@@ -14,11 +14,11 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
-from actors.reporting.status import Progress, RunStatus
-from actors.storage._scaling import record_scaling
+from actors._internal.reporting.status import Progress, RunStatus
+from actors._internal.storage.scaling import record_scaling
+from launch._internal.kubernetes import archive, follower
 from launch.cli import app
-from launch.kubernetes import archive, follower
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray.errors import DataError, ResourceError, RunError
 

@@ -32,15 +32,15 @@ def start(folder, task=(), **keys):
 
 def samples_of(run, step, batch):
     recipe = run.worker.recipe
-    recipe.estimator.set_up(run.replica.prepared_sketcher)
+    recipe.estimator.set_up(run.replica.prepared_runner)
     return recipe.source.samples(run.replica, step, batch)
 
 
 def gradient(run, samples):
     """Return the loss of a pass's samples, and its gradient."""
     estimator = run.worker.recipe.estimator
-    sketcher = estimator.set_up(run.replica.prepared_sketcher)
-    with sketcher.recording(0, torch.device("cpu"), estimator.ranks, True) as (forward, taps):
+    runner = estimator.set_up(run.replica.prepared_runner)
+    with runner.recording(0, torch.device("cpu"), estimator.ranks, True) as (forward, taps):
         loss = estimator.loss.compute(forward, samples)
         taps.backward(loss.total)
     return loss, taps.sketches
@@ -181,7 +181,7 @@ def test_samples_depend_on_run_step_and_prompt_and_not_on_the_batch(run, monkeyp
 @pytest.mark.parametrize(("ratio", "factor"), [(0.5, 0.5), (100, 2)])
 def test_another_engines_samples_count_by_a_capped_ratio(run, ratio, factor):
     own = samples_of(run, 0, run.task.batch([0]))
-    with run.replica.prepared_sketcher.inference() as losses_of:
+    with run.replica.prepared_runner.inference() as losses_of:
         sampled = -losses_of(own.rows.batch).by_token - math.log(ratio)
     of_another = own._replace(rows=own.rows._replace(sampled=sampled))
     assert distance(gradient(run, of_another)[1], factor * gradient(run, own)[1]) < 1e-4

@@ -10,11 +10,11 @@ from types import SimpleNamespace
 import pytest
 from ray.exceptions import RayTaskError
 
-from actors.cluster._server import ReplicaServer
-from actors.cluster.failures import as_zoray_error
-from actors.cluster.machines import _room
-from actors.cluster.pool import ReplicaPool
-from actors.cluster.processes import ReplicaProcesses
+from actors._internal.cluster.failures import as_zoray_error
+from actors._internal.cluster.machines import _room
+from actors._internal.cluster.pool import ReplicaPool
+from actors._internal.cluster.processes import ReplicaProcesses
+from actors._internal.cluster.server import ReplicaServer
 from tests.unit.test_journal import CONFIG
 from zoray._core.transport.base import Stage
 

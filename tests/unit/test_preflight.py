@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from launch.runtime._preflight import check_inputs, check_machine
-from zoray._core.memory_plan import needs, shapes_of
+from launch._internal.runtime.preflight import check_inputs, check_machine
+from zoray._core.loading.memory_plan import needs, shapes_of
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, DataError, ModelError, ResourceError
 
@@ -90,8 +90,8 @@ def test_a_taken_port_and_missing_libraries(here: None, monkeypatch: pytest.Monk
         busy = config(metrics_port=taken.getsockname()[1])
         with pytest.raises(ResourceError, match="already in use"):
             check_machine(busy)
-        monkeypatch.setattr("actors.reporting.trackers.find_spec", lambda name: None)
-        monkeypatch.setattr("launch.runtime._preflight.find_spec", lambda name: None)
+        monkeypatch.setattr("actors._internal.reporting.trackers.find_spec", lambda name: None)
+        monkeypatch.setattr("launch._internal.runtime.preflight.find_spec", lambda name: None)
         with pytest.raises(ConfigError, match="wandb"):
             check_machine(config(report_to="wandb"))
         with pytest.raises(ConfigError, match="deepspeed"):
@@ -106,7 +106,9 @@ def test_more_replicas_than_memory(
     run = config(tiny_model("llama", tmp_path), replicas=3)
     sizes = needs(run, shapes_of(run)).host
     three = 3 * (sum(sizes.values()) - sizes["activations"])
-    monkeypatch.setattr("launch.runtime._preflight.psutil.virtual_memory", lambda: SimpleNamespace(available=three))
+    monkeypatch.setattr(
+        "launch._internal.runtime.preflight.psutil.virtual_memory", lambda: SimpleNamespace(available=three)
+    )
     check_machine(run)
     three -= 1
     with pytest.raises(ResourceError, match="3 replicas need") as caught:
@@ -130,7 +132,7 @@ def test_host_memory_for_8b_weights_on_gpus(
     here: None, keys: dict[str, Any], free: int, outcome: str, monkeypatch: pytest.MonkeyPatch, caplog: Any
 ) -> None:
     shapes = {"embed.weight": (1024, 4096)} | {f"layers.{layer}.up.weight": (61440, 4096) for layer in range(32)}
-    monkeypatch.setattr("launch.runtime._preflight.shapes_of", lambda config: shapes)
+    monkeypatch.setattr("launch._internal.runtime.preflight.shapes_of", lambda config: shapes)
     monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(available=free << 30))
     run = config(**{"gpus_per_replica": 1, "replicas": 1, "metrics_port": 0, **keys})
     if outcome == "refused":

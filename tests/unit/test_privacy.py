@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from actors.worker._redaction import redaction_for
+from actors._internal.worker.redaction import redaction_for
 from tests.conftest import SENTENCES
 from tests.unit.private_runs import alone, shares_passes, vectors
 from tests.unit.run_builder import write_config

@@ -7,18 +7,18 @@ from dataclasses import replace
 import pytest
 from typer.testing import CliRunner
 
-from actors.worker._redaction import redaction_for
+from actors._internal.worker.redaction import redaction_for
+from launch._internal.runtime.preflight import check_inputs
 from launch.cli import app
-from launch.runtime._preflight import check_inputs
 from tests.unit.private_runs import configure, curator_of, notes, write_rows
 from zoray._core.data.load import load_task
-from zoray._core.identity import Identity
 from zoray._core.models.source import load_tokenizer
 from zoray._core.privacy.accounting import Terms, spent
 from zoray._core.privacy.key import make_key
 from zoray._core.privacy.randomness import Secret
+from zoray._core.run.identity import Identity
 from zoray._core.transport.records import HandshakeReply
-from zoray._core.transport.sites import SiteComparison
+from zoray._core.transport.site_handshakes import SiteComparison
 from zoray.errors import ConfigError
 
 OLD_KEY = bytes(range(32))

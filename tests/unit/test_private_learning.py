@@ -13,14 +13,14 @@ import pytest
 import torch
 from transformers import AutoModelForSequenceClassification
 
-from launch.serving._classifier import ServedClassifier
+from launch._internal.serving.classifier import ServedClassifier
 from tests.conftest import SENTENCES, make_model
 from tests.unit.families import check_exports, exported
 from tests.unit.private_runs import alone, vectors
 from tests.unit.run_builder import build_run, write_config
 from zoray._core.config.load import dump, load
 from zoray._core.gradients.curator import RADIUS, clipped_sum, with_noise
-from zoray._core.loading import load_model, make_trainable_file
+from zoray._core.loading.load import load_model, make_trainable_file
 from zoray._core.privacy.budget import make_key
 from zoray._core.privacy.randomness import Secret
 from zoray._core.schema import RunConfig

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from launch.preparing.preview import preview
+from launch._internal.preparing.preview import preview
 from tests.unit.private_runs import configure, curator_of, notes, run_file, vectors, write_rows
 from zoray._core.data.private_rows import PrivateRows
 from zoray._core.gradients.curator import RADIUS, Draw, clipped_sum

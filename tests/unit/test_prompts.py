@@ -12,7 +12,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from zoray._core.data.load import load_task
 from zoray._core.evaluation import Evaluation
-from zoray._core.loading import load_model
+from zoray._core.loading.load import load_model
 from zoray._core.replica import Replica
 from zoray._core.schema import RunConfig
 from zoray._core.schema.templates import TEMPLATES

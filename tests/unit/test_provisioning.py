@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from actors.cluster._ray_transport import RayTransport
-from actors.cluster.pool import ReplicaPool
+from actors._internal.cluster.pool import ReplicaPool
+from actors._internal.cluster.ray_transport import RayTransport
 from tests.unit.test_journal import CONFIG, journal_of
 from zoray._core.protocol.membership import Membership, Placement, ReplicaPhase
 

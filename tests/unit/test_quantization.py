@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from launch.results.export import export
-from launch.results.verify import verify
+from launch._internal.results.export import export
+from launch._internal.results.verify import verify
 from tests.conftest import make_model
 from tests.unit.run_builder import build_run, write_config
 from zoray._core.config.load import dump, load
-from zoray._core.loading import load_model
+from zoray._core.loading.load import load_model
 from zoray._core.models.bnb import quantized_layers
 from zoray._core.replica import base_digest
 from zoray._core.schema.fixed import changed, fixed_keys, with_rules_of

@@ -21,7 +21,7 @@ from tests.unit.run_builder import build_run, write_config
 from zoray._core.config.load import load
 from zoray._core.data.load import load_task
 from zoray._core.engines.vllm_prober import split_across_devices
-from zoray._core.loading import load_model, make_trainable_file
+from zoray._core.loading.load import load_model, make_trainable_file
 from zoray._core.models.quantized import QuantizedLinear, dequantize, load_quantized
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig

@@ -6,7 +6,7 @@ import runpy
 from pathlib import Path
 
 from zoray._core.config.load import load
-from zoray._core.pace import Pacing
+from zoray._core.pacing.pace import Pacing
 
 ROOT = Path(__file__).resolve().parents[2]
 QUICKSTART = runpy.run_path(str(ROOT / "configs" / "quickstart" / "run.py"))

@@ -9,9 +9,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from actors._guests import host
-from actors._guests.reception import Reception
-from actors.reporting.status import Progress
+from actors._internal.guests import host
+from actors._internal.guests.reception import Reception
+from actors._internal.reporting.status import Progress
 from zoray._core.store.mail import GUESTS, MAX_SESSIONS, BucketMailboxes, FolderMailboxes, Mailboxes, MailError
 from zoray._core.transport import mail, records
 
@@ -100,7 +100,9 @@ def test_an_outage_is_not_the_silence_of_guests(monkeypatch, most_polled):
     boxes = Failing()
     boxes.most_polled = most_polled
     boxes.listing_interval = 0.01
-    monkeypatch.setattr("actors._guests.reception.time", SimpleNamespace(monotonic=lambda: time.monotonic() + ahead))
+    monkeypatch.setattr(
+        "actors._internal.guests.reception.time", SimpleNamespace(monotonic=lambda: time.monotonic() + ahead)
+    )
 
     async def lead():
         nonlocal ahead

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from launch.preparing.preview import preview
+from launch._internal.preparing.preview import preview
 from tests.unit.test_chats import EOS, MODEL, SHAREGPT, TWO_TURNS, assistant
 from zoray._core.config.load import dump, load
 from zoray._core.data.load import load_task
@@ -149,7 +149,7 @@ def test_the_folder_of_a_reward_is_recorded(tmp_path: Path, model: Path) -> None
 @pytest.mark.slow
 def test_a_preview_needs_neither_torch_nor_ray(tmp_path: Path, model: Path) -> None:
     code = (
-        "import sys; from launch.preparing.preview import preview; preview(sys.argv[1], []); "
+        "import sys; from launch._internal.preparing.preview import preview; preview(sys.argv[1], []); "
         "print([name for name in sys.modules if name.partition('.')[0] in ('torch', 'ray')])"
     )
     command = [sys.executable, "-c", code, run_file(tmp_path, model, [{"messages": TWO_TURNS}])]

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-import zoray._core.loading
+import zoray._core.loading.load
 from actors.replica import HandshakeReply, ReplicaActor
 from tests.conftest import make_model
 from tests.unit.run_builder import write_config
@@ -64,7 +64,7 @@ def test_damage_by_a_check_stops_the_start(
 
 @pytest.mark.slow
 def test_damage_that_the_rounding_of_a_loss_hides(base: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(zoray._core.loading, "align", lambda model: scale(model, 1.01))
+    monkeypatch.setattr(zoray._core.loading.load, "align", lambda model: scale(model, 1.01))
     with pytest.raises(ModelError, match=r"changed: model\.layers\.1\.mlp\.down_proj\.weight"):
         start(tmp_path, base=base, dtype="bfloat16")
 

@@ -16,10 +16,10 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
+from launch._internal.kubernetes.volume_pod import VolumePod
 from launch.cli import app
-from launch.kubernetes.volume_pod import VolumePod
 from zoray._core.config.load import load
-from zoray._core.pace import Pacing
+from zoray._core.pacing.pace import Pacing
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed
 from zoray.errors import ConfigError, DataError

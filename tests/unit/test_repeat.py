@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from launch.training import repeat, train
-from launch.training.train import Stopped
+from launch._internal.training import repeat, train
+from launch._internal.training.train import Stopped
 from tests.unit.run_builder import BuiltRun, build_run, write_config
 from zoray._core.config.load import load
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed
 from zoray._core.store.folder_lock import FolderLock

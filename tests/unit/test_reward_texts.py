@@ -7,7 +7,7 @@ from tests.unit.test_prompts import opened
 from tests.unit.test_rewards import FUNCTIONS, ROWS, TASK
 from zoray import rewards
 from zoray._core.evaluation import REWARD
-from zoray._core.loading import load_model
+from zoray._core.loading.load import load_model
 from zoray._core.rollouts.statistics import CompletionSums, by_function, step_columns
 from zoray._core.user_code.functions import import_function
 

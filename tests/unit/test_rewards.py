@@ -33,7 +33,7 @@ from zoray import rewards
 from zoray._core.data.load import load_task
 from zoray._core.engines.vllm_prober import VllmProber
 from zoray._core.engines.vllm_server import VllmServer
-from zoray._core.loading import load_model, make_batches
+from zoray._core.loading.load import load_model, make_batches
 from zoray._core.models.generator import Completion
 from zoray._core.schema import RunConfig
 from zoray._core.user_code.rewards import RewardProcess, rate

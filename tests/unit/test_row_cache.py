@@ -7,7 +7,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from tests.unit.run_builder import write_config
 from zoray._core.config.load import load
 from zoray._core.data.tasks.reward import prompt_tokens
-from zoray._core.loading import load_model, make_replica
+from zoray._core.loading.load import load_model, make_replica
 from zoray._core.memory.streamed import Streamed
 from zoray._core.recipe import make_recipe
 from zoray._core.rollouts.groups import with_samples

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.store.folder_lock import FolderLock
 from zoray.errors import RunError
@@ -38,7 +38,7 @@ def test_a_run_is_found_by_name_and_path_and_never_overwritten(tmp_path: Path, m
 
 def test_a_drawn_name_that_is_taken_is_drawn_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     digits = iter(["aaaa", "aaaa", "bbbb"])
-    monkeypatch.setattr("zoray._core.runs.secrets.token_hex", lambda _: next(digits))
+    monkeypatch.setattr("zoray._core.run.folder.secrets.token_hex", lambda _: next(digits))
     assert [RunFolder.create(config(tmp_path), "run").name for _ in range(2)] == ["run-aaaa", "run-bbbb"]
 
 

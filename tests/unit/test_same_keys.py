@@ -4,9 +4,9 @@ import os
 
 import pytest
 
-from launch.doctor.sample import sample_config
-from launch.jobs.submit import train_command
-from launch.training.tune import _load
+from launch._internal.doctor.sample import sample_config
+from launch._internal.jobs.submit import train_command
+from launch._internal.training.tune import _load
 from tests.unit.advice import write_inputs
 from zoray._core.config.load import RunFile, dump, load
 from zoray._core.schema.fixed import changed

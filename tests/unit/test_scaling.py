@@ -7,13 +7,13 @@ from dataclasses import asdict
 
 import pytest
 
+from actors._internal.reporting.status import Progress, RunStatus
+from actors._internal.storage.scaling import idle_warning, scaled
 from actors.coordinator import Coordinator
-from actors.reporting.status import Progress, RunStatus
-from actors.storage._scaling import idle_warning, scaled
 from launch.control import Run
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol import messages as m
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError, RunError
 

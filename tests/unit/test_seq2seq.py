@@ -10,16 +10,16 @@ import pytest
 import torch
 import transformers
 
-from launch.results.export import export
-from launch.results.verify import verify
-from launch.runtime._preflight import check_inputs
+from launch._internal.results.export import export
+from launch._internal.results.verify import verify
+from launch._internal.runtime.preflight import check_inputs
 from tests.conftest import SENTENCES, make_model
 from tests.unit.run_builder import build_run
 from tests.unit.test_models import config
 from tests.unit.test_reference import start
 from zoray._core.data.load import load_task
 from zoray._core.data.tokens import encode_pairs
-from zoray._core.loading import load_model
+from zoray._core.loading.load import load_model
 from zoray._core.models.seq2seq import generate
 from zoray._core.models.source import load_tokenizer
 from zoray._core.replica import Replica

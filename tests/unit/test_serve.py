@@ -22,13 +22,13 @@ import pytest
 import torch
 from aiohttp import web
 
-from actors.worker.yielding import is_serving
-from launch.compat.aliases import handler_for
-from launch.results.export import export
-from launch.serving.routes import application
-from launch.serving.serve import Served, VllmServedModel
-from launch.summary import stored_status
-from launch.watching.status import commands_after
+from actors._internal.worker.yielding import is_serving
+from launch._internal.compat.aliases import handler_for
+from launch._internal.results.export import export
+from launch._internal.serving.routes import application
+from launch._internal.serving.serve import Served, VllmServedModel
+from launch._internal.stored.summary import stored_status
+from launch._internal.watching.status import commands_after
 from tests.commands import ZORAY
 from tests.conftest import make_model
 from tests.unit.run_builder import BuiltRun, build_run

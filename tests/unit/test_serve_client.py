@@ -13,8 +13,8 @@ import openai
 import pytest
 from transformers import AutoTokenizer
 
-from launch.serving.generation import Detokenizer
-from launch.serving.serve import Served
+from launch._internal.serving.generation import Detokenizer
+from launch._internal.serving.serve import Served
 from tests.unit.run_builder import build_run
 from tests.unit.test_serve import address_of
 

@@ -13,8 +13,8 @@ from zoray._core.codecs.base import GradientCodec, Shapes, usable_passes
 from zoray._core.codecs.rounding import GRIDS
 from zoray._core.codecs.sketches import SketchCodec
 from zoray._core.gradients.losses import Likelihood
+from zoray._core.protocol.attendance import Sites
 from zoray._core.records import NOT_FINITE, PassResult, PassSketches
-from zoray._core.sites import Sites
 
 BLOCKS = 512
 RANKS = [(128, 256), (0, 0), (256, 128)]

@@ -8,11 +8,12 @@ import pytest
 import torch
 import yaml
 
-from actors.cluster.autoscaler import request_machines
+from actors._internal.cluster.autoscaler import request_machines
 from tests.conftest import SENTENCES, make_model
 from tests.unit.helpers import commit_of
 from tests.unit.test_render import render
 from zoray._core.ledger.commits import Commit
+from zoray._core.protocol.attendance import attendance, with_attendance
 from zoray._core.protocol.membership import (
     Launch,
     Leave,
@@ -24,7 +25,6 @@ from zoray._core.protocol.membership import (
     rebalance,
 )
 from zoray._core.schema import RunConfig
-from zoray._core.sites import attendance, with_attendance
 from zoray._core.step import LocalRun
 from zoray.errors import ConfigError
 
@@ -81,7 +81,7 @@ def test_each_site_has_its_replicas_on_its_own_machines():
 def test_the_autoscaler_is_asked_for_machines_of_the_right_site(monkeypatch):
     asked = {}
     monkeypatch.setattr(
-        "actors.cluster.autoscaler._in_use", lambda _: [({}, {}), ({"zoray.io/site": "a"}, {"CPU": 1.0})]
+        "actors._internal.cluster.autoscaler._in_use", lambda _: [({}, {}), ({"zoray.io/site": "a"}, {"CPU": 1.0})]
     )
     monkeypatch.setattr("ray.autoscaler.sdk.request_resources", asked.update)
     assert request_machines({"CPU": 2.0}, ["b"], ()) is None

@@ -62,8 +62,8 @@ def dense_bases(replica, step, spec, ranks):
     return [torch.eye(length) if signs is None else torch.from_numpy(signs).float() for signs, length in sides]
 
 
-def rounded_pass(sketcher, batch, ranks, checkpointing=True):
-    losses, taps = sketcher.backward(0, batch, ranks, checkpointing)
+def rounded_pass(runner, batch, ranks, checkpointing=True):
+    losses, taps = runner.backward(0, batch, ranks, checkpointing)
     return losses.mean(), rounded_sketches(taps.sketches, ranks, int(losses.counts.sum()))
 
 
@@ -88,7 +88,7 @@ KINDS = [
 def test_sketches_are_projections_of_the_gradient(kind, tmp_path):
     replica = Replica(model_of(kind, tmp_path), 5)
     batch, (ranks, _) = batch_for(replica.model), plan_sketches(replica, 256 + 48 * len(replica.layout.specs))
-    losses, taps = replica.sketcher(batch).backward(3, batch, ranks)
+    losses, taps = replica.backward_runner(batch).backward(3, batch, ranks)
     assert all(parameter.grad is None for parameter in replica.model.parameters())
     own = replica.model(**batch).loss
     assert losses.mean() == pytest.approx(own.item(), abs=1e-5)
@@ -103,9 +103,9 @@ def test_sketches_are_projections_of_the_gradient(kind, tmp_path):
 def test_products_in_batches_as_on_a_gpu_give_the_same_sketches(kind, tmp_path, monkeypatch):
     replica = Replica(model_of(kind, tmp_path), 5)
     batch, (ranks, _) = batch_for(replica.model), plan_sketches(replica, 256 + 48 * len(replica.layout.specs))
-    expected = replica.sketcher(batch).backward(3, batch, ranks)[1].sketches
+    expected = replica.backward_runner(batch).backward(3, batch, ranks)[1].sketches
     monkeypatch.setattr("zoray._core.backward.taps.Products", lambda batched: Products(batched=True))
-    actual = replica.sketcher(batch).backward(3, batch, ranks)[1].sketches
+    actual = replica.backward_runner(batch).backward(3, batch, ranks)[1].sketches
     torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-5 * float(expected.abs().max()))
 
 
@@ -116,11 +116,11 @@ def test_checkpointing_and_streaming_change_no_bit(dtype, tmp_path):
         freeze_all_but_matrices(model, ())
     resident, streamed = Replica(models[0]), Replica(models[1], memory=Streamed)
     batch, (ranks, _) = batch_for(resident.model), plan_sketches(resident, 4000)
-    expected = rounded_pass(resident.sketcher(batch), batch, ranks)
+    expected = rounded_pass(resident.backward_runner(batch), batch, ranks)
     assert expected[1].targets == 16 and any(expected[1].slopes)
-    assert rounded_pass(resident.sketcher(batch), batch, ranks, checkpointing=False) == expected
+    assert rounded_pass(resident.backward_runner(batch), batch, ranks, checkpointing=False) == expected
     for _ in range(2):  # the second pass prefetches
-        assert rounded_pass(streamed.sketcher(batch), batch, ranks) == expected
+        assert rounded_pass(streamed.backward_runner(batch), batch, ranks) == expected
     assert streamed.model.model.layers[0].mlp.up_proj.weight.isnan().all()
 
 
@@ -142,9 +142,9 @@ def test_neither_a_weight_gradient_nor_all_logits_are_formed(tmp_path):
     model = model_of("vocabulary in slices", tmp_path)
     freeze_all_but_matrices(model, ())
     replica, batch = Replica(model), batch_for(model, 6)
-    ranks, sketcher = plan_sketches(replica, 1000)[0], replica.sketcher(batch)
+    ranks, runner = plan_sketches(replica, 1000)[0], replica.backward_runner(batch)
     with NewTensors() as made:
-        rounded_pass(sketcher, batch, ranks)
+        rounded_pass(runner, batch, ranks)
     weights = {tuple(parameter.shape) for parameter in model.parameters() if parameter.dim() == 2}
     assert (18, 48) in made.shapes
     assert not made.shapes & (weights | {shape[::-1] for shape in weights})
@@ -156,12 +156,12 @@ def test_only_the_input_of_each_block_is_kept(tmp_path):
         """Numbers that autograd saves outside of checkpoints."""
         sizes = []
         with torch.autograd.graph.saved_tensors_hooks(lambda x: sizes.append(x.numel()) or x, lambda x: x):
-            rounded_pass(sketcher, batch, ranks, checkpointing)
+            rounded_pass(runner, batch, ranks, checkpointing)
         return sum(sizes)
 
     replica = Replica(model_of("llama", tmp_path))
     batch = batch_for(replica.model, 40)
-    ranks, sketcher = plan_sketches(replica, 1000)[0], replica.sketcher(batch)
+    ranks, runner = plan_sketches(replica, 1000)[0], replica.backward_runner(batch)
     assert kept(True) < kept(False) / 5
 
 
@@ -184,7 +184,7 @@ def test_a_model_without_a_backward_pass_is_told_to_use_spsa(tmp_path):
     replica = Replica(replica.model)
     batch = batch_for(replica.model)
     with pytest.raises(ModelError, match="spsa"):
-        replica.sketcher(batch).check(batch, plan_sketches(replica, 1000)[0])
+        replica.backward_runner(batch).check(batch, plan_sketches(replica, 1000)[0])
 
 
 def test_bytes_are_shared_evenly_and_small_parameters_are_sent_whole():

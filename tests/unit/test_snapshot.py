@@ -16,12 +16,12 @@ from fsspec.implementations.memory import MemoryFileSystem
 from torch import nn
 
 from tests.conftest import S3
-from zoray._core import files as stores
-from zoray._core import snapshot
 from zoray._core.ledger.commits import make_commit
 from zoray._core.ledger.log import Ledger
 from zoray._core.replica import Replica
-from zoray._core.snapshot import Agreed, load_newest, replay, save
+from zoray._core.run import snapshot
+from zoray._core.run.snapshot import Agreed, load_newest, replay, save
+from zoray._core.system import files as stores
 from zoray.errors import LedgerError, RunError
 
 

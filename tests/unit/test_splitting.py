@@ -11,7 +11,7 @@ from tests.unit.run_builder import write_config
 from tests.unit.test_dpo import configure
 from tests.unit.test_policy_gradient import distance, start
 from zoray._core.config.load import load
-from zoray._core.memory_plan import shortage_error
+from zoray._core.loading.memory_plan import shortage_error
 from zoray._core.protocol.messages import Failed, Item, Kind
 from zoray._core.protocol.wire import decode_reply, encode_reply
 from zoray._core.records import Gradient

@@ -11,16 +11,16 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from actors.reporting.status import Progress, ReplicaStatus, RunStatus, Split
+from actors._internal.reporting.status import Progress, ReplicaStatus, RunStatus, Split
+from launch._internal.stored.summary import stored_status
+from launch._internal.terminal.display import Display
+from launch._internal.terminal.outcome import outcome
+from launch._internal.terminal.view import chart
+from launch._internal.watching import status as commands
+from launch._internal.watching.client import RunClient
 from launch.control import Run
-from launch.summary import stored_status
-from launch.terminal.display import Display
-from launch.terminal.outcome import outcome
-from launch.terminal.view import chart
-from launch.watching import status as commands
-from launch.watching.client import RunClient
 from zoray._core.evaluation import Evaluation
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray.errors import ResourceError, RunError
 
 BEFORE, AFTER = Evaluation(40.0, 170.0, 10, 5, 0.0, (4.1, 3.9)), Evaluation(30.0, 95.0, 10, 8, 0.0, (3.1, 2.9))
@@ -263,7 +263,7 @@ def test_status_and_list_as_json(folder: RunFolder, capsys: pytest.CaptureFixtur
 
 
 def test_the_released_summary_tells_what_the_commands_do(folder: RunFolder, capsys: pytest.CaptureFixture[str]) -> None:
-    from launch.summary import Summary, summarize, to_json
+    from launch._internal.stored.summary import Summary, summarize, to_json
 
     folder.write_state({"state": "stopped", "step": 6, "text": "stopped at step 6"})
     summary = summarize(folder)

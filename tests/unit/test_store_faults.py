@@ -15,14 +15,14 @@ from urllib.parse import parse_qs, urlsplit
 import fsspec
 import pytest
 
-from launch._bucket_inputs import _Input
+from launch._internal.inputs.bucket import _Input
 from tests.bucket.proxy import Proxy, Reply, Request, error, serving
 from tests.conftest import S3
-from zoray._core import file_clients
-from zoray._core import files as stores
 from zoray._core.store import objects
 from zoray._core.store.base import StorageError
 from zoray._core.store.objects import Objects
+from zoray._core.system import file_clients
+from zoray._core.system import files as stores
 
 pytestmark = pytest.mark.slow
 

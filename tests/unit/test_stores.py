@@ -11,14 +11,14 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from launch.results.export import export
+from launch._internal.results.export import export
 from tests.conftest import S3, SENTENCES
 from tests.unit.run_builder import build_run
-from zoray._core import files as stores
 from zoray._core.data.source import find_files, read_rows
-from zoray._core.files import StoreError
 from zoray._core.models.source import find
 from zoray._core.schema import RunConfig
+from zoray._core.system import files as stores
+from zoray._core.system.files import StoreError
 from zoray.errors import DataError, ModelError
 
 

@@ -15,8 +15,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from launch.jobs.job_client import FOLDER_KEY, JobServer
-from launch.jobs.submit import resume, train_command
+from launch._internal.jobs.job_client import FOLDER_KEY, JobServer
+from launch._internal.jobs.submit import resume, train_command
 from zoray._core.config.load import dump, load
 from zoray._core.schema import RunConfig
 from zoray.errors import ResourceError
@@ -47,7 +47,7 @@ def test_the_folder_of_the_runs_stays_text(name: str, tmp_path: Path, monkeypatc
 
     sent = list[str]()
     monkeypatch.setattr(JobServer, "runs", lambda _: {})
-    monkeypatch.setattr("launch.jobs.submit._start", lambda server, folder, command, *_: sent.append(command))
+    monkeypatch.setattr("launch._internal.jobs.submit._start", lambda server, folder, command, *_: sent.append(command))
     resume("a", [], "head:8265", output_dir=name, working_dir=Path("code"))
     assert words(sent[0]) == ["resume", f"/my start/{name}/a"]
 
@@ -68,7 +68,7 @@ def test_a_run_is_resumed_where_it_is(
         JobServer, "runs", lambda _: {"far": {"status": "FAILED", "metadata": {FOLDER_KEY: "runs/far"}}}
     )
     monkeypatch.setattr(JobServer, "submit", lambda _, *job: sent.append(job))
-    monkeypatch.setattr("launch.jobs.submit.print_output", lambda *_: None)
+    monkeypatch.setattr("launch._internal.jobs.submit.print_output", lambda *_: None)
     resume(run, ["max_steps=9"], "head:8265", working_dir=working_dir)
     ((found, metadata, environment),) = sent
     assert (found, metadata) == (command, {FOLDER_KEY: "runs/far"})

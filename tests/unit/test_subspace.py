@@ -11,15 +11,15 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from launch.local_files import paths_relative_to
-from launch.results.export import export
-from launch.results.verify import verify
+from launch._internal.inputs.local_files import paths_relative_to
+from launch._internal.results.export import export
+from launch._internal.results.verify import verify
 from tests.conftest import make_model
 from tests.unit.run_builder import BuiltRun, build_run, write_config
 from tests.unit.test_architectures import MODELS, MORE_MODELS
 from zoray._core.config.load import load
 from zoray._core.data.load import load_task
-from zoray._core.loading import load_model
+from zoray._core.loading.load import load_model
 from zoray._core.models.source import load_tokenizer
 from zoray._core.replica import Replica
 from zoray._core.schema import RunConfig

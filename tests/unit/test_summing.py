@@ -17,12 +17,12 @@ from zoray._core.gradients.losses import Likelihood
 from zoray._core.ledger.commits import Commit, Pace
 from zoray._core.optimizers.adamw import AdamW
 from zoray._core.optimizers.muon import Muon
-from zoray._core.pace import Pacing
+from zoray._core.pacing.pace import Pacing
 from zoray._core.protocol import messages as m
+from zoray._core.protocol.attendance import Sites
 from zoray._core.recipe import plain_recipe
 from zoray._core.records import AWAITED, NOT_FINITE, PassResult, PassSketches, Step
 from zoray._core.replica import Replica
-from zoray._core.sites import Sites
 from zoray._core.step import Committer
 
 BLOCKS = 12

@@ -9,14 +9,14 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from launch.local_files import local_files
+from launch._internal.inputs.local_files import local_files
 from tests.unit.test_judge import JUDGES
 from tests.unit.test_policy_gradient import distance, gradient, plain_gradient, samples_of, start
 from tests.unit.test_prompts import MODEL
 from tests.unit.test_rewards import ROWS, TASK
 from zoray._core.config.load import dump, load
 from zoray._core.data.tasks.reward import prompt_tokens
-from zoray._core.memory_plan import needs, shapes_of
+from zoray._core.loading.memory_plan import needs, shapes_of
 from zoray._core.models.source import pin_revision
 from zoray._core.rollouts.episodes import Episode, EpisodeBatch
 from zoray._core.rollouts.groups import with_samples

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from accelerate import tracking
 
-from actors.reporting.trackers import Trackers, chosen, require
+from actors._internal.reporting.trackers import Trackers, chosen, require
 from zoray._core.evaluation import Evaluation
 from zoray._core.protocol.messages import Counters
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray.errors import ConfigError
 
@@ -80,7 +80,7 @@ class Hanging(Failing):
 def broken(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setitem(tracking.LOGGER_TYPE_TO_CLASS, "wandb", Failing)
     monkeypatch.setitem(tracking.LOGGER_TYPE_TO_CLASS, "mlflow", Hanging)
-    monkeypatch.setattr("actors.reporting.trackers._TIMEOUT", 0.01)
+    monkeypatch.setattr("actors._internal.reporting.trackers._TIMEOUT", 0.01)
     yield
     Hanging.released.set()
 
@@ -98,7 +98,7 @@ def test_a_tracker_that_fails_or_hangs_costs_one_warning(broken: None, folder: R
 
 
 def test_report_to_names_one_or_several_or_all_installed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("actors.reporting.trackers.installed", lambda name: name in ("tensorboard", "aim"))
+    monkeypatch.setattr("actors._internal.reporting.trackers.installed", lambda name: name in ("tensorboard", "aim"))
     assert chosen(config("none")) == ()
     assert chosen(config("all")) == ("tensorboard", "aim")
     require(config(["aim"]))

@@ -7,11 +7,11 @@ import pytest
 import torch
 import transformers
 
-from launch.results.evaluate import evaluate
-from launch.results.export import export
-from launch.serving.served import Served
-from launch.summary import stored_status
-from launch.watching.status import show_end
+from launch._internal.results.evaluate import evaluate
+from launch._internal.results.export import export
+from launch._internal.serving.served import Served
+from launch._internal.stored.summary import stored_status
+from launch._internal.watching.status import show_end
 from tests.unit.run_builder import build_run
 from zoray._core.config.load import dump, load
 from zoray._core.plan import _dealt

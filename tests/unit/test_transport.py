@@ -14,15 +14,15 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from actors.cluster._server import ReplicaServer, Superseded
-from actors.cluster.fleet import Fleet
+from actors._internal.cluster.fleet import Fleet
+from actors._internal.cluster.server import ReplicaServer, Superseded
 from tests.unit.test_journal import CONFIG, journal_of
 from zoray._core.evaluation import CompletionReport
-from zoray._core.identity import Identity
 from zoray._core.protocol.membership import NodesSeen, NodeView
 from zoray._core.protocol.messages import Item, Kind, Reply
 from zoray._core.protocol.wire import decode_reply, encode_reply, encode_request
 from zoray._core.records import PassResult, PassSketches, Step
+from zoray._core.run.identity import Identity
 from zoray._core.schema import RunConfig
 from zoray._core.transport import mail
 from zoray._core.transport import records as r

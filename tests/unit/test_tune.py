@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from launch.training.tune import Losses, Result, Trial, _load, compare, halve
+from launch._internal.training.tune import Losses, Result, Trial, _load, compare, halve
 
 
 def losses(trial: Trial, steps: int) -> Losses:

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from launch.results.verify import verify
+from launch._internal.results.verify import verify
 from tests.unit.run_builder import build_run
 from zoray._core.ledger.log import Ledger
-from zoray._core.runs import RunFolder
+from zoray._core.run.folder import RunFolder
 from zoray.errors import LedgerError, NumericsError, ZorayError
 
 REWARD = {"prompt": "{text}", "reward": "tests.unit.reward_functions:variety", "max_new_tokens": 5, "max_length": 32}
@@ -64,14 +64,14 @@ def test_commits_that_were_lost_are_missed(copied: RunFolder) -> None:
 
 def test_a_run_in_progress_is_not_accused(copied: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
     """A digest that is recorded while the model is being loaded belongs to a commit that was not read."""
-    import launch.results.verify
+    import launch._internal.results.verify
 
-    load = launch.results.verify.base_replica
+    load = launch._internal.results.verify.base_replica
 
     def slow(*arguments: Any) -> Any:
         copied.append("digests", {"step": 7, "digest": "0" * 16})
         return load(*arguments)
 
-    monkeypatch.setattr(launch.results.verify, "base_replica", slow)
+    monkeypatch.setattr(launch._internal.results.verify, "base_replica", slow)
     verify(str(copied.path), "runs")
     assert 7 in {row["step"] for row in copied.rows("digests")}

@@ -12,8 +12,8 @@ import psutil
 import pytest
 import torch
 
-from actors.worker import yielding
-from actors.worker.yielding import Yielding, is_serving, serving_request
+from actors._internal.worker import yielding
+from actors._internal.worker.yielding import Yielding, is_serving, serving_request
 from zoray._core.protocol.messages import Kind
 
 RUN = os.urandom(32)
@@ -55,9 +55,8 @@ def test_a_pass_of_a_second_waits_for_its_runs_request_but_four_seconds_at_most(
 
 @pytest.mark.slow
 def test_an_engine_is_suspended_and_goes_on_when_the_server_is_killed() -> None:
-    code = (
-        f"from actors.worker.yielding import serving_request\nwith serving_request({RUN!r}): print(flush=True); input()"
-    )
+    code = "from actors._internal.worker.yielding import serving_request\n"
+    code += f"with serving_request({RUN!r}): print(flush=True); input()"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with (
         subprocess.Popen(["cat"], **pipes) as engine,

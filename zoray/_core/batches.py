@@ -13,7 +13,7 @@ from zoray._core.data.base import Task
 from zoray._core.data.examples import sample_ids
 from zoray._core.forward.batch import Batch, Divisible, in_parts, join_batches
 from zoray._core.models.outputs import moved
-from zoray._core.pace import Extent
+from zoray._core.pacing.pace import Extent
 from zoray._core.plan import Plan
 from zoray._core.schema.replica_keys import BatchKeys
 

@@ -14,9 +14,9 @@ import numpy as np
 import numpy.typing as npt
 
 from zoray._core.ledger.commits import MAX_DIRECTIONS
-from zoray._core.pace import Extent
+from zoray._core.lookup.versions import versioned
+from zoray._core.pacing.pace import Extent
 from zoray._core.schema.rules import StepShape
-from zoray._core.versions import versioned
 
 if TYPE_CHECKING:
     from zoray._core.data.base import Task

@@ -25,11 +25,11 @@ from zoray._core.gradients.hybrid import Hybrid, HybridCodec, HybridOptimizer, H
 from zoray._core.gradients.losses import Likelihood, Loss
 from zoray._core.gradients.spsa import Spsa
 from zoray._core.ledger.header import Prepared
+from zoray._core.lookup.registry import ESTIMATOR_VARIANTS, LOSSES, OPTIMIZERS, SCORERS
 from zoray._core.methods.descent import Mezo
 from zoray._core.methods.probes import ProbeResult
 from zoray._core.optimizers.base import GradientOptimizer, MethodOptimizer, Optimizer
 from zoray._core.plan import DirectionPlan, ExamplePlan, Plan, SharedBatchPlan
-from zoray._core.registry import ESTIMATOR_VARIANTS, LOSSES, OPTIMIZERS, SCORERS
 from zoray._core.rollouts.source import Examples, Source
 from zoray._core.schema import RunConfig
 from zoray._core.schema.names import find_part

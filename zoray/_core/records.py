@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar
 from zoray._core.ledger.commits import HASH_SIZE, Pace, float32
 from zoray._core.methods.base import State, mean, mean_square
 from zoray._core.methods.probes import ProbeResult, quantize
-from zoray._core.pace import Stride
+from zoray._core.pacing.pace import Stride
 
 if TYPE_CHECKING:
     import numpy as np

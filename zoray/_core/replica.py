@@ -12,7 +12,7 @@ import torch
 import xxhash
 from torch import nn
 
-from zoray._core.backward.sketcher import Sketcher
+from zoray._core.backward.runner import BackwardRunner
 from zoray._core.directions import Directions, make_layout, trainable_parameters
 from zoray._core.forward.batch import Batch, batch_device
 from zoray._core.forward.loss import LossFunction, RowLosses
@@ -90,7 +90,7 @@ class Replica:
         self.known_by_row: bool | None = None  # from another replica of the run, which spares comparing losses
         self._prober: Prober | None = None
         self._evaluator: Prober | None = None
-        self._sketcher: Sketcher | None = None
+        self._runner: BackwardRunner | None = None
         self._center: tuple[Batch, MeanLoss] | None = None
 
     def run_self_check(
@@ -190,20 +190,20 @@ class Replica:
             self._center = dict(batch), self.losses([((self.step, 0), 0)], [batch], 0.0)[0]
         return self._center[1]
 
-    def sketcher(self, batch: Batch) -> Sketcher:
+    def backward_runner(self, batch: Batch) -> BackwardRunner:
         """Return the object that runs backward passes. The first call finds the model's loss on the batch."""
         plain = self._unperturbed(batch)
-        if self._sketcher is None:
-            self._sketcher = Sketcher(self.model, self.memory, plain.run, self.objective)
-            self._sketcher.device = batch_device(batch)
-        return self._sketcher
+        if self._runner is None:
+            self._runner = BackwardRunner(self.model, self.memory, plain.run, self.objective)
+            self._runner.device = batch_device(batch)
+        return self._runner
 
     @property
-    def prepared_sketcher(self) -> Sketcher:
-        """Return the object that `sketcher` has made."""
+    def prepared_runner(self) -> BackwardRunner:
+        """Return the object that `backward_runner` has made."""
         self._require_complete()
-        assert self._sketcher is not None
-        return self._sketcher
+        assert self._runner is not None
+        return self._runner
 
     def loss_function(self, batch: Batch) -> Losses:
         """Return the function that computes the losses of rows in passes. Call it under `memory.forwards`."""

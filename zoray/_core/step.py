@@ -18,11 +18,11 @@ from zoray._core.ledger.header import Prepared
 from zoray._core.methods.base import State
 from zoray._core.methods.probes import StepUpdate
 from zoray._core.optimizers.base import GradientOptimizer
-from zoray._core.pace import Extent, Pacing, progress_at
+from zoray._core.pacing.pace import Extent, Pacing, progress_at
+from zoray._core.protocol.attendance import Sites, site_configs, site_weights
 from zoray._core.recipe import Recipe, make_recipe, plain_recipe
 from zoray._core.records import PassResult, Step, Work
 from zoray._core.schema import RunConfig
-from zoray._core.sites import Sites, site_configs, site_weights
 from zoray.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -168,7 +168,7 @@ class LocalRun:
         self, config: RunConfig, task: Task | None = None, model: nn.Module | None = None, device: str = "cpu"
     ) -> None:
         from zoray._core.data.load import load_task
-        from zoray._core.loading import load_model, make_batches, make_replica, make_trainable_file
+        from zoray._core.loading.load import load_model, make_batches, make_replica, make_trainable_file
         from zoray._core.models.source import load_tokenizer
 
         self.config = config

@@ -7,14 +7,14 @@ from torch import nn
 from zoray._core import batches
 from zoray._core.data.base import Task
 from zoray._core.forward.batch import Batch
-from zoray._core.loading import make_batches
-from zoray._core.pace import Extent
+from zoray._core.loading.load import make_batches
+from zoray._core.pacing.pace import Extent
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import BatchKeys
 
 
 class Batches(batches.Batches):
-    """Wraps what `zoray._core.loading.make_batches` returns, whose class depends on the run's trainable."""
+    """Wraps what `zoray._core.loading.load.make_batches` returns, whose class depends on the run's trainable."""
 
     def __init__(self, config: RunConfig, task: Task, model: nn.Module, device: str = "cpu") -> None:
         super().__init__(BatchKeys.of(config), task, device)

@@ -123,7 +123,7 @@ def rewarded_of_functions(current: Function) -> Function:
 
 
 def can_pack_without_trial(current: Function) -> Function:
-    """Accept `Sketcher.can_pack(batch)`."""
+    """Accept `BackwardRunner.can_pack(batch)`."""
 
     def earlier(self: object, batch: Any) -> Any:
         from zoray._core.rollouts.row_cache import follows_trees

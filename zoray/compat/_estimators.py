@@ -14,7 +14,6 @@ from weakref import WeakKeyDictionary
 
 from typing_extensions import TypeVar
 
-from zoray._core import coordination
 from zoray._core.codecs.base import Aggregation, Codec, Shapes, Weighted, share_weights
 from zoray._core.codecs.scalars import ScalarCodec, mean_pass
 from zoray._core.gradients import backprop, base, hybrid, spsa
@@ -39,6 +38,7 @@ from zoray._core.recipe import (
 )
 from zoray._core.records import Decoder, PassResult, Step, Work
 from zoray._core.rollouts.source import Examples, Source
+from zoray._core.run import coordination
 from zoray._core.schema import RunConfig
 from zoray._core.step import Committer, Worker
 from zoray.compat import _losses, _optimizers
@@ -562,7 +562,7 @@ class Backprop(_OfStages, BackpropRecipes):
     def measure(self, replica: Replica, step: int, part: int, batches: Sequence[Batch]) -> PassResult:
         """Backpropagate the batch's loss."""
         stages = self._stages
-        replica.sketcher(batches[0])
+        replica.backward_runner(batches[0])
         measured = stages.estimator.measure(replica, Work(step, part, range(0), batches), stages.source)
         return as_released(stages.codec.encode(replica, step, measured))
 
@@ -797,9 +797,9 @@ def make_estimator(config: RunConfig) -> Estimator:
 
 def make_batches(config: RunConfig, task: Task, model: nn.Module, device: str = "cpu") -> Batches:
     """Return the batches of a run. Those of a private pass lead its estimator to the examples."""
-    from zoray._core import loading
+    from zoray._core.loading import load
 
-    batches = loading.make_batches(config, task, model, device)
+    batches = load.make_batches(config, task, model, device)
     if config.privacy:
         vars(batches)["of_pass"] = lambda step, number, extent=None: [_Secret(batches)]
     return batches

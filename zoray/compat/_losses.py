@@ -67,7 +67,7 @@ class Dpo(Loss, dpo.Dpo):
 
     def batch(self, replica: Replica, step: int, batch: Batch) -> Batch:
         """Add the reference's negative log-likelihoods."""
-        replica.sketcher(batch)
+        replica.backward_runner(batch)
         return {**batch, "_reference": super().source().samples(replica, step, batch).reference}
 
     def compute(self, forward: Callable[[Batch], RowLosses], batch: Any) -> PassLoss:
@@ -97,7 +97,7 @@ class PolicyGradient(Loss, policy_gradient.PolicyGradient):
         """Sample and score the prompts' groups. Return all `_rewards`, and the completions that have a gradient."""
         import torch
 
-        replica.sketcher(batch)
+        replica.backward_runner(batch)
         rewards, used, rows = super().source().samples(replica, step, batch)
         device = batch["input_ids"].device
         scored = {"_rewards": torch.tensor(rewards, dtype=torch.float64, device=device)}
@@ -115,7 +115,7 @@ class PolicyGradient(Loss, policy_gradient.PolicyGradient):
 
     def evaluate(self, replica: Replica, batch: Batch) -> RowLosses:
         """Return the negative rewards of greedy completions."""
-        replica.sketcher(batch)
+        replica.backward_runner(batch)
         return super().evaluate(replica, batch)
 
     @property

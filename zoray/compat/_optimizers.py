@@ -30,7 +30,7 @@ from zoray.compat._losses import as_core, as_released
 if TYPE_CHECKING:
     import torch
 
-    from zoray._core.backward.sketcher import Sketcher
+    from zoray._core.backward.runner import BackwardRunner
     from zoray._core.backward.taps import Taps
     from zoray._core.forward.batch import Batch
     from zoray._core.memory.base import WeightStore
@@ -133,7 +133,7 @@ class _OwnCodec(GradientCodec[_Passes]):
         return self.optimizer.plan(replica, self.budget, unreached)
 
     def rounded(self, replica: Replica, step: int, values: torch.Tensor, loss: float, targets: int) -> PassResult:
-        taps = replica.prepared_sketcher.new_taps(step, self.shapes.ranks, values.device)
+        taps = replica.prepared_runner.new_taps(step, self.shapes.ranks, values.device)
         taps.sketches.copy_(values)
         return as_core(self.optimizer.encode(replica, step, self.shapes, taps, loss, targets))
 
@@ -260,10 +260,10 @@ class Tolerance:
 
 
 def rounded_pass(
-    sketcher: Sketcher, step: int, batch: Batch, ranks: Sequence[Ranks], checkpointing: bool = True
+    runner: BackwardRunner, step: int, batch: Batch, ranks: Sequence[Ranks], checkpointing: bool = True
 ) -> tuple[float, PassSketches]:
-    """Be `Sketcher.run`: return the mean loss of a batch, and the sketches of its summed loss in bytes."""
-    losses, taps = sketcher.backward(step, batch, ranks, checkpointing)
+    """Be `BackwardRunner.run`: return the mean loss of a batch, and the sketches of its summed loss in bytes."""
+    losses, taps = runner.backward(step, batch, ranks, checkpointing)
     loss = losses.mean()
     sketches = rounded_sketches(taps.sketches, ranks, int(losses.counts.sum())) if math.isfinite(loss) else None
     return (math.nan, PassSketches(0, b"", b"")) if sketches is None else (loss, sketches)

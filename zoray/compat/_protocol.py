@@ -17,7 +17,7 @@ def following_sites(current: Callable[..., State]) -> Callable[..., State]:
     @functools.wraps(current)
     def initial_state(settings: Settings, *arguments: Any, **keywords: Any) -> State:
         if settings.sites and settings.attend is type(settings).__dataclass_fields__["attend"].default:
-            from zoray._core.sites import follow_sites
+            from zoray._core.protocol.attendance import follow_sites
 
             settings = replace(settings, attend=follow_sites, eval_unit="sites")
         return current(settings, *arguments, **keywords)

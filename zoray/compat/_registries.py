@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pkgutil import resolve_name
 from typing import Any
 
-from zoray._core import registry
+from zoray._core.lookup import registry
 
 
 class _Released(registry.Registry):

@@ -18,7 +18,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from operator import attrgetter
 from pathlib import Path
 from pkgutil import resolve_name
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
 from zoray._core.evaluation import LOSS, REWARD
@@ -76,6 +76,10 @@ class _MovedModule(Loader):
     def exec_module(self, module: ModuleType) -> None:
         # Python hands out what is in `sys.modules` afterwards. So a patch under the old name reaches the real module.
         sys.modules[module.__name__] = import_module(_moved()[module.__name__])
+
+    def get_code(self, name: str) -> CodeType:
+        """Return what `python -m NAME` runs."""
+        return compile(f"import runpy; runpy.run_module({_moved()[name]!r}, run_name='__main__')", name, "exec")
 
 
 def _star(module: ModuleType) -> list[str]:

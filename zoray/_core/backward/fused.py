@@ -16,11 +16,11 @@ from torch import nn
 
 from zoray._core.backward.lean import Origin, lean_forward, origin_of
 from zoray._core.backward.taps import Taps, is_linear
-from zoray._core.devices import merges
 from zoray._core.directions import shape_of
 from zoray._core.forward.frozen_head import FrozenHead
 from zoray._core.forward.linear import FEW_ROWS, linear
 from zoray._core.forward.modules import is_conv1d, linear_weight
+from zoray._core.system.devices import merges
 
 _PANEL = 32
 """Number of outputs in a panel of merged weights. Widths from 32 to 96 are equally fast."""

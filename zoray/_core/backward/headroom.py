@@ -6,10 +6,10 @@ from typing import Any
 
 from torch import nn
 
-from zoray._core.devices import free_bytes
 from zoray._core.directions import shape_of
 from zoray._core.forward.batch import Batch, batch_device
 from zoray._core.memory.blocks import listed_modules
+from zoray._core.system.devices import free_bytes
 
 _KEPT_PER_FEATURE = 2
 """Upper estimate of the numbers that autograd keeps for each input and output feature of a block's matrices."""

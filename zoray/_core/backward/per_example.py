@@ -18,12 +18,12 @@ import torch
 from torch import nn
 
 from zoray._core.backward.fused import is_frozen_linear
-from zoray._core.backward.sketcher import Sketcher
-from zoray._core.devices import device_failed
+from zoray._core.backward.runner import BackwardRunner
 from zoray._core.forward.batch import IGNORED, Batch, are_tokens, batch_device, count_rows, join_batches, pad_to_width
 from zoray._core.forward.frozen_head import FrozenHead
 from zoray._core.forward.modules import replaced_forwards
 from zoray._core.memory.base import WeightStore
+from zoray._core.system.devices import device_failed
 
 _ROUNDING = 3e-5
 _TRIAL_TOKENS = 8
@@ -64,19 +64,19 @@ class PerExample:
             for first in range(0, len(alike), rows):
                 yield join_batches(alike[first : first + rows])
 
-    def gradients(self, sketcher: Sketcher, batch: Batch, checkpointing: bool) -> torch.Tensor:
+    def gradients(self, runner: BackwardRunner, batch: Batch, checkpointing: bool) -> torch.Tensor:
         """Return the gradient of each row's mean loss, float32 (rows, weights)."""
         device = batch_device(batch)
         gradients = torch.zeros(count_rows(batch), self._size, device=device)
-        sketcher.fused = False
-        with sketcher.recording(0, device, [(0, 0)] * len(self._spans), checkpointing) as (forward, taps):
+        runner.fused = False
+        with runner.recording(0, device, [(0, 0)] * len(self._spans), checkpointing) as (forward, taps):
             forwards = {layer: partial(self._forward, layer, gradients, taps.anchor) for layer in self._layers}
             with replaced_forwards({**self._frozen, **forwards}):
                 losses = forward(batch)
                 taps.backward((losses.sums / losses.counts).sum())
         return gradients
 
-    def keeps_rows_apart(self, sketcher: Sketcher, like: Batch, alone: Callable[[Batch], torch.Tensor]) -> bool:
+    def keeps_rows_apart(self, runner: BackwardRunner, like: Batch, alone: Callable[[Batch], torch.Tensor]) -> bool:
         """Return whether an example that is padded, and beside another, has the gradient that it has alone.
 
         Both are made up, because no row of the data may decide how the others are computed.
@@ -96,7 +96,7 @@ class PerExample:
         batch = join_batches([_made_up(like, tokens.flip(1)), example], self._padding)
         try:
             expected = alone(example)
-            beside = self.gradients(sketcher, batch, True)[1]
+            beside = self.gradients(runner, batch, True)[1]
         except (RuntimeError, ValueError) as error:
             if device_failed(error):
                 raise

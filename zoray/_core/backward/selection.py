@@ -8,8 +8,8 @@ from itertools import takewhile
 from torch import nn
 
 from zoray._core.directions import shape_of
+from zoray._core.lookup.versions import versioned
 from zoray._core.memory.blocks import text_blocks
-from zoray._core.versions import versioned
 from zoray.errors import ConfigError
 
 

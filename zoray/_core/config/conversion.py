@@ -18,7 +18,7 @@ from zoray._core.config.other_trainers.source import Advice, Rule, Source, is_on
 from zoray._core.config.other_trainers.table import VALUE_RULES, advise, follow, rule_for, write
 from zoray._core.config.validation_errors import is_ours
 from zoray._core.config.yaml12 import Document, Keys, read_document
-from zoray._core.registry import OPTIMIZERS
+from zoray._core.lookup.registry import OPTIMIZERS
 from zoray._core.schema.run import RunConfig
 from zoray._core.user_code.functions import has_module
 from zoray.errors import ConfigError

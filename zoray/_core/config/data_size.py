@@ -16,12 +16,12 @@ from zoray._core.data.encoders import make_encoder
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.parallel import row_chunks
 from zoray._core.data.source import Cells, Row, read_rows
-from zoray._core.files import File
+from zoray._core.lookup.versions import versioned
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
 from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.schema.tasks.supervised import CausalLMTask
-from zoray._core.versions import versioned
+from zoray._core.system.files import File
 from zoray.errors import ModelError
 
 _CHARACTERS_PER_TOKEN = 4

@@ -18,12 +18,12 @@ from zoray._core.data.forms import files_by_form, fits
 from zoray._core.data.labels import is_score, label_key
 from zoray._core.data.parallel import row_chunks
 from zoray._core.data.source import CONTINUED, Cells, find_column, find_files, read_rows
-from zoray._core.files import File
+from zoray._core.lookup.versions import versioned
 from zoray._core.schema import RunConfig
 from zoray._core.schema.tasks import section_of
 from zoray._core.schema.tasks.base import FORM_KEYS, TaskSection
 from zoray._core.schema.tasks.supervised import ClassificationTask
-from zoray._core.versions import versioned
+from zoray._core.system.files import File
 from zoray.errors import ConfigError, DataError, shorten
 
 _log = logging.getLogger(__name__)

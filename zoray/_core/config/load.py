@@ -18,7 +18,6 @@ from zoray._core.config.other_trainers.table import follow
 from zoray._core.config.recognize import fill_in_stand_ins, recognize
 from zoray._core.config.validation_errors import SCHEDULED_KEYS, config_error, error_keys, wrong_keys
 from zoray._core.config.yaml12 import Document, Keys, dump_yaml, parse, read_document
-from zoray._core.files import exists
 from zoray._core.schema.batch_schedule import LARGEST_SIZES, STEP
 from zoray._core.schema.fixed import UNRECORDED, fixed_keys
 from zoray._core.schema.privacy import stored_privacy
@@ -27,6 +26,7 @@ from zoray._core.schema.reward_keys import other_names
 from zoray._core.schema.run import MAX_DEFAULT_STEPS, RunConfig
 from zoray._core.schema.tasks.chat import is_jinja
 from zoray._core.schema.trainables import CORE
+from zoray._core.system.files import exists
 from zoray.errors import ConfigError, ModelError, reason
 
 _log = logging.getLogger(__name__)

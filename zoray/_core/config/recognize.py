@@ -20,8 +20,7 @@ from pydantic import ValidationError
 from zoray._core.config.column_forms import CHAT_OPTION_COLUMNS, TaskKeys, identifier
 from zoray._core.config.yaml12 import Keys
 from zoray._core.data.chat.messages import is_chat
-from zoray._core.files import File, exists
-from zoray._core.registry import TASKS
+from zoray._core.lookup.registry import TASKS
 from zoray._core.schema.defaults import rules_for
 from zoray._core.schema.privacy import hiding_key
 from zoray._core.schema.reward_keys import SCORING_KEYS, imply_distillation, imply_kind
@@ -29,6 +28,7 @@ from zoray._core.schema.run import MAX_DEFAULT_STEPS, RunConfig
 from zoray._core.schema.section import Paths, listed
 from zoray._core.schema.sites import AT_SITES
 from zoray._core.schema.tasks.supervised import ClassificationTask, LabelWordsTask
+from zoray._core.system.files import File, exists
 from zoray._core.user_code.functions import has_module
 from zoray.errors import ConfigError, DataError, ModelError, shorten
 

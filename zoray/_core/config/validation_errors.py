@@ -16,7 +16,7 @@ from zoray._core.config.other_trainers.source import THEIR_SECTIONS, Advice, Sou
 from zoray._core.config.other_trainers.table import RULES, VALUE_RULES, advise, rule_for
 from zoray._core.config.recognize import KINDS
 from zoray._core.config.yaml12 import Document, Keys
-from zoray._core.registry import OPTIMIZERS, TASKS, TRAINABLES
+from zoray._core.lookup.registry import OPTIMIZERS, TASKS, TRAINABLES
 from zoray._core.schema.batch_schedule import LARGEST_SIZES, STEP
 from zoray._core.schema.memory import MemoryConfig, QuantizationConfig
 from zoray._core.schema.names import meant

@@ -10,7 +10,7 @@ from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 
-from zoray._core.versions import versioned
+from zoray._core.lookup.versions import versioned
 
 _QUOTED = r"""'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+["]"""
 _ITEM = re.compile(rf"{_QUOTED}|-?\d++\.?+\d*+|[Tt]rue|[Ff]alse")

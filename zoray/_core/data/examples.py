@@ -28,7 +28,7 @@ from safetensors import safe_open
 
 from zoray._core.data.prompting import VARIABLES, VariableCounts
 from zoray._core.data.tokens import Example
-from zoray._core.files import File, cache_root
+from zoray._core.system.files import File, cache_root
 from zoray.errors import DataError
 
 if TYPE_CHECKING:

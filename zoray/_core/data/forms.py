@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TypeVar
 
 from zoray._core.data.source import read_rows
-from zoray._core.files import File
 from zoray._core.schema.tasks.base import TaskSection
+from zoray._core.system.files import File
 from zoray.errors import DataError
 
 _Section = TypeVar("_Section", bound=TaskSection)

@@ -9,9 +9,9 @@ from functools import lru_cache
 from typing import Any
 
 from zoray._core.data.cells import as_texts, sole_item
+from zoray._core.lookup.versions import versioned
 from zoray._core.schema.prompt import label_text
 from zoray._core.schema.tasks.supervised import LabelWordsTask
-from zoray._core.versions import versioned
 from zoray.errors import DataError, shorten
 
 MISSING = frozenset({"", "na", "n/a", "n.a.", "nan", "null", "<na>", "<null>", "(null)", "\\n", "undefined"})

@@ -19,7 +19,7 @@ from zoray._core.models.source import find, model_file
 from zoray._core.privacy.account import check_rows
 from zoray._core.privacy.binding import bind
 from zoray._core.privacy.key import explained, read_key
-from zoray._core.privacy.sites import SiteFiles, check_first_run
+from zoray._core.privacy.site_budgets import SiteFiles, check_first_run
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import fixed_keys
 from zoray._core.user_code.functions import class_of

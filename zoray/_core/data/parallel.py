@@ -16,10 +16,10 @@ from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from itertools import chain, islice
 
-from zoray._core.cpus import logical_cpus
 from zoray._core.data.source import CONTINUED, Row
 from zoray._core.data.tokens import Example, sized_chunks
-from zoray._core.devices import free_host_bytes
+from zoray._core.system.cpus import logical_cpus
+from zoray._core.system.devices import free_host_bytes
 from zoray.errors import ResourceError
 
 progress = logging.getLogger("zoray.progress")

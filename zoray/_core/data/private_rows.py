@@ -26,11 +26,11 @@ from zoray._core.data.readers.streams import suffix
 from zoray._core.data.source import CONTINUED, Cells, Row, find_column, find_files, read_rows
 from zoray._core.data.split import Split
 from zoray._core.data.tokens import Example
-from zoray._core.files import File, resolved, shown
 from zoray._core.ledger.header import Prompting
 from zoray._core.privacy.rows import HASH_BYTES, RowHashes
 from zoray._core.schema.section import Paths
 from zoray._core.schema.sites import data_section
+from zoray._core.system.files import File, resolved, shown
 from zoray.errors import DataError, ModelError, shorten
 
 _WHOLE_FLOAT = re.compile(r"(-?\d+)\.0+")

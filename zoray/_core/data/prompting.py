@@ -16,8 +16,8 @@ from zoray._core.data import DataConfig
 from zoray._core.data.chat.renderer import Renderer, Source
 from zoray._core.data.chat.template import ChatTemplate
 from zoray._core.ledger.header import Prompting
+from zoray._core.lookup.versions import versioned
 from zoray._core.models.source import find, model_file, read_config
-from zoray._core.versions import versioned
 from zoray.errors import ModelError, reason
 
 if TYPE_CHECKING:

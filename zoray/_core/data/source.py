@@ -15,7 +15,6 @@ from itertools import chain, islice
 from statistics import median_high
 from typing import Any
 
-from zoray._core import files as stores
 from zoray._core.data.cells import as_text, is_blank, sole_item
 from zoray._core.data.labels import number_of_label
 from zoray._core.data.readers import columnar
@@ -41,11 +40,12 @@ from zoray._core.data.readers.folders import data_files, download, is_hub_name
 from zoray._core.data.readers.json_rows import read_json
 from zoray._core.data.readers.spreadsheet import open_sheets, read_workbook
 from zoray._core.data.readers.streams import open_text, suffix
-from zoray._core.files import File
+from zoray._core.lookup.versions import versioned
 from zoray._core.schema.section import Paths, listed
 from zoray._core.schema.sites import AT_SITES
 from zoray._core.schema.tasks.base import CellKind
-from zoray._core.versions import versioned
+from zoray._core.system import files as stores
+from zoray._core.system.files import File
 from zoray.errors import ConfigError, DataError, reason, shorten
 
 __all__ = ["CONTINUED", "Cells", "Row", "class_names", "find_column", "find_files", "number_of_label", "read_rows"]

@@ -12,9 +12,9 @@ from zoray._core.data.parallel import Encode
 from zoray._core.data.readers.columns import Warn
 from zoray._core.data.source import Row, find_files
 from zoray._core.data.tokens import Example
-from zoray._core.files import File
 from zoray._core.ledger.header import Prompting
 from zoray._core.schema.section import Paths
+from zoray._core.system.files import File
 
 
 class Split:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from zoray._core.data.chat.template import Rendered
 from zoray._core.data.chat.turns import Span
-from zoray._core.versions import versioned
+from zoray._core.lookup.versions import versioned
 from zoray.errors import DataError
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ import numpy.typing as npt
 import torch
 from torch.nn import functional
 
-from zoray._core.devices import out_of_memory
 from zoray._core.forward.rows import RowsUnclear
+from zoray._core.system.devices import out_of_memory
 from zoray.errors import DataError
 
 Batch = Mapping[str, torch.Tensor]

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.utils._pytree import tree_leaves
 
-from zoray._core.devices import out_of_memory
+from zoray._core.system.devices import out_of_memory
 from zoray.errors import reason
 
 _SHAPES = 64

@@ -13,13 +13,13 @@ from typing import Any
 
 import torch
 
-from zoray._core.devices import device_failed
 from zoray._core.forward.attention import as_one_row, attend, joined
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.model_loss import ModelLoss, identity_forward
 from zoray._core.forward.modules import replaced_forwards
 from zoray._core.memory.blocks import text_modules
 from zoray._core.memory.process_group import peer_failed
+from zoray._core.system.devices import device_failed
 from zoray.errors import reason
 
 _TRIAL_TOKENS = 8

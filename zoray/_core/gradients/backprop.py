@@ -7,18 +7,18 @@ from dataclasses import dataclass, replace
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Self
 
-from zoray._core.devices import out_of_memory
 from zoray._core.gradients.base import Data, Estimator
 from zoray._core.gradients.losses import Loss
 from zoray._core.ledger.commits import Ranks
 from zoray._core.ledger.header import Prepared, recorded_ranks
 from zoray._core.records import Gradient, Work
 from zoray._core.rollouts.source import Samples, Source
+from zoray._core.system.devices import out_of_memory
 
 if TYPE_CHECKING:
     from torch import nn
 
-    from zoray._core.backward.sketcher import Sketcher
+    from zoray._core.backward.runner import BackwardRunner
     from zoray._core.forward.batch import Batch
     from zoray._core.forward.loss import RowLosses
     from zoray._core.replica import Replica
@@ -62,12 +62,12 @@ class Backprop(Estimator[Samples, Gradient]):
         from zoray._core.rollouts.row_cache import follows_trees
 
         batch = data.first()
-        sketcher = self.set_up(replica.sketcher(batch))
+        runner = self.set_up(replica.backward_runner(batch))
         prepared: Prepared = {}
         if self.fused:
-            sketcher.packed = sketcher.can_pack(batch, follows_trees)
-            prepared["packed"] = sketcher.packed
-        sketcher.check(batch, recorded_ranks(header), self.checkpointing and not self.has_room(sketcher, batch))
+            runner.packed = runner.can_pack(batch, follows_trees)
+            prepared["packed"] = runner.packed
+        runner.check(batch, recorded_ranks(header), self.checkpointing and not self.has_room(runner, batch))
         return prepared
 
     def for_ledger(self, header: Prepared) -> Self:
@@ -80,14 +80,14 @@ class Backprop(Estimator[Samples, Gradient]):
 
     def gradient(self, replica: Replica, step: int, source: Source[Samples], batch: Batch) -> Gradient:
         """Draw the samples of a batch, and backpropagate their loss. What does not fit is split, and added up."""
-        of_part = partial(self._of_samples, self.set_up(replica.prepared_sketcher), step, source)
+        of_part = partial(self._of_samples, self.set_up(replica.prepared_runner), step, source)
         return reduce(Gradient.plus, source.in_parts(replica, step, batch, of_part))
 
     def evaluate(self, replica: Replica, batch: Batch) -> RowLosses:
         """Let the loss evaluate, with the shortcuts that passes take."""
         if not (self.fused or self.has_own_evaluation):
             return replica.evaluate(batch)
-        self.set_up(replica.sketcher(batch))
+        self.set_up(replica.backward_runner(batch))
         return self.loss.evaluate(replica, batch)
 
     @property
@@ -99,38 +99,38 @@ class Backprop(Estimator[Samples, Gradient]):
         ranks = dict(zip((spec.name for spec in replica.layout.specs), self.ranks, strict=True))
         lowest = next(name for name, _ in replica.model.named_parameters() if all(ranks.get(name, (0, 0))))
         only_lowest = [pair if name == lowest else (0, 0) for name, pair in ranks.items()]
-        replica.sketcher(batches[0]).backward(0, batches[0], only_lowest, self.checkpointing)
+        replica.backward_runner(batches[0]).backward(0, batches[0], only_lowest, self.checkpointing)
         return "forward and backward passes"
 
-    def set_up(self, sketcher: Sketcher) -> Sketcher:
-        """Give a replica's sketcher this estimator's shortcuts, and return it."""
-        sketcher.fused = self.fused
-        sketcher.as_tree = self.loss.shares_prompts
-        sketcher.packed = self.packed
-        return sketcher
+    def set_up(self, runner: BackwardRunner) -> BackwardRunner:
+        """Give a replica's runner this estimator's shortcuts, and return it."""
+        runner.fused = self.fused
+        runner.as_tree = self.loss.shares_prompts
+        runner.packed = self.packed
+        return runner
 
-    def has_room(self, sketcher: Sketcher, batch: Batch) -> bool:
+    def has_room(self, runner: BackwardRunner, batch: Batch) -> bool:
         """Return whether a batch can go without checkpointing."""
-        return self.memory_share > 0 and sketcher.headroom.fits(batch, self.memory_share)
+        return self.memory_share > 0 and runner.headroom.fits(batch, self.memory_share)
 
-    def _of_samples(self, sketcher: Sketcher, step: int, source: Source[Samples], samples: Samples) -> Gradient:
+    def _of_samples(self, runner: BackwardRunner, step: int, source: Source[Samples], samples: Samples) -> Gradient:
         inputs = source.inputs(samples)
-        if inputs and self.has_room(sketcher, inputs):
+        if inputs and self.has_room(runner, inputs):
             try:
-                return self._backward(sketcher, step, samples, checkpointing=False)
+                return self._backward(runner, step, samples, checkpointing=False)
             except (MemoryError, RuntimeError) as error:
                 if not out_of_memory(error):
                     raise
-                sketcher.headroom.did_not_fit(inputs)
-        return self._backward(sketcher, step, samples, self.checkpointing)
+                runner.headroom.did_not_fit(inputs)
+        return self._backward(runner, step, samples, self.checkpointing)
 
-    def _backward(self, sketcher: Sketcher, step: int, samples: Samples, checkpointing: bool) -> Gradient:
+    def _backward(self, runner: BackwardRunner, step: int, samples: Samples, checkpointing: bool) -> Gradient:
         def run() -> Gradient:
             # Each attempt has new taps, so one that fails adds nothing.
-            with sketcher.recording(step, sketcher.device, self.ranks, checkpointing) as (forward, taps):
+            with runner.recording(step, runner.device, self.ranks, checkpointing) as (forward, taps):
                 loss = self.loss.compute(forward, samples)
                 if loss.total.requires_grad or not loss.is_zero:
                     taps.backward(loss.total)
             return Gradient(taps.sketches, loss.reported, loss.targets, loss.is_zero, loss.spread)
 
-        return sketcher.determinism.run(sketcher.device, run)
+        return runner.determinism.run(runner.device, run)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Generic, Protocol, Self, TypeVar
 
 from zoray._core.ledger.header import Prepared
-from zoray._core.pace import Extent
+from zoray._core.pacing.pace import Extent
 from zoray._core.records import Work
 from zoray._core.rollouts.source import Samples, Source
 

@@ -21,7 +21,7 @@ from zoray._core.data.private_rows import PrivateRows, PrivateSplit
 from zoray._core.forward.batch import Batch
 from zoray._core.gradients.private_sizes import terms_of
 from zoray._core.ledger.header import RecordedPrivacy
-from zoray._core.pace import Pacing
+from zoray._core.pacing.pace import Pacing
 from zoray._core.privacy.account import Account
 from zoray._core.privacy.accounting import Request, refusal
 from zoray._core.privacy.binding import bind, digests_of

@@ -102,7 +102,7 @@ class Loss(ABC, Generic[_Samples]):
 
     def evaluate(self, replica: Replica, batch: Batch) -> RowLosses:
         """Return the losses of held-out examples. By default they are those of the task."""
-        return replica.sketcher(batch).evaluate(batch)
+        return replica.backward_runner(batch).evaluate(batch)
 
     @property
     def has_own_evaluation(self) -> bool:

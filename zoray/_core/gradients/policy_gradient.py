@@ -14,12 +14,12 @@ from statistics import fmean, pstdev
 from typing import TYPE_CHECKING, Self, cast
 
 from zoray._core.gradients.losses import Loss, PassLoss, require_adapter
+from zoray._core.lookup.versions import versioned
 from zoray._core.records import PassResult
 from zoray._core.rollouts.groups import Groups, Rollouts, TrainedRows
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import invalid
 from zoray._core.schema.tasks.reward import RewardTask
-from zoray._core.versions import versioned
 
 if TYPE_CHECKING:
     import torch

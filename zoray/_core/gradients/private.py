@@ -217,7 +217,7 @@ class PrivateBackprop(Private[Samples, Gradient]):
         if self._config.plan.rows > 1 and type(self.inner.loss) is Likelihood:
             together = PerExample(replica.model, replica.memory, max_positions(replica.model))
             alone = partial(gradient_alone, inner, replica, inner.loss.source())
-            if together.keeps_rows_apart(replica.prepared_sketcher, data.first(), alone):
+            if together.keeps_rows_apart(replica.prepared_runner, data.first(), alone):
                 self.together = together
             else:
                 logging.getLogger(__name__).warning("with this model and dtype, each example takes a backward pass")
@@ -231,11 +231,11 @@ class PrivateBackprop(Private[Samples, Gradient]):
         if self.together is None:
             yield from (gradient_alone(inner, replica, source, example) for example in examples)
             return
-        sketcher = inner.set_up(replica.prepared_sketcher)
+        runner = inner.set_up(replica.prepared_runner)
         for batch in self.together.batches(examples, self._config.plan.rows):
-            checkpointing = inner.checkpointing and not inner.has_room(sketcher, batch)
-            run = partial(self.together.gradients, sketcher, batch, checkpointing)
-            yield sketcher.determinism.run(batch_device(batch), run)
+            checkpointing = inner.checkpointing and not inner.has_room(runner, batch)
+            run = partial(self.together.gradients, runner, batch, checkpointing)
+            yield runner.determinism.run(batch_device(batch), run)
 
     def size(self, replica: Replica) -> int:
         return replica.layout.numel

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from zoray._core.pace import Pacing
+from zoray._core.pacing.pace import Pacing
 from zoray._core.privacy.accounting import Terms
 from zoray._core.schema import RunConfig
 

@@ -1,4 +1,4 @@
-"""The type of the JSON object that a run's ledger begins with. `zoray._core.identity.ledger_header` fills it in."""
+"""The type of the JSON object that a run's ledger begins with. `zoray._core.run.identity.ledger_header` fills it in."""
 
 from typing import Any, NotRequired
 
@@ -6,7 +6,7 @@ from typing_extensions import TypedDict  # pydantic checks only these on Python 
 
 
 class RecordedIdentity(TypedDict):
-    """The fields of a `zoray._core.identity.Identity` that a ledger keeps. `proof` is the result of the self-check."""
+    """The fields of a replica's `Identity` that a ledger keeps. `proof` is the result of the self-check."""
 
     version: str
     base: str

@@ -24,9 +24,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from zoray._core.files import flush_to_disk, new_files
 from zoray._core.ledger.commits import HASH_SIZE, HEADER_SIZE, Commit, check_hash, has_pace, read_header
 from zoray._core.ledger.header import Header
+from zoray._core.system.files import flush_to_disk, new_files
 from zoray.errors import LedgerError
 
 MAGIC = b"ZORAYLG2"

@@ -21,9 +21,9 @@ from typing import Any
 import torch
 from torch import distributed, nn
 
-from zoray._core.devices import free_bytes
 from zoray._core.directions import Directions, shape_of
 from zoray._core.memory.base import WeightStore, gathered
+from zoray._core.system.devices import free_bytes
 from zoray.errors import ConfigError, ModelError, ResourceError
 
 _MMAP_THRESHOLD = -3

@@ -13,10 +13,10 @@ docs/learning.md compares them. They are for SPSA. To add one, write a `Method` 
 
 from __future__ import annotations
 
+from zoray._core.lookup.registry import Registry
 from zoray._core.methods.base import Method as Method
 from zoray._core.methods.curvature import Curvature
 from zoray._core.methods.descent import BoldDriver, Evolution, Fzoo, Mezo
-from zoray._core.registry import Registry
 
 METHODS = Registry(
     curvature=Curvature(),

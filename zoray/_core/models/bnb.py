@@ -12,9 +12,9 @@ from torch import nn
 from torch.nn import functional
 
 from zoray._core.forward.modules import replaced_forwards
+from zoray._core.lookup.versions import versioned
 from zoray._core.models.source import digest_of, weight_files
 from zoray._core.schema.replica_keys import ModelKeys
-from zoray._core.versions import versioned
 
 PLAIN_HEADS = ["classifier", "pre_classifier", "score"]
 _HEADS = [*PLAIN_HEADS, "head", r"(.*\.)?(classification_head|pooler|sequence_summary)", "logits_proj"]

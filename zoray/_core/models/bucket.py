@@ -8,7 +8,7 @@ from typing import Any
 
 from filelock import FileLock
 
-from zoray._core import files as stores
+from zoray._core.system import files as stores
 from zoray.errors import ModelError, shorten
 
 _OTHER_FORMATS = (".bin", ".pt", ".pth", ".h5", ".msgpack", ".ckpt", ".onnx", ".gguf")

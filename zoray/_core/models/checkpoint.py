@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from zoray._core.devices import out_of_memory
+from zoray._core.lookup.versions import versioned
 from zoray._core.memory.base import ALIGNMENT
 from zoray._core.memory.disk import is_on_disk
 from zoray._core.models.bnb import identify_by_checkpoint, quantization_arguments
@@ -25,7 +25,7 @@ from zoray._core.models.quiet import quiet
 from zoray._core.models.seq2seq import is_seq2seq
 from zoray._core.models.source import find, load_tokenizer, padding_id
 from zoray._core.schema.replica_keys import ModelKeys
-from zoray._core.versions import versioned
+from zoray._core.system.devices import out_of_memory
 from zoray.errors import ConfigError, ZorayError
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ class Checkpoint(NamedTuple):
 def load_checkpoint(
     config: ModelKeys, *, num_labels: int | None = None, id2label: Mapping[int, str] | None = None
 ) -> Checkpoint:
-    """Load the plain model, with a head for the task. See `zoray._core.loading.load_model`."""
+    """Load the plain model, with a head for the task. See `zoray._core.loading.load.load_model`."""
     source = find(config)
     head = _head(config, num_labels, id2label)
     replaces_head = head is not None and not head.keep

@@ -8,10 +8,10 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from zoray._core.files import is_uri
 from zoray._core.models.source import WEIGHTS, find, model_file
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import SourceKeys
+from zoray._core.system.files import is_uri
 from zoray.errors import ModelError
 
 _REDIRECTS = frozenset({"configuration_files", "transformers_weights", "fast_tokenizer_files", "gguf_file"})

@@ -9,9 +9,9 @@ import numpy as np
 import torch
 from torch import nn
 
-from zoray._core.devices import upload
 from zoray._core.forward.batch import Batch
 from zoray._core.models.seq2seq import generate
+from zoray._core.system.devices import upload
 
 if TYPE_CHECKING:
     from transformers import GenerationConfig, PreTrainedTokenizerBase

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, NoReturn
 
-from zoray._core.versions import versioned
+from zoray._core.lookup.versions import versioned
 from zoray.errors import ModelError
 
 DEQUANTIZED = ("fp8", "mxfp8", "mxfp4", "metal")

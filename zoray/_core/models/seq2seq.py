@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from zoray._core.lookup.versions import versioned
 from zoray._core.models.quiet import quiet
 from zoray._core.models.source import find, read_config
 from zoray._core.schema.replica_keys import ModelKeys
-from zoray._core.versions import versioned
 from zoray.errors import ConfigError, ModelError
 
 if TYPE_CHECKING:

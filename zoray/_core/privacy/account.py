@@ -8,7 +8,7 @@ from dataclasses import asdict, replace
 from zoray._core.privacy.accounting import NEW_KEY, Request, Terms, calibrated, refusal
 from zoray._core.privacy.key import Key, explained
 from zoray._core.privacy.randomness import Secret
-from zoray._core.privacy.sites import DATA, TERMS, OtherSites, Record, SiteFiles, other_data
+from zoray._core.privacy.site_budgets import DATA, TERMS, OtherSites, Record, SiteFiles, other_data
 
 _FAR = 8
 """Most standard deviations between a noised count and the true one."""

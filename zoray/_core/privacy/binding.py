@@ -12,7 +12,7 @@ from collections.abc import Mapping
 
 from zoray._core.privacy.accounting import NEW_KEY, refusal
 from zoray._core.privacy.key import Key, explained
-from zoray._core.privacy.sites import BOUND, SiteFiles
+from zoray._core.privacy.site_budgets import BOUND, SiteFiles
 from zoray.errors import shorten
 
 

@@ -1,4 +1,4 @@
-"""Charges each sum to a key, and records it there. `zoray._core.privacy.sites` lists the files.
+"""Charges each sum to a key, and records it there. `zoray._core.privacy.site_budgets` lists the files.
 
 So no rollback, repair or copy of a run resets the count. A sum that is asked for again is sent as it was, for free.
 
@@ -13,7 +13,7 @@ import math
 from zoray._core.privacy.account import Account
 from zoray._core.privacy.accounting import NEW_KEY, Terms, refusal, spent
 from zoray._core.privacy.key import explained, make_key
-from zoray._core.privacy.sites import SUMS, SiteFiles
+from zoray._core.privacy.site_budgets import SUMS, SiteFiles
 from zoray.errors import ConfigError
 
 __all__ = ["Budget", "make_key"]

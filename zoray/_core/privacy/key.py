@@ -8,12 +8,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from zoray._core.files import resolved
 from zoray._core.privacy.accounting import NEW_KEY, refusal
 from zoray._core.privacy.randomness import Secret
-from zoray._core.privacy.sites import KEY, SiteFiles
+from zoray._core.privacy.site_budgets import KEY, SiteFiles
 from zoray._core.store import open_store
 from zoray._core.store.base import RunStore
+from zoray._core.system.files import resolved
 
 
 @dataclass(frozen=True)

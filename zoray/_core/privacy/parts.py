@@ -15,7 +15,7 @@ import numpy as np
 from zoray._core.privacy.accounting import refusal
 from zoray._core.privacy.key import explained
 from zoray._core.privacy.randomness import Integers
-from zoray._core.privacy.sites import PARTS, RECEIPTS, SUMS, SiteFiles
+from zoray._core.privacy.site_budgets import PARTS, RECEIPTS, SUMS, SiteFiles
 
 
 @dataclass(frozen=True)

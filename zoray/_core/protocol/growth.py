@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from itertools import accumulate
 
 from zoray._core.ledger.commits import Pace
-from zoray._core.pace import Pacing
+from zoray._core.pacing.pace import Pacing
 from zoray._core.protocol.member import FIRST_DEADLINE, Member
 from zoray._core.protocol.membership import GRACE_PERIOD, Membership, Placement, ReplicaPhase
 from zoray._core.protocol.messages import Kind, replica_owner

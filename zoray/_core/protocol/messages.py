@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple
 from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.commits import Commit, Pace
 from zoray._core.methods.probes import StepUpdate
-from zoray._core.pace import Extent, Pacing
+from zoray._core.pacing.pace import Extent, Pacing
 from zoray._core.records import PassResult
 from zoray._core.schema.rules import Grow
 from zoray.errors import ConfigError, ResourceError, ZorayError

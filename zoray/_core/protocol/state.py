@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar, cast
 from zoray._core.evaluation import LOSS, Metric
 from zoray._core.ledger.commits import Pace
 from zoray._core.methods.probes import StepUpdate
-from zoray._core.pace import Extent, Pacing, Stride, completes_interval, progress_at
+from zoray._core.pacing.pace import Extent, Pacing, Stride, completes_interval, progress_at
 from zoray._core.protocol.growth import slow_processes
 from zoray._core.protocol.guests import awaited
 from zoray._core.protocol.member import Member as Member

@@ -27,7 +27,7 @@ from dataclasses import replace
 
 from zoray._core.evaluation import Evaluation
 from zoray._core.ledger.commits import HEADER_SIZE, Commit, float32, read_header
-from zoray._core.pace import Extent
+from zoray._core.pacing.pace import Extent
 from zoray._core.protocol.messages import DigestValue, Failed, Item, Kind, Reply
 from zoray._core.records import PassResult, PassSketches
 from zoray.errors import RunError

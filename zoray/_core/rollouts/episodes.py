@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 from zoray._core.data.tasks.reward import Prompt, prompt_tokens, prompts_and_cells
 from zoray._core.forward.batch import IGNORED, Batch
+from zoray._core.lookup.versions import versioned
 from zoray._core.models.generator import Completion
 from zoray._core.rollouts.statistics import EpisodeSums
-from zoray._core.versions import versioned
 
 
 @dataclass

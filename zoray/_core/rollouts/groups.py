@@ -90,7 +90,7 @@ class Groups(Source[Rollouts]):
         """Load a teacher, and start the engine that samples, unless the replica's model does."""
         rewarded = _rewarded(replica)
         for scorer in rewarded.scoring.scorers:
-            scorer.start(replica.prepared_sketcher.device)
+            scorer.start(replica.prepared_runner.device)
         if rewarded.player.sampler:
             rewarded.player.sampler.start()
 
@@ -156,7 +156,7 @@ class Groups(Source[Rollouts]):
         return rewards, episodes, used
 
     def _rows(self, replica: Replica, episodes: Sequence[Episode]) -> TrainedRows:
-        rows = trained_rows(episodes, self.temperature, replica.prepared_sketcher.device)
+        rows = trained_rows(episodes, self.temperature, replica.prepared_runner.device)
         sampled = rows.sampled if _rewarded(replica).player.sampler else None
         reference = reference_losses(replica, rows.batch).by_token if self.with_reference else None
         return rows._replace(sampled=sampled, reference=reference)
@@ -198,7 +198,7 @@ def _parts(rows: Sequence[Row], limit: int | None, replica: Replica) -> list[lis
     def tokens(part: Sequence[Row]) -> int:
         episodes = [row[0] for row in part]
         width = max(episode.length for episode in episodes)
-        if not (replica.prepared_sketcher.packed and can_pack_length(replica.model, width, width * len(part))):
+        if not (replica.prepared_runner.packed and can_pack_length(replica.model, width, width * len(part))):
             return width * len(part)
         prompts = {tuple(episode.prompt) for episode in episodes}
         return sum(map(len, prompts)) + sum(len(episode.tokens) for episode in episodes)

@@ -95,14 +95,14 @@ class Player:
     @contextmanager
     def _decoding(self, replica: Replica, batch: Batch, temperature: float) -> Iterator[Turns]:
         """Yield the turns of a replica's own model, from a `_Decoder` if the model allows it."""
-        sketcher = replica.prepared_sketcher
+        runner = replica.prepared_runner
         rows, width = batch["prompt_ids"].shape
         longest = self.tools.settings.max_length if self.tools else width + self.generator.max_new_tokens
         tokens = longest * rows
         is_too_long = not can_pack_length(replica.model, longest, tokens)
-        beside = tokens * _cache_bytes(replica.model) + sketcher.merged_bytes
-        with sketcher.inference(), replica.memory.whole(beside) as is_whole, ExitStack() as later:
-            if not sketcher.packed or replica.memory.total(int(is_too_long)):
+        beside = tokens * _cache_bytes(replica.model) + runner.merged_bytes
+        with runner.inference(), replica.memory.whole(beside) as is_whole, ExitStack() as later:
+            if not runner.packed or replica.memory.total(int(is_too_long)):
                 yield partial(self._generate, replica.model, batch, temperature)
             else:
                 yield _Decoder(replica, self, temperature, is_whole, later).turns
@@ -139,7 +139,7 @@ class _Decoder:
         self._temperature = temperature
         self._is_whole = is_whole
         self._later = later
-        self._device = replica.prepared_sketcher.device
+        self._device = replica.prepared_runner.device
         self._may_merge = player.generator.max_new_tokens >= 3 * _UNMERGED_TOKENS
         self._cache: TurnCache | None = None
 
@@ -184,7 +184,7 @@ class _Decoder:
             if not (unread if self._is_whole else self._replica.memory.total(len(unread))):
                 break
             if position == _UNMERGED_TOKENS and self._may_merge:
-                self._later.enter_context(self._replica.prepared_sketcher.merged(self._is_whole))
+                self._later.enter_context(self._replica.prepared_runner.merged(self._is_whole))
                 self._may_merge = False
             if unread:
                 unread = step(unread)

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn import functional
 
-from zoray._core.devices import device_failed, upload
 from zoray._core.forward.attention import as_one_row
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.packing import (
@@ -26,6 +25,7 @@ from zoray._core.forward.packing import (
 )
 from zoray._core.forward.prefix_tree import PrefixTree
 from zoray._core.memory.process_group import peer_failed
+from zoray._core.system.devices import device_failed, upload
 from zoray.errors import reason
 
 _FIRST_ROOM = 16

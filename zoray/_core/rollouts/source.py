@@ -74,7 +74,7 @@ class WithReference(Source[Compared]):
 
 def reference_losses(replica: Replica, batch: Batch) -> RowLosses:
     """Return the reference model's negative log-likelihoods of a batch's rows."""
-    with replica.prepared_sketcher.inference() as losses_of, without_adapter(replica.model):
+    with replica.prepared_runner.inference() as losses_of, without_adapter(replica.model):
         return losses_of(batch)
 
 

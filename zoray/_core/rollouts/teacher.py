@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Self
 import torch
 
 from zoray._core.data.tasks.reward import Reward
-from zoray._core.devices import best_dtype
 from zoray._core.forward.model_loss import ModelLoss
 from zoray._core.forward.prefix_tree import TreeLoss
 from zoray._core.forward.self_check.loss import find_loss
@@ -29,6 +28,7 @@ from zoray._core.rollouts.row_cache import follows_trees
 from zoray._core.rollouts.scorer import Group, Scorer
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import ModelKeys
+from zoray._core.system.devices import best_dtype
 from zoray._core.user_code.rewards import Result
 from zoray.errors import ModelError
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 
-from zoray._core.devices import upload
 from zoray._core.forward.attention import as_one_row, attend, causal_mask, joined
 from zoray._core.rollouts.row_cache import RowCache
+from zoray._core.system.devices import upload
 
 
 class TurnCache(RowCache):

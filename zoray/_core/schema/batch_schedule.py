@@ -1,6 +1,6 @@
 """Reads a schedule of batches, `batch_size: {0: 16, 200: 64}` or the same in `directions`, and counts its steps.
 
-It also checks the keys `grow` and `max_batch_size`. `zoray._core.pace` follows all of them in a run.
+It also checks the keys `grow` and `max_batch_size`. `zoray._core.pacing.pace` follows all of them in a run.
 """
 
 from __future__ import annotations

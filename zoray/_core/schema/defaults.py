@@ -8,7 +8,7 @@ from typing import Any
 
 from pydantic_core import PydanticCustomError
 
-from zoray._core.registry import ESTIMATORS, LOSSES, OPTIMIZERS, TRAINABLES
+from zoray._core.lookup.registry import ESTIMATORS, LOSSES, OPTIMIZERS, TRAINABLES
 from zoray._core.schema.privacy import private_defaults, with_default_parts
 from zoray._core.schema.rules import RecipeRules
 from zoray._core.schema.section import invalid

@@ -26,7 +26,7 @@ def fixed_keys(config: RunConfig) -> dict[str, Any]:
     """Return the keys that decide what is computed, flat (`task.max_length`), with JSON values.
 
     Two runs with the same values on identical hardware have the same ledger. The model and the training data are left
-    out, because their digests are compared (`zoray._core.identity`). `max_steps` is left out if the learning rate does
+    out, because their digests are compared (`run/identity.py`). `max_steps` is left out if the learning rate does
     not depend on it, so that a run can be lengthened.
     """
     unused = config.unused_keys | {name for name, value in UNRECORDED.items() if getattr(config, name) == value}

@@ -8,7 +8,6 @@ from typing import Annotated, Literal
 
 from pydantic import Discriminator, Tag, ValidationInfo, field_validator
 
-from zoray._core.files import bucket_fault
 from zoray._core.ledger.commits import MAX_DIRECTIONS
 from zoray._core.methods import METHODS
 from zoray._core.methods.base import Schedule
@@ -21,6 +20,7 @@ from zoray._core.schema.sites import MAX_SITES, SiteConfig, checked_sites
 from zoray._core.schema.tasks import TaskConfig
 from zoray._core.schema.tasks.base import FUNCTION
 from zoray._core.schema.trainables import TrainableConfig
+from zoray._core.system.files import bucket_fault
 
 TrackerName = Literal["tensorboard", "wandb", "mlflow", "comet_ml", "aim", "clearml", "dvclive", "swanlab", "trackio"]
 """An experiment tracker, by its name in Hugging Face's `report_to`: those that `accelerate.tracking` knows."""

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from difflib import SequenceMatcher
 from typing import Any
 
-from zoray._core.registry import Registry
+from zoray._core.lookup.registry import Registry
 from zoray._core.schema.section import invalid
 from zoray._core.user_code.functions import import_name
 from zoray.errors import ConfigError

@@ -10,7 +10,8 @@ from typing import Any
 
 from pydantic import field_validator
 
-from zoray._core.registry import ESTIMATORS, TRAINABLES
+from zoray._core.lookup.registry import ESTIMATORS, TRAINABLES
+from zoray._core.lookup.versions import versioned
 from zoray._core.schema import section
 from zoray._core.schema.rules import RecipeRules, TrainableRules
 from zoray._core.schema.section import Section, invalid, refuse_credentials
@@ -19,7 +20,6 @@ from zoray._core.schema.tasks import section_of
 from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.schema.tasks.supervised import ClassificationTask, LabelWordsTask
 from zoray._core.schema.trainables import trainable_name
-from zoray._core.versions import versioned
 
 _DEFAULTS = {
     "batch_size": 128,

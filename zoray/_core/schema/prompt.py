@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 from jinja2 import StrictUndefined, TemplateError, Undefined, meta, nodes
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
-from zoray._core.versions import versioned
+from zoray._core.lookup.versions import versioned
 from zoray.errors import DataError, reason
 
 

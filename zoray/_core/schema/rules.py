@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Self
 
 from typing_extensions import TypeVar
 
-from zoray._core.registry import ENGINES, ESTIMATORS
+from zoray._core.lookup.registry import ENGINES, ESTIMATORS
 from zoray._core.schema.section import Section
 
 if TYPE_CHECKING:

@@ -14,9 +14,9 @@ from typing import Any, Self
 from pydantic import SerializerFunctionWrapHandler, ValidationError, model_serializer, model_validator
 from pydantic.functional_validators import ModelWrapValidatorHandler
 
+from zoray._core.lookup.registry import ENGINES, ESTIMATORS, TRAINABLES
 from zoray._core.methods import METHODS
 from zoray._core.methods.base import Method, learning_rate
-from zoray._core.registry import ENGINES, ESTIMATORS, TRAINABLES
 from zoray._core.schema import replica_keys
 from zoray._core.schema.batch_schedule import (
     BatchSchedule,
@@ -95,7 +95,7 @@ class RunConfig(TopLevelKeys):
 
     @property
     def trainable_name(self) -> str:
-        """Return the kind of trainable: an entry of `zoray._core.registry.TRAINABLES`."""
+        """Return the kind of trainable: an entry of `zoray._core.lookup.registry.TRAINABLES`."""
         return trainable_name(self.trainable, classifies=self.task.classifies, model_rules=self.model_rules)
 
     @property

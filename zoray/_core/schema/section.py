@@ -10,7 +10,7 @@ from typing import Any, Literal
 from pydantic import BaseModel, ConfigDict, Field
 from pydantic_core import PydanticCustomError
 
-from zoray._core.files import has_keys, shown
+from zoray._core.system.files import has_keys, shown
 from zoray.errors import shorten
 
 

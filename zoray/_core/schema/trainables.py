@@ -7,9 +7,9 @@ from typing import Annotated, Any, Literal
 
 from pydantic import PlainSerializer, PlainValidator, SerializerFunctionWrapHandler, TypeAdapter, model_serializer
 
-from zoray._core.registry import TRAINABLES
+from zoray._core.lookup.registry import TRAINABLES
+from zoray._core.lookup.versions import versioned
 from zoray._core.schema.section import Section, invalid, key
-from zoray._core.versions import versioned
 
 CORE = "core"
 """The name that means `head` in a classification, and `subspace` with other tasks or with settings."""

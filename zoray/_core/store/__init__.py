@@ -2,10 +2,10 @@
 
 from pathlib import Path
 
-from zoray._core.files import is_uri
 from zoray._core.store.base import RunStore
 from zoray._core.store.bucket import BucketStore
 from zoray._core.store.folder import FolderStore
+from zoray._core.system.files import is_uri
 
 
 def open_store(address: Path | str) -> RunStore:

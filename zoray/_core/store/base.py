@@ -13,10 +13,10 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
-from zoray._core.files import nearest_existing
 from zoray._core.ledger.log import Ledger
 from zoray._core.store.lock import Lock, Owner, Term
 from zoray._core.store.mail import GUESTS, ORDERS, Mailboxes
+from zoray._core.system.files import nearest_existing
 from zoray.errors import LedgerError, RunError
 
 R = TypeVar("R")

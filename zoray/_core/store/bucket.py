@@ -16,7 +16,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from zoray._core.files import cache_root
 from zoray._core.ledger.log import Ledger, encode_header
 from zoray._core.store.base import CONFIG, LOG, NoReply, R, Request, RunStore
 from zoray._core.store.bucket_lock import BucketLock, hold, living_owner
@@ -25,6 +24,7 @@ from zoray._core.store.lock import Lock, Owner, Term
 from zoray._core.store.mail import GUESTS, BucketMailboxes, Mailboxes
 from zoray._core.store.manifest import CHUNKS, VERSIONS, Manifest, Manifests
 from zoray._core.store.objects import Objects
+from zoray._core.system.files import cache_root
 from zoray.errors import LedgerError, ZorayError
 
 _RELAY_INTERVAL = 0.25

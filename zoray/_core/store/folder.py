@@ -18,12 +18,12 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode, urlsplit
 
-from zoray._core.files import flush_to_disk, nearest_existing, new_files
 from zoray._core.ledger.log import OLD_MAGIC, Ledger
 from zoray._core.store.base import CONFIG, LOG, REQUESTS, STATE, TOKEN, NoReply, Request, RunStore, storage_error
 from zoray._core.store.folder_lock import FolderLock, held_by
 from zoray._core.store.lock import Lock, Owner, Term
 from zoray._core.store.mail import FolderMailboxes, Mailboxes
+from zoray._core.system.files import flush_to_disk, nearest_existing, new_files
 from zoray.errors import RunError
 
 _NO_LINKS = (errno.EPERM, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP)

@@ -23,7 +23,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import ClassVar
 
-from zoray._core.file_clients import Client, connect, is_google
+from zoray._core.system.file_clients import Client, connect, is_google
 from zoray.errors import reason
 
 GUESTS = "guests"

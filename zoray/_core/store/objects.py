@@ -13,9 +13,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
-from zoray._core.file_clients import Client, connect
-from zoray._core.files import STORE_ADVICE, bucket_fault, shown
 from zoray._core.store.base import R, StorageError
+from zoray._core.system.file_clients import Client, connect
+from zoray._core.system.files import STORE_ADVICE, bucket_fault, shown
 from zoray.errors import reason
 
 T = TypeVar("T")

@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from zoray._core.lookup.versions import versioned
 from zoray._core.schema.replica_keys import TrainableKeys
 from zoray._core.schema.section import invalid
 from zoray._core.schema.trainables import LoraConfig, TrainableLora
 from zoray._core.trainables.base import WithTokenRows
-from zoray._core.versions import versioned
 from zoray.errors import ConfigError, reason, shorten
 
 if TYPE_CHECKING:

@@ -18,9 +18,9 @@ from torch import nn
 from zoray._core.data.base import Task
 from zoray._core.directions import shape_of
 from zoray._core.forward.token_rows import TokenRows
+from zoray._core.lookup.versions import versioned
 from zoray._core.memory.base import gathered
 from zoray._core.schema.replica_keys import TrainableKeys
-from zoray._core.versions import versioned
 from zoray.errors import ConfigError, shorten
 
 _log = logging.getLogger(__name__)

@@ -25,11 +25,11 @@ from zoray._core.backward.taps import is_linear
 from zoray._core.forward.batch import Batch
 from zoray._core.forward.linear import SMALL_MATRIX
 from zoray._core.forward.modules import replaced_forwards
+from zoray._core.lookup.versions import versioned
 from zoray._core.models.heads import output_parameters
 from zoray._core.schema.replica_keys import TrainableKeys
 from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.trainables.linear_probe import LinearProbe, feature_statistics, head_inputs, head_of, unwrap_probe
-from zoray._core.versions import versioned
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

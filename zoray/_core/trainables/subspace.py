@@ -6,10 +6,10 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from zoray._core.files import local_copy
 from zoray._core.schema.defaults import noise_factor
 from zoray._core.schema.section import invalid
 from zoray._core.schema.trainables import MAX_SUBSPACE_RANK, SubspaceConfig, TrainableSubspace
+from zoray._core.system.files import local_copy
 from zoray._core.trainables.base import Trainable
 from zoray.errors import ConfigError, reason
 

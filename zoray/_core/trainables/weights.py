@@ -6,9 +6,9 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from zoray._core.lookup.versions import versioned
 from zoray._core.schema.trainables import BIAS_AND_NORM
 from zoray._core.trainables.base import WithTokenRows
-from zoray._core.versions import versioned
 from zoray.errors import ConfigError, shorten
 
 if TYPE_CHECKING:

@@ -1,8 +1,8 @@
 """The interface of a transport, which finds machines, starts processes on them, and carries bytes to and fro.
 
 A transport implements the abstract methods of `Transport` and `Link`. It never looks into the bytes, which are those of
-`zoray._core.transport.records`. `actors.cluster._ray_transport` is the one on Ray. Guests bring their own machines, so
-their transport (`actors._guests`) has only links.
+`zoray._core.transport.records`. `actors._internal.cluster.ray_transport` is the one on Ray. Guests bring their own
+machines, so their transport (`actors._internal.guests`) has only links.
 """
 
 from __future__ import annotations

@@ -7,10 +7,10 @@ from functools import cache
 
 from pydantic import TypeAdapter
 
-from zoray._core.identity import check_header
 from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import encode_header
 from zoray._core.recipe import make_recipe
+from zoray._core.run.identity import check_header
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import fixed_keys
 from zoray._core.schema.sites import guest_sites

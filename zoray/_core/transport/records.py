@@ -23,8 +23,8 @@ from pydantic import BaseModel, GetPydanticSchema, TypeAdapter, ValidationError
 from typing_extensions import get_original_bases
 
 from zoray._core.evaluation import CompletionReport
-from zoray._core.identity import Identity
 from zoray._core.ledger.header import Header
+from zoray._core.run.identity import Identity
 from zoray._core.schema import RunConfig
 from zoray.errors import RunError, ZorayError, reason
 

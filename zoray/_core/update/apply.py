@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from zoray._core.devices import out_of_memory
 from zoray._core.directions import Directions, SketchLayout
 from zoray._core.ledger.commits import Commit
+from zoray._core.system.devices import out_of_memory
 from zoray._core.update.reference import Shard, Terms, apply_with_torch
 from zoray._core.update.sketched import SketchedCommits, sketches_of
 

@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from zoray._core.files import cache_root, new_files
+from zoray._core.system.files import cache_root, new_files
 from zoray._core.user_code.pickles import read_stub
 from zoray.errors import ConfigError
 

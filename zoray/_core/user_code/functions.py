@@ -23,9 +23,9 @@ from pkgutil import resolve_name
 from types import ModuleType
 from typing import Any
 
-from zoray._core.files import local_copy
+from zoray._core.lookup.versions import versioned
+from zoray._core.system.files import local_copy
 from zoray._core.user_code.pickles import is_stub, load_on_use
-from zoray._core.versions import versioned
 from zoray.errors import ConfigError
 
 SOURCE = ", source "

@@ -16,11 +16,11 @@ from zoray._core.data.class_labels.class_numbering import Numbering, class_posit
 from zoray._core.data.class_labels.classes import Classes, with_rows
 from zoray._core.data.class_labels.label_counts import MAX_CLASSES, LabelCount, count_labels
 from zoray._core.data.source import Row
-from zoray._core.files import File
 from zoray._core.schema.prompt import ENVIRONMENT, fill_template, label_text
 from zoray._core.schema.section import Paths, listed, named
 from zoray._core.schema.tasks.base import CellKind
 from zoray._core.schema.tasks.supervised import ClassificationTask
+from zoray._core.system.files import File
 from zoray.compat.rules_1 import reader
 from zoray.errors import ConfigError
 

@@ -17,9 +17,9 @@ from zoray._core.data.encoders.reward import RewardEncoder
 from zoray._core.data.encoders.supervised import CausalEncoder
 from zoray._core.data.source import Cells, Row
 from zoray._core.data.tokens import Example, chunks, encode_answers, encode_pairs, token_ids
-from zoray._core.files import File
 from zoray._core.schema.prompt import label_text
 from zoray._core.schema.tasks.base import CellKind
+from zoray._core.system.files import File
 from zoray.compat.rules_1._data import read_rows, render
 from zoray.compat.rules_2._template import in_template
 from zoray.errors import DataError, reason

@@ -17,10 +17,10 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet
 
-from zoray._core import files as stores
 from zoray._core.data.readers.columns import Cells
-from zoray._core.files import File
 from zoray._core.schema.tasks.base import CellKind
+from zoray._core.system import files as stores
+from zoray._core.system.files import File
 from zoray.errors import DataError, reason
 
 _COMPRESSED = (".gz", ".bz2", ".zst")

@@ -13,7 +13,7 @@ from typing import Any, Literal, NamedTuple
 
 from zoray._core.config.recognize import from_keys
 from zoray._core.config.yaml12 import Keys, in_yaml
-from zoray._core.registry import OPTIMIZERS
+from zoray._core.lookup.registry import OPTIMIZERS
 from zoray._core.schema.defaults import unused_keys
 from zoray._core.schema.reward_keys import SCORING_KEYS
 from zoray._core.schema.tasks import section_of

@@ -23,7 +23,7 @@ from zoray._core.data.chat.turns import (
     parse_json,
     parse_turn,
 )
-from zoray._core.versions import versioned
+from zoray._core.lookup.versions import versioned
 
 SYSTEM_COLUMNS = ("system", "system_prompt")
 

@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from zoray._core.versions import versioned
+from zoray._core.lookup.versions import versioned
 from zoray.errors import DataError
 
 Message = dict[str, Any]

@@ -6,7 +6,6 @@ import re
 from dataclasses import dataclass, field
 from typing import Any
 
-from zoray._core import files as stores
 from zoray._core.data import DataConfig
 from zoray._core.data.class_labels import class_numbering
 from zoray._core.data.class_labels.label_counts import LabelCount, count_labels, label_set_of, vector_width
@@ -14,11 +13,12 @@ from zoray._core.data.class_labels.label_sets import several_labels
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.labels import integer, is_missing, label_key, no_label, spelling
 from zoray._core.data.source import class_names, find_files
+from zoray._core.lookup.versions import follow_rules, versioned
 from zoray._core.models.heads import checkpoint_classes
 from zoray._core.schema.prompt import label_text
 from zoray._core.schema.section import named
 from zoray._core.schema.tasks.supervised import ClassificationTask
-from zoray._core.versions import follow_rules, versioned
+from zoray._core.system import files as stores
 from zoray.errors import DataError, shorten
 
 

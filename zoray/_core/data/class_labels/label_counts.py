@@ -10,14 +10,14 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from zoray._core import files as stores
 from zoray._core.data.class_labels.label_sets import as_flags, split_labels
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.labels import label_key
 from zoray._core.data.source import read_rows
+from zoray._core.lookup.versions import versioned
 from zoray._core.schema.prompt import label_text
 from zoray._core.schema.tasks.supervised import ClassificationTask
-from zoray._core.versions import versioned
+from zoray._core.system import files as stores
 from zoray.errors import DataError
 
 MAX_CLASSES = 1 << 16

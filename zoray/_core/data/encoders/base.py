@@ -18,11 +18,11 @@ from zoray._core.data.encoders.useless_rows import counting_blank
 from zoray._core.data.prompting import VARIABLES, own_template, template_of
 from zoray._core.data.source import Cells, Row, find_column, read_rows
 from zoray._core.data.tokens import Example
-from zoray._core.files import File
+from zoray._core.lookup.versions import follow_rules, versioned
 from zoray._core.models.seq2seq import is_seq2seq
 from zoray._core.schema.prompt import columns, evaluate, render, sole_expression
 from zoray._core.schema.tasks.base import TaskSection
-from zoray._core.versions import follow_rules, versioned
+from zoray._core.system.files import File
 from zoray.errors import DataError
 
 if TYPE_CHECKING:

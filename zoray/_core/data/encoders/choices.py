@@ -20,9 +20,9 @@ from zoray._core.data.labels import find_label, integer, label_key, number_of_la
 from zoray._core.data.prompting import VARIABLES
 from zoray._core.data.source import Cells, Row, find_files
 from zoray._core.data.tokens import Example, chunks, clipped, common_tokens, cut_to, join, token_ids
+from zoray._core.lookup.versions import versioned
 from zoray._core.schema.prompt import evaluate
 from zoray._core.schema.tasks.supervised import LabelWordsTask, MultipleChoiceTask
-from zoray._core.versions import versioned
 from zoray.errors import DataError
 
 if TYPE_CHECKING:

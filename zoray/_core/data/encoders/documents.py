@@ -11,7 +11,7 @@ from zoray._core.data.chat.messages import is_chat
 from zoray._core.data.chat.turns import excerpt
 from zoray._core.data.source import CONTINUED, Row
 from zoray._core.data.tokens import Example, common_tokens, token_ids, without_second_bos
-from zoray._core.versions import follow_rules, versioned
+from zoray._core.lookup.versions import follow_rules, versioned
 from zoray.errors import DataError
 
 if TYPE_CHECKING:

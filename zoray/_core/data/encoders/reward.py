@@ -11,8 +11,8 @@ from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.prompting import VARIABLES
 from zoray._core.data.source import Cells, Row
 from zoray._core.data.tokens import Example, chunks, clipped, prompt_ids, require_unicode, token_ids
+from zoray._core.lookup.versions import versioned
 from zoray._core.schema.tasks.reward import RewardTask
-from zoray._core.versions import versioned
 from zoray.errors import DataError
 
 

@@ -16,10 +16,10 @@ from zoray._core.data.encoders.documents import Documents
 from zoray._core.data.encoders.useless_rows import counting_blank, counting_empty
 from zoray._core.data.source import Cells, Row
 from zoray._core.data.tokens import Example, chunks, clipped, without_frame
-from zoray._core.files import File
+from zoray._core.lookup.versions import versioned
 from zoray._core.schema.prompt import evaluate
 from zoray._core.schema.tasks.supervised import CausalLMTask, ClassificationTask, GenerationTask
-from zoray._core.versions import versioned
+from zoray._core.system.files import File
 from zoray.errors import DataError
 
 if TYPE_CHECKING:

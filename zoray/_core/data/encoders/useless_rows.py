@@ -15,7 +15,7 @@ from zoray._core.data.chat.turns import Message
 from zoray._core.data.readers.columns import Warn
 from zoray._core.data.source import CONTINUED, Cells, Row
 from zoray._core.data.tokens import Example
-from zoray._core.versions import versioned
+from zoray._core.lookup.versions import versioned
 from zoray.errors import DataError
 
 FAULT = "\0fault"

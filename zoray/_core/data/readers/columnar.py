@@ -10,10 +10,10 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet
 
-from zoray._core import files as stores
 from zoray._core.data.readers.columns import Cells, Warn, find_column
 from zoray._core.data.readers.limits import MAX_ROW, check_expansion, row_too_long
 from zoray._core.data.readers.streams import suffix
+from zoray._core.system import files as stores
 
 _BATCH_ROWS = 1024
 _BUFFER_BYTES = 1 << 20

@@ -9,10 +9,10 @@ from collections.abc import Collection
 from functools import cache
 from typing import Any
 
-from zoray._core import files as stores
 from zoray._core.data.readers.columns import Warn
 from zoray._core.data.readers.streams import CODECS, suffix
-from zoray._core.files import File
+from zoray._core.system import files as stores
+from zoray._core.system.files import File
 from zoray.errors import DataError, reason, shorten
 
 _METADATA_FILES = ("dataset_info.json", "dataset_infos.json", "state.json")

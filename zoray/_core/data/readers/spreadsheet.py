@@ -10,9 +10,9 @@ from contextlib import closing, contextmanager
 from itertools import islice
 from typing import IO, Any
 
-from zoray._core import files as stores
 from zoray._core.data.readers.columns import HEADER_ROWS, Cells, Warn, find_header, table_rows, warn_of_title
 from zoray._core.data.readers.limits import MAX_ROW, check_expansion, row_too_long
+from zoray._core.system import files as stores
 from zoray.errors import DataError, shorten
 
 

@@ -11,8 +11,8 @@ from typing import Any
 
 import pyarrow as pa
 
-from zoray._core import files as stores
 from zoray._core.data.readers.limits import MAX_RATIO, RATIO_FREE_BYTES, check_expansion
+from zoray._core.system import files as stores
 from zoray.errors import DataError
 
 CODECS = {".gz": "gzip", ".bz2": "bz2", ".zst": "zstd"}

@@ -14,9 +14,9 @@ from contextlib import contextmanager
 import torch
 from torch import nn
 
-from zoray._core.devices import device_failed
 from zoray._core.forward.slots import Point
 from zoray._core.memory.process_group import peer_failed
+from zoray._core.system.devices import device_failed
 from zoray.errors import ModelError, ZorayError, reason
 
 POINTS: list[Point] = [((0, 0), 1), ((0, 0), -1), ((0, 1), 1), ((0, 0), 0)]

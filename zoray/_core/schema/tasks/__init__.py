@@ -8,7 +8,7 @@ from typing import Annotated, Any
 from pydantic import BaseModel, PlainSerializer, PlainValidator
 from pydantic_core import PydanticCustomError
 
-from zoray._core.registry import TASKS
+from zoray._core.lookup.registry import TASKS
 from zoray._core.schema.names import find_part, meant
 from zoray._core.schema.section import invalid
 from zoray._core.schema.tasks.base import TaskSection

@@ -141,7 +141,7 @@ class TaskSection(Section):
 
     @property
     def engine_name(self) -> str:
-        """Return what runs the model: an entry of `zoray._core.registry.ENGINES`."""
+        """Return what runs the model: an entry of `zoray._core.lookup.registry.ENGINES`."""
         return "transformers"
 
     @property

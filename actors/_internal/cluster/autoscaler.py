@@ -1,0 +1,62 @@
+"""Requests for more machines to Ray's autoscaler."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+import ray
+
+from actors._internal.cluster.ray_private import draining_nodes, free_resources
+from actors._internal.cluster.site_labels import label_selector, sites_of
+from zoray.errors import reason
+
+
+def request_machines(
+    needs: Mapping[str, float], missing: int | Sequence[str], avoided: Collection[str] = ()
+) -> str | None:
+    """Ask Ray's autoscaler for room for more processes, beside all that runs now; 0 withdraws the request.
+
+    The cluster has one request, which each call replaces. So a run repeats its own as long as replicas are missing.
+
+    Args:
+        needs: CPUs and GPUs of one process.
+        missing: Number of processes, or the site of each.
+        avoided: Machines that count as full.
+
+    Returns:
+        A warning for the run's log if the request fails.
+    """
+    from ray.autoscaler.sdk import request_resources
+
+    selectors = [label_selector()] * missing if isinstance(missing, int) else list(map(label_selector, missing))
+    try:
+        bundles = [(selector, {kind: need for kind, need in needs.items() if need > 0}) for selector in selectors]
+        if bundles:
+            bundles += _in_use(avoided)  # a request is for the whole cluster, and not for an addition to it
+        request: dict[str, Any] = {"bundles": [_whole_as_int(bundle) for _, bundle in bundles if bundle]}
+        if any(selectors):
+            request["bundle_label_selectors"] = [selector for selector, bundle in bundles if bundle]
+        request_resources(**request)
+    except Exception as error:  # a cluster without an autoscaler works all the same
+        return f"Ray's autoscaler cannot be asked for machines, so it adds none: {reason(error)}."
+    return None
+
+
+def _in_use(avoided: Collection[str]) -> list[tuple[dict[str, str], dict[str, float]]]:
+    """Return the site's label of each machine that stays, and the CPUs and GPUs that are in use on it."""
+    free = free_resources()
+    draining = draining_nodes()
+    bundles = []
+    for node in ray.nodes():  # type: ignore[no-untyped-call]
+        if node["Alive"] and node["NodeID"] not in draining:
+            unused = {} if node["NodeID"] in avoided else free.get(node["NodeID"], {})
+            used = {kind: node["Resources"].get(kind, 0) - unused.get(kind, 0) for kind in ("CPU", "GPU")}
+            selector = label_selector(*sites_of(node))
+            bundles.append((selector, {kind: amount for kind, amount in used.items() if amount > 0}))
+    return bundles
+
+
+def _whole_as_int(bundle: Mapping[str, float]) -> dict[str, Any]:
+    """Turn whole amounts into integers, which every version of the autoscaler takes."""
+    return {kind: int(amount) if amount == int(amount) else amount for kind, amount in bundle.items()}

@@ -1,0 +1,67 @@
+"""A replica's process on Ray. It may outlive the coordinator that has claimed it, but not for long."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from typing import Any
+
+import ray
+from ray.experimental import internal_kv
+
+from actors._internal.cluster.server import ReplicaServer
+from actors._internal.worker.stand_in import UNFORKED_VARIABLE
+
+
+class ClaimedReplicaActor(ReplicaServer):
+    """The class that `actors._internal.cluster.pool` makes an actor of.
+
+    Args:
+        orphan_timeout: Seconds without a request after which the process exits. With None, it ends with its owner.
+    """
+
+    def __init__(self, orphan_timeout: int | None = None) -> None:
+        super().__init__()
+        logging.getLogger("zoray.progress").addHandler(ProgressNotes())
+        if why := os.environ.pop(UNFORKED_VARIABLE, None):
+            text = "replicas on %s start slowly, because its fork server cannot be reached: %s"
+            logging.getLogger("zoray").warning(text, os.uname().nodename, why)
+        if orphan_timeout is not None:
+            threading.Thread(target=self._end_as_orphan, args=(orphan_timeout,), daemon=True, name="orphan").start()
+
+    def _redact_output(self) -> None:
+        self._redaction.redact_output()
+
+    def _end_as_orphan(self, timeout: int) -> None:
+        """Exit after `timeout` idle seconds. They are counted, because a clock runs on while the process is frozen."""
+        while True:
+            time.sleep(1.0)
+            self._idle_seconds = 0 if self._busy else self._idle_seconds + 1
+            if self._idle_seconds >= timeout:
+                logging.getLogger(__name__).error("no coordinator has called for %d s: this replica ends", timeout)
+                os._exit(0)
+
+
+class ProgressNotes(logging.Handler):
+    """Keeps this actor's latest line of progress in Ray's key-value store, since it cannot reply while it loads."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Replace the line."""
+        key = _progress_key(str(ray.get_runtime_context().get_actor_id()))
+        internal_kv._internal_kv_put(key, record.getMessage())
+
+
+def take_progress_note(actor: Any) -> str | None:
+    """Return what a process has said of its progress since the last call."""
+    key = _progress_key(actor._actor_id.hex())
+    note: bytes | None = internal_kv._internal_kv_get(key)
+    if note is None:
+        return None
+    internal_kv._internal_kv_del(key)
+    return note.decode()
+
+
+def _progress_key(actor_id: str) -> str:
+    return f"zoray/progress/{actor_id}"

@@ -1,0 +1,473 @@
+"""The replicas of a run: starts, adopts and ends them as `membership` decides, and gives them work.
+
+A `Transport` finds room for them and reaches them, and `handshake` brings them in. Guests' replicas are given to it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import replace
+from itertools import count
+from typing import Any
+
+from actors._internal.cluster.handshake import Handshake
+from actors._internal.reporting.journal import Journal
+from zoray._core.ledger.header import Header
+from zoray._core.ledger.log import Ledger
+from zoray._core.pacing.pace import Extent
+from zoray._core.protocol import membership, messages
+from zoray._core.protocol.growth import Workforce
+from zoray._core.protocol.handover import Handover
+from zoray._core.protocol.messages import Event, Failed, Item, Kind, Reply, replica_owner
+from zoray._core.protocol.wire import encode_request
+from zoray._core.schema import RunConfig
+from zoray._core.schema.sites import guest_sites
+from zoray._core.store.lock import Term
+from zoray._core.transport.base import ORPHAN_TIMEOUT, Link, ProcessFailed, RoomTaken, Stage, Transport, explained
+from zoray._core.transport.guests import left_to_guests
+from zoray._core.transport.records import HandshakeReply, MalformedRecord, UnexpectedError
+from zoray._core.transport.site_handshakes import comparison_for
+from zoray.errors import ResourceError, StoppedAtStart, ZorayError, shorten
+
+Events = asyncio.Queue[Event | ZorayError]
+"""What happens in a run. An error ends it."""
+
+_RETRY_INTERVAL = 2.0
+"""Seconds after which a replica that could not be reached is asked again."""
+
+_EXTRA_LOOKS = 5
+_EXTRA_LOOK_INTERVAL = 0.1
+"""Seconds between the looks at the machines after a replica is lost. Ray reports free resources that often."""
+
+_REPORT_INTERVAL = 15
+"""Seconds between two reports of a replica: its memory, and completions of prompts."""
+
+
+class Fleet:
+    """All replicas of a run. It does nothing before `start`.
+
+    Args:
+        snapshots: Folder or URI where the run keeps its snapshots.
+        events: Queue for the replicas' replies, and for the replicas that join or are lost.
+
+    Attributes:
+        members: What is known of the replicas and their machines.
+        workforce: The processes that a growing batch follows.
+        handshakes: Handshakes of the replicas that have loaded the model, by name.
+        trainable_file: The run's core.safetensors, if it has one.
+        dtype: The run's dtype. It is `auto` until `start` has returned, unless the run file or the ledger names one.
+        comparison: What refuses a replica whose model or data are not the run's.
+        on_change: Function that is called when `members` has changed, before anything is done about it.
+    """
+
+    def __init__(
+        self, config: RunConfig, snapshots: str, journal: Journal, events: Events, transport: Transport
+    ) -> None:
+        sites = tuple(config.sites or ())
+        self.members = membership.Membership(config.replicas, shards=config.memory.shards, sites=sites)
+        self.members.left_to_guests = guest_sites(config.sites)
+        self.workforce = Workforce()
+        self.handshakes: dict[str, HandshakeReply] = {}
+        self.trainable_file = b""
+        self.dtype: str = config.dtype
+        self.comparison = comparison_for(config)
+        self.on_change: Callable[[], None] = lambda: None
+        self._config = config
+        self._snapshots = snapshots
+        self._journal = journal
+        self._events = events
+        self._transport = transport
+        self._replicas: dict[str, Link] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._recorded: Header | None = None
+        self._lost_races = 0  # replicas whose room other work has taken
+
+    @property
+    def activity(self) -> str:
+        """Say what the replica that is nearest to joining does."""
+        away = sorted(set(self.comparison.missing) - set(map(replica_owner, self._replicas)))
+        if away and (self.members.nodes or not self.members.owners):
+            return f"waiting for site {shorten(away)}: a new run needs a machine of each"
+        stages = {replica.stage for replica in self._replicas.values() if replica.joining is not None}
+        waiting = "waiting for a machine with room" if self.members.nodes else Stage.STARTING.value
+        if not self.members.owners:
+            waiting = "waiting for guests"
+        if self._journal.progress.refusal:
+            waiting = "a replica could not join"
+        return next((stage.value for stage in reversed(Stage) if stage in stages), waiting)
+
+    def expect(self, header: Header) -> None:
+        """Let only replicas join that have the data with which the run began."""
+        self.comparison = comparison_for(self._config, header)
+        self._recorded = header
+
+    def inherit(self, handover: Handover, config: RunConfig) -> None:
+        """Go on with the replicas of an earlier coordinator, and start new ones with this configuration."""
+        self._config = config
+        self.members = handover.members(config.memory.shards, time.monotonic())
+        self.members.sites = tuple(config.sites or ())
+        self.members.left_to_guests = guest_sites(config.sites)
+        self.members.hosts = self._transport.take_over()  # replicas may be adopted before the first look at machines
+        self._count_processes()
+
+    async def start(self, term: Term, handover: Handover | None = None) -> HandshakeReply:
+        """Start the first replicas, or adopt those of the handover, and wait until one of them has the model.
+
+        Raises:
+            ZorayError: The model, the data or the configuration are wrong, or no machine can run a replica.
+        """
+        self._term = term
+        self._handshake = Handshake(self._snapshots, self._journal)
+        self._handshake.trainable_file = self.trainable_file
+        self._handshake.dtype = self.dtype
+        self._handshake.comparison = self.comparison
+        self._handshake.recorded = self._recorded
+        self.members.left_to_guests = left_to_guests(self._config, term)
+        self.handshakes = self._handshake.replies
+        if handover is not None:
+            self._adopt(handover)
+        self._run(self._watch_machines())
+        first = await self._handshake.first
+        self.trainable_file = self._handshake.trainable_file
+        self.dtype = self._handshake.dtype
+        return first
+
+    def stop_start(self) -> None:
+        """End `start` with `StoppedAtStart` if it is waiting for the first replica."""
+        if self._tasks and not self._handshake.first.done():
+            self._fail(StoppedAtStart("stopped while it was starting"))
+
+    def admit(self, ledger: Ledger, workers: Mapping[str, int] | None = None) -> None:
+        """Let replicas that have loaded the model replay this ledger and join the run.
+
+        Args:
+            workers: Those that the first step was made for. If they are given, each change becomes an event.
+        """
+        if workers is not None:
+            self.workforce = Workforce.beginning_with(workers, time.monotonic())
+            self._count_processes()
+        self._handshake.ledger.set_result(ledger)
+
+    def receive(self, replica: Link) -> None:
+        """Bring a guest's replica into the run. Its name is the `next_name` of `members`."""
+        self._replicas[replica.name] = replica
+        self._rebalance(membership.GuestArrived(replica.name, len(replica.nodes)))
+        replica.joining = self._run(self._join(replica))
+        self._journal.exporter.changed("started")
+
+    def scale(self, target: int, config: RunConfig | None = None) -> None:
+        """Change the number of replicas, and the configuration of those that are started from now on.
+
+        Raises:
+            ConfigError: The run cannot have this number of replicas.
+        """
+        membership.check_target(target)
+        if config is not None:
+            # How many of these fit on a machine is not known before the next look at the machines.
+            self._config = config
+            self._rebalance(membership.NodesSeen((), time.monotonic()))
+        self._rebalance(membership.ScaleRequested(target, self._config.memory.shards))
+
+    def scale_up(self, target: int) -> None:
+        """Raise the number of replicas. A run on one machine gets only those that have GPUs of their own there."""
+        if not self.members.owners:
+            return
+        if not self._transport.is_local:
+            self.scale(max(target, self.members.target))
+        elif self._config.gpus_per_replica:
+            while self.members.target < target and membership.has_room(self.members, time.monotonic()):
+                self.scale(self.members.target + 1)
+
+    def assign(self, name: str, items: tuple[Item, ...], commits: bytes, extent: Extent | None = None) -> None:
+        """Send items to a replica, with the commits that it lacks. Its replies become events."""
+        # It may have ended a moment ago. That is among the events too.
+        if name in self._replicas:
+            self._run(self._work(self._replicas[name], items, commits, extent))
+
+    def step_committed(self) -> None:
+        """Note that the run makes progress: its replicas can work."""
+        self._rebalance(membership.StepCommitted())
+
+    def avoid(self, machines: messages.Avoid) -> None:
+        """Start no more replicas on some machines."""
+        self._rebalance(machines)
+
+    def end(self, name: str, reason: str, *, fault: bool) -> None:
+        """End a replica, if it has not ended.
+
+        A fault counts against its machine. It is not logged here: the state machine warns of the replicas that it
+        releases or loses, and the caller of those that have not joined.
+        """
+        if name in self._replicas:
+            replica = self._replicas.pop(name)
+            replica.reason = reason
+            replica.end(healthy=not fault)
+            self.handshakes.pop(name, None)
+            self._events.put_nowait(messages.ReplicaLost(name, reason))  # without effect if it has been released
+            self._journal.exporter.changed("lost" if fault else "left")
+            if not fault:
+                self._journal.say(f"replica {name} leaves: {reason}")
+            self._rebalance(membership.ReplicaGone(name, reason, fault))
+            if fault:
+                self._run(self._look_for_room())
+
+    def restart_joining(self) -> None:
+        """Replace the replicas that are still joining: they may have replayed commits that are now removed."""
+        for name, replica in tuple(self._replicas.items()):
+            if replica.joining is not None:
+                self.end(name, "commits are removed from the ledger", fault=False)
+
+    async def close(self) -> None:
+        """End all replicas, and ask for no more machines; unless another coordinator has taken them over."""
+        started = bool(self._tasks)
+        for name in tuple(self._replicas):
+            self._replicas.pop(name).end(healthy=True)
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        if started and self._term.holds():
+            self._transport.withdraw(self._config)
+
+    def ask_for_reports(self) -> None:
+        """Ask the replicas for their reports, which also keeps them from ending as orphans."""
+        for replica in self._replicas.values():
+            if replica.joining is None:
+                self._run(self._collect_report(replica))
+            elif replica.stage is not Stage.STARTING:
+                replica.renew_claim()
+
+    def _adopt(self, handover: Handover) -> None:
+        missing = []
+        for name, nodes in handover.replicas.items():
+            replica = self._transport.link(name, nodes, self._config, self._term)
+            is_alive = replica.find()
+            if name in handover.leaving:
+                replica.end(healthy=False)
+                continue
+            self._replicas[name] = replica
+            if is_alive:
+                replica.joining = self._run(self._join(replica, handover))
+            else:
+                missing.append(name)
+        for name in missing:
+            reason = "it has ended while the run had no coordinator"
+            self._journal.warn(f"replica {name} is lost: {reason}")
+            self.end(name, reason, fault=True)
+
+    async def _watch_machines(self) -> None:
+        """Look at the cluster's machines once a second, and start replicas where there is room."""
+        for second in count():
+            config = self._config
+            no_machines = membership.NodesSeen((), time.monotonic())  # with guests alone, it is only the clock
+            seen = await self._transport.look(config) if self.members.owners else no_machines
+            self._term.check()
+            if seen is not None and config is self._config:
+                self._rebalance(seen)
+                if (
+                    self.members.owners and self.members.launched == self._lost_races
+                ):  # no replica has had a machine yet
+                    self._transport.wait_for_first_machine(config)
+            self._transport.provide(self._config, self.members)
+            if second % _REPORT_INTERVAL == 0:
+                self.ask_for_reports()
+            await asyncio.sleep(1.0)
+
+    async def _look_for_room(self) -> None:
+        """Look at the machines a few times before the next regular look, to find the room of a lost replica."""
+        for _ in range(_EXTRA_LOOKS):
+            await asyncio.sleep(_EXTRA_LOOK_INTERVAL)
+            if not self.members.unfilled():
+                return
+            config = self._config
+            seen = await self._transport.look(config)
+            if seen is not None and config is self._config and seen.at >= self.members.seen:
+                self._rebalance(seen)
+
+    async def _join(self, replica: Link, handover: Handover | None = None) -> None:
+        """Bring a new or an adopted replica to the run's step. The run goes on meanwhile."""
+        name = replica.name
+        worked = handover is not None and name not in handover.joining
+        try:
+            if handover is None:
+                await replica.reach(Stage.STARTING, replica.claim())
+            else:  # it first finishes what the last coordinator has asked for
+                await replica.reach(Stage.LOADING, replica.claim(), ORPHAN_TIMEOUT if worked else None)
+            step = await self._handshake.bring_in(replica)
+        except RoomTaken:
+            # Until the next look at the machines, these count as full.
+            full = tuple(replace(view, room=0) if view.node in replica.nodes else view for view in self.members.nodes)
+            self._rebalance(membership.NodesSeen(full, self.members.seen))
+            self._lost_races += 1
+            self.end(name, "other work was faster to take its machine", fault=False)
+            return
+        except Exception as error:
+            if not isinstance(error, replica.reported):
+                self._cannot_join(name, self._explain(name, error))
+            return
+        replica.joining = None
+        self._journal.note_refusal("")
+        hosts = self.members.hosts_of(name)
+        self._journal.say(
+            f"replica {name} {'is adopted' if worked else 'joins'} with the weights of step {step}, on {hosts}"
+        )
+        self._journal.exporter.changed("joined")
+        proven = handover is not None and name in handover.proven
+        self._events.put_nowait(messages.ReplicaReady(name, step, len(replica.nodes), replica.nodes, proven))
+        self._rebalance(membership.ReplicaJoined(name))
+
+    def _explain(self, name: str, error: Exception) -> ZorayError:
+        return self._transport.explain(error, f"replica {name}", self.members.hosts_of(name))
+
+    def _cannot_join(self, name: str, error: ZorayError) -> None:
+        hosts = self.members.hosts_of(name)
+        text = error.what if error.advice is None else f"{error.what} ({error.advice})"
+        self._journal.note_refusal(f"{name} on {hosts}: {text}")
+        can_do_without = self._config.site_timeout is not None and not self.comparison.missing
+        may_pass = (
+            isinstance(error, ResourceError) or name in self.members.guests or self.members.may_work_elsewhere(name)
+        )
+        if self._handshake.first.done() or may_pass or can_do_without:
+            self._journal.warn(f"replica {name} cannot join on {hosts}: {text}")
+            self._replicas[name].refuse(error)
+            self.end(name, text, fault=True)
+        else:  # the model, the data or the configuration are wrong, so every replica would fail
+            if not self._transport.is_local:
+                error.where = f"{error.where or f'replica {name}'}, on {hosts}"
+            self._fail(error)
+
+    async def _work(self, replica: Link, items: tuple[Item, ...], commits: bytes, extent: Extent | None) -> None:
+        """Let a replica run items, and report the results, unless it was ended meanwhile."""
+        name = replica.name
+        try:
+            outcomes = await self._run_items(replica, items, commits, extent)
+        except ProcessFailed as error:
+            self._events.put_nowait(error.outcome)
+            self.end(name, str(error), fault=True)
+            return
+        except Exception as error:
+            if name in self._replicas and not isinstance(error, replica.reported):
+                self.end(name, self._explain(name, error).what, fault=True)
+            return
+        if items[0].kind in (Kind.DIGEST, Kind.SNAPSHOT) and name in self._replicas:
+            await self._collect_report(replica)  # a run ends with these, and would miss the last warnings
+        if name in self._replicas:
+            for outcome in outcomes:
+                self._events.put_nowait(outcome)
+
+    async def _run_items(
+        self, replica: Link, items: tuple[Item, ...], commits: bytes, extent: Extent | None
+    ) -> list[Reply | Failed]:
+        """Ask a replica until it can be reached, or has been ended. Any error means that it cannot go on."""
+        requests = [(item, encode_request(item, commits, extent)) for item in items]
+        self._journal.exchanged(sent=len(requests[0][1]) * len(replica.nodes))
+        while True:
+            try:
+                outcomes, received = await replica.work(replica.name, requests)
+                self._journal.exchanged(received=received)
+                self._note_contact(replica.name, is_reachable=True)
+                return outcomes
+            except replica.unreachable:
+                if len(replica.nodes) > 1:  # the other shards may have run it, and wait for this one
+                    raise
+                self._note_contact(replica.name, is_reachable=False)
+                await asyncio.sleep(_RETRY_INTERVAL)
+                if replica.name not in self._replicas:
+                    return []
+
+    def _note_contact(self, name: str, is_reachable: bool) -> None:
+        if name in self._replicas and self.members.everyone[name].is_reachable != is_reachable:
+            self._rebalance(membership.Contact(name, is_reachable))
+
+    async def _collect_report(self, replica: Link) -> None:
+        """Write down a replica's report, or end the replica if that is malformed."""
+        try:
+            await collect_report(replica, self._journal)
+        except (MalformedRecord, ValueError, OverflowError) as error:  # the metrics refuse some numbers
+            self.end(replica.name, f"its report is malformed: {error!r}", fault=True)
+
+    def _rebalance(self, event: membership.MembershipEvent) -> None:
+        self.members, actions = membership.rebalance(self.members, event, time.monotonic())
+        self._count_processes()
+        self.on_change()
+        for action in actions:
+            match action:
+                case membership.Launch(name, node, others):
+                    self._launch(name, (node, *others))
+                case membership.Leave(name):
+                    self._events.put_nowait(messages.RemoveReplica(name))
+                case membership.Cancel(name):
+                    self.end(name, "it is not needed any more", fault=False)
+                case membership.Note(text):
+                    self._journal.say(text)
+                case membership.GiveUp(text):
+                    self._give_up(text)
+
+    def _count_processes(self) -> None:
+        replaced = self.members.replaced()
+        places = (place for name, place in self.members.everyone.items() if name not in replaced)
+        self._journal.count_processes(sum(len(place.nodes) for place in places))
+        before = self.workforce
+        self.workforce = before.following(self.members, time.monotonic())
+        if before.has_begun and before.workers != self.workforce.workers:
+            self._events.put_nowait(messages.WorkersCounted(self.workforce.workers))
+
+    def _launch(self, name: str, nodes: tuple[str, ...]) -> None:
+        self._term.check()
+        replica = self._transport.link(name, nodes, self._config, self._term)
+        self._replicas[name] = replica
+        replica.start()
+        replica.joining = self._run(self._join(replica))
+        self._journal.exporter.changed("started")
+
+    def _give_up(self, text: str) -> None:
+        if self._handshake.first.done():
+            advice = "see the log; if memory is short, set memory.max_tokens. Then resume: nothing is lost"
+            self._fail(ResourceError(text, where=self._journal.folder.store.log_place, advice=advice))
+        else:  # such a run leaves no folder behind
+            self._fail(ResourceError(text, advice="fix the cause, and start the run again"))
+
+    def _fail(self, error: ZorayError) -> None:
+        """End the run with an error."""
+        if self._handshake.first.done():
+            self._events.put_nowait(error)
+        else:
+            self._handshake.first.set_exception(error)
+
+    def _run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Do something beside the training loop. An error that it does not expect ends the run."""
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._ended)
+        return task
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        error = None if task.cancelled() else task.exception()
+        if error is not None:
+            self._fail(self._transport.explain(error, "the coordinator"))
+
+
+async def collect_report(replica: Link, journal: Journal) -> None:
+    """Write down how much memory a replica uses, its warnings, and its completions.
+
+    Raises:
+        MalformedRecord: The replica has sent something else.
+    """
+    try:
+        rounds = await replica.reports()
+    except replica.lost:
+        return  # its next reply shows that
+    except MalformedRecord:
+        raise
+    except (ZorayError, UnexpectedError) as error:
+        journal.warn(explained(error, f"the report of replica {replica.name}").what)
+        return
+    for reports in rounds:
+        sizes = {kind: sum(report.memory.get(kind, 0) for report in reports) for kind in reports[0].memory}
+        journal.exporter.memory(replica.name, sizes)
+        journal.warn(*reports[0].warnings)  # all shards have the same
+        for report in reports:
+            if report.completions is not None:
+                journal.record_completions(report.completions)

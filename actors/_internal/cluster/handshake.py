@@ -1,0 +1,154 @@
+"""Brings a replica's processes to the run's step: loads the model, compares identities, and replays commits."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from dataclasses import replace
+
+from actors._internal.reporting.journal import Journal
+from zoray._core.ledger.header import Header
+from zoray._core.ledger.log import Ledger
+from zoray._core.run.identity import check_newcomer
+from zoray._core.schema import RunConfig
+from zoray._core.transport import records
+from zoray._core.transport.base import Link, Stage
+from zoray._core.transport.comparison import Comparison, is_here, missing_files_error
+from zoray._core.transport.records import HandshakeReply
+from zoray.errors import ResourceError
+
+_COMMITS_AT_ONCE = 512
+"""Commits in one request to a replica that joins."""
+
+_COMMITS_WITH_FIRST_REQUEST = 2
+"""Most commits that come along with a replica's first work, in place of a request of their own."""
+
+_PROGRESS_INTERVAL = 3.0
+"""Seconds between two looks at the progress of a replica that loads."""
+
+
+class Handshake:
+    """Brings replicas into one run. A replica that has been through it before does no part of it again.
+
+    Args:
+        snapshots: Folder or URI where the run keeps its snapshots.
+
+    Attributes:
+        first: Handshake that stands for the run: the first replica's, or one made of those of all sites.
+        ledger: The run's ledger, for which replicas wait before they replay. In a new run it is made from `first`.
+        replies: Handshakes of the replicas that have loaded the model, by name.
+        trainable_file: The run's core.safetensors. In a new run, the first replica makes it.
+        dtype: The run's dtype. While it is `auto`, the first replica that is asked chooses it.
+        comparison: What refuses a replica whose model or data are not the run's.
+        recorded: Header of the ledger, if the run has begun before.
+    """
+
+    def __init__(self, snapshots: str, journal: Journal) -> None:
+        self.first: asyncio.Future[HandshakeReply] = asyncio.get_running_loop().create_future()
+        self.ledger: asyncio.Future[Ledger] = asyncio.get_running_loop().create_future()
+        self.replies: dict[str, HandshakeReply] = {}
+        self.trainable_file = b""
+        self.dtype = "auto"
+        self.comparison = Comparison()
+        self.recorded: Header | None = None
+        self._base_digests: dict[str, str] = {}  # by checksum, also from replicas that have ended
+        self._snapshots = snapshots
+        self._journal = journal
+        self._making_file = asyncio.Lock()
+        self._has_asked_for_file = False
+
+    async def bring_in(self, replica: Link) -> int:
+        """Load the model, the newest snapshot and the commits after it. Return the step of the weights.
+
+        Raises:
+            ZorayError: The replica cannot load the model or the data, differs from the others, or hangs.
+            Exception: `Link.lost`, if it has died.
+        """
+        if not replica.may_found:
+            await asyncio.wait([self.first])
+        config = await self._load(replica)
+        await self._compare(replica, config)
+        ledger = await asyncio.shield(self.ledger)
+        folder = self._journal.folder
+        agreed = await folder.store.off_loop(folder.agreed_digests, ledger)
+        joined = await _ask(replica, Stage.REPLAYING, records.Join(ledger.header, ledger.genesis, agreed))
+        self._journal.warn(*joined.warnings)
+        position = await _ask(replica, Stage.REPLAYING, records.GetPosition())
+        step = position.step
+        if not 0 <= step <= ledger.next_step or position.head != await folder.store.off_loop(ledger.hash_before, step):
+            raise ResourceError("it has applied commits that were removed from the ledger")
+        if joined.step and joined.step == step:
+            self._journal.say(f"replica {replica.name} has loaded the snapshot of step {step}")
+        return await self._replay(replica, ledger, step)
+
+    async def _load(self, replica: Link) -> RunConfig:
+        """Let a replica load the model and the data. Return its configuration, with the run's dtype."""
+        if replica.config.dtype == "auto" and self.dtype == "auto":
+            chosen = await replica.reach(Stage.LOADING, replica.choose_dtype())
+            if self.dtype == "auto":  # or another replica has been faster
+                self.dtype = chosen
+        config = replica.config.with_dtype(self.dtype)
+        following = asyncio.create_task(self._follow_progress(replica))
+        try:
+            await replica.reach(Stage.LOADING, self._load_files(replica, config))
+        finally:
+            following.cancel()
+        return config
+
+    async def _load_files(self, replica: Link, config: RunConfig) -> None:
+        """Load the model and the data, unless the replica's machine lacks files that this one has."""
+        needed = [path for path in config.files if path not in config.trainable_rule.files]  # one replica reads those
+        here = await asyncio.to_thread(lambda: [path for path in needed if path.startswith("/") and is_here(path)])
+        if missing := await replica.missing_files(here):
+            raise missing_files_error(config, missing, socket.gethostname())
+        await replica.load(replica.name, config, self._snapshots, self.comparison.digests.get(config.site or "", ""))
+
+    async def _follow_progress(self, replica: Link) -> None:
+        while True:
+            await asyncio.sleep(_PROGRESS_INTERVAL)
+            for note in await replica.take_progress_notes():
+                self._journal.say(f"replica {replica.name}: {note}")
+
+    async def _compare(self, replica: Link, config: RunConfig) -> None:
+        """Get the handshake of a replica that has loaded, and compare it with this process and the other replicas."""
+        async with self._making_file:  # if this replica dies meanwhile, the next one makes the file
+            may_have_file = config.trainable_rule.has_file or replica.round_trip.is_short
+            if not self.trainable_file and not self._has_asked_for_file and may_have_file:
+                stage = Stage.TRAINABLE if config.trainable_rule.has_file else Stage.LOADING
+                self.trainable_file = await _ask(replica, stage, records.MakeTrainableFile())
+                self._has_asked_for_file = True
+        stage = Stage.VLLM if config.engine_rule.has_server else Stage.CHECKING
+        by_row = self.first.done() and bool(self.first.result().identity.proof.get("by_row"))
+        digests = dict(self._base_digests)
+        by_rank = await replica.reach(stage, replica.ask(records.Identify(self.trainable_file, by_row, digests)))
+        reply = replace(by_rank[0], pids=tuple(pid for process in by_rank for pid in process.pids))
+        who = f"replica {replica.name}"
+        check_newcomer(reply.identity, config, who)
+        kept = replica.checked(reply, config, self.recorded)
+        self.comparison.add(config, reply, who)
+        self._journal.note_held_out(config.site or "", reply.eval_digest)
+        if not self.first.done() and not self.comparison.missing:
+            self.first.set_result(self.comparison.of_run())
+        self.replies[replica.name] = kept
+        if kept.base_checksum:
+            self._base_digests[kept.base_checksum] = kept.identity.base
+        self._journal.warn(*self.comparison.warnings, *reply.warnings)
+
+    async def _replay(self, replica: Link, ledger: Ledger, step: int) -> int:
+        while ledger.next_step - step > _COMMITS_WITH_FIRST_REQUEST:
+            stop = min(ledger.end_of_chunk(step), step + _COMMITS_AT_ONCE)
+            if replica.round_trip.reads_ledger:
+                stop = ledger.next_step
+                step = stop - 1
+            is_last = stop == ledger.next_step
+            commits = await self._journal.folder.store.off_loop(ledger.records, step, stop)
+            self._journal.exchanged(sent=len(commits))
+            step = await _ask(replica, Stage.REPLAYING, records.CatchUp(commits))
+            if is_last:
+                break  # what was committed meanwhile comes along with its first request
+        return step
+
+
+async def _ask(replica: Link, stage: Stage, request: records.Request[records.Result]) -> records.Result:
+    """Let all processes of a replica run the request of a stage. Return the reply of the first."""
+    return (await replica.reach(stage, replica.ask(request)))[0]

@@ -1,0 +1,83 @@
+"""The machines of the Ray cluster: their names, and which have room for a replica."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import ray
+
+from actors._internal.cluster.ray_private import draining_nodes, free_resources
+from actors._internal.cluster.site_labels import sites_of
+from zoray._core.protocol.membership import NodeView
+from zoray.errors import ResourceError
+
+_HEAD = "node:__internal_head__"
+"""The resource that only the head has."""
+
+_UNLIMITED = 1 << 16
+"""Room for processes that reserve nothing."""
+
+
+def find_machines(needs: Mapping[str, float]) -> tuple[NodeView, ...]:
+    """Return the live machines, and how many more processes fit on each.
+
+    Args:
+        needs: CPUs and GPUs of one process, by Ray's names. Kinds of which it needs none do not count.
+    """
+    free = free_resources()
+    draining = draining_nodes()
+    views = []
+    for node in ray.nodes():  # type: ignore[no-untyped-call]
+        if node["Alive"]:
+            name = node["NodeID"]
+            rooms = [_room(free.get(name, {}).get(kind, 0.0), need) for kind, need in needs.items() if need > 0]
+            room = min(rooms, default=_UNLIMITED)
+            views.append(NodeView(name, room, name in draining, node["NodeManagerHostname"], sites_of(node)))
+    return tuple(views)
+
+
+def host_names() -> dict[str, str]:
+    """Return the host name of each live or dead machine, by its id. On Kubernetes it is the name of the pod."""
+    return {node["NodeID"]: node["NodeManagerHostname"] for node in ray.nodes()}  # type: ignore[no-untyped-call]
+
+
+def head_node() -> str:
+    """Return the id of the cluster's head, or that of this machine while the head restarts."""
+    nodes = ray.nodes()  # type: ignore[no-untyped-call]
+    heads = (node["NodeID"] for node in nodes if node["Alive"] and _HEAD in node["Resources"])
+    return str(next(heads, ray.get_runtime_context().get_node_id()))
+
+
+def worker_nodes() -> list[str]:
+    """Return the ids of the other live machines that are not about to be taken away."""
+    nodes = ray.nodes()  # type: ignore[no-untyped-call]
+    draining = draining_nodes()
+    workers = (node["NodeID"] for node in nodes if node["Alive"] and _HEAD not in node["Resources"])
+    return sorted(node for node in workers if node not in draining)
+
+
+def _room(free: float, need: float) -> int:
+    """Return how often a need fits into what is free. Several may share a GPU, but none takes parts of two."""
+    slack = 1e-9  # 0.3 / 0.1 is just below 3
+    if need >= 1:
+        return int(free / need + slack)
+    whole, fraction = divmod(free, 1.0)
+    return int(whole) * int(1 / need + slack) + int(fraction / need + slack)
+
+
+def describe_needs(needs: Mapping[str, float]) -> str:
+    """Put CPUs and GPUs into words, as in "4 CPU and 1 GPU". The text is empty if there are none."""
+    return " and ".join(f"{need:g} {kind}" for kind, need in needs.items() if need > 0)
+
+
+def no_room(needs: Mapping[str, float], shards: int = 1) -> ResourceError:
+    """Return the error that there is no room for a single replica, with the numbers."""
+    kinds = [kind for kind, need in needs.items() if need > 0]
+    nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]
+    totals = sorted((", ".join(f"{node.get(kind, 0):g} {kind}" for kind in kinds) for node in nodes), reverse=True)
+    lack = "no machine of the cluster has" if shards == 1 else "the cluster's machines together do not have"
+    return ResourceError(
+        f"A replica needs {describe_needs(needs)}, which {lack} free; their totals are: {'; '.join(totals)}.",
+        where="threads_per_replica, gpus_per_replica, memory.shards",
+        advice="ask for less per replica, wait for other work to end, or add machines",
+    )

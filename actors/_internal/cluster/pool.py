@@ -1,0 +1,108 @@
+"""Starts the Ray actors of replicas, and may keep them between runs."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Any
+
+import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from actors._internal.cluster.claims import ClaimedReplicaActor
+from actors._internal.cluster.fork_servers import ForkServers
+from actors._internal.cluster.remote import remote_class
+from zoray._core.schema import RunConfig
+from zoray._core.transport.base import ORPHAN_TIMEOUT
+
+NAMESPACE = "zoray"
+"""Ray's namespace of the processes that outlive their coordinator."""
+
+CALL_OPTIONS: dict[str, Any] = {"max_restarts": 0, "max_task_retries": 0, "enable_task_events": False}
+"""Options of replicas' actors. The run repeats failed passes itself, and Ray's record of each call takes time."""
+
+
+class ReplicaPool:
+    """Starts the processes of replicas, and keeps them for the next run when a run ends.
+
+    A new process is a fork of one that has imported the libraries. A process that is kept only loads the base model
+    again. That way, short runs cost little more than their steps::
+
+        with ReplicaPool(embedded=True) as pool:
+            for config in (config_with(learning_rate=rate) for rate in (1e-4, 1e-3)):
+                status = run_here(config, RunFolder.create(config, "trial"), pool)
+
+    Args:
+        keep: Whether to keep processes between runs.
+        embedded: Whether Ray was started for this program alone. Replicas may then share CPU cores.
+
+    Attributes:
+        fork_servers: What the processes are forked from, on each machine.
+    """
+
+    def __init__(self, *, keep: bool = True, embedded: bool = False) -> None:
+        self.keep = keep
+        self.embedded = embedded
+        self.fork_servers = ForkServers(embedded)
+        self._idle: defaultdict[tuple[str, float, float], list[Any]] = defaultdict(list)
+
+    def needs(self, config: RunConfig) -> dict[str, float]:
+        """Return the CPUs and GPUs that a new replica reserves."""
+        return {kind: need for kind, need in config.needs.items() if kind != "CPU" or not self.embedded}
+
+    def needs_of_process(self, config: RunConfig) -> dict[str, float]:
+        """Return the CPUs and GPUs that each of its processes reserves on its machine."""
+        return {kind: need / config.memory.shards for kind, need in self.needs(config).items()}
+
+    def idle(self, node: str, config: RunConfig) -> int:
+        """Return the number of processes kept on a machine that suit this configuration."""
+        return len(self._idle[self._slot(node, config)])
+
+    def take(self, node: str, config: RunConfig, place: Any = None, name: str | None = None) -> Any:
+        """Return a process on this machine: one that was kept, or a new one.
+
+        Args:
+            place: Ray's scheduling strategy, if room is reserved for the process.
+            name: Name by which other coordinators find the process, which then outlives this one.
+        """
+        slot = self._slot(node, config)
+        if self._idle[slot] and place is None and name is None:
+            return self._idle[slot].pop()
+        _, cpus, gpus = slot
+        options = {
+            "num_cpus": cpus,
+            "num_gpus": gpus,
+            **CALL_OPTIONS,
+            "runtime_env": self.fork_servers.runtime_env(node),
+            # If other work has just taken the machine, the run must look for another one, and not wait for this one.
+            "scheduling_strategy": place or NodeAffinitySchedulingStrategy(node, soft=False, _fail_on_unavailable=True),
+        }
+        if name is not None:
+            options |= {"name": name, "namespace": NAMESPACE, "lifetime": "detached"}
+        orphan_timeout = None if name is None else ORPHAN_TIMEOUT
+        return remote_class(ClaimedReplicaActor).options(**options).remote(orphan_timeout)
+
+    def give_back(self, node: str, config: RunConfig, actor: Any, *, healthy: bool) -> None:
+        """Keep a healthy process for the next run, or kill it."""
+        # DeepSpeed takes one model per process.
+        if self.keep and healthy and config.memory.kind != "zero3":
+            self._idle[self._slot(node, config)].append(actor)
+        else:
+            ray.kill(actor)
+
+    def close(self) -> None:
+        """Kill all processes that are kept."""
+        for actors in self._idle.values():
+            for actor in actors:
+                ray.kill(actor)
+        self._idle.clear()
+
+    def __enter__(self) -> ReplicaPool:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _slot(self, node: str, config: RunConfig) -> tuple[str, float, float]:
+        """Return a machine, and the CPUs and GPUs that a process reserves on it."""
+        cpus = 0.0 if self.embedded else float(config.threads_per_replica)
+        return node, cpus, config.gpus_per_replica

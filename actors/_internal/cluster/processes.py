@@ -1,0 +1,129 @@
+"""The Ray actors of one replica: where Ray puts them, how they are found again, and how bytes reach them."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+import ray
+from ray.exceptions import ActorUnavailableError, ActorUnschedulableError, RayError
+from ray.util.placement_group import (
+    PlacementGroup,
+    get_placement_group,
+    placement_group,
+    placement_group_table,
+    remove_placement_group,
+)
+from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+
+from actors._internal.cluster.claims import take_progress_note
+from actors._internal.cluster.pool import NAMESPACE, ReplicaPool
+from zoray._core.schema import RunConfig
+from zoray._core.store.lock import Term
+from zoray._core.transport.base import Link, RoomTaken
+from zoray._core.transport.records import End, write_request
+
+_RESERVE_TIMEOUT = 15.0
+"""Seconds for Ray to reserve room that was free a moment ago."""
+
+
+class ReplicaProcesses(Link):
+    """The link to a replica on Ray.
+
+    Under a supervisor, the processes are named and outlive their coordinator. On a cluster they are in a placement
+    group, which ends them when the job ends.
+
+    Attributes:
+        actors: Handle of each process, by rank.
+    """
+
+    lost = RayError
+    unreachable = ActorUnavailableError  # Ray reports a dead machine only after 30 seconds
+
+    def __init__(self, name: str, nodes: tuple[str, ...], config: RunConfig, pool: ReplicaPool, term: Term) -> None:
+        super().__init__(name, nodes, config, term)
+        self.actors: list[Any] = []
+        self._pool = pool
+        self._group: PlacementGroup | None = None
+
+    def start(self) -> None:
+        """Ask Ray for room, and for the processes. On a machine that has no fork server yet, `claim` asks for them."""
+        if not self._pool.embedded and (self._term.supervised or len(self.nodes) > 1):
+            bundle = {kind: need for kind, need in self._pool.needs_of_process(self.config).items() if need}
+            machines = [{"ray.io/node-id": node} for node in self.nodes]
+            self._group = placement_group([bundle] * len(machines), name=self._tenant, bundle_label_selector=machines)
+        for node in self.nodes:
+            self._pool.fork_servers.start(node)
+        if all(map(self._pool.fork_servers.is_ready, self.nodes)):
+            self._take_actors()
+
+    def _take_actors(self) -> None:
+        for rank, node in enumerate(self.nodes):
+            place = None if self._group is None else PlacementGroupSchedulingStrategy(self._group, rank)
+            name = f"{self._tenant}-{rank}" if self._term.supervised else None
+            self.actors.append(self._pool.take(node, self.config, place, name))
+
+    def find(self) -> bool:
+        """Look up the processes by their names. Return whether all of them are there."""
+        if not self._pool.embedded:
+            with suppress(ValueError):
+                self._group = get_placement_group(self._tenant)
+        for rank in range(len(self.nodes)):
+            with suppress(ValueError):
+                self.actors.append(ray.get_actor(f"{self._tenant}-{rank}", NAMESPACE))
+        return len(self.actors) == len(self.nodes)
+
+    async def claim(self) -> None:
+        """Wait until Ray has reserved their room, then claim the processes."""
+        if self._group is not None:
+            try:
+                async with asyncio.timeout(_RESERVE_TIMEOUT):
+                    await self._group.ready()
+            except TimeoutError:
+                raise RoomTaken from None
+        if not self.actors:
+            for node in self.nodes:
+                await self._pool.fork_servers.wait(node)
+            self._term.check()  # a successor would not know of these processes
+            self._take_actors()
+        await super().claim()
+
+    async def send(self, rank: int, request: bytes) -> bytes:
+        """Call one actor. Ray keeps the order of calls."""
+        try:
+            reply: bytes = await self.actors[rank].serve.remote(self._term.epoch, request)
+        except ActorUnschedulableError:
+            raise RoomTaken from None
+        return reply
+
+    def post(self, request: bytes) -> list[Any]:
+        """Call all actors. Return Ray's references to their replies."""
+        return [actor.serve.remote(self._term.epoch, request) for actor in self.actors]
+
+    def release(self, *, healthy: bool) -> None:
+        """Give the processes back to the pool."""
+        may_be_kept = healthy and self._group is None
+        if may_be_kept and self._pool.keep:
+            self.post(write_request(End()))
+        for node, actor in zip(self.nodes, self.actors, strict=False):
+            self._pool.give_back(node, self.config, actor, healthy=may_be_kept)
+        if self._group is not None:
+            remove_placement_group(self._group)
+
+    async def take_progress_notes(self) -> list[str]:
+        """Return the lines that the processes have left in Ray's key-value store."""
+        return [note for actor in self.actors if (note := await asyncio.to_thread(take_progress_note, actor))]
+
+
+def end_replicas_of(job: str) -> None:
+    """Kill the replicas of a job that has lost its run. They would keep their room until they end as orphans."""
+    prefix = f"zoray-{job}-"
+    for entry in ray.util.list_named_actors(all_namespaces=True):
+        if entry["namespace"] == NAMESPACE and entry["name"].startswith(prefix):
+            with suppress(ValueError):
+                ray.kill(ray.get_actor(entry["name"], NAMESPACE))
+    for group in placement_group_table().values():
+        if group["name"].startswith(prefix):
+            with suppress(ValueError):
+                remove_placement_group(get_placement_group(group["name"]))

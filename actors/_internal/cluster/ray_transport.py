@@ -1,0 +1,186 @@
+"""The transport on Ray: looks at the cluster's machines, asks the autoscaler for more, and links to actors on them."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import replace
+from typing import Protocol
+
+from actors._internal.cluster.autoscaler import request_machines
+from actors._internal.cluster.failures import as_zoray_error
+from actors._internal.cluster.machines import describe_needs, find_machines, host_names, no_room
+from actors._internal.cluster.pool import ReplicaPool
+from actors._internal.cluster.processes import ReplicaProcesses
+from actors._internal.cluster.site_labels import no_labeled_machine, standing_in, where_missing
+from actors._internal.reporting.status import Progress, describe_replicas
+from zoray._core.protocol.membership import Membership, NodesSeen, ReplicaPhase, rebalance
+from zoray._core.schema import RunConfig
+from zoray._core.schema.sites import guest_sites
+from zoray._core.store.lock import Term
+from zoray._core.transport.base import Transport
+
+_VIEW_LAG = 2.0
+"""Seconds until a new process shows in Ray's view of its machine."""
+
+_WARN_AFTER = 30.0
+"""Seconds that a run waits for a first machine with room before it warns."""
+
+_MACHINE_TIMEOUT = 1800.0
+"""Seconds that a run waits for that machine before it ends. A cluster may grow."""
+
+_REQUEST_INTERVAL = 5.0
+"""Seconds between two requests for machines, while replicas are missing."""
+
+_HALVING_INTERVAL = 30.0
+"""Seconds after which a request that may be too large is replaced by one for half as many replicas."""
+
+_REPORT_AFTER = 10.0
+"""Seconds for which replicas are missing before the log says so."""
+
+_REPORT_INTERVAL = 300.0
+"""Seconds after which the log says again that the same replicas are missing."""
+
+
+class Log(Protocol):
+    """The part of a `Journal` that a transport uses."""
+
+    progress: Progress
+
+    def say(self, text: str) -> None: ...
+
+    def warn(self, *texts: str) -> None: ...
+
+
+class RayTransport(Transport):
+    """Starts the replicas of one run from a pool, on the machines of the Ray cluster.
+
+    Attributes:
+        requested: Whether the autoscaler may have a request of this run, also one of the last coordinator.
+    """
+
+    explain = staticmethod(as_zoray_error)
+
+    def __init__(self, pool: ReplicaPool, journal: Log) -> None:
+        self.is_local = pool.embedded
+        self._pool = pool
+        self._journal = journal
+        self._began = time.monotonic()
+        self._next_request = 0.0
+        self.unfilled = ""
+        self._next_report = 0.0
+        self.requested = False
+
+    def link(self, name: str, nodes: tuple[str, ...], config: RunConfig, term: Term) -> ReplicaProcesses:
+        return ReplicaProcesses(name, nodes, config, self._pool, term)
+
+    def provide(self, config: RunConfig, members: Membership) -> None:
+        """Ask the autoscaler for the missing machines, say in the log that replicas wait, and prepare spare ones."""
+        self.request(config, members)
+        self.report_missing(config, members)
+        for node in _spare_machines(members):
+            self._pool.fork_servers.start(node)
+
+    def take_over(self) -> dict[str, str]:
+        """Take over the last coordinator's request to the autoscaler. Return the host name of each machine."""
+        self.requested = True
+        return host_names()
+
+    async def look(self, config: RunConfig) -> NodesSeen | None:
+        """Return the live machines with their room for such processes, or None if Ray does not tell."""
+        seen = time.monotonic() - _VIEW_LAG
+        try:
+            machines = await asyncio.to_thread(find_machines, self._pool.needs_of_process(config))
+        except Exception as error:  # the cluster's head may be restarting
+            self._journal.warn(f"the machines of the cluster cannot be listed: {error}")
+            return None
+        if self._pool.embedded:
+            machines = standing_in(machines, config, self._journal.warn)
+        views = (replace(view, room=view.room + self._pool.idle(view.node, config)) for view in machines)
+        return NodesSeen(tuple(views), seen)
+
+    def wait_for_first_machine(self, config: RunConfig) -> None:
+        """Note that there has been no room for a single replica so far.
+
+        Raises:
+            ResourceError: No machine will come, or none has come for too long.
+        """
+        error = no_room(self._pool.needs(config), config.memory.shards)
+        if not self._pool.embedded:
+            error = no_labeled_machine(config, describe_needs(config.needs)) or error
+        waited = time.monotonic() - self._began
+        if self._pool.embedded or waited >= _MACHINE_TIMEOUT:
+            raise error
+        if waited >= _WARN_AFTER:
+            self._journal.warn(f"{error.what} The run waits for more machines.")
+
+    def request(self, config: RunConfig, members: Membership) -> None:
+        """Ask the autoscaler for room for the replicas that are missing, if it is time."""
+        now = time.monotonic()
+        if now < self._next_request:
+            return
+        self._next_request = now + _REQUEST_INTERVAL
+        missing = members.unfilled()
+        # Ray's autoscaler adds all machines or none. So the request is halved again and again, then begins in full.
+        intervals = int((now - self._began) / _HALVING_INTERVAL)
+        sizes_to_try = max(missing.values(), default=1).bit_length()
+        halvings = intervals % sizes_to_try
+        sites = [site for site, count in missing.items() for _ in range(max(1, count // 2**halvings))]
+        self._ask(config, sites, members.avoided)
+
+    def report_missing(self, config: RunConfig, members: Membership) -> None:
+        """Say in the log that replicas wait for a machine: soon after their number has changed, and then regularly."""
+        now = time.monotonic()
+        phases = [place.phase for place in members.staying().values()]
+        refused = bool(self._journal.progress.refusal)
+        missing = ""
+        if len(phases) < members.wanted:
+            active = phases.count(ReplicaPhase.ACTIVE)
+            missing = describe_replicas(members.wanted, active, starting=len(phases) - active, refused=refused)
+        if missing != self.unfilled:
+            self.unfilled = missing
+            self._next_report = now + _REPORT_AFTER
+        if not missing or now < self._next_report:
+            return
+        self._next_report = now + _REPORT_INTERVAL
+        needs = describe_needs(self._pool.needs(config))
+        self._journal.say(
+            (f"{missing} with {needs} free" if needs and not refused else missing) + where_missing(members)
+        )
+
+    def withdraw(self, config: RunConfig) -> None:
+        """Ask for no more machines. What was asked for has to be withdrawn, or its machines stay."""
+        self._ask(config, [], frozenset())
+
+    def _ask(self, config: RunConfig, missing: list[str], avoided: frozenset[str]) -> None:
+        if self._pool.embedded or not (missing or self.requested):
+            return
+        warning = request_machines(self._pool.needs_of_process(config), missing * config.memory.shards, avoided)
+        if warning is not None:
+            self._journal.warn(warning)
+        self.requested = bool(missing)
+
+
+def prepare_first_machines(config: RunConfig, pool: ReplicaPool) -> None:
+    """Start the fork servers of the machines that will get a run's first replicas, ahead of its coordinator."""
+    members = Membership(config.replicas, shards=config.memory.shards, sites=tuple(config.sites or ()))
+    members.left_to_guests = guest_sites(config.sites)
+    now = time.monotonic()
+    members, _ = rebalance(members, NodesSeen(find_machines(pool.needs_of_process(config)), now), now)
+    for place in members.replicas.values():
+        for node in place.nodes:
+            pool.fork_servers.start(node)
+
+
+def _spare_machines(members: Membership) -> list[str]:
+    """Return the machines without a replica on which each owner's next one would start, once no other is starting."""
+    places = members.replicas.values()
+    if not places or any(place.phase is ReplicaPhase.STARTING for place in places):
+        return []
+    taken = members.avoided | {node for place in places for node in place.nodes}
+    free = [view for view in members.nodes if view.room > 0 and not view.draining and view.node not in taken]
+    free.sort(key=lambda view: (-view.room, view.node))
+    spare = []
+    for owner in members.owners:
+        spare += [view.node for view in free if view.serves(owner)][: members.shards]
+    return spare

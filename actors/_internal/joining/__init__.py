@@ -1,0 +1,1 @@
+"""A guest. `terms`, `gate`, `code` and `site_file` decide what it accepts of a run, and `life` works for that run."""

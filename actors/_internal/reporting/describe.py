@@ -1,0 +1,121 @@
+"""Makes the status of a run (`actors._internal.reporting.status`) from what its coordinator knows."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict, replace
+from statistics import median_low
+
+from actors._internal.reporting.growth import Stretch, steps_ahead
+from actors._internal.reporting.status import Progress, ReplicaStatus, RunStatus
+from zoray._core.protocol.attendance import awaited_sites
+from zoray._core.protocol.membership import Membership
+from zoray._core.protocol.messages import Finish, Kind, replica_guest
+from zoray._core.protocol.state import Phase, State
+from zoray._core.transport.records import HandshakeReply
+from zoray.errors import shorten
+
+
+def describe(
+    run: str,
+    finish: Finish | None,
+    members: Membership,
+    state: State | None,
+    handshakes: Mapping[str, HandshakeReply],
+    progress: Progress,
+    now: float,
+    grow: str | None = None,
+    lead: str = "",
+) -> RunStatus:
+    """Return the status of a run. `state` is None while it starts, and `now` is the coordinator's clock in seconds."""
+    faults = asdict(state.counters) if state else {}
+    checks = faults.pop("checks", 0)
+    phase = "starting" if state is None else "stopping" if state.stopping else "running"
+    return RunStatus(
+        run=run,
+        state=finish.reason if finish else phase,
+        target=members.wanted + len(members.guests),
+        replicas=tuple(_replica(name, members, state, handshakes.get(name), now) for name in members.everyone),
+        progress=progress,
+        faults=faults,
+        text=finish.text if finish else None,
+        checks=checks,
+        grow=grow,
+        lead=lead,
+    )
+
+
+def describe_progress(progress: Progress, members: Membership, state: State | None, joining: str) -> Progress:
+    """Return the journal's progress, with what has happened since the last commit.
+
+    Args:
+        joining: Activity of the replica that is nearest to joining.
+    """
+    remaining = progress.remaining
+    if remaining is None and state is not None and not progress.hides_times:
+        remaining = first_estimate(state, progress)
+    activity = _activity(state, progress) if state is not None and state.members else joining
+    away = tuple(sorted(state.away)) if state else ()
+    replicas = len(members.staying()) - len(members.replaced()) + len(members.guests)
+    return replace(progress, activity=activity, replicas=replicas, remaining=remaining, sites_away=away)
+
+
+def first_estimate(state: State, progress: Progress) -> float | None:
+    """Estimate a run's seconds from the passes of its first step. Return None if there are none to go by."""
+    settings = state.settings
+    durations = state.durations.get(Kind.PASS, ())
+    done, total = state.progress_of(Kind.PASS)
+    if settings.keeps_batches:  # the first step reads the examples, and the others take no time beside it
+        ahead = [Stretch(1, total)] if progress.loss is None else []
+    else:
+        ahead = _ahead(state, progress, total)
+        durations = durations[len(state.members) :]  # a replica's first pass warms it up, and may compile
+    if state.phase is not Phase.PROBING or not durations or not ahead or not total:
+        return None
+    members = max(1, len(state.members))
+    rounds = sum(stretch.steps * max(1.0, stretch.passes / members) for stretch in ahead)
+    return median_low(durations) * (rounds - done / min(total, members))
+
+
+def _ahead(state: State, progress: Progress, passes: int) -> list[Stretch]:
+    """Return the steps from the one in progress on, with the passes of all data sets. That step has `passes`."""
+    pacing = state.settings.pacing
+    if pacing is None:
+        return [Stretch(state.settings.max_steps - state.step, passes)]
+    size = state.extent.size if state.extent else 0
+    grown = size if size > pacing.scheduled(state.step) else 0
+    ahead = steps_ahead(pacing, state.step, state.pace, progress, grown)
+    return [Stretch(stretch.steps, stretch.passes * passes // ahead[0].passes) for stretch in ahead]
+
+
+def _activity(state: State, progress: Progress) -> str:
+    if awaited := awaited_sites(state):
+        return f"waiting for site {shorten(awaited)}"
+    done, total = state.progress_of(Kind.EVAL)
+    if done < total:
+        return f"evaluating {done}/{total} {state.settings.eval_unit}" if total > 1 else "evaluating"
+    if state.settings.keeps_batches and progress.loss is None:
+        return "reading the examples"
+    if {member.kind for member in state.members.values()} - {None} == {Kind.SNAPSHOT}:
+        return "writing a snapshot"
+    return "comparing weights" if state.phase is Phase.CLOSING else "training"
+
+
+def _replica(
+    name: str, members: Membership, state: State | None, handshake: HandshakeReply | None, now: float
+) -> ReplicaStatus:
+    place = members.everyone[name]
+    member = state.members.get(name) if state else None
+    return ReplicaStatus(
+        name=name,
+        state=place.phase.value,
+        node=place.node,
+        host=handshake.host if handshake else members.hosts.get(place.node),
+        pids=handshake.pids if handshake else (),
+        step=member.held if member else None,
+        lag=state.step - member.held if state and member else None,
+        item=str(member.items[0]) if member and member.items else None,
+        seconds=now - place.since,
+        nodes=place.nodes,
+        guest=replica_guest(name),
+    )

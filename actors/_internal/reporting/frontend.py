@@ -1,0 +1,297 @@
+"""How other processes see and steer a coordinator: by the run's state and log, over HTTP, and through a relay.
+
+The HTTP server is for Prometheus and for `zoray status`, `scale` and `stop`:
+
+    /metrics, /status                          open to everybody
+    /scale?replicas=12&memory=...&grow=true    needs the run's token
+    /stop                                      needs the run's token
+
+The reply is a `RunStatus` as JSON, from before the change. The token is in the run's folder, in a file that only the
+owner of the run can read. A bucket has no token, because all its readers could use it: requests go through its relay.
+The server of a local run listens on loopback alone, that of a cluster on all interfaces.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import ipaddress
+import math
+import os
+import secrets
+import socket
+import time
+from contextlib import suppress
+from dataclasses import asdict
+from datetime import UTC, datetime
+from typing import Protocol
+from urllib.parse import urlsplit
+
+import ray
+from aiohttp import web
+from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
+
+from actors._internal.reporting.exporter import Exporter
+from actors._internal.reporting.journal import Journal
+from actors._internal.reporting.status import RunStatus
+from actors._internal.storage.scaling import idle_warning
+from zoray._core import __version__
+from zoray._core.ledger.header import shares_forwards
+from zoray._core.ledger.log import Ledger
+from zoray._core.run.folder import RunFolder
+from zoray._core.schema import RunConfig
+from zoray._core.schema.rules import Grow
+from zoray._core.store.base import Request
+from zoray._core.store.lock import Term
+from zoray._core.transport.records import HandshakeReply
+from zoray.errors import ConfigError, ResourceError
+
+_PORT_TIMEOUT = 15.0
+"""Seconds that a successor waits for the port of the last coordinator."""
+
+_SCRAPE_TIMEOUT = 35.0
+"""Seconds from one scrape to the next, at most, of a Prometheus that watches the run."""
+
+_FLAGS = {"true": True, "false": False}
+
+
+class Controlled(Protocol):
+    """The part of `actors.coordinator.Coordinator` that this module uses."""
+
+    config: RunConfig
+    grow: Grow | None
+    folder: RunFolder
+    term: Term
+    exporter: Exporter
+    journal: Journal
+
+    def status(self) -> RunStatus: ...
+
+    def scale(self, target: int, memory: str | None = None, grow: bool | None = None) -> RunStatus: ...
+
+    def stop(self) -> None: ...
+
+
+class Frontend:
+    """The outside of one coordinator. Only its event loop may call `serve`, `start_relay` and `stop_relay`."""
+
+    def __init__(self, coordinator: Controlled) -> None:
+        self._coordinator = coordinator
+        self._server: Server | None = None
+        self._relay: asyncio.Task[None] | None = None
+        self._url = ""
+
+    async def serve(self, last_url: str) -> None:
+        """Start the HTTP server, and write its URL into the state. A successor keeps the last port if it can."""
+        term = self._coordinator.term
+        port = self._coordinator.config.metrics_port
+        term.check()  # the server writes a new token
+        if term.is_takeover:
+            self._server = await serve_in_place(self._coordinator, port or urlsplit(last_url).port or 0, wait=port > 0)
+        else:
+            self._server = serve(self._coordinator, port)
+        if port not in (0, actual := self._server.server_port):
+            self._coordinator.journal.warn(f"port {port} is still in use: metrics are on port {actual}")
+        self._url = self._server.metrics_url
+        self.write_state("starting", metrics_url=self._url)
+
+    def start_relay(self) -> None:
+        """Begin to serve the users who reach the run's store, and not its cluster."""
+        store = self._coordinator.folder.store
+        store.note_status(self._coordinator.status)
+        self._relay = asyncio.create_task(store.relay(self._coordinator.status, self._carry_out))
+
+    def stop_relay(self) -> None:
+        if self._relay is not None:
+            self._relay.cancel()
+
+    def announce(self, ledger: Ledger, first: HandshakeReply, replicas: int, resume: bool) -> None:
+        """Say in the log, the metrics and the state that training begins."""
+        config = self._coordinator.config
+        journal = self._coordinator.journal
+        # With a linear probe, only the first step reads text, and no rate can be given.
+        examples = 0 if config.trainable_rule.is_linear_probe else config.plan.examples
+        tokens = examples * first.tokens_per_example
+        journal.ledger = ledger
+        journal.begin(ledger.next_step, self._url, tokens, first.weights, first.trainable, first.eval_digest)
+        journal.warn(*ledger.warnings)
+        self.warn_of_idle_replicas(replicas, ledger.next_step)
+        if guest := self._coordinator.term.guest:
+            journal.say(f"taken over by guest {guest} at step {ledger.next_step}")
+        elif self._coordinator.term.is_takeover:
+            journal.say(f"taken over on {socket.gethostname()} at step {ledger.next_step}")
+        else:
+            journal.say(f"{'resumed' if resume else 'started'} at step {ledger.next_step}")
+            # If they cannot, the replica has warned of it.
+            if shares_forwards(ledger.header) and not config.engine_rule.is_external:
+                journal.say("self-check on the first batch: all directions of a pass can share one forward")
+        self.write_state("running", metrics_url=self._url)
+
+    def warn_of_idle_replicas(self, replicas: int, step: int) -> None:
+        config = self._coordinator.config.model_copy(update={"grow": self._coordinator.grow})
+        if text := idle_warning(config, replicas, step):
+            self._coordinator.journal.warn(text)
+
+    def write_state(self, state: str, **more: object) -> None:
+        """Tell other processes who runs this run and where, or how it ended."""
+        term = self._coordinator.term
+        term.check()
+        writer = {
+            "host": socket.gethostname(),
+            "pid": os.getpid(),
+            "node": ray.get_runtime_context().get_node_id(),
+            "job": term.job,
+            "epoch": term.epoch,
+            "version": __version__,
+        }
+        if term.guest:
+            writer["guest"] = term.guest
+        now = datetime.now(UTC).isoformat(timespec="seconds")
+        trainable = self._coordinator.journal.progress.trainable
+        self._coordinator.folder.write_state({"state": state, "at": now, **writer, "trainable": trainable, **more})
+
+    async def export_failure(self, reason: str) -> None:
+        """Let Prometheus see that the run has failed, before the metrics end with this process."""
+        if self._server is not None and self._coordinator.term.holds():
+            self._coordinator.exporter.failed(reason)
+            await self._server.wait_for_scrape()
+
+    async def close_server(self) -> None:
+        if self._server is not None:
+            await self._server.close()
+
+    def _carry_out(self, request: Request) -> None:
+        try:
+            if request["path"] == "/stop":
+                self._coordinator.stop()
+            else:
+                self._coordinator.scale(request["replicas"], request.get("memory"), request.get("grow"))
+        except ConfigError as error:
+            self._coordinator.journal.warn(f"the run is not scaled: {error.what}")
+
+
+class Server:
+    """Serves a coordinator in its event loop, from now until `close`.
+
+    Attributes:
+        server_port: Port of `listener`.
+    """
+
+    def __init__(self, coordinator: Controlled, listener: socket.socket) -> None:
+        self.server_port: int = listener.getsockname()[1]
+        self._coordinator = coordinator
+        self._token = secrets.token_urlsafe()
+        coordinator.folder.store.keep_token(self._token)
+        self._scraped = asyncio.Event()
+        self._last_scrape = -math.inf
+        app = web.Application()
+        routes = {"/metrics": self._metrics, "/status": self._status, "/scale": self._scale, "/stop": self._stop}
+        for path, handler in routes.items():
+            app.add_routes([web.get(path, handler, allow_head=False), web.post(path, handler)])
+        self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=1.0)
+        self._starting = asyncio.create_task(self._start(listener))
+
+    @property
+    def metrics_url(self) -> str:
+        """Return the URL for Prometheus. It has an IP address, because a pod's name may resolve nowhere else."""
+        return f"http://{ray.util.get_node_ip_address()}:{self.server_port}/metrics"  # type: ignore[no-untyped-call]
+
+    async def wait_for_scrape(self) -> None:
+        """Wait until Prometheus has read the metrics once more, if it watches the run."""
+        self._scraped.clear()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(max(0.0, self._last_scrape + _SCRAPE_TIMEOUT - time.monotonic())):
+                await self._scraped.wait()
+
+    async def close(self) -> None:
+        """Finish the requests in progress, and free the port."""
+        await self._starting
+        await self._runner.cleanup()
+
+    async def _start(self, listener: socket.socket) -> None:
+        await self._runner.setup()
+        await web.SockSite(self._runner, listener).start()
+
+    async def _metrics(self, request: web.Request) -> web.Response:
+        self._last_scrape = time.monotonic()
+        self._scraped.set()
+        body = generate_latest(self._coordinator.exporter.registry)
+        return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
+
+    async def _status(self, request: web.Request) -> web.Response:
+        return web.json_response(_as_dict(self._coordinator.status()))
+
+    async def _scale(self, request: web.Request) -> web.Response:
+        self._require_token(request)
+        before = await self._status(request)
+        try:
+            replicas = int(request.query["replicas"])
+        except (KeyError, ValueError):
+            raise web.HTTPBadRequest(text="Give the number of replicas, as in /scale?replicas=12.") from None
+        try:
+            options = {"grow": _FLAGS[request.query["grow"].lower()]} if "grow" in request.query else {}
+        except KeyError:
+            raise web.HTTPBadRequest(text="Give grow as true or false, as in /scale?replicas=12&grow=true.") from None
+        try:
+            self._coordinator.scale(replicas, request.query.get("memory"), **options)
+        except ConfigError as error:
+            raise web.HTTPBadRequest(text=str(error)) from None
+        return before
+
+    async def _stop(self, request: web.Request) -> web.Response:
+        self._require_token(request)
+        before = await self._status(request)
+        self._coordinator.stop()
+        return before
+
+    def _require_token(self, request: web.Request) -> None:
+        given = request.headers.get("Authorization", "").encode(errors="replace")
+        if not secrets.compare_digest(given, f"Bearer {self._token}".encode()):
+            raise web.HTTPForbidden
+
+
+def serve(coordinator: Controlled, port: int) -> Server:
+    """Start a server on a port, or on any free one (0). Call it in the coordinator's event loop.
+
+    Raises:
+        ResourceError: The port is taken.
+    """
+    try:
+        listener = socket.create_server((_interface(), port))
+    except OSError as error:
+        if error.errno not in (errno.EADDRINUSE, errno.EACCES):
+            raise
+        raise ResourceError(
+            f"Port {port} is {'already in use' if error.errno == errno.EADDRINUSE else 'not allowed'}.",
+            where="metrics_port",
+            advice="choose another port, or 0 for any free one",
+        ) from error
+    return Server(coordinator, listener)
+
+
+async def serve_in_place(coordinator: Controlled, port: int, wait: bool) -> Server:
+    """Start a server on the port of the last coordinator, or else on any free one.
+
+    Args:
+        wait: Whether to wait for the port. A frozen process has it until Ray has killed it.
+    """
+    deadline = time.monotonic() + (_PORT_TIMEOUT if wait else 0.0)
+    while True:
+        with suppress(ResourceError):
+            return serve(coordinator, port)
+        if time.monotonic() >= deadline:
+            return serve(coordinator, 0)
+        await asyncio.sleep(0.1)
+
+
+def _as_dict(status: RunStatus) -> dict[str, object]:
+    return asdict(status)
+
+
+def _interface() -> str:
+    """Return where to listen: on loopback if Ray does, else everywhere, for Prometheus and for other machines."""
+    address = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
+    try:
+        return address if ipaddress.IPv4Address(address).is_loopback else ""
+    except ValueError:  # a node may go by its name
+        return ""

@@ -1,0 +1,320 @@
+"""What happened in each step: in the tables of the run's folder, in its log, in the metrics, and as live progress."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, replace
+from typing import Any
+
+import numpy as np
+
+from actors._internal.reporting.exporter import Exporter
+from actors._internal.reporting.figures import Completions, Curve, Figures, Speed
+from actors._internal.reporting.growth import Growth, with_batch_of, with_pace
+from actors._internal.reporting.privacy import Budget
+from actors._internal.reporting.status import RECENT, Progress, Split, evaluation_of
+from actors._internal.reporting.trackers import Trackers
+from actors._internal.storage.run_log import file_logger
+from zoray._core.evaluation import LOSS, CompletionReport, Evaluation, Metric
+from zoray._core.ledger.log import Ledger
+from zoray._core.methods.probes import StepUpdate
+from zoray._core.pacing.pace import pace_before
+from zoray._core.protocol.messages import Finish, StepRecord
+from zoray._core.run.folder import RunFolder
+from zoray._core.store.lock import Term
+
+_KEPT_WARNINGS = 100
+"""Number of recent warnings that are kept, and not repeated. A run of weeks may have thousands."""
+
+_MOST_WARNINGS = 10
+"""Number of warnings after which a completion without a reward is only logged."""
+
+_SAMPLE_LENGTH = 1000
+"""Number of characters of a completion that the table of steps keeps."""
+
+
+class Journal:
+    """Writes down what the coordinator reports.
+
+    Args:
+        metric: What the loss stands for.
+        functions: Names of the reward functions.
+        private: Whether passes report the epsilon that is spent. Then no loss and no time of a step is recorded.
+
+    Attributes:
+        ledger: The run's ledger, once it is open. It tells the progress at `begin` and `rewind`, and a store may record
+            its hash beside a digest.
+    """
+
+    def __init__(
+        self,
+        folder: RunFolder,
+        exporter: Exporter,
+        max_steps: int,
+        trackers: Trackers,
+        metric: Metric = LOSS,
+        functions: Sequence[str] = (),
+        private: bool = False,
+    ) -> None:
+        self.folder = folder
+        self.exporter = exporter
+        self.progress = Progress(0, max_steps, metric=metric, hides_times=private)
+        self._trackers = trackers
+        self._curve = Curve()
+        self._speed = Speed()
+        self._growth = Growth(measures_noise=not private)
+        self._figures: list[Figures] = [Budget(folder)] if private else [Completions(functions), self._speed]
+        self._samples: dict[str, str] = {}
+        self._is_takeover = False
+        self._eval_digest = ""
+        self._held_out_digests: dict[str, str] = {}
+        self._tokens = 0.0
+        self._step_factor = 0.0
+        self._sent = 0
+        self._received = 0
+        self._log = file_logger(folder, private=private)
+        self.ledger: Ledger | None = None
+
+    def write_during(self, term: Term) -> None:
+        """Write no more lines in the log once this term is over."""
+        self._log.addFilter(lambda _: term.holds())
+
+    def carry_on_counting(self) -> None:
+        """Go on from the bytes that the earlier coordinators of this job have exchanged."""
+        self._is_takeover = True
+        last = self.folder.last("steps") or {}
+        self.progress = replace(self.progress, sent=last.get("sent", 0), received=last.get("received", 0))
+
+    def begin(
+        self, step: int, metrics_url: str, tokens: float, weights: int = 0, trainable: int = 0, eval_digest: str = ""
+    ) -> None:
+        """Start at `step`, the first one that is not in the ledger.
+
+        Args:
+            metrics_url: Address at which Prometheus finds the run.
+            tokens: Number of training tokens in a step of the first size.
+            weights, trainable: Numbers of the model's weights, and of those that are trained.
+            eval_digest: Digest of the held-out data.
+        """
+        self._eval_digest = eval_digest
+        self._tokens = tokens
+        self.progress = replace(self.progress, metrics_url=metrics_url, weights=weights, trainable=trainable)
+        self.rewind(step)
+        self._speed.begin(step, self.folder.last("steps") or {}, self._is_takeover)
+        self.warn(*self._trackers.warnings)
+        is_comparable = True
+        for row in self.folder.rows("evaluations"):
+            is_comparable = row.get("data", eval_digest) == eval_digest
+            if is_comparable:
+                self._evaluated(evaluation_of(row))
+        if eval_digest and not is_comparable:
+            self.warn(
+                "the held-out data (task.eval, max_eval_samples) or the function that scores them have changed: "
+                "evaluations from here on are not compared with earlier ones"
+            )
+
+    def rewind(self, step: int) -> None:
+        """Forget what was recorded of `step` and later steps: their commits are gone, and will be computed again."""
+        self.folder.forget("steps", step - 1)
+        for table in ("evaluations", "digests"):  # those at `step` are of weights that stay
+            self.folder.forget(table, step)
+        recent: deque[dict[str, Any]] = deque(maxlen=RECENT)
+        self._curve = Curve.of(self._read_losses(recent))
+        last = recent[-1] if recent else {}
+        pace = None if self.ledger is None else pace_before(self.ledger, step)  # the table may lack its last rows
+        progress = replace(with_batch_of(self.progress, last), step=step, curve=self._curve.points)
+        self.progress = with_pace(progress, pace)
+        self._growth.rewind(step, pace, recent)
+        self._speed.rewind(last)
+        self.exporter.begin(step)
+        self.exporter.advanced(self.progress)
+        self._trackers.begin(step)
+
+    def say(self, text: str) -> None:
+        """Write a line in the log."""
+        self._log.info(text)
+
+    def warn(self, *texts: str) -> None:
+        """Write warnings in the log, and show them to the user; each text once, however many replicas say it."""
+        for original in texts:
+            text = " ".join(original.split())  # in one line, as `actors._internal.storage.run_log` reads them
+            if text not in self.progress.warnings:
+                self._log.warning(text)
+                self.progress = replace(self.progress, warnings=(*self.progress.warnings, text)[-_KEPT_WARNINGS:])
+
+    def note_refusal(self, text: str) -> None:
+        """Keep for the status why the latest replica could not join. The text is empty if it has joined."""
+        self.progress = replace(self.progress, refusal=text)
+
+    def note_held_out(self, owner: str, digest: str) -> None:
+        """Keep the digest of an owner's held-out data, which tells whether two evaluations can be compared."""
+        self._held_out_digests[owner] = digest
+
+    def count_processes(self, processes: int) -> None:
+        """Note the number of replica processes from now on."""
+        self._speed.set_processes(processes)
+
+    def exchanged(self, sent: int = 0, received: int = 0) -> None:
+        """Count bytes between the coordinator and a replica. They show with the next step."""
+        self._sent += sent
+        self._received += received
+
+    def record_completions(self, report: CompletionReport) -> None:
+        """Count a replica's completions, keep the best and the worst, and log why some have no reward."""
+        if report.answers:
+            self.exporter.count_completions(report)
+            if math.isfinite(report.best[0]):  # none of an evaluation, or without rewards
+                self.progress = replace(self.progress, answers=(report.best, report.worst))
+                self._samples = {"best_completion": report.best[1], "worst_completion": report.worst[1]}
+        for reason in report.reasons:
+            text = f"a completion has no reward and is left out: {reason}"
+            # A function may fail in many ways. The log has them all.
+            if len(self.progress.warnings) < _MOST_WARNINGS:
+                self.warn(text)
+            else:
+                self.say(text)
+
+    def report(self, record: StepRecord) -> None:
+        """Record a committed step, or the evaluation after the last one."""
+        evaluation = record.evaluation
+        if evaluation is not None:
+            row = {"step": record.step, **_columns(evaluation), "data": self._eval_digest}
+            self.folder.append("evaluations", row | self._sites_evaluated(record))
+            self._evaluated(evaluation)
+            self._trackers.evaluation(record.step, evaluation)
+            self._log.info("step %d: held-out %s", record.step, evaluation.text(self.progress.metric))
+        if record.digest is not None:
+            self._digest(record.step, record.digest)
+        if record.update is not None:
+            self._committed(record, record.update)
+        self.warn(*self._trackers.dropped())
+
+    def finish(self, finish: Finish) -> None:
+        """Record how the run ended."""
+        if finish.digest is not None and finish.reason == "stopped":
+            self._digest(finish.step, finish.digest)
+        self._log.info("%s: %s", finish.reason, finish.text)
+        self._count_bytes()
+
+    def close(self) -> None:
+        """Wait for the trackers to finish."""
+        self._trackers.close()
+        self.warn(*self._trackers.dropped())
+        for handler in self._log.handlers:
+            handler.close()
+
+    def _read_losses(self, recent: deque[dict[str, Any]]) -> Iterator[tuple[int, float]]:
+        """Yield each step with its loss, and leave the last rows in `recent`. The table is read only once."""
+        for row in self.folder.scan("steps"):
+            recent.append(row)
+            yield int(row["step"]), row["loss"]
+
+    def _evaluated(self, evaluation: Evaluation) -> None:
+        self.progress = replace(self.progress, first=self.progress.first or evaluation, last=evaluation)
+        self.exporter.evaluated(evaluation, self.progress.metric)
+
+    def _sites_evaluated(self, record: StepRecord) -> dict[str, Any]:
+        """Report each site's evaluation, and return the columns that sites change in the row of the total."""
+        by_site = record.site_evaluations
+        if not by_site:
+            return {}
+        self.progress = replace(self.progress, site_evaluations=by_site)
+        self.exporter.sites_evaluated(by_site)
+        for site, evaluation in by_site.items():
+            self._log.info("step %d, site %s: held-out %s", record.step, site, evaluation.text(self.progress.metric))
+        return {
+            "sites": {site: _columns(evaluation) for site, evaluation in by_site.items()},
+            # Totals over different sites are not compared, and sites are no random parts that give a standard error.
+            "data": " ".join(f"{site}:{self._held_out_digests[site]}" for site in by_site),
+            "part_losses": (),
+        }
+
+    def _digest(self, step: int, digest: int) -> None:
+        head = {} if self.ledger is None else self.folder.store.head_column(self.ledger, step)
+        self.folder.append("digests", {"step": step, "digest": f"{digest:016x}", **head})
+
+    def _count_bytes(self) -> None:
+        sent = self.progress.sent + self._sent
+        received = self.progress.received + self._received
+        self.exporter.exchanged(self._sent, self._received)
+        self.progress = replace(self.progress, sent=sent, received=received)
+        self._sent = 0
+        self._received = 0
+
+    def _committed(self, record: StepRecord, update: StepUpdate) -> None:
+        total = record.durable - record.opened
+        commit = record.durable - record.decided
+        probe = (record.probe_seconds + record.apply_seconds) / max(record.processes, 1)
+        split = Split(total, probe, commit, max(0.0, total - probe - commit))
+        self._count_bytes()
+        self._warn_of_update(record.step, update)
+        row = self._step_row(record, update, split)
+        self.progress = self._growth.add(record, row, self.progress)
+        lines, warnings = self._growth.remarks(record, self.progress)
+        for text in lines:
+            self.say(text)
+        self.warn(*warnings)
+        for figures in self._figures:
+            self.progress = figures.add(record, split, row, self.progress)
+            self.warn(*figures.warnings())
+        if self._speed.next_step_seconds is not None:
+            self.exporter.expects_step(self._speed.next_step_seconds)
+        if self.progress.remaining is not None:
+            self.exporter.estimated(self.progress.remaining)
+        self.folder.append("steps", row | {name: text[:_SAMPLE_LENGTH] for name, text in self._samples.items()})
+        self._samples = {}
+        self.exporter.committed(record, split, row, self.progress.trainable, self.progress.metric)
+        self._trackers.step(row, record.counters)
+        self._curve.add(record.step, row["loss"])
+        self.progress = replace(
+            self.progress,
+            step=record.step + 1,
+            loss=row["loss"],
+            replica_steps=self.progress.replica_steps + record.replicas,
+            curve=self._curve.points,
+        )
+        self.exporter.advanced(self.progress)
+
+    def _warn_of_update(self, step: int, update: StepUpdate) -> None:
+        if update.step_factor < self._step_factor:
+            factor = f"{update.step_factor:g}"
+            self.warn(f"step {step}: the loss has risen, so steps are {factor} times as long from here on")
+        self._step_factor = update.step_factor
+        if update.share_left_out and update.commit.applied:
+            share = f"{update.share_left_out:.0%}"
+            cause = "the usual causes are dtype float16, and too high a learning_rate"
+            self.warn(f"step {step} leaves out {share} of its passes: loss or gradient are not finite; {cause}")
+        if update.outliers:
+            self.warn(f"step {step}: {update.outliers} of its passes lie far from the others")
+
+    def _step_row(self, record: StepRecord, update: StepUpdate, split: Split) -> dict[str, float]:
+        slopes = np.asarray(update.slopes)
+        finite = slopes[np.isfinite(slopes)]
+        directions = update.directions or len(slopes)
+        return {
+            "step": record.step,
+            "loss": update.commit.loss,
+            "learning_rate": record.learning_rate,
+            "gradient_rms": math.sqrt(np.square(finite).mean()) if len(finite) else math.nan,
+            "gradient_noise": update.noise_share,
+            "step_factor": update.step_factor,
+            "nonfinite": max(len(slopes) - len(finite), round(update.share_left_out * directions)),
+            "directions": directions,
+            "replicas": record.replicas,
+            "seconds": round(split.total, 6),
+            "probe_seconds": round(split.probe, 6),
+            "commit_seconds": round(split.commit, 6),
+            "wait_seconds": round(split.wait, 6),
+            "tokens": self._tokens,
+            "sent": self.progress.sent,
+            "received": self.progress.received,
+            "time": round(time.time(), 3),
+        }
+
+
+def _columns(evaluation: Evaluation) -> dict[str, Any]:
+    means = {name: getattr(evaluation, name) for name in ("loss", "standard_error", "accuracy", "score")}
+    return means | asdict(evaluation)

@@ -1,0 +1,86 @@
+"""The table `scaling` of a run: what `zoray scale` has asked for, so that later jobs go on at that size.
+
+A row has a `step` and the keys that it changes. Null returns a key to the configuration's value. Unlike a file, a table
+never makes the coordinator wait for a bucket.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Collection
+from typing import Any
+
+from zoray._core.config.load import validate_keys, with_memory
+from zoray._core.config.yaml12 import Document
+from zoray._core.pacing.pace import Pacing, advice_for_more_passes
+from zoray._core.run.folder import RunFolder
+from zoray._core.schema import RunConfig
+
+_KEYS = ("replicas", "memory", "grow")
+
+
+def with_growth(config: RunConfig, grow: bool) -> RunConfig:
+    """Return the configuration with `grow: replicas` or without growth, or raise a `ConfigError`."""
+    keys = {**config.model_dump(mode="json"), "grow": "replicas" if grow else None}
+    return validate_keys(Document("the configuration", keys))
+
+
+def idle_warning(config: RunConfig, replicas: int, step: int = 0, run: str = "RUN") -> str | None:
+    """Return the warning that a step has no work for some replicas, with the remedy, or None if it has."""
+    busy = math.ceil(Pacing.of(config).most_passes(step) / config.memory.shards)
+    if replicas <= busy:
+        return None
+    advice = advice_for_more_passes(config, f"zoray scale {run} {replicas}")
+    return f"at most {busy} of {replicas} replicas work at a time, one on each pass; {advice}"
+
+
+def record_scaling(folder: RunFolder, step: int, replicas: int, memory: str | None, grow: bool | None = None) -> None:
+    """Record a request of `zoray scale`.
+
+    Args:
+        memory: The section `memory` as YAML, or None if the request keeps it.
+        grow: Whether the batch follows the replicas, or None if the request keeps that.
+    """
+    row = {"step": step, "replicas": replicas, "memory": memory or None, "grow": grow}
+    folder.append("scaling", {key: value for key, value in row.items() if value is not None})
+
+
+def was_scaled(folder: RunFolder) -> bool:
+    """Return whether the run's number of replicas is one that `zoray scale` has set."""
+    return "replicas" in _remembered(folder)
+
+
+def scaled(folder: RunFolder, config: RunConfig, given: Collection[str] = ()) -> RunConfig:
+    """Return the configuration that continues a run, with what `zoray scale` has set and nothing has replaced since.
+
+    Args:
+        config: The configuration as the user gives it now. It wins where it differs from the run's own.
+        given: Keys that win even if they have the value that the run began with.
+    """
+    # In this order: a job that starts meanwhile calls `forget_replaced` before it writes config.yaml.
+    replaced = _replaced(folder, config, given)
+    values = {key: value for key, value in _remembered(folder).items() if key not in replaced}
+    if "memory" in values:
+        config = with_memory(config, values["memory"])
+    if "grow" in values:
+        config = with_growth(config, values["grow"])
+    return config.model_copy(update={"replicas": values.get("replicas", config.replicas)})
+
+
+def forget_replaced(folder: RunFolder, step: int, config: RunConfig, given: Collection[str] = ()) -> None:
+    """Forget what `scaled` ignores. Call it with the run's lock, before `config` becomes the run's own."""
+    folder.forget("scaling", after=sys.maxsize)  # a row that a crash has cut short would spoil the next
+    if keys := _replaced(folder, config, given) & _remembered(folder).keys():
+        folder.append("scaling", {"step": step, **dict.fromkeys(sorted(keys))})
+        folder.store.flush()
+
+
+def _replaced(folder: RunFolder, config: RunConfig, given: Collection[str]) -> set[str]:
+    own = folder.config()
+    return {key for key in _KEYS if key in given or getattr(config, key) != getattr(own, key)}
+
+
+def _remembered(folder: RunFolder) -> dict[str, Any]:
+    latest = {key: row[key] for row in folder.scan("scaling") for key in _KEYS if key in row}
+    return {key: value for key, value in latest.items() if value is not None}

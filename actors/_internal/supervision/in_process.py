@@ -1,0 +1,46 @@
+"""Runs a coordinator in the calling process, without a supervisor. `zoray tune` does so for its many short runs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from actors._internal.cluster.pool import ReplicaPool
+from actors._internal.reporting.status import Progress, RunStatus
+from actors.coordinator import Coordinator
+from zoray._core.run.folder import RunFolder
+from zoray._core.schema import RunConfig
+
+
+def run_here(
+    config: RunConfig,
+    folder: RunFolder,
+    pool: ReplicaPool,
+    show: Callable[[Progress], None] = lambda progress: None,
+    resume: bool = False,
+) -> RunStatus:
+    """Run a coordinator in this process to the end of the run. `ReplicaPool` has an example.
+
+    Args:
+        show: Function that gets the progress four times a second.
+        resume: Whether to go on with the ledger in the folder.
+
+    Raises:
+        ZorayError: The run cannot start. How it ended otherwise is in the status: `state` and `text`.
+    """
+
+    async def follow() -> RunStatus:
+        coordinator = Coordinator(config, folder.address, pool=pool)
+
+        async def train() -> None:
+            await coordinator.prepare(resume)
+            await coordinator.run()
+
+        training = asyncio.create_task(train())
+        while not training.done():
+            show(coordinator.progress())
+            await asyncio.wait([training], timeout=0.25)
+        training.result()
+        return coordinator.status()
+
+    return asyncio.run(follow())

@@ -1,0 +1,208 @@
+"""The commands that take a run to a cluster, and bring its result back."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from launch._internal.commands import options as shared
+
+
+def submit(
+    config: shared.Config,
+    overrides: shared.Overrides = None,
+    address: shared.Address = None,
+    follow: shared.Follow = False,
+    working_dir: shared.WorkingDir = None,
+) -> None:
+    """Start a run on a cluster, from any machine. Ctrl-C ends this command, not the run."""
+    from launch._internal.jobs import submit
+
+    submit.submit(config, overrides or [], address, follow, working_dir)
+
+
+def logs(run: shared.Run, address: shared.Address = None, follow: shared.Follow = False) -> None:
+    """Show what a submitted run prints, or the log of a run in a bucket."""
+    if "://" in run and address is None:
+        _print_log(run, follow)
+        return
+    from launch._internal.jobs import remote
+
+    remote.logs(run, address, follow)
+
+
+def _print_log(run: str, follow: bool) -> None:
+    """Print a run's log, and with `follow` its further lines until the run ends."""
+    from zoray._core.run.folder import RunFolder
+    from zoray._core.store.base import LOG
+
+    store = RunFolder.find(run).store
+    position = 0
+    while True:
+        goes_on = follow and store.owner() is not None  # asked first, so that the last lines are not missed
+        for line in store.lines(LOG, position):
+            print(line.decode(), end="", flush=True)
+            position += len(line)
+        if not goes_on:
+            return
+        time.sleep(1.0)
+
+
+def render(
+    config: Annotated[str, typer.Argument(help="The run's YAML file, or with --guest the run's address.")],
+    overrides: shared.Overrides = None,
+    image: shared.Image = shared.DEFAULT_IMAGE,
+    namespace: shared.Namespace = "zoray",
+    storage_claim: Annotated[
+        str | None,
+        typer.Option(
+            help="PersistentVolumeClaim to mount as /zoray; by default `zoray`, or none for a run in a bucket."
+        ),
+    ] = None,
+    memory: Annotated[
+        str | None, typer.Option(help="Memory of a worker pod, as 16Gi; by default an estimate from the model.")
+    ] = None,
+    spot: Annotated[bool, typer.Option("--spot", help="Prefer spot machines for workers.")] = False,
+    queue: Annotated[str | None, typer.Option(help="Kueue LocalQueue that admits the RayJob.")] = None,
+    auth: Annotated[bool, typer.Option(help="Ray's token authentication.")] = True,
+    retries: Annotated[int, typer.Option(min=0, help="How often a failed run is resumed on a new head.")] = 3,
+    ttl: Annotated[
+        int | None,
+        typer.Option(min=0, help="Seconds until a finished run's head is deleted; by default 300, never with --plain."),
+    ] = None,
+    pods_per_replica: Annotated[int, typer.Option(min=1, help="Pods over which the shards of a replica spread.")] = 1,
+    plain: Annotated[bool, typer.Option("--plain", help="A Job and a Deployment, which need no operator.")] = False,
+    network_policy: Annotated[bool, typer.Option(help="A NetworkPolicy that keeps other pods out.")] = True,
+    service_account: shared.ServiceAccount = None,
+    image_pull_secret: shared.PullSecret = None,
+    max_replicas: Annotated[
+        int | None,
+        typer.Option(min=1, help="Most replicas that get pods; by default `replicas`, and more if the batch grows."),
+    ] = None,
+    guest: Annotated[
+        str | None,
+        typer.Option(help="Print a Job whose pods join the run as a guest of this name; replicas=N of them."),
+    ] = None,
+    lead: Annotated[bool, typer.Option(help="With --guest: as in `zoray join`.")] = True,
+    pin: Annotated[str | None, typer.Option(help="With --guest: the pin of the code that `zoray join` shows.")] = None,
+    site: Annotated[str | None, typer.Option(help="With --guest: the site's file, on the storage claim.")] = None,
+) -> None:
+    """Print a run as Kubernetes objects, by default a RayJob for KubeRay. Pipe them into `kubectl apply -f -`."""
+    from launch._internal.kubernetes.guest import join_options, render_guest
+
+    has_cluster_options = bool(queue or plain or max_replicas or pods_per_replica > 1 or not (auth and network_policy))
+    options = join_options(guest, pin, site, lead, has_cluster_options)
+    if guest is not None:
+        render_guest(
+            config,
+            overrides or [],
+            name=guest,
+            options=options,
+            image=image,
+            namespace=namespace,
+            claim=storage_claim,
+            memory=memory,
+            spot=spot,
+            retries=retries,
+            ttl=ttl,
+            service_account=service_account,
+            image_pull_secret=image_pull_secret,
+        )
+        return
+    from launch._internal.kubernetes import render
+
+    render.render(
+        config,
+        overrides or [],
+        image=image,
+        namespace=namespace,
+        claim=storage_claim,
+        memory=memory,
+        spot=spot,
+        queue=queue,
+        auth=auth,
+        retries=retries,
+        ttl=ttl,
+        pods_per_replica=pods_per_replica,
+        plain=plain,
+        network_policy=network_policy,
+        service_account=service_account,
+        image_pull_secret=image_pull_secret,
+        max_replicas=max_replicas,
+    )
+
+
+def upload(
+    config: shared.Config,
+    overrides: shared.Overrides = None,
+    also: Annotated[
+        list[Path] | None, typer.Option(help="Another file or folder, such as a module that your reward imports.")
+    ] = None,
+    replace: Annotated[bool, typer.Option("--replace", help="Overwrite files that have other content.")] = False,
+    image: shared.Image = shared.DEFAULT_IMAGE,
+    namespace: shared.Namespace = "zoray",
+    storage_claim: shared.Claim = "zoray",
+    service_account: shared.ServiceAccount = None,
+    image_pull_secret: shared.PullSecret = None,
+) -> None:
+    """Copy the local model, data and functions of a configuration to its bucket, or to a Kubernetes volume."""
+    from launch._internal.kubernetes import transfer
+    from launch._internal.kubernetes.volume_pod import VolumePod
+
+    pod = VolumePod(
+        image, namespace, storage_claim, service_account=service_account, image_pull_secret=image_pull_secret
+    )
+    transfer.upload(config, overrides or [], also or [], replace, pod)
+
+
+def download(
+    run: Annotated[str, typer.Argument(help="Name of a run, or the path of its folder on the volume.")],
+    to: Annotated[Path, typer.Option(help="Folder to make on this machine; with --log, a file.")],
+    step: shared.Step = None,
+    adapter: Annotated[bool, typer.Option("--adapter", help="The LoRA adapter alone, not merged.")] = False,
+    output_dir: shared.Runs = "runs",
+    memory: Annotated[str | None, typer.Option(help="Memory of the pod, as 16Gi; by default it has no limit.")] = None,
+    image: shared.Image = shared.DEFAULT_IMAGE,
+    namespace: shared.Namespace = "zoray",
+    storage_claim: shared.Claim = "zoray",
+    service_account: shared.ServiceAccount = None,
+    image_pull_secret: shared.PullSecret = None,
+    log: Annotated[bool, typer.Option("--log", help="The run's log in place of its model.")] = False,
+    trust: shared.Trust = False,
+) -> None:
+    """Export a run in a pod of a Kubernetes cluster, and copy the model to this machine."""
+    from launch._internal.kubernetes import transfer
+    from launch._internal.kubernetes.log import download_log
+    from launch._internal.kubernetes.volume_pod import VolumePod
+    from zoray.errors import ConfigError
+
+    if log and (adapter or step is not None):
+        raise ConfigError("--step and --adapter choose a model, not a log.", where="--log", advice="leave them out")
+    pod = None  # this machine reaches a bucket without one
+    if "://" not in run and "://" not in output_dir:
+        pod = VolumePod(
+            image,
+            namespace,
+            storage_claim,
+            memory,
+            service_account=service_account,
+            image_pull_secret=image_pull_secret,
+        )
+    if log:
+        download_log(run, output_dir, to, pod)
+    elif pod is None:
+        from launch._internal.results import export
+
+        export.export(run, str(to), step, adapter, output_dir, trust=trust)
+    else:
+        arguments = [f"--output-dir={output_dir}"]
+        if step is not None:
+            arguments.append(f"--step={step}")
+        if adapter:
+            arguments.append("--adapter")
+        if trust:
+            arguments.append("--trust")
+        transfer.download(run, to, arguments, pod)

@@ -1,0 +1,59 @@
+"""The arguments and options that several commands share, and what `--address` does."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from zoray._core import __version__
+
+Config = Annotated[str, typer.Argument(help="The run's YAML file.")]
+Overrides = Annotated[
+    list[str] | None,
+    typer.Argument(metavar="[KEY=VALUE]...", help="Keys of the configuration to change, as in task.max_length=64."),
+]
+Places = Annotated[
+    list[str] | None,
+    typer.Argument(metavar="[KEY=VALUE]...", help="Where things are if they have moved: model=DIR task.eval=FILE."),
+]
+Run = Annotated[str, typer.Argument(help="Name of a run, the path of its folder, or its address in a bucket.")]
+Runs = Annotated[str, typer.Option("--output-dir", help="Folder or bucket of the runs.")]
+Trust = Annotated[bool, typer.Option("--trust", help="Load an optimizer or a task's class that the run has pickled.")]
+Step = Annotated[
+    int | None, typer.Option(help="Step of the weights; by default the last, or with load_best_model_at_end the best.")
+]
+Json = Annotated[bool, typer.Option("--json", help="JSON instead of text.")]
+Address = Annotated[
+    str | None, typer.Option("--address", help="Ray's job server, as http://HEAD:8265, if the run is on a cluster.")
+]
+Follow = Annotated[bool, typer.Option("--follow", "-f", help="Show what the run prints until it ends.")]
+WorkingDir = Annotated[
+    Path | None, typer.Option(help="Folder with your own code, to upload. By default only the configuration is sent.")
+]
+Image = Annotated[str, typer.Option(help="Image with Zoray, as k8s/Dockerfile makes it.", envvar="ZORAY_IMAGE")]
+Namespace = Annotated[str, typer.Option(help="Kubernetes namespace.")]
+Claim = Annotated[str, typer.Option(help="PersistentVolumeClaim for runs, models and data, mounted as /zoray.")]
+ServiceAccount = Annotated[
+    str | None, typer.Option(help="Existing ServiceAccount for all pods, such as one with a cloud identity.")
+]
+PullSecret = Annotated[str | None, typer.Option(help="Secret with the credentials of the image's registry.")]
+
+DEFAULT_IMAGE = f"zoray:{__version__}"
+
+
+def job_server(address: str | None) -> str | None:
+    """Return `address`, or else RAY_ADDRESS if that names a job server."""
+    default = os.environ.get("RAY_ADDRESS", "")
+    return address or (default if default.startswith(("http://", "https://")) else None)
+
+
+def on_cluster(address: str | None, output_dir: str, command: str, run: str, *words: str) -> bool:
+    """Run a command on the head of a cluster if there is an address, and return whether there is."""
+    if server := job_server(address):
+        from launch._internal.jobs.remote import run_on_head
+
+        run_on_head(server, command, run, *words, output_dir=output_dir)
+    return server is not None

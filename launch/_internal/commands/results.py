@@ -1,0 +1,89 @@
+"""The commands that use a run's result."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from launch._internal.commands.options import Json, Places, Run, Runs, Step, Trust
+
+
+def evaluate(
+    run: Run, step: Step = None, as_json: Json = False, output_dir: Runs = "runs", overrides: Places = None
+) -> None:
+    """Evaluate a run's weights on all of its held-out data, in this process."""
+    from launch._internal.results import evaluate
+
+    evaluate.evaluate(run, step, as_json, output_dir, overrides or [])
+
+
+def answers(
+    run: Run,
+    count: Annotated[int, typer.Option("--count", "-n", help="How many to show.")] = 3,
+    output_dir: Runs = "runs",
+    overrides: Places = None,
+) -> None:
+    """Show answers to held-out examples that training has changed."""
+    from launch._internal.results import answers
+
+    answers.show_answers(run, count, output_dir, overrides or [])
+
+
+def export(
+    run: Run,
+    to: Annotated[str, typer.Option(help="Folder to make; also s3://bucket/name, gs://bucket/name.")],
+    step: Step = None,
+    adapter: Annotated[bool, typer.Option("--adapter", help="Write the LoRA adapter alone, not merged.")] = False,
+    output_dir: Runs = "runs",
+    overrides: Places = None,
+    trust: Trust = False,
+) -> None:
+    """Write a run's model as a Hugging Face folder for `from_pretrained`."""
+    from launch._internal.results import export
+
+    export.export(run, to, step, adapter, output_dir, overrides or [], trust)
+
+
+def serve(
+    run: Run,
+    host: Annotated[str, typer.Option(help="Address to listen on.")] = "127.0.0.1",
+    port: Annotated[int, typer.Option(help="Port to listen on; 0: any free one.")] = 8000,
+    output_dir: Runs = "runs",
+    overrides: Places = None,
+) -> None:
+    """Serve a run's newest weights through OpenAI's API, also while it trains. Ctrl-C ends only the server."""
+    from launch._internal.serving import serve
+
+    serve.serve(run, host, port, output_dir, overrides or [])
+
+
+def verify(run: Run, output_dir: Runs = "runs", overrides: Places = None, trust: Trust = False) -> None:
+    """Check the ledger's hashes, then replay it from the base model to every recorded digest."""
+    from launch._internal.results import verify
+
+    verify.verify(run, output_dir, overrides or [], trust)
+
+
+def copy(
+    run: Run,
+    to: Annotated[str, typer.Option(help="Path or address of the copy, with its name: s3://bucket/runs/NAME.")],
+    output_dir: Runs = "runs",
+    overrides: Places = None,
+) -> None:
+    """Copy a run from a folder to a bucket, or back."""
+    from launch._internal.results.copy import copy as copy_run
+
+    copy_run(run, to, output_dir, overrides or [])
+
+
+def migrate(
+    run: Run,
+    overrides: Places = None,
+    to: Annotated[str | None, typer.Option(help="Folder of the new run; by default RUN-migrated, beside it.")] = None,
+    output_dir: Runs = "runs",
+) -> None:
+    """Convert a run from before release 0.2.0 into a new run. The original is not changed."""
+    from launch._internal.compat import migrate
+
+    migrate.migrate(run, to, output_dir, overrides or [])

@@ -1,0 +1,81 @@
+"""The commands that show runs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from launch._internal.commands.options import Address, Json, Run, Runs, job_server, on_cluster
+
+
+def listing(as_json: Json = False, output_dir: Runs = "runs", address: Address = None) -> None:
+    """Show all runs."""
+    if server := job_server(address):
+        from launch._internal.jobs import remote
+
+        remote.listing(server, as_json, output_dir)
+        return
+    from launch._internal.watching import status
+
+    status.listing(as_json, output_dir)
+
+
+def status(run: Run, as_json: Json = False, output_dir: Runs = "runs", address: Address = None) -> None:
+    """Show where a run is, or what came of it."""
+    if not on_cluster(address, output_dir, "status", run, *(["--json"] if as_json else [])):
+        from launch._internal.watching import status
+
+        status.show(run, as_json, output_dir)
+
+
+def watch(run: Run, output_dir: Runs = "runs", address: Address = None) -> None:
+    """Show a run live until it ends. Ctrl-C ends only this command."""
+    if server := job_server(address):
+        from launch._internal.jobs import remote
+
+        remote.logs(run, server, follow=True)
+        return
+    from launch._internal.watching import status
+
+    status.watch(run, output_dir)
+
+
+def log(
+    run: Run,
+    as_json: Annotated[bool, typer.Option("--json", help="One JSON object a line, with all coefficients.")] = False,
+    parquet: Annotated[Path | None, typer.Option(help="Write a Parquet file.")] = None,
+    last: Annotated[int | None, typer.Option(min=1, help="Number of steps to show, from the end.")] = None,
+    output_dir: Runs = "runs",
+    schedule: Annotated[
+        bool, typer.Option("--schedule", help="Only the schedule of batch sizes that gives the same weights again.")
+    ] = False,
+) -> None:
+    """Show the steps in a run's ledger."""
+    from launch._internal.watching import log
+
+    log.log(run, as_json, parquet, last, output_dir, schedule)
+
+
+def plot(
+    run: Run,
+    to: Annotated[Path | None, typer.Option(help="The PNG; by default plot.png in the run's folder.")] = None,
+    output_dir: Runs = "runs",
+) -> None:
+    """Draw loss, evaluations, gradient size and step time."""
+    from launch._internal.watching import plot
+
+    plot.plot(run, to, output_dir)
+
+
+def monitor(
+    output_dir: Runs = "runs",
+    port: Annotated[int, typer.Option(help="Port of Prometheus, on this machine only.")] = 9090,
+    grafana_port: Annotated[int, typer.Option("--grafana-port", help="Port of Grafana, on this machine only.")] = 3000,
+    interval: Annotated[float, typer.Option(min=0.1, max=300, help="Seconds between two scrapes.")] = 5.0,
+) -> None:
+    """Start Prometheus, and Grafana if it is installed, for the runs of this machine. Ctrl-C ends them."""
+    from launch._internal.watching import monitor
+
+    monitor.monitor(output_dir, port, grafana_port, interval)

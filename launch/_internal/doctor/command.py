@@ -1,0 +1,125 @@
+"""The command `zoray doctor`. Its checks run through Ray, as a run does: on a cluster, or on one that starts here."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import platform
+import shlex
+from collections.abc import Sequence
+
+from launch._internal.doctor.report import Report
+from launch._internal.doctor.sample import sample_config
+from launch._internal.policy import policy_of
+from zoray._core.config.load import RunFile
+from zoray._core.schema import RunConfig
+from zoray._core.system import files as stores
+from zoray.errors import ResourceError, ZorayError
+
+
+def doctor(path: str | None, overrides: Sequence[str], address: str | None = None) -> None:
+    """Run all checks, and print each result and a report.
+
+    Args:
+        path: The run's YAML file. Without one, a tiny sample model is checked, on GPUs if there are any.
+        address: Address of a cluster's job server, on whose head the command then runs.
+
+    Raises:
+        ConfigError: The configuration is wrong.
+        SystemExit: A check has failed.
+    """
+    if path is not None and "=" in path and not os.path.exists(path):  # there is no file, only overrides
+        overrides = [path, *overrides]
+        path = None
+    config = sample_config(overrides) if path is None else RunFile(path, overrides).complete()
+    policy_of(config).check_doctor(on_cluster=bool(address or os.environ.get("RAY_ADDRESS")))
+    if address is not None:
+        _run_on_head(address, None if path is None else config, overrides)
+        return
+
+    import ray
+
+    from launch._internal.runtime.cluster import connect
+
+    report = Report()
+    try:
+        embedded = connect()
+    except ResourceError as error:
+        report.failed("Ray", "head", error)
+    else:
+        if path is None and ray.cluster_resources().get("GPU"):  # type: ignore[no-untyped-call]
+            config = sample_config(["gpus_per_replica=1", *overrides])
+        config = asyncio.run(_check_cluster(config, embedded, report))
+    print(f"\nReport to paste into a bug:\n{report.text(_facts(config))}")
+    if report.has_failed:
+        raise SystemExit(ResourceError.exit_code)
+
+
+async def _check_cluster(config: RunConfig, embedded: bool, report: Report) -> RunConfig:
+    """Check the cluster, and return the configuration with the dtype that was checked."""
+    from actors._internal.cluster.machines import no_room
+    from actors._internal.cluster.pool import ReplicaPool
+    from launch._internal.doctor.machines import check_machines, suitable_machines
+    from launch._internal.doctor.replicas import check_replicas, place_replicas
+
+    pool = ReplicaPool(embedded=embedded)
+    needs = pool.needs_of_process(config)
+    machines = suitable_machines(needs)
+    placements = place_replicas(machines, config.memory.shards)
+    if placements:
+        count = f"{len(machines)} machine(s) could hold a replica"
+        report.passed("Ray", "head", "it starts on this machine" if embedded else count)
+    else:
+        report.failed("Ray", "head", no_room(pool.needs(config), config.memory.shards))
+        report.not_run("replica", "any machine", "there is no room for one, so no device, kernel or model is checked")
+    await check_machines(machines, config, report)
+    for machine in machines:
+        if placements and not machine.room:
+            report.not_run("replica", machine.name, "other work has its CPUs or GPUs, and is not disturbed")
+    first = await check_replicas(placements, config, needs, report)
+    return config.with_dtype(first.dtype)
+
+
+def _facts(config: RunConfig) -> dict[str, str]:
+    """Return what a bug report needs, without the user's prompts and data."""
+    from launch._internal.doctor.machines import installed_versions
+
+    run = {
+        "model": stores.shown(config.model),
+        "task": config.task.kind,
+        "engine": config.task.engine_name,
+        "trainable": config.trainable_name,
+        "estimator": config.estimator,
+        "dtype": config.dtype,
+        "bits": config.quantization and config.quantization.bits,
+        "memory": config.memory.kind,
+        "shards": config.memory.shards,
+        "gpus_per_replica": f"{config.gpus_per_replica:g}",
+        "threads_per_replica": config.threads_per_replica,
+    }
+    return {
+        "versions": ", ".join(f"{name} {version}" for name, version in installed_versions().items()),
+        "platform": platform.platform(),
+        "run": ", ".join(f"{name} {value}" for name, value in run.items() if value is not None),
+    }
+
+
+def _run_on_head(address: str, config: RunConfig | None, overrides: Sequence[str]) -> None:
+    """Run the command as a job, and print its output as it comes. The configuration travels in the command."""
+    from launch._internal.jobs.job_client import JobServer
+
+    command = shlex.join(["zoray", "doctor", *overrides])
+    if config is not None:
+        text = json.dumps(config.model_dump(mode="json"), ensure_ascii=False)
+        command = f"printf %s {shlex.quote(text)} | zoray doctor /dev/stdin"
+    server = JobServer(address)
+    job = server.submit(command, {}, {})
+    for line in server.follow(job, seconds=0.5):
+        print(line, flush=True)
+    ended = server.job(job)
+    server.delete(job)
+    if ended["driver_exit_code"] is None:
+        raise ZorayError(f"The checks did not end: {ended['message']}", where=server.address)
+    if ended["driver_exit_code"]:
+        raise SystemExit(ended["driver_exit_code"])

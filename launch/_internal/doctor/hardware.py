@@ -1,0 +1,97 @@
+"""Checks of a process's device. Each returns what it has seen, or raises a `ZorayError` with what to do."""
+
+from __future__ import annotations
+
+import platform
+import time
+
+import torch
+from torch import distributed
+
+from zoray._core.directions import Directions, make_layout
+from zoray._core.ledger.commits import SketchUpdate, float32, make_commit
+from zoray._core.system.devices import driver_cuda_version, has_bfloat16, require_driver, require_gpu
+from zoray._core.update.apply import apply_commits, kernel_fault
+from zoray._core.update.digest import tensor_digest
+from zoray._core.update.reference import Shard
+from zoray.errors import NumericsError, ResourceError
+
+_UPDATE_DIGEST = 0xF2A808B8FC56F74D
+"""Digest of the weights after `check_cpu_update`. The update is exact, so every correct machine gets it."""
+
+_GATHERED_BYTES = 16 << 20
+"""Bytes that each process contributes to the all-gather that is timed."""
+
+_BROKEN = "do not train on this machine; if it happens on others too, report it"
+
+
+def check_driver() -> str:
+    """Check that the NVIDIA driver is new enough for this torch."""
+    require_driver()
+    version = driver_cuda_version()
+    if version is None:
+        return f"ROCm {torch.version.hip}"
+    return f"it runs CUDA up to {version[0]}.{version[1]}, and torch is built for {torch.version.cuda}"
+
+
+def check_device(device: str) -> str:
+    """Check that the device multiplies two matrices correctly."""
+    if device == "cuda":
+        require_gpu()
+    factor = (torch.arange(256 * 256) % 7 - 3).view(256, 256)
+    on_device = factor.to(device, torch.float32)
+    if not torch.equal((on_device @ on_device).cpu().long(), factor @ factor):
+        raise NumericsError("A product of two small integer matrices is wrong.", advice=_BROKEN)
+    if device == "cpu":
+        return f"CPU, {platform.machine()} with {torch.backends.cpu.get_cpu_capability()}"
+    major, minor = torch.cuda.get_device_capability()
+    free, total = torch.cuda.mem_get_info()
+    return (
+        f"{torch.cuda.get_device_name()}, compute capability {major}.{minor}, "
+        f"{'with' if has_bfloat16() else 'without'} bfloat16, {free / 2**30:.1f} of {total / 2**30:.1f} GiB free"
+    )
+
+
+def check_cpu_update() -> str:
+    """Check that the CPU applies a known commit to known weights with the known result."""
+    dtypes = {"a": torch.float32, "b": torch.bfloat16, "c": torch.float16, "sketched": torch.bfloat16}
+    weights = {name: torch.ones(96, 192, dtype=dtype) for name, dtype in dtypes.items()}
+    directions = Directions(make_layout(weights), 0)
+    eta = float32(1.2345e-4)
+    sketches = SketchUpdate(((0, 0),) * 3 + ((10, 12),), (0.0,) * 3 + (eta,), bytes(range(120)))
+    commit = make_commit(0, eta, float32(0.999), 1.0, range(-127, 128), bytes(32), sketches=sketches)
+    apply_commits(directions, [Shard(spec, weights[spec.name].view(-1)) for spec in directions.layout.specs], [commit])
+    digest = sum(tensor_digest(name, values) for name, values in weights.items()) % 2**64
+    if digest != _UPDATE_DIGEST:
+        what = f"A known update gives the digest {digest:016x}, not {_UPDATE_DIGEST:016x}."
+        raise NumericsError(what, advice=_BROKEN)
+    return "a known update gives the known bits"
+
+
+def check_kernels(dtype: str) -> str:
+    """Check that both update kernels compile for this GPU, and give the CPU's bits."""
+    device = torch.device("cuda", torch.cuda.current_device())
+    for sketched in (False, True):
+        fault = kernel_fault(device, getattr(torch, dtype), sketched)
+        if fault:
+            what = f"Updates would be correct, but dozens of times as slow, because Triton fails: {fault}."
+            advice = "install a C compiler and Python's headers, and the Triton that torch names"
+            raise ResourceError(what, advice=advice)
+    return f"both give the CPU's bits in {dtype}"
+
+
+def check_collective(device: str) -> str:
+    """Check that an all-gather, as for each sharded layer, brings every part. All processes must call this."""
+    size = distributed.get_world_size()
+    part = torch.full((_GATHERED_BYTES // 4,), float(distributed.get_rank()), device=device)
+    parts = [torch.empty_like(part) for _ in range(size)]
+    for _ in range(2):  # the first one connects
+        started = time.perf_counter()
+        distributed.all_gather(parts, part)
+        if device == "cuda":
+            torch.cuda.synchronize()
+        seconds = time.perf_counter() - started
+    if not all(bool((values == rank).all()) for rank, values in enumerate(parts)):
+        raise NumericsError("An all-gather brings wrong values.", advice="try NCCL_P2P_DISABLE=1, and report it")
+    speed = (size - 1) * _GATHERED_BYTES / seconds / 1e9
+    return f"{distributed.get_backend()} gathers from {size} processes at {speed:.2g} GB/s"

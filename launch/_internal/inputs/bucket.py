@@ -1,0 +1,133 @@
+"""Puts the local model, data and code of a run into its bucket, so that any cluster with the address can continue it.
+
+They go beside the runs, into `.inputs/DIGEST/`. So runs share them, and a changed file never replaces one in use.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
+from itertools import takewhile
+from pathlib import Path
+
+from launch._internal.policy import policy_of
+from zoray._core.schema import RunConfig
+from zoray._core.schema.section import Paths, listed
+from zoray._core.store.objects import Objects, in_parallel
+from zoray._core.system import files as stores
+from zoray._core.user_code.copies import imported_files
+from zoray._core.user_code.functions import has_module
+from zoray._core.user_code.pickles import STUB
+from zoray.errors import ConfigError
+
+_DATASET_FILES = ("dataset_dict.json", "dataset_info.json", "state.json")
+
+
+@dataclass(frozen=True)
+class _Input:
+    """The `files` that are read of `path`, which is a file, a folder or a pattern."""
+
+    path: Path
+    files: Sequence[Path]
+
+    @cached_property
+    def root(self) -> Path:
+        """Return the folder that names in the bucket are relative to."""
+        return Path(*takewhile(lambda part: "*" not in part, self.path.parent.parts))
+
+    @cached_property
+    def digest(self) -> str:
+        digest = hashlib.sha256()
+        for file in sorted(self.files):
+            try:
+                with file.open("rb") as stream:
+                    digest.update(bytes(file.relative_to(self.root)) + hashlib.file_digest(stream, "sha256").digest())
+            except OSError as error:
+                raise ConfigError(f"The file cannot be uploaded: {error.strerror}.", where=str(file)) from error
+        return digest.hexdigest()[:32]
+
+    def name_of(self, path: Path) -> str:
+        return f".inputs/{self.digest}/{path.relative_to(self.root)}"
+
+    def upload(self, objects: Objects) -> None:
+        marker = f".inputs/{self.digest}.complete"
+        if objects.get(marker) is not None:
+            return
+        # An object is whole or absent, and its folder is named after the contents: one that is there is right.
+        present = objects.sizes(f".inputs/{self.digest}")
+        missing = [file for file in self.files if present.get(self.name_of(file)) != file.stat().st_size]
+        size = sum(file.stat().st_size for file in missing)
+        done = len(self.files) - len(missing)
+        rest = f"; {done} of its {len(self.files)} files are there already" if done else ""
+        print(f"uploading {self.path} to {objects.address}/.inputs: {size:,} bytes{rest}", file=sys.stderr)
+        in_parallel(lambda file: objects.upload(self.name_of(file), file), missing)
+        objects.put(marker, b"\n")
+
+
+def with_inputs_in_bucket(config: RunConfig, runs: str, upload: bool = True) -> RunConfig:
+    """Return the configuration with addresses in place of this machine's paths. For a folder of runs, nothing changes.
+
+    Args:
+        runs: Address that the run is in.
+        upload: Whether to upload what is not there yet.
+
+    Raises:
+        ZorayError: A file cannot be read, or the bucket cannot be written.
+    """
+    if not stores.is_uri(runs):
+        return config
+
+    def moved(path: str, files_of: Callable[[Path], list[Path]]) -> str:
+        local = _local(path)
+        if local is None:
+            return path
+        source = _Input(local, files_of(local))
+        if upload:
+            source.upload(Objects(runs))
+        return f"{runs.rstrip('/')}/{source.name_of(local)}"
+
+    task: dict[str, Paths] = {}
+    for key in policy_of(config).bucket_data:
+        if paths := getattr(config.task, key):
+            data_files = partial(_data_files, rules=config.data_rules, held_out=key == "eval")
+            addresses = [moved(path, data_files) for path in listed(paths)]
+            task[key] = addresses if isinstance(paths, list) else addresses[0]
+    folder = config.task.functions_dir or "."
+    if modules := [name.partition(":")[0] for name in config.functions if has_module(folder, name)]:
+        task["functions_dir"] = moved(folder, partial(imported_files, modules=[*modules, STUB]))
+    changes: dict[str, object] = {
+        "model": moved(config.model, _model_files),
+        "teacher": config.teacher and moved(config.teacher, _model_files),
+        "task": config.task.model_copy(update=task),
+    }
+    if config.trainable_rule.files:
+        ((name, settings),) = vars(config.trainable).items()
+        settings = settings.model_copy(update={"file": moved(settings.file, lambda file: [file])})
+        changes["trainable"] = type(config.trainable)(**{name: settings})
+    return config.model_copy(update=changes)
+
+
+def _local(path: str) -> Path | None:
+    if stores.is_uri(path):
+        return None
+    absolute = Path(os.path.abspath(os.path.expanduser(path)))
+    return absolute if stores.exists(absolute) else None
+
+
+def _model_files(folder: Path) -> list[Path]:
+    from zoray._core.models.bucket import list_files
+
+    return [Path(file.path) for file in list_files(str(folder)) if not file.name.startswith(".")]
+
+
+def _data_files(path: Path, rules: int, held_out: bool) -> list[Path]:
+    """Return only what is read: a folder may have other things too."""
+    from zoray._core.data.source import find_files
+
+    files = {Path(file.path) for file in find_files(str(path), rules=rules, held_out=held_out)}
+    folders = {path, *(file.parent for file in files)} if path.is_dir() else set()
+    return sorted(files | {folder / name for folder in folders for name in _DATASET_FILES if (folder / name).is_file()})

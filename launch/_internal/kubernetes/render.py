@@ -1,0 +1,312 @@
+"""`zoray render`: a run as Kubernetes objects, filled into `k8s/base/run/rayjob.yaml`, which explains its fields.
+
+With `--plain`, the pods of that RayJob go into a Job and a Deployment, and `plain.yaml` has the rest. What
+KubeRay's operator would do for the pods, `pods.py` then does in them.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import sys
+from importlib.metadata import version
+from pathlib import Path
+from typing import NamedTuple
+
+from actors._internal.supervision.kubernetes_job import JOB_VARIABLE
+from launch._internal.inputs.bucket import with_inputs_in_bucket
+from launch._internal.inputs.local_files import local_files, with_cluster_paths
+from launch._internal.kubernetes import templates
+from launch._internal.kubernetes.growth import default_max_replicas, scaling_notes, size_head
+from launch._internal.kubernetes.options import check_options, give_credentials
+from launch._internal.kubernetes.sizing import (
+    avoid_spot,
+    pods_for,
+    prefer_spot,
+    replicas_on,
+    size_workers,
+    worker_memory,
+)
+from launch._internal.kubernetes.templates import METRICS_PORT, VOLUME, Object, container, head_group, worker_group
+from launch._internal.policy import policy_of
+from zoray._core.config.load import RunFile, dump
+from zoray._core.config.yaml12 import dump_manifests
+from zoray._core.run.folder import new_name
+from zoray._core.schema import RunConfig
+from zoray._core.schema.section import listed
+from zoray._core.system.files import exists, is_uri
+from zoray.errors import ConfigError, DataError
+
+_UNUSED_PORTS = ("dashboard", "client")
+"""Ports of a RayJob's head that a plain head lacks. It needs no job server, because its pod runs the command itself."""
+
+
+class _Storage(NamedTuple):
+    """Where pods find a run and the files that `zoray upload` copies.
+
+    Attributes:
+        title: Its name in messages.
+        claim: The default of `--storage-claim`.
+        root: The folder outside which no path of the rendered run can be uploaded.
+    """
+
+    title: str
+    claim: str | None
+    root: Path
+
+
+_ON_VOLUME = _Storage("the cluster's volume", "zoray", VOLUME)
+_IN_BUCKET = _Storage("the bucket", None, Path("/"))
+
+
+def render(
+    config_path: str,
+    overrides: list[str],
+    *,
+    image: str,
+    namespace: str,
+    claim: str | None,
+    memory: str | None,
+    spot: bool,
+    queue: str | None,
+    auth: bool,
+    retries: int,
+    ttl: int | None,
+    pods_per_replica: int = 1,
+    plain: bool = False,
+    network_policy: bool = True,
+    service_account: str | None = None,
+    image_pull_secret: str | None = None,
+    max_replicas: int | None = None,
+) -> None:
+    """Print a ConfigMap with the configuration, a network policy, and the RayJob or the plain objects that run it.
+
+    `zoray render --help` describes the arguments. The image must have the version of Ray that is installed here.
+
+    Raises:
+        ConfigError: An option or the configuration is wrong, or run_name cannot name Kubernetes objects.
+        DataError: Data that go from this machine to the run's bucket do not fit the task.
+    """
+    check_options({"--image": image, "--namespace": namespace, "--storage-claim": claim, "--memory": memory or None})
+    check_options({"--service-account": service_account, "--image-pull-secret": image_pull_secret})
+    run_file = RunFile(config_path, overrides)
+    local = run_file.complete()
+    policy = policy_of(local)
+    policy.check_pods(plain)
+    _check_combination(local, plain, queue, pods_per_replica, max_replicas)
+    name = job_name(local, Path(config_path).stem)
+    for paths, held_out in policy.data_sets():
+        if not all(map(exists, listed(paths))):
+            continue
+        try:
+            policy.check_rows(paths, held_out)  # KubeRay would repeat their error with each retry
+        except DataError as error:
+            if is_uri(local.output_dir) and ("eval" if held_out else "train") in policy.bucket_data:
+                raise  # the objects name these very files
+            print(f"warning: the job will fail unless the cluster has other data there. {error}", file=sys.stderr)
+    uploaded = with_inputs_in_bucket(local, local.output_dir, upload=False)
+    storage = _IN_BUCKET if is_uri(local.output_dir) else _ON_VOLUME
+    keys: dict[str, object] = {"run_name": name, "metrics_port": METRICS_PORT}
+    if not run_file.has_rate:  # the head finds the default, or keeps the rate of a run that is lengthened
+        keys["learning_rate"] = None
+    config = with_cluster_paths(uploaded, config_path).model_copy(update=keys)
+
+    job = templates.read_ray_job(name, image, claim or storage.claim)
+    labels = dict(job["metadata"]["labels"])
+    _fill_pods(job, config, memory or worker_memory(local, pods_per_replica), pods_per_replica, spot)
+    max_replicas = config.replicas if queue else max_replicas or default_max_replicas(config)
+    limit = None if plain else max_replicas
+    size_head(head_group(job), local, limit)
+    for group in (head_group(job), worker_group(job)):
+        give_credentials(group["template"], service_account, image_pull_secret)
+    objects = [_config_map(name, config)]
+    if network_policy:
+        objects += templates.read_template("network-policy.yaml", name)
+    if plain:
+        objects += plain_objects(job, auth=auth, retries=retries, ttl=ttl, pods_per_replica=pods_per_replica)
+    else:
+        _fill_ray_job(job, config, auth, retries, ttl)
+        _limit_replicas(job, config, max_replicas, pods_per_replica)
+        if queue:
+            _put_in_queue(job, queue)
+        job["spec"]["rayClusterSpec"]["workerGroupSpecs"] = policy.worker_groups(worker_group(job))
+        objects.append(job)
+    for described in objects:
+        described["metadata"]["namespace"] = namespace
+        described["metadata"].setdefault("labels", labels)
+    print(dump_manifests(objects), end="")
+    for note in scaling_notes(local, limit, autoscales=not (plain or queue)):
+        print(f"note: {note}", file=sys.stderr)
+    _print_notes(local, storage, config_path, overrides)
+
+
+def job_name(config: RunConfig, stem: str) -> str:
+    """Return the name of the run and of its objects: `run_name`, or one made from the name of the configuration's file.
+
+    Raises:
+        ConfigError: Kubernetes would refuse the name.
+    """
+    name = new_name(config, re.sub("[^a-z0-9]+", "-", stem.lower())[:40])
+    if not re.fullmatch("[a-z]([-a-z0-9]{0,45}[a-z0-9])?", name):
+        advice = "use at most 47 lower-case letters, digits and '-', beginning with a letter"
+        raise ConfigError(f"{name!r} cannot name Kubernetes objects.", where="run_name", advice=advice)
+    return name
+
+
+def _check_combination(
+    config: RunConfig, plain: bool, queue: str | None, pods_per_replica: int, max_replicas: int | None
+) -> None:
+    if plain and queue:
+        what = "Kueue would admit the head and the workers of a plain run separately."
+        raise ConfigError(what, where="--queue", advice="leave out --plain or --queue")
+    if config.memory.shards % pods_per_replica:
+        what = f"A replica's {config.memory.shards} shards cannot be divided among {pods_per_replica} pods."
+        raise ConfigError(what, where="--pods-per-replica", advice="give a number that divides memory.shards")
+    if max_replicas is None:
+        return
+    if plain or queue:
+        what = "`kubectl scale` has no limit for a plain run." if plain else "Kueue admits a fixed number of pods."
+        raise ConfigError(what, where="--max-replicas", advice="leave it out")
+    if max_replicas < config.replicas:
+        what = f"The run begins with {config.replicas} replicas, which is more than {max_replicas}."
+        raise ConfigError(what, where="--max-replicas", advice=f"give at least {config.replicas}, or lower `replicas`")
+
+
+def _config_map(name: str, config: RunConfig) -> Object:
+    """Return the run's ConfigMap. It is immutable: a changed run file would otherwise fail only at the next head."""
+    data = {"run.yaml": dump(config), "ray_bootstrap_config.yaml": "{}"}
+    return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "immutable": True, "data": data}
+
+
+def _fill_pods(job: Object, config: RunConfig, memory: str, pods_per_replica: int, spot: bool) -> None:
+    """Fill in the pod templates, which the RayJob and the plain objects share."""
+    workers = worker_group(job)
+    size_workers(workers, config, memory, pods_per_replica)
+    if config.coordinator_node == "worker":
+        container(workers["template"])["ports"] = [{"name": "zoray-metrics", "containerPort": METRICS_PORT}]
+    if spot:
+        prefer_spot(workers["template"]["spec"])
+        avoid_spot(head_group(job)["template"]["spec"])
+
+
+def _fill_ray_job(job: Object, config: RunConfig, auth: bool, retries: int, ttl: int | None) -> None:
+    spec = job["spec"]
+    spec["backoffLimit"] = retries
+    if ttl is not None:
+        spec["ttlSecondsAfterFinished"] = ttl
+    spec["metadata"]["zoray_run"] = f"{config.output_dir.rstrip('/')}/{config.run_name}"
+    spec["rayClusterSpec"]["rayVersion"] = version("ray")
+    if not auth:
+        del spec["rayClusterSpec"]["authOptions"]
+
+
+def _limit_replicas(job: Object, config: RunConfig, replicas: int, pods_per_replica: int) -> None:
+    """Let the autoscaler add pods for up to `replicas` replicas, and tell `zoray scale` and the coordinator."""
+    pods = pods_for(config.model_copy(update={"replicas": replicas}), pods_per_replica)
+    worker_group(job)["maxReplicas"] = pods
+    limit = str(replicas_on(pods, config, pods_per_replica))
+    for group in (head_group(job), worker_group(job)):
+        container(group["template"])["env"].append({"name": "ZORAY_MAX_REPLICAS", "value": limit})
+
+
+def _put_in_queue(job: Object, queue: str) -> None:
+    """Let Kueue admit the job. It admits a fixed number of pods, so there is no autoscaler.
+
+    Its webhook suspends a new job. With `suspend` in the manifest, applying it again would delete the running cluster.
+    """
+    job["metadata"]["labels"]["kueue.x-k8s.io/queue-name"] = queue
+    cluster = job["spec"]["rayClusterSpec"]
+    cluster["enableInTreeAutoscaling"] = False
+    del cluster["autoscalerOptions"]
+    workers = worker_group(job)
+    workers["replicas"] = workers["minReplicas"] = workers["maxReplicas"]
+
+
+def _print_notes(config: RunConfig, storage: _Storage, config_path: str, overrides: list[str]) -> None:
+    notes = policy_of(config).cluster_notes()
+    if not config.gpus_per_replica:
+        notes.append("the replicas use CPUs; add gpus_per_replica=1 for GPUs")
+    files = local_files(config, config_path)
+    outside = [path for path in files if not (VOLUME / path).is_relative_to(storage.root)]
+    upload = shlex.join(["zoray", "upload", config_path, *overrides])
+    for path in outside:
+        notes.append(f"{path} is only on this machine: move it beside the configuration, and render again")
+    if files and not outside:
+        notes.append(f"{storage.title} must have {', '.join(files)}; `{upload}` copies them")
+    for note in notes:
+        print(f"note: {note}", file=sys.stderr)
+
+
+def plain_objects(ray_job: Object, *, auth: bool, retries: int, ttl: int | None, pods_per_replica: int) -> list[Object]:
+    """Return the objects that run what a RayJob would. They take its pod templates over, and change them."""
+    name = ray_job["metadata"]["name"]
+    objects = templates.read_template("plain.yaml", name)
+    if account := head_group(ray_job)["template"]["spec"].get("serviceAccountName"):
+        objects = _with_account(objects, account)
+    if not _has_volume(head_group(ray_job)["template"]):
+        objects = _with_secret(objects, f"{name}-pods")
+    spec_of = {described["kind"]: described["spec"] for described in objects if "spec" in described}
+
+    train = shlex.split(ray_job["spec"]["entrypoint"])
+    head = _pod(head_group(ray_job), name, "head", auth)
+    container(head)["command"] += [f"--config={train[-1]}", f"--pods-per-replica={pods_per_replica}", "--", *train]
+    container(head)["ports"] = [port for port in container(head)["ports"] if port["name"] not in _UNUSED_PORTS]
+    container(head)["env"] += [
+        {"name": "RAY_ADDRESS", "value": "auto"},
+        _field("ZORAY_JOB_UID", "metadata.labels['batch.kubernetes.io/controller-uid']"),
+    ]
+    # The run's lock names its host. So a new head need not wait for the lock of a killed one to grow stale.
+    head["spec"]["hostname"] = f"{name}-head"
+    spec_of["Job"].update(backoffLimit=retries, template=head)
+    if ttl is not None:
+        spec_of["Job"]["ttlSecondsAfterFinished"] = ttl
+
+    worker = _pod(worker_group(ray_job), name, "worker", auth)
+    worker["spec"]["restartPolicy"] = "Always"
+    # A worker has no Ray while it waits for a head. It watches its raylet itself.
+    del container(worker)["startupProbe"], container(worker)["livenessProbe"]
+    spec_of["Deployment"]["template"] = worker
+    return objects
+
+
+def _with_account(objects: list[Object], account: str) -> list[Object]:
+    """Bind the run's Role to the user's account. That is not among the objects, which are deleted with the run."""
+    (binding,) = (described for described in objects if described["kind"] == "RoleBinding")
+    binding["subjects"][0]["name"] = account
+    return [described for described in objects if described["kind"] != "ServiceAccount"]
+
+
+def _has_volume(pod: Object) -> bool:
+    return any("persistentVolumeClaim" in volume for volume in pod["spec"]["volumes"])
+
+
+def _with_secret(objects: list[Object], name: str) -> list[Object]:
+    """Add the Secret of `pods.PodFiles`. It names no data, so applying it again removes none."""
+    (role,) = (described for described in objects if described["kind"] == "Role")
+    rule = {"apiGroups": [""], "resources": ["secrets"], "resourceNames": [name], "verbs": ["get", "patch"]}
+    role["rules"].append(rule)
+    return [{"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}}, *objects]
+
+
+def _pod(group: Object, name: str, role: str, auth: bool) -> Object:
+    """Return a group's pod template, which runs `zoray pod ROLE` with the group's options of `ray start`."""
+    pod: Object = group["template"]
+    pod["metadata"]["labels"]["app.kubernetes.io/component"] = role
+    pod["spec"].setdefault("serviceAccountName", f"{name}-pods")
+    pod["spec"]["automountServiceAccountToken"] = True
+    options = {**group["rayStartParams"], "node-ip-address": "$(POD_IP)"}
+    container(pod)["command"] = ["zoray", "pod", role, name, *(f"--ray=--{key}={options[key]}" for key in options)]
+    if not _has_volume(pod):
+        container(pod)["command"].append("--secret")
+    environment = container(pod)["env"]
+    next(variable for variable in environment if variable["name"] == JOB_VARIABLE)["value"] = f"job/{name}"
+    environment.append(_field("POD_IP", "status.podIP"))
+    environment.append({"name": "RAY_AUTH_MODE", "value": "token" if auth else "disabled"})
+    if auth:
+        # The head makes the token, so no manifest contains it. Whoever mounts the volume can change the run anyway.
+        environment.append({"name": "RAY_AUTH_TOKEN_PATH", "value": str(VOLUME / ".pods" / name / "token")})
+    return pod
+
+
+def _field(variable: str, path: str) -> Object:
+    return {"name": variable, "valueFrom": {"fieldRef": {"fieldPath": path}}}

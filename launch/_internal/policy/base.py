@@ -1,0 +1,130 @@
+"""The questions that commands ask about a run's data, with the answers for data that need no protection."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+from typing import Any, ClassVar
+
+from zoray._core.run.folder import RunFolder
+from zoray._core.schema import RunConfig
+from zoray._core.schema.section import Paths
+from zoray._core.schema.tasks.supervised import LabelWordsTask
+from zoray.errors import ConfigError
+
+_ROWS = 2000
+"""Rows of each data set that are read before a run starts."""
+
+
+@dataclass(frozen=True)
+class DataPolicy:
+    """The policy of a run with one data set, which may be read, copied and quoted anywhere."""
+
+    config: RunConfig
+
+    # Where the data are, and what is checked before a start.
+
+    def data_sets(self) -> list[tuple[Paths, bool]]:
+        """Return the data that a command may read before the run starts, and whether each is held out."""
+        task = self.config.task
+        return [(task.train, False)] if task.eval is None else [(task.train, False), (task.eval, True)]
+
+    def data_section(self) -> str:
+        """Return the section of the run file that names the data of this command."""
+        return "task"
+
+    def replica_groups(self) -> int:
+        """Return the number of groups of `config.replicas` replicas, each with data of its own."""
+        return 1
+
+    def check_key(self) -> None:
+        """Raise ConfigError if the run needs a secret key that is missing or among a bucket's runs."""
+
+    def check_data(self) -> None:
+        """Raise DataError or ConfigError if the data cannot be trained on."""
+        for paths, held_out in self.data_sets():
+            self.check_rows(paths, held_out)
+
+    def check_rows(self, paths: Paths, held_out: bool) -> None:
+        """Read the first rows of a data set, and raise DataError if they do not fit the task."""
+        from actors._internal.worker.redaction import redacted_unless_terminal
+        from zoray._core.data.forms import files_by_form
+        from zoray._core.data.labels import number_of_label
+        from zoray._core.data.source import find_files, read_rows
+
+        rules = self.config.data_rules
+        files = find_files(paths, rules=rules, held_out=held_out)
+        with redacted_unless_terminal(self.config):
+            for form, of_form in files_by_form(self.config.task, files):
+                for cells, place in islice(read_rows(of_form, form.columns, rules=rules), _ROWS):
+                    if isinstance(form, LabelWordsTask):
+                        number_of_label(form, cells, place, rules)
+
+    # Which commands may use the data.
+
+    def check_training(self) -> None:
+        """Raise ConfigError if the configuration is only for commands that read the data."""
+
+    def check_tuning(self) -> None:
+        """Raise ConfigError if `zoray tune` cannot compare trials."""
+        if self.config.task.eval is None:
+            what = "Trials are compared by their held-out loss."
+            raise ConfigError(what, where="task.eval", advice="Name held-out data.")
+
+    def check_doctor(self, on_cluster: bool) -> None:
+        """Raise ConfigError if `zoray doctor` may not run trial steps on the data."""
+
+    def allow_held_out(self) -> list[str]:
+        """Return the overrides with which a command may print held-out scores. Warn if these are secret."""
+        return []
+
+    # What may leave this machine.
+
+    bucket_data: ClassVar[tuple[str, ...]] = ("train", "eval")
+    """Keys of `task` whose local files are copied into the run's bucket."""
+
+    upload_advice: ClassVar[str] = "; `--working-dir` uploads a folder with small files"
+    """End of the note on a file that `zoray submit` does not upload."""
+
+    def for_working_dir(self, moved: RunConfig, folder: Path) -> tuple[RunConfig, list[Path]]:
+        """Return the configuration of a job that starts in an upload of `folder`, and the data to leave out of it.
+
+        Args:
+            moved: The configuration, with its paths inside `folder` relative to it.
+        """
+        return moved, []
+
+    def kept_off_volume(self, folders: tuple[Path, ...]) -> set[Path]:
+        """Return the data that `zoray upload` leaves out. Relative paths may begin in any of `folders`."""
+        return set()
+
+    def stored_error(self, error: Exception) -> str:
+        """Return the text that may be stored beside the run for an error."""
+        return str(error)
+
+    # How the pods on Kubernetes reach the data.
+
+    def check_pods(self, plain: bool) -> None:
+        """Raise ConfigError if `zoray render` cannot give each pod the data that it may see, and no other."""
+
+    def worker_groups(self, workers: dict[str, Any]) -> list[dict[str, Any]]:
+        """Return the worker groups of a RayJob, from the one that is filled in for the whole run."""
+        return [workers]
+
+    def cluster_notes(self) -> list[str]:
+        """Return what the cluster must provide for these groups."""
+        return []
+
+    # What the user is told.
+
+    def describe_step(self, step: str) -> str:
+        """Return the description of a step of the whole run, from that of a step on one data set."""
+        return step
+
+    def plan_report(self) -> tuple[dict[str, Any], list[str]]:
+        """Return what `zoray plan` adds to its JSON, and the lines that it adds to its text."""
+        return {}, []
+
+    def extend_model_card(self, folder: RunFolder, steps: int, card: Path) -> None:
+        """Add what a user of the exported model must know to its README.md. The ledger has `steps` commits."""

@@ -1,0 +1,180 @@
+"""`zoray plan`: how much memory a run needs, how many replicas a machine holds, and what would fit if none does."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass
+from math import floor, prod
+from typing import Any
+
+import psutil
+from pydantic import ValidationError
+from rich.console import Console
+from rich.table import Table
+
+from launch._internal.policy import policy_of
+from launch._internal.terminal.console import size
+from launch._internal.watching.growth import describe_plan, planned_steps
+from zoray._core.config.load import RunFile
+from zoray._core.config.yaml12 import in_yaml
+from zoray._core.loading.memory_plan import Needs, Shapes, ledger_bytes, needs, shapes_of
+from zoray._core.schema import RunConfig
+from zoray.errors import ConfigError, ResourceError
+
+_SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([KMGT]?)(i?)B?", re.IGNORECASE)
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """A machine to plan for: the bytes of its memory, its number of GPUs, and the bytes of each."""
+
+    host: int
+    gpus: int = 0
+    gpu_memory: int = 0
+
+    def holds(self, config: RunConfig, need: Needs) -> int:
+        """Return how many replicas fit."""
+        return self.processes(config, need) // config.memory.shards
+
+    def processes(self, config: RunConfig, need: Needs) -> int:
+        """Return how many processes of replicas fit."""
+        share = config.gpus_per_replica
+        processes = self.host // sum(need.host.values())
+        if not share:
+            return processes
+        if sum(need.device.values()) > self.gpu_memory * min(share, 1.0):
+            return 0
+        return min(processes, floor(self.gpus / share + 1e-9))
+
+    def needed(self, config: RunConfig, need: Needs) -> int | None:
+        """Return over how many such machines a replica spreads, or None if not one of its processes fits."""
+        processes = self.processes(config, need)
+        return -(-config.memory.shards // processes) if processes else None
+
+
+def plan(
+    path: str,
+    overrides: Sequence[str],
+    device_memory: str | None,
+    host_memory: str | None,
+    devices: int | None,
+    as_json: bool,
+) -> None:
+    """Print what each process of a replica needs, and how many replicas fit on a machine.
+
+    `zoray plan --help` describes the arguments.
+
+    Raises:
+        ConfigError, ModelError: The configuration is wrong, or the model's shapes cannot be read.
+        ResourceError: Not one replica fits.
+    """
+    config = RunFile(path, overrides).complete()
+    shapes = shapes_of(config.model_keys)
+    machine = _machine(config, device_memory, host_memory, devices)
+    need = needs(config, shapes)
+    replicas = machine.holds(config, need)
+    machines = machine.needed(config, need)
+    changes = [] if machines else list(_changes_that_fit(config, shapes, machine))
+    data_facts, data_lines = policy_of(config).plan_report()
+    if as_json:
+        least, most = planned_steps(config)
+        facts = {
+            "model": config.model,
+            "process": asdict(need),
+            "processes_per_replica": config.memory.shards,
+            "machine": asdict(machine),
+            "ledger_bytes": ledger_bytes(config, shapes),
+            "steps": {"least": least, "most": most},
+            "passes": len(config.passes),
+            "grow": config.grow,
+            "machines_per_replica": machines,
+            "replicas_per_machine": replicas,
+            "changes": changes,
+        }
+        print(json.dumps(facts | data_facts))
+    else:
+        _print(config, shapes, need, machine, replicas)
+        for line in data_lines:
+            print(line)
+    if not machines:
+        advice = f"add one of: {'; '.join(changes)}" if changes else "use larger machines or a smaller model"
+        raise ResourceError("Not one replica fits on such a machine.", where="memory", advice=advice)
+
+
+def _machine(config: RunConfig, device_memory: str | None, host_memory: str | None, devices: int | None) -> Machine:
+    host = psutil.virtual_memory().available if host_memory is None else _bytes(host_memory, "--host-memory")
+    if not config.gpus_per_replica:
+        return Machine(host)
+    memory = None if device_memory is None else _bytes(device_memory, "--device-memory")
+    if memory is None or devices is None:
+        import torch
+
+        here = [torch.cuda.get_device_properties(i).total_memory for i in range(torch.cuda.device_count())]
+        if memory is None and not here:
+            what = "This machine has no GPU to plan for."
+            raise ConfigError(what, where="gpus_per_replica", advice="Say --device-memory 80GiB.")
+        memory = min(here) if memory is None else memory
+        devices = (len(here) or 1) if devices is None else devices
+    return Machine(host, devices, memory)
+
+
+def _bytes(text: str, option: str) -> int:
+    """Return the bytes of an amount such as 80GiB, 80Gi or 80GB."""
+    match = _SIZE.fullmatch(text.strip())
+    if match is None:
+        raise ConfigError(f"{text!r} is not an amount of memory.", where=option, advice="Write it as in 80GiB.")
+    number, prefix, binary = match.groups()
+    exponent = ["", "K", "M", "G", "T"].index(prefix.upper())
+    return int(float(number) * (1024 if binary else 1000) ** exponent)
+
+
+def _changes_that_fit(config: RunConfig, shapes: Shapes, machine: Machine) -> Iterator[str]:
+    """Yield the overrides with which a replica fits, at most one of each key."""
+    memories: list[Any] = [{"kind": "streamed"}] if config.gpus_per_replica else []
+    memories += [
+        {"kind": "zero3", "shards": shards} for shards in (2, 4, 8, 16, 32, 64) if config.gpus_per_replica in (0, 1)
+    ]
+    memories += [{"kind": "streamed", "nvme_path": "/mnt/nvme"}]
+    choices: dict[str, Sequence[Any]] = {"memory": memories, "dtype": ["bfloat16"]}
+    choices |= {key: range(size - 1, 0, -1) for key, size in config.plan.pass_sizes.items()}
+    for key, values in choices.items():
+        for value in values:
+            try:
+                changed = RunConfig.model_validate({**config.model_dump(), key: value})
+            except ValidationError:  # this kind of run cannot have it
+                continue
+            if machine.processes(changed, needs(changed, shapes)):
+                text = in_yaml(value)
+                yield f"{key}='{text}'" if " " in text else f"{key}={text}"
+                break
+
+
+def _print(config: RunConfig, shapes: Shapes, need: Needs, machine: Machine, replicas: int) -> None:
+    console = Console(highlight=False, soft_wrap=True)
+    weights = sum(map(prod, shapes.values()))
+    dtype = "bfloat16 (if the GPU has it)" if config.dtype == "auto" else config.dtype
+    batch = f"{config.plan.rows} examples of up to {config.task.max_length} tokens"
+    console.print(f"{config.model}: {weights:,} weights in {dtype}, {batch}", markup=False)
+    places = {"memory": need.host, "GPU memory": need.device, "disk": need.disk}
+    places = {name: sizes for name, sizes in places.items() if sizes}
+    table = Table("each process needs", box=None)
+    for name in places:
+        table.add_column(name, justify="right")
+    for what in dict.fromkeys(what for sizes in places.values() for what in sizes):
+        table.add_row(what, *(size(sizes[what]) if what in sizes else "" for sizes in places.values()))
+    table.add_row("total", *(size(sum(sizes.values())) for sizes in places.values()), style="bold")
+    console.print(table)
+    gpus = f" and {machine.gpus} GPU(s) of {size(machine.gpu_memory)}" if machine.gpus else ""
+    processes = f" ({config.memory.shards} processes each)" if config.memory.shards > 1 else ""
+    console.print(f"A machine with {size(machine.host)}{gpus} holds {replicas} replica(s){processes}.", markup=False)
+    machines = machine.needed(config, need)
+    if machines and not replicas:
+        console.print(f"A replica spreads over {machines} such machines, which need a fast network.")
+    for line in describe_plan(config):
+        console.print(line, markup=False)
+    ledger = ledger_bytes(config, shapes)
+    least, most = planned_steps(config)
+    when = "at the end" if least == most else "at most"
+    console.print(f"The ledger grows by {size(ledger // most)} a step, to {size(ledger)} {when}.", markup=False)

@@ -1,0 +1,309 @@
+"""`zoray preview`: what the model will read and learn, by the code that a run uses, without Ray, torch or weights."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain, groupby, islice
+from statistics import median
+from typing import TYPE_CHECKING
+
+from rich.console import Console
+from rich.text import Text
+
+from actors._internal.reporting.status import counted
+from launch._internal.runtime.preflight import check_prompt
+from launch._internal.terminal.console import plain_console
+from zoray._core.config.load import RunFile
+from zoray._core.data.class_labels.classes import Classes, read_classes
+from zoray._core.data.encoders import encoder_of_form, make_encoder
+from zoray._core.data.encoders.base import Encoder
+from zoray._core.data.encoders.supervised import encode_texts
+from zoray._core.data.forms import files_by_form
+from zoray._core.data.parallel import Encode, row_chunks
+from zoray._core.data.private_rows import make_split
+from zoray._core.data.source import CONTINUED, Row
+from zoray._core.data.split import Split
+from zoray._core.data.tokens import Example, trained_mask
+from zoray._core.models.source import load_tokenizer
+from zoray._core.schema import RunConfig
+from zoray._core.schema.section import Paths, named
+from zoray._core.schema.tasks.supervised import ClassificationTask, GenerationTask, LabelWordsTask, MultipleChoiceTask
+from zoray._core.system.files import File
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+_IGNORED = -100
+"""The label of tokens that are not trained."""
+
+_CHUNKS = 2
+"""Number of chunks of rows that are tokenized for the counts: up to 2,048 rows, or half a million characters."""
+
+_COUNTING_SECONDS = 3.0
+"""CPU time for counting the rows after those."""
+
+_MAX_LISTED_CLASSES = 20
+
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+"""Characters that a terminal would obey."""
+
+
+@dataclass(frozen=True, slots=True)
+class _ModelInput:
+    """An example as the model gets it.
+
+    Attributes:
+        input_ids: Tokens that it reads.
+        labels: One for each of those tokens, an encoder-decoder's target, the number of a class, or a 0 or 1
+            for each class.
+        target: Text of the labels, unless they are among the tokens that it reads.
+        cut: Whether text did not fit into `max_length`.
+    """
+
+    input_ids: list[int]
+    labels: list[int] | int | tuple[int, ...]
+    target: str | None
+    cut: bool
+
+    @property
+    def trained(self) -> list[int]:
+        """Return the tokens that the loss is on."""
+        return [label for label in self.labels if label != _IGNORED] if isinstance(self.labels, list) else []
+
+
+def preview(config_path: str, overrides: list[str], as_json: bool = False, count: int | None = None) -> None:
+    """Print the first examples of a run with their trained tokens, and counts of its data.
+
+    Args:
+        config_path, overrides: As in `zoray train`.
+        as_json: Whether to print only an object for each example: `text`, `trained_text`, `input_ids`, `labels`.
+        count: Number of examples. Default: 3, and 10 as JSON.
+
+    Raises:
+        ZorayError: The run would not start with these rows.
+    """
+    config = RunFile(config_path, overrides).complete()
+    check_prompt(getattr(config.task, "prompt", None) or "", isinstance(config.task, LabelWordsTask | GenerationTask))
+    with _without_torch(config):
+        data = _Preview(config, load_tokenizer(config.model_keys))
+        try:
+            if as_json:
+                data.print_json(10 if count is None else count)
+            else:
+                data.print_text(plain_console(), 3 if count is None else count)
+        finally:
+            for warning in dict.fromkeys(data.warnings):
+                plain_console(stderr=True).print(f"warning: {_printable(warning)}")
+
+
+@contextmanager
+def _without_torch(config: RunConfig) -> Iterator[None]:
+    """Hide torch from `transformers`, which then imports in less than half the time. A model's own code may need it."""
+    if config.trust_remote_code or sys.modules.keys() & {"torch", "transformers"}:
+        yield
+        return
+    os.environ.setdefault("TRANSFORMERS_NO_ADVISORY_WARNINGS", "1")
+    sys.modules["torch"] = None  # type: ignore[assignment]
+    try:
+        yield
+    finally:
+        # A later import must see torch.
+        for name in [name for name in sys.modules if name.partition(".")[0] in ("torch", "transformers")]:
+            del sys.modules[name]
+
+
+class _Preview:
+    """The examples of a run's files.
+
+    Attributes:
+        warnings: What has been noticed so far.
+    """
+
+    def __init__(self, config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> None:
+        self._config = config
+        self._tokenizer = tokenizer
+        self._encoder = make_encoder(config, tokenizer)
+        self._classes: Classes | None = None
+        self.warnings: list[str] = []
+        self._training = make_split(config, self.warnings.append)
+        if isinstance(config.task, ClassificationTask):
+            self._classes = read_classes(config)
+            self.warnings += self._classes.warnings
+
+    def print_json(self, count: int) -> None:
+        """Print the first examples, one JSON object a line."""
+        examples = chain.from_iterable(
+            self._examples(self._training, encoder, row_chunks(encoder.read(files, self.warnings.append)))
+            for encoder, files in self._encoders(self._training, self._config.task.train)
+        )
+        for example in map(self._model_input, islice(examples, max(0, count))):
+            trained = self._decode(example.trained) if example.target is None else example.target
+            texts = {"text": self._decode(example.input_ids), "trained_text": trained}
+            print(json.dumps({**texts, "input_ids": example.input_ids, "labels": example.labels}))
+
+    def print_text(self, console: Console, count: int) -> None:
+        """Print the first examples, and the counts of the training and the held-out data."""
+        task = self._config.task
+        held_out = make_split(self._config, self.warnings.append, held_out=True)
+        for key, split, path in (("train", self._training, task.train), ("eval", held_out, task.eval)):
+            if path is None:
+                continue
+            parts = self._encoders(split, path)
+            for encoder, files in parts:
+                rows = encoder.read(files, self.warnings.append, split.held_out)
+                chunks = list(islice(row_chunks(rows), _CHUNKS))
+                examples = list(self._examples(split, encoder, chunks))
+                for number, example in enumerate(examples[: max(0, count)] if key == "train" else (), start=1):
+                    self._print_example(console, number, self._model_input(example), self._wrong_choices(example))
+                name = named(path if len(parts) == 1 else [file.path for file in files])
+                console.print(f"task.{key}: {_printable(name)}", style="bold")
+                read = sum(not cells.get(CONTINUED) for chunk in chunks for cells, _ in chunk)
+                counts = self._counts(examples, is_all_training=key == "train" and len(parts) == 1)
+                for line in (*_row_counts(read, rows, len(examples)), *counts):
+                    console.print(f"  {_printable(line)}")
+        for line in self._training.review():
+            console.print(_printable(line))
+
+    def _encoders(self, split: Split, path: Paths) -> list[tuple[Encoder, list[File]]]:
+        """Return an encoder for each form that the files have, with those files."""
+        task = self._config.task
+        return [
+            (self._encoder if form is task else encoder_of_form(self._config, form, self._tokenizer), files)
+            for form, files in files_by_form(task, split.files(path))
+        ]
+
+    def _examples(self, split: Split, encoder: Encoder, chunks: Iterable[list[Row]]) -> Iterable[Example]:
+        encode: Encode = encoder.encode
+        if self._classes is not None:
+            encode = partial(encode_texts, encoder.task, self._tokenizer, self._classes)
+        encode = split.encoding(encoder, encode)
+        examples = (example for chunk in chunks for example in encode(iter(chunk)))
+        return split.finish(encoder, examples, self.warnings.append)
+
+    def _model_input(self, example: Example) -> _ModelInput:
+        """Return an example as it is in a training batch. Of several choices, it has the right one."""
+        tokens = list(example["tokens"])
+        cut = bool(example["cut"][0])
+        if self._classes is not None:
+            numbers = example["label"]
+            names = ", ".join(self._classes.names[number] for number in numbers)
+            if self._encoder.task.multi_label:
+                return _ModelInput(tokens, tuple(int(i in numbers) for i in range(self._classes.count)), names, cut)
+            return _ModelInput(tokens, numbers[0], names, cut)
+        boundaries = example["start"]
+        if "correct" in example:
+            right = list(example["correct"]).index(1)
+            offset = sum(example["length"][:right])
+            tokens = tokens[offset : offset + example["length"][right]]
+            boundaries = [boundaries[right]]
+        if self._encoder.seq2seq:
+            source = tokens[: boundaries[0]]
+            target = tokens[boundaries[0] :]
+            return _ModelInput(source, target, self._decode(target), cut)
+        mask = trained_mask(len(tokens), boundaries if self._config.task.has_targets else [])
+        labels = [token if trained else _IGNORED for token, trained in zip(tokens, mask, strict=True)]
+        return _ModelInput(tokens, labels, None, cut)
+
+    def _wrong_choices(self, example: Example) -> list[str]:
+        """Return the texts of a multiple choice's wrong choices, such as a rejected answer."""
+        if not isinstance(self._config.task, MultipleChoiceTask):
+            return []
+        texts = []
+        offset = 0
+        for length, start, correct in zip(example["length"], example["start"], example["correct"], strict=True):
+            if not correct:
+                texts.append(self._decode(list(example["tokens"][offset + start : offset + length])))
+            offset += length
+        return texts
+
+    def _decode(self, tokens: list[int]) -> str:
+        return str(self._tokenizer.decode(tokens, clean_up_tokenization_spaces=False))
+
+    def _print_example(self, console: Console, number: int, example: _ModelInput, wrong_choices: list[str]) -> None:
+        marked = "⟦{}⟧" if console.encoding.startswith("utf") else "[[{}]]"
+        arrow = "→" if console.encoding.startswith("utf") else "->"
+        title = f"example {number}: {len(example.input_ids)} tokens"
+        if example.cut:
+            title += ", cut"
+        if example.trained:
+            title += f"; {len(example.trained)} are trained, marked {marked.format('so')}"
+        console.print(title, style="bold")
+        text = Text()
+        for part, trained in self._parts(example, arrow):
+            text.append(_printable(marked.format(part) if trained else part), "green" if trained else None)
+        for choice in wrong_choices:
+            text.append(_printable(f"\nwrong choice: {marked.format(choice)}"), "red")
+        console.print(text, end="\n\n")
+
+    def _parts(self, example: _ModelInput, arrow: str) -> list[tuple[str, bool]]:
+        """Return the text of an example in parts, and whether the loss is on each."""
+        whole = self._decode(example.input_ids)
+        if example.target is not None or isinstance(example.labels, int):
+            return [(f"{whole}\n{arrow} ", False), (example.target or "", True)]
+        parts = []
+        token_count = start = 0
+        for trained, labels in groupby(example.labels, key=lambda label: label != _IGNORED):
+            # A token's text may depend on those before it, so the parts are cut from the whole text.
+            token_count += len(list(labels))
+            end = len(self._decode(example.input_ids[:token_count]))
+            parts.append((whole[start:end], trained))
+            start = end
+        return parts
+
+    def _counts(self, examples: list[Example], is_all_training: bool) -> Iterator[str]:
+        """Yield the lines about lengths, cuts and classes."""
+        rows = [self._model_input(example) for example in examples]
+        lengths = [len(row.input_ids) for row in rows]
+        yield f"tokens per example: shortest {min(lengths):,}, median {median(lengths):,.0f}, longest {max(lengths):,}"
+        if trained := sum(len(row.trained) for row in rows):
+            yield f"trained tokens: {trained:,}; read: {sum(lengths):,}"
+        yield f"cut to task.max_length ({self._config.task.max_length}): {sum(row.cut for row in rows):,} examples"
+        if self._classes is not None:
+            names = self._classes.names
+            numbers = [number for example in examples for number in example["label"]]
+        elif words := getattr(self._config.task, "label_words", None):
+            names = list(words.values())
+            numbers = [list(example["correct"]).index(1) for example in examples]
+        else:
+            return
+        sizes = (
+            self._classes.rows if self._classes and is_all_training else [numbers.count(i) for i in range(len(names))]
+        )
+        listed = [f"{name} {size:,}" for name, size in zip(names, sizes, strict=True)]
+        if len(listed) > _MAX_LISTED_CLASSES:
+            listed[_MAX_LISTED_CLASSES:] = ["..."]
+        yield f"{len(names)} classes: {', '.join(listed)}"
+
+
+def _row_counts(read: int, others: Iterator[Row], examples: int) -> Iterator[str]:
+    """Yield the lines about the number of rows. `read` of them gave the examples, and the others are only counted."""
+    deadline = time.process_time() + _COUNTING_SECONDS
+    total = read
+    has_others = timed_out = False
+    for cells, _ in others:
+        has_others = True
+        if not cells.get(CONTINUED):
+            total += 1
+        if time.process_time() > deadline:
+            timed_out = True
+            break
+    if not has_others:
+        yield f"{counted(total, 'row')}, {counted(examples, 'example')}"
+        return
+    if timed_out:
+        yield f"more than {total:,} rows" if total else "a long document"
+    else:
+        yield counted(total, "row")
+    yield f"the rest is about the first {examples:,} examples"
+
+
+def _printable(text: str) -> str:
+    return _CONTROL.sub(lambda match: match[0].encode("unicode_escape").decode(), text)

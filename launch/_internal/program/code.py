@@ -1,0 +1,147 @@
+"""Names the functions and classes that a program gives to a run, and writes them as the run's `task.functions_dir`."""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import re
+import shutil
+import sys
+import warnings
+from collections import defaultdict
+from collections.abc import Mapping
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from launch._internal.program.pickling import Pickled, own_folder, pickle_objects
+from zoray._core.lookup.registry import LOSSES, OPTIMIZERS, TASKS
+from zoray._core.schema.tasks.base import TaskSection
+from zoray._core.user_code.copies import imported_files, imports_of
+from zoray._core.user_code.functions import has_module
+from zoray._core.user_code.pickles import PYTHON, STUB, Entry, file_name, stub_path, write_stub
+from zoray.errors import ConfigError
+
+_CLASS_KEYS = {"optimizer": OPTIMIZERS, "loss": LOSSES, "task.kind": TASKS}
+"""Keys whose class has a pickle of its own, because commands load it without the run's functions."""
+
+_IDENTIFIER = re.compile(r"[A-Za-z_]\w*", re.ASCII)
+
+
+class Code:
+    """The functions and classes of one call.
+
+    Attributes:
+        keys: The key of each, by its `module:name`.
+        objects: Those that have to be stored, by the same names.
+    """
+
+    def __init__(self) -> None:
+        self.keys: dict[str, str] = {}
+        self.objects: dict[str, Any] = {}
+
+    def add(self, value: Any, key: str) -> str:
+        """Return the name that a run file has for an object.
+
+        What a module offers is named as in a run file, so that both runs have the same ledger.
+        """
+        module = str(getattr(value, "__module__", ""))
+        name = str(getattr(value, "__name__", ""))
+        is_offered = module != "__main__" and getattr(sys.modules.get(module), name, None) is value
+        if is_offered and own_folder(module) is None and getattr(sys.modules[module], "__spec__", None):
+            registry: Mapping[str, Any] = _CLASS_KEYS.get(key, {})
+            if entry := next((entry for entry in registry if registry[entry] is value), None):
+                return str(entry)
+            self.keys[f"{module}:{name}"] = key
+            return f"{module}:{name}"
+        if not (is_offered and own_folder(module)):
+            module = STUB
+        if not _IDENTIFIER.fullmatch(name):
+            name = key.rpartition(".")[2]
+        names = (f"{module}:{name}" if number == 1 else f"{module}:{name}_{number}" for number in count(1))
+        free = next(name for name in names if self.objects.get(name, value) is value)
+        self.keys[free] = key
+        self.objects[free] = value
+        return free
+
+    def write(self, parent: Path, named: Mapping[str, Path]) -> Path:
+        """Copy the modules of the objects into a new folder of `parent`, and pickle those objects that have none.
+
+        Return the folder, which is named after its content.
+
+        Args:
+            named: The run's other modules, each with its folder. They are copied, because a run has one such folder.
+
+        Raises:
+            ConfigError: An object cannot be pickled, or a copy of its module cannot be imported.
+        """
+        groups = defaultdict[str, dict[str, Any]](dict)
+        for name, value in self.objects.items():
+            groups[self.keys[name] if self.keys[name] in _CLASS_KEYS else ""][name] = value
+        pickles = [(objects, pickle_objects(objects, self.keys)) for objects in groups.values()]
+        folder = parent / "code"
+        folder.mkdir()
+        own = {name: source for _, pickled in pickles for name in pickled.imports if (source := own_folder(name))}
+        _copy_modules({**own, **named}, folder)
+        imported = {file for name, source in own.items() for file in imported_files(source, [name])}
+        for module in list(sys.modules.values()):
+            if type(module) is ModuleType and Path(str(vars(module).get("__file__"))).absolute() in imported:
+                _check_state(module)
+        if has_module(folder, STUB):
+            what = f"The program has a module `{STUB}`, and the run needs that name for the objects that it stores."
+            raise ConfigError(what, where=STUB, advice="rename the module")
+        entries: dict[str, Entry] = {}
+        for objects, pickled in pickles:
+            (folder / file_name(pickled.content)).write_bytes(pickled.content)
+            entries |= {name.removeprefix(f"{STUB}:"): _entry(pickled, value) for name, value in objects.items()}
+        write_stub(stub_path(folder, STUB), entries)
+        digest = hashlib.sha256()
+        for path in sorted(folder.rglob("*.py")):
+            digest.update(bytes(path.relative_to(folder)) + path.read_bytes())
+        return folder.replace(parent / f"code-{digest.hexdigest()[:16]}")
+
+
+def _copy_modules(modules: Mapping[str, Path], folder: Path) -> None:
+    """Copy modules, each from its folder, with all of the program's own modules that they import."""
+    pending = list(modules.items())
+    while pending:
+        module, source = pending.pop()
+        for file in imported_files(source, [module]):
+            target = folder / file.relative_to(source)
+            if target.exists():
+                continue
+            target.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(file, target)
+            names = imports_of(file, file.parent.relative_to(source).parts) if file.suffix == ".py" else ()
+            pending += [(name, other) for name in names if not has_module(source, name) and (other := own_folder(name))]
+
+
+def _check_state(module: ModuleType) -> None:
+    """Refuse a module whose import starts this run, and warn of variables that an import would not reproduce."""
+    name = module.__name__
+    if getattr(module.__spec__, "_initializing", False):
+        what = f"The run has to import the module {name}, whose import starts a run."
+        raise ConfigError(what, where=module.__file__, advice="call zoray.train in a function, or from another file")
+    literals: dict[str, object] = {}
+    tree = ast.parse(Path(str(module.__file__)).read_bytes())
+    for node in tree.body:
+        if isinstance(node, ast.Assign | ast.AnnAssign) and node.value:
+            with suppress(ValueError, TypeError):
+                target = node.targets[0] if isinstance(node, ast.Assign) else node.target
+                literals[ast.unparse(target)] = ast.literal_eval(node.value)
+    for variable, literal in literals.items():
+        with suppress(ValueError, RuntimeError):  # of an array or a tensor, which no literal is
+            if vars(module).get(variable, literal) == literal:
+                continue
+        what = f"{name}.{variable} has changed since its file assigned it, and the run imports a copy of that file."
+        warnings.warn(f"{what} If this program has changed it, give the value with functools.partial.", stacklevel=1)
+
+
+def _entry(pickled: Pickled, value: object) -> Entry:
+    file = file_name(pickled.content)
+    entry = Entry(file=file, python=PYTHON, versions=pickled.versions, imports=pickled.imports)
+    if isinstance(value, type) and issubclass(value, TaskSection):
+        entry["metric"] = (value.metric.name, value.metric.sign)
+    return entry

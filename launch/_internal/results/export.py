@@ -1,0 +1,129 @@
+"""`zoray export`: a stored run as a Hugging Face model or a LoRA adapter."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import Any
+
+from safetensors import SafetensorError
+
+from launch._internal.policy import policy_of
+from launch._internal.results import stored
+from launch._internal.stored.code import replaying
+from launch._internal.terminal.best_step import step_to_load
+from launch._internal.terminal.console import plain_console
+from zoray._core.data.encoders.choices import prompt_with_examples
+from zoray._core.data.prompting import save_prompting
+from zoray._core.ledger.log import Ledger
+from zoray._core.models.base_settings import save_tokenizer
+from zoray._core.models.source import load_tokenizer
+from zoray._core.run.export import Comparison, Export
+from zoray._core.run.snapshot import replay
+from zoray._core.schema import RunConfig
+from zoray._core.schema.tasks.supervised import LabelWordsTask
+from zoray._core.system import files
+from zoray._core.trainables import make_trainable
+from zoray.errors import RunError, shorten
+
+
+def export(
+    run: str,
+    to: str,
+    step: int | None,
+    adapter: bool,
+    output_dir: str,
+    overrides: Sequence[str] = (),
+    trust: bool = False,
+) -> None:
+    """Write the model, its configuration and its tokenizer to a new folder, config.json last.
+
+    `zoray export --help` describes the arguments.
+
+    Raises:
+        NumericsError: The export, loaded again, is not the trained model. Nothing of it is left.
+        RunError: The folder is not empty or cannot be written, or `adapter` is asked of a run without one.
+    """
+    with replaying(run, output_dir, trust):
+        _export(run, to, step, adapter, output_dir, overrides)
+
+
+def _export(run: str, to: str, step: int | None, adapter: bool, output_dir: str, overrides: Sequence[str]) -> None:
+    # Transformers imports DeepSpeed if it is there, which otherwise warns of a machine without a GPU.
+    os.environ.setdefault("DS_ACCELERATOR", "cpu")
+    to = files.expanded(to)
+    folder, config, ledger = stored.open_run(run, output_dir, overrides=overrides)
+    step = step_to_load(folder, config, ledger.next_step, step)
+    stored.require_step(ledger, step)
+    _require_exportable(config, folder.name, adapter)
+    try:
+        _require_new(to)
+        stored.require_model(config)
+        tokenizer = load_tokenizer(config.model_keys)
+        prompt = _prompt_of(config, ledger, tokenizer)
+        replica = stored.base_replica(folder, config, ledger)
+        exporter = Export(config, tokenizer, replica.model, adapter, stored.labels_of(ledger))
+        replay(replica, ledger, folder.snapshots_of(config), folder.agreed_digests(ledger), step)
+        described = f"{'adapter' if adapter else 'model'} of step {replica.step}, digest {replica.digest():016x}"
+        with files.new_files(to, last="adapter_config.json" if adapter else "config.json") as staging:
+            exporter.write(replica.model, staging)
+            del replica  # the trained model and the reloaded one may not both fit into memory
+            with stored.on_disk(config):
+                comparison = exporter.check(staging)
+            changes = save_prompting(config, ledger.header.get("prompting"), tokenizer, staging)
+            tokenizer_notes = save_tokenizer(config.model_keys, tokenizer, staging)
+            policy_of(config).extend_model_card(folder, ledger.next_step, staging / "README.md")
+            if prompt is not None:
+                (staging / "prompt.txt").write_text(prompt, encoding="utf-8")
+    except (OSError, SafetensorError) as error:
+        advice = getattr(error, "advice", "name a folder with room for the model")
+        raise RunError(f"The model cannot be written: {error}.", where="--to", advice=advice) from error
+    for change in changes:
+        plain_console().print(change)
+    for note in (*exporter.notes, *tokenizer_notes):
+        plain_console(stderr=True).print(f"note: {note}")
+    _report(comparison, merged=config.has_adapter and not adapter)
+    plain_console().print(f"{described}: {to}")
+
+
+def _require_exportable(config: RunConfig, name: str, adapter: bool) -> None:
+    """Refuse `--adapter` for a run that has none to export, and a whole model if only the engine has its weights."""
+    if adapter:
+        make_trainable(config).check_adapter_export(name)
+        if config.layers is not None:
+            what = f"{name} has only the first layers of its base model, so its adapter fits no other."
+            raise RunError(what, where="--adapter", advice="leave --adapter out to get a whole, smaller model")
+    elif config.engine_rule.is_external:
+        what = f"Only {config.engine_rule.title} has this run's base model."
+        raise RunError(what, where="--to", advice="add --adapter, and serve both")
+
+
+def _report(comparison: Comparison | None, merged: bool) -> None:
+    """Print how close the export is to the trained model."""
+    if comparison is None:
+        plain_console().print("the export has the trained weights; only the run's engine can run them")
+        return
+    error, effect = comparison
+    plain_console().print(
+        f"the export's logits differ from the trained model's by {error:.2g}; training moved them by {effect:.2g}"
+    )
+    if merged and 0 < effect < 2 * error:
+        warning = "warning: rounding in the merge changes about as much as training did; --adapter is exact"
+        plain_console(stderr=True).print(warning)
+
+
+def _prompt_of(config: RunConfig, ledger: Ledger, tokenizer: Any) -> str | None:
+    """Return the template of a run's prompts, with its few-shot examples, if the run has label words."""
+    if not isinstance(config.task, LabelWordsTask):
+        return None
+    if stored.has_examples(config):
+        stored.open_task(config, ledger, tokenizer)  # checks that the data, and so the examples, are still the run's
+    return prompt_with_examples(config, tokenizer)
+
+
+def _require_new(to: str) -> None:
+    """Refuse a place that is not empty or cannot be written, before a replay that may take long."""
+    names = files.list_names(to)
+    if names:
+        raise RunError(f"The folder to export to is not empty: {shorten(names)}.", where=to, advice="name another one")
+    files.check_writable(to)

@@ -1,0 +1,179 @@
+"""A stored run: its configuration, its task, and its weights at any step, replayed from the base model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from actors._internal.worker.redaction import redacted_unless_terminal
+from launch._internal.policy import policy_of
+from launch._internal.watching.log import open_ledger
+from zoray._core.config.file_forms import with_held_out_forms
+from zoray._core.data.base import Task
+from zoray._core.data.load import load_task
+from zoray._core.ledger.log import Ledger
+from zoray._core.loading.load import load_model, make_replica
+from zoray._core.lookup.versions import versioned
+from zoray._core.memory.disk import loading_to_disk
+from zoray._core.models.source import find
+from zoray._core.replica import Replica
+from zoray._core.run.folder import RunFolder
+from zoray._core.run.snapshot import replay
+from zoray._core.schema import RunConfig
+from zoray._core.schema.fixed import changed, fixed_keys
+from zoray._core.schema.section import listed, named
+from zoray._core.schema.tasks.supervised import LabelWordsTask
+from zoray._core.system.files import exists
+from zoray.errors import DataError, LedgerError, ModelError, RunError
+
+
+def open_run(
+    run: str, output_dir: str, quick: bool = True, overrides: Sequence[str] = ()
+) -> tuple[RunFolder, RunConfig, Ledger]:
+    """Open a run for reading, and return its folder, its configuration and its ledger.
+
+    Args:
+        quick: Whether to check only the ledger's end (see `Ledger.open`).
+        overrides: `key=value` for what does not change the run, such as where its model and its data are.
+
+    Raises:
+        RunError: There is no such run, it has no ledger, or an override would make it another run.
+        LedgerError: The ledger is damaged, or config.yaml was edited to compute something else.
+    """
+    folder = RunFolder.find(run, output_dir)
+    config = folder.config(list(overrides))
+    for key, old, new in changed(folder.config(), config):
+        what = f"The run was made with {key} = {old!r}, and cannot be opened with {new!r}."
+        advice = "override only where things are: model=, task.train=, task.eval=, snapshot_dir="
+        raise RunError(what, where=f"the command line, {key}", advice=advice)
+    ledger = open_ledger(folder, quick)
+    keys = fixed_keys(config)
+    for key, recorded in sorted(ledger.header["mathematics"].items()):
+        if keys.get(key) != recorded:
+            text = f"config.yaml says {key} = {keys.get(key)!r}, the ledger was made with {recorded!r}."
+            raise LedgerError(text, where=folder.store.locate("config.yaml"), advice="put the old value back")
+    return folder, config, ledger
+
+
+def open_for_held_out(run: str, output_dir: str, overrides: Sequence[str]) -> tuple[RunFolder, RunConfig, Ledger]:
+    """Open a run as `open_run` does, for a command that only prints. So its held-out data may be private."""
+    policy = policy_of(RunFolder.find(run, output_dir).config())
+    return open_run(run, output_dir, overrides=[*overrides, *policy.allow_held_out()])
+
+
+def require_model(config: RunConfig) -> None:
+    """Raise ModelError if the run's base model is not where the run had it."""
+    try:
+        find(config.model_keys, weights=False)
+    except ModelError as error:
+        advice = f"If the run's base model is elsewhere, add model=FOLDER to the command. {error.advice}"
+        raise ModelError(error.what, where=error.where, advice=advice) from error
+
+
+def base_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replica:
+    """Load a replica of the run's base model, at step 0. Raise ModelError if it cannot be loaded any more."""
+    from transformers.utils import logging
+
+    require_model(config)
+    logging.set_verbosity_error()  # type: ignore[no-untyped-call]
+    logging.disable_progress_bar()  # type: ignore[no-untyped-call]
+    return _as_recorded(lambda: _load_replica(folder, config, ledger), config, ledger)
+
+
+@versioned("config.model_rules", rules_1="_adapters:as_recorded")
+def _as_recorded(load: Callable[[], Replica], config: RunConfig, ledger: Ledger) -> Replica:
+    """Load the weights that the ledger began with. They are the same on every machine."""
+    return load()
+
+
+def _load_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replica:
+    with on_disk(config):
+        model = load_model(config, **labels_of(ledger))
+    if _fits_on_gpu(config, model):
+        model.to(config.device)
+    return make_replica(config, model, folder.read_trainable_file(ledger))
+
+
+def labels_of(ledger: Ledger) -> dict[str, Any]:
+    """Return the run's classes, as the arguments `num_labels` and `id2label` of `load_model`."""
+    labels = ledger.header["labels"]
+    names = {int(key): name for key, name in (labels["id2label"] or {}).items()}
+    return {"num_labels": labels["num_labels"], "id2label": names or None}
+
+
+def on_disk(config: RunConfig) -> AbstractContextManager[None]:
+    """Return a context in which models load to `memory.nvme_path`, if the run and this machine have one."""
+    path = config.memory.nvme_path
+    return loading_to_disk(path) if path and Path(path).expanduser().is_dir() else nullcontext()
+
+
+def _fits_on_gpu(config: RunConfig, model: torch.nn.Module) -> bool:
+    """Return whether a replica has its weights on a GPU, where replay is much faster, and this machine has room."""
+    if config.device == "cpu" or config.memory.kind != "resident" or not torch.cuda.is_available():
+        return False
+    needed = sum(parameter.nbytes for parameter in model.parameters() if not parameter.is_cuda)
+    return torch.cuda.mem_get_info()[0] > 2**31 + needed
+
+
+def open_task(config: RunConfig, ledger: Ledger, tokenizer: Any) -> Task:
+    """Open the run's task.
+
+    Raises:
+        DataError: The data are not where the run had them.
+        LedgerError: The training data have changed, and prompts or classes are made of them.
+    """
+    try:
+        with redacted_unless_terminal(config):
+            task = load_task(with_held_out_forms(config), tokenizer, for_training=False)
+    except DataError as error:
+        section = policy_of(config).data_section()
+        paths = {f"{section}.train": config.task.train, f"{section}.eval": config.task.eval}
+        missing = [f"{key}=PATH" for key, path in paths.items() if not all(map(exists, listed(path)))]
+        if not missing:
+            raise
+        advice = f"If the run's data are elsewhere, add {' '.join(missing)} to the command."
+        raise DataError(error.what, where=error.where, advice=f"{advice} {error.advice or ''}".strip()) from error
+    classes = {str(number): name for number, name in (task.id2label or {}).items()}
+    before = ledger.header["labels"]
+    same = (task.num_labels, classes) == (before["num_labels"], before["id2label"] or {})
+    if has_examples(config):
+        same &= task.digest == ledger.header["identity"]["data"]
+    if not same:
+        what = "The training data have changed since the run, which takes its prompts or classes from them."
+        raise LedgerError(what, where=named(config.task.train), advice="name the old data: task.train=PATH")
+    return task
+
+
+def has_examples(config: RunConfig) -> bool:
+    """Return whether prompts begin with few-shot examples from the training data."""
+    if not isinstance(config.task, LabelWordsTask):
+        return False
+    return bool(config.task.examples or config.trainable_rule.few_shot_examples)
+
+
+def place_of(replica: Replica) -> str:
+    """Return the device of a replica's trained weights."""
+    return next(parameter for parameter in replica.model.parameters() if parameter.requires_grad).device.type
+
+
+def require_step(ledger: Ledger, step: int | None) -> None:
+    """Raise RunError if the run has no such step. None is its last one."""
+    if step is not None and not 0 <= step <= ledger.next_step:
+        advice = f"give a step from 0 to {ledger.next_step}"
+        raise RunError(f"The run has no step {step}.", where=str(ledger.path), advice=advice)
+
+
+def restore(folder: RunFolder, config: RunConfig, ledger: Ledger, step: int | None = None) -> Replica:
+    """Return a replica with a run's weights at a step (by default the last one), replayed from the nearest snapshot.
+
+    Raises:
+        ZorayError: The run's model or the step does not exist.
+    """
+    require_step(ledger, step)
+    replica = base_replica(folder, config, ledger)
+    replay(replica, ledger, folder.snapshots_of(config), folder.agreed_digests(ledger), step)
+    return replica

@@ -1,0 +1,81 @@
+"""`zoray verify`: replays a run's ledger, and compares the weights with those that its replicas had."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from launch._internal.results.stored import base_replica, open_run
+from launch._internal.stored.code import replaying
+from launch._internal.terminal.console import plain_console
+from zoray._core.ledger.commits import Commit
+from zoray._core.pacing.history import PaceCheck
+from zoray._core.pacing.pace import Pacing
+from zoray._core.run.folder import RunFolder
+from zoray._core.run.identity import check_base
+from zoray.errors import LedgerError, NumericsError
+
+
+def verify(run: str, output_dir: str, overrides: Sequence[str] = (), trust: bool = False) -> None:
+    """Check all hashes, then replay from the base model, without snapshots, to every recorded digest.
+
+    If the batch has changed, each step's size, examples and progress must also follow from the step before.
+
+    Args:
+        trust: Whether to load an optimizer or a task's class that the run has stored as a pickle.
+
+    Raises:
+        LedgerError: The ledger is damaged, belongs to another model, has a wrong pace, or has lost its last commits.
+        NumericsError: Replay gives other weights than the replicas had.
+        RunError: There is no such run.
+    """
+    with replaying(run, output_dir, trust):
+        _verify(run, output_dir, overrides)
+
+
+def _verify(run: str, output_dir: str, overrides: Sequence[str]) -> None:
+    console = plain_console()
+    # Read the digests before the ledger: a run in progress keeps recording digests of later commits.
+    recorded = {int(row["step"]): str(row["digest"]) for row in RunFolder.find(run, output_dir).rows("digests")}
+    folder, config, ledger = open_run(run, output_dir, quick=False, overrides=overrides)
+    end = ledger.next_step
+    console.print(f"all hashes of {end} commits are right; replaying them")
+    replica = base_replica(folder, config, ledger)
+    check_base(ledger.header, replica, str(ledger.path))
+    may_be_lengthened = "max_steps" not in ledger.header["mathematics"]
+    paces = PaceCheck(Pacing.of(config), len(config.sites or ()) or 1, may_be_lengthened)
+    wrong_steps = []
+    for step in [*sorted(step for step in recorded if step < end), end]:
+        for commits in ledger.chunks(replica.step, step):
+            _check_paces(paces, commits, str(ledger.path))
+            replica.apply(commits)
+        digest = f"{replica.digest():016x}"
+        if step not in recorded:
+            console.print(f"step {step}: digest {digest}")
+        elif recorded[step] == digest:
+            console.print(f"step {step}: digest {digest} as on the replicas")
+        else:
+            console.print(f"step {step}: digest {digest} but {recorded[step]} on the replicas")
+            wrong_steps.append(str(step))
+    if wrong_steps:
+        raise NumericsError(
+            f"Replay gives other weights than the replicas had at step {', '.join(wrong_steps)}.",
+            where=folder.address,
+            advice="a replica had other weights than the ledger gives, or the record was changed",
+        )
+    last_recorded = max(recorded, default=0)
+    if last_recorded > end:
+        raise LedgerError(
+            f"A digest was recorded at step {last_recorded}, but the ledger ends at step {end}: commits are lost.",
+            where=str(ledger.path),
+            advice=f"restore the file from a copy, or compute them again with `zoray resume {folder.reference}`",
+        )
+    if paces.last is not None:
+        console.print("each step's progress fits its size, and no change of size has skipped or repeated examples")
+    console.print("verified" if recorded else "the ledger is whole; no digest was recorded to compare the weights with")
+
+
+def _check_paces(paces: PaceCheck, commits: Sequence[Commit], where: str) -> None:
+    for commit in commits:
+        if defect := paces.defect(commit):
+            advice = "restore the ledger and config.yaml from a copy; if neither was changed, report this"
+            raise LedgerError(f"Step {commit.step} {defect}.", where=where, advice=advice)

@@ -1,0 +1,1 @@
+"""Checks the machine before a run, and starts or joins Ray."""

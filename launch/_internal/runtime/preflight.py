@@ -1,0 +1,155 @@
+"""What is checked before a run starts, because it would otherwise fail a minute later."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import socket
+from importlib.util import find_spec
+from pathlib import Path
+
+import psutil
+
+from launch._internal.policy import policy_of
+from zoray._core.loading.memory_plan import least_host_bytes, needs, shapes_of, stored_shapes
+from zoray._core.run.folder import RunFolder
+from zoray._core.schema import RunConfig
+from zoray._core.schema.prompt import columns
+from zoray._core.schema.section import listed
+from zoray._core.schema.tasks.base import PromptTask
+from zoray._core.schema.tasks.reward import RewardTask
+from zoray._core.schema.tasks.supervised import CausalLMTask, GenerationTask, LabelWordsTask
+from zoray._core.system import files as stores
+from zoray._core.user_code.functions import import_function
+from zoray._core.user_code.judges import JudgeProcess
+from zoray._core.user_code.rewards import RewardProcess
+from zoray._core.user_code.tools import ToolProcesses
+from zoray.errors import ConfigError, ModelError, ResourceError, RunError
+
+
+def check_inputs(config: RunConfig) -> None:
+    """Look for the model and the data, read the first rows, and import the user's functions.
+
+    Raises:
+        ModelError, DataError, ConfigError: One of them is missing or does not fit the task.
+    """
+    from zoray._core.models.seq2seq import check_seq2seq, is_seq2seq
+    from zoray._core.models.source import find
+
+    policy = policy_of(config)
+    policy.check_key()
+    find(config.model_keys, weights=False)
+    if is_seq2seq(config.model_keys):
+        check_seq2seq(config.model_keys)
+    if isinstance(config.task, PromptTask | CausalLMTask):
+        check_prompt(config.task.prompt or "", isinstance(config.task, LabelWordsTask | GenerationTask))
+    policy.check_data()
+    config.task.try_functions()
+    if isinstance(config.task, RewardTask):
+        _try_imports(config.task)
+    if ":" in config.objective:
+        import_function(config.objective, "objective", config.task.functions_dir)
+
+
+def _try_imports(task: RewardTask) -> None:
+    """Import each of the task's functions in a process of its own, as replicas will."""
+    for name in listed(task.reward):
+        RewardProcess(name, task.reward_timeout, task.functions_dir).close()
+    if task.has_turns:
+        ToolProcesses(task.toolbox, task.tool_timeout).close()
+    if task.judge:
+        JudgeProcess(task.judge, task.reward_timeout, task.functions_dir).close()
+
+
+def check_prompt(prompt: str, needs_columns: bool) -> None:
+    """Raise ConfigError for a prompt template that is valid, but surely a mistake."""
+    if "\\n" in re.sub(r"\{.*?\}", "", prompt):
+        what = f"{prompt!r} has a backslash and an n, and no line break."
+        raise ConfigError(what, where="task.prompt", advice="Write it in double quotes.")
+    if needs_columns and not columns(prompt):
+        what = f"{prompt!r} has no column, so all rows have the same prompt."
+        raise ConfigError(what, where="task.prompt", advice="Write columns in braces: '{question} Answer:'.")
+
+
+def check_snapshots(folder: RunFolder, config: RunConfig) -> None:
+    """Raise RunError if `snapshot_dir` cannot be written, or contains snapshots of another run."""
+    if config.snapshot_dir is None:
+        return
+    where = folder.snapshots_of(config)
+    try:
+        taken = stores.list_names(where)
+        stores.check_writable(where)
+    except stores.StoreError as error:
+        what = f"Snapshots cannot be kept there: {error}."
+        raise RunError(what, where="snapshot_dir", advice=error.advice) from error
+    if taken:
+        advice = "choose another run_name or snapshot_dir, or delete them"
+        raise RunError(f"There are snapshots of another run called {folder.name}.", where=where, advice=advice)
+
+
+def check_machine(config: RunConfig) -> None:
+    """Look for the run's libraries, a free port and enough memory, if it will use this machine.
+
+    Raises:
+        ConfigError, ResourceError: One of them is missing.
+    """
+    policy_of(config).check_training()
+    if os.environ.get("RAY_ADDRESS"):
+        return
+    from actors._internal.reporting.trackers import require
+
+    require(config)
+    if config.memory.kind == "zero3" and find_spec("deepspeed") is None:
+        advice = "Install it: pip install deepspeed."
+        raise ConfigError("Sharded replicas need deepspeed, which is not installed.", where="memory", advice=advice)
+    check_port(config.metrics_port)
+    if config.gpus_per_replica:
+        _check_memory_beside_gpus(config)
+    else:
+        _check_memory(config)
+
+
+def check_port(port: int, where: str = "metrics_port") -> None:
+    """Raise ResourceError if another process listens on a port. Port 0 is any free one."""
+    with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind(("", port))
+        except OSError as error:
+            advice = "choose another port, or 0 for any free one"
+            raise ResourceError(f"Port {port} is already in use.", where=where, advice=advice) from error
+
+
+def _check_memory(config: RunConfig) -> None:
+    """Refuse more replicas than free memory holds even without activations, if the model is a local folder."""
+    shapes = stored_shapes(Path(config.model)) if config.layers is None else None
+    if not shapes:
+        return
+    sizes = needs(config, shapes).host
+    per_replica = config.memory.shards * (sum(sizes.values()) - sizes["activations"])
+    per_replica *= policy_of(config).replica_groups()  # this machine runs them all
+    free = psutil.virtual_memory().available
+    need = config.replicas * per_replica
+    if need > free:
+        what = f"{config.replicas} replicas need {need / 2**30:.1f} GiB of memory, and {free / 2**30:.1f} GiB are free."
+        fewer = f"use at most {free // per_replica}, or " if free >= per_replica else ""
+        raise ResourceError(what, where="replicas", advice=f"{fewer}see `zoray plan`")
+
+
+def _check_memory_beside_gpus(config: RunConfig) -> None:
+    """Refuse a run that host memory cannot hold, and warn of one that it may not: much of the estimate is generous."""
+    try:
+        shapes = shapes_of(config.model_keys)  # of a model on the hub, this fetches no weights
+    except ModelError:
+        return  # loading it says what is wrong
+    sizes = needs(config, shapes).host
+    processes = config.replicas * config.memory.shards * policy_of(config).replica_groups()
+    estimate = processes * sum(sizes.values())
+    free = psutil.virtual_memory().available
+    what = f"The run needs up to {estimate / 2**30:.1f} GiB of host memory, and {free / 2**30:.1f} GiB are free"
+    advice = "use fewer replicas, quantization (which loads straight to the GPU) or more memory; see `zoray plan`"
+    if least_host_bytes(config, sizes, processes) > free:
+        raise ResourceError(f"{what}. The weights alone do not fit.", where="memory", advice=advice)
+    if estimate > free:
+        logging.getLogger(__name__).warning("%s. If a replica is killed, %s", what, advice)

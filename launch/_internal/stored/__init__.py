@@ -1,0 +1,1 @@
+"""Reads a stored run without its model, and without running its code."""

@@ -1,0 +1,115 @@
+"""Lets commands read a run without loading the classes that `zoray.train` has stored.
+
+Checking its configuration would load them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from zoray._core.evaluation import Metric
+from zoray._core.lookup.registry import ENGINES, LOSSES
+from zoray._core.run.folder import RunFolder
+from zoray._core.store.base import CONFIG
+from zoray._core.system.files import StoreError, local_copy
+from zoray._core.user_code.pickles import STUB, Entry, read_stub, stub_path
+from zoray.errors import ConfigError
+
+if TYPE_CHECKING:
+    from zoray._core.schema import RunConfig
+
+
+class Outline(NamedTuple):
+    """What the summary of a run needs of its configuration."""
+
+    max_steps: int
+    metric: Metric
+    adapter_only: bool
+
+    @staticmethod
+    def of(config: RunConfig) -> Outline:
+        """Return the outline of a configuration that is loaded already."""
+        return Outline(config.max_steps, config.task.metric, config.engine_rule.is_external)
+
+
+def stored_keys(folder: RunFolder) -> dict[str, Any]:
+    """Return the keys of a run's config.yaml, unchecked."""
+    from zoray._core.config.load import stored_document
+
+    folder.require_current()
+    with folder.store.local_file(CONFIG) as path:
+        return stored_document(path).data
+
+
+def outline(folder: RunFolder) -> Outline:
+    """Return the outline of a run. Its configuration is checked too, unless that has a stored class.
+
+    Raises:
+        ZorayError: config.yaml cannot be read, or is wrong.
+    """
+    keys = stored_keys(folder)
+    task = keys["task"] if isinstance(keys.get("task"), dict) else {}
+    kind = _entry(task.get("kind"), task)
+    if not (kind or _entry(keys.get("optimizer"), task) or _entry(keys.get("loss"), task)):
+        return Outline.of(folder.config())
+    from zoray._core.schema.tasks import section_of
+
+    try:
+        metric = Metric(*kind["metric"]) if kind else section_of(task).metric
+        return Outline(int(keys["max_steps"]), metric, ENGINES[task.get("engine", "transformers")].is_external)
+    except (KeyError, TypeError, ValueError) as error:
+        raise ConfigError(f"The configuration is damaged: {error}.", where=folder.store.locate(CONFIG)) from error
+
+
+@contextmanager
+def replaying(run: str, output_dir: str, trust: bool) -> Iterator[None]:
+    """Let a block replay a run without loading stored code. A stand-in takes the place of a stored loss.
+
+    Args:
+        trust: Whether to load the classes that replay cannot do without.
+
+    Raises:
+        ConfigError: The run has such a class, and is not trusted.
+    """
+    from zoray._core.gradients.losses import Loss
+
+    folder = RunFolder.find(run, output_dir)
+    keys = stored_keys(folder)
+    task = keys["task"] if isinstance(keys.get("task"), dict) else {}
+    needed = [str(name) for name in (keys.get("optimizer"), task.get("kind")) if _entry(name, task)]
+    if needed and not trust:
+        what = f"This needs {' and '.join(needed)}, which is stored with the run. Loading that runs its code."
+        raise ConfigError(what, where=folder.store.locate(CONFIG), advice="if you trust the run, add --trust")
+    if not _entry(keys.get("loss"), task):
+        yield
+        return
+    own_keys = [key for part in LOSSES.values() for key in part.keys if key in keys]
+
+    class NotLoaded(Loss[Any]):
+        keys = tuple(own_keys)
+
+        @classmethod
+        def check(cls, config: object) -> None:
+            pass
+
+        def compute(self, forward: object, batch: object) -> Any:
+            raise NotImplementedError
+
+    LOSSES[keys["loss"]] = NotLoaded
+    try:
+        yield
+    finally:
+        del LOSSES[keys["loss"]]
+
+
+def _entry(name: object, task: object) -> Entry | None:
+    """Return the entry of a key's value if `zoray.train` has stored it, as a pickle or in a copy of its module."""
+    folder = task.get("functions_dir") if isinstance(task, Mapping) else None
+    if isinstance(name, str) and ":" in name and isinstance(folder, str):
+        module, _, attribute = name.partition(":")
+        with suppress(StoreError):  # checking the configuration reports it
+            local = local_copy(folder)
+            return read_stub(stub_path(local, module)).get(attribute) or read_stub(stub_path(local, STUB)).get(name)
+    return None

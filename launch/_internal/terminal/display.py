@@ -1,0 +1,101 @@
+"""Keeps a run on the screen while it goes on: a live view on a terminal, and lines elsewhere."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable
+
+from rich.console import Console, Group
+from rich.live import Live
+from rich.text import Text
+
+from actors._internal.reporting.status import RunStatus
+from actors._internal.storage.run_log import LogLine, LogReader
+from launch._internal.terminal.console import plain_console
+from launch._internal.terminal.view import line, view
+from zoray._core.run.folder import RunFolder
+
+_LINE_INTERVAL = 10.0
+"""Seconds between two lines of progress, if the output is not a terminal."""
+
+_LOG_LINES = 4
+"""Number of recent log lines under the live view."""
+
+
+class Display:
+    """Shows a run while the block lasts.
+
+    A terminal has a live view, and warnings above it. Elsewhere there is a line for everything that happens, and one
+    about the progress every 10 seconds.
+
+    Args:
+        follows_log: Whether to show the lines of the run's log. In a bucket, reading them takes requests.
+    """
+
+    def __init__(self, folder: RunFolder, console: Console | None = None, follows_log: bool = True) -> None:
+        self.console = console or plain_console()
+        self.console.soft_wrap = not self.console.is_terminal  # a live view must know how many lines it has
+        self._live = Live(console=self.console, transient=True) if self.console.is_terminal else None
+        self._new_lines: Callable[[], list[LogLine]] = LogReader(folder).new_lines if follows_log else list
+        self._recent = deque(self._new_lines(), maxlen=_LOG_LINES)
+        self._last_activity = ""
+        self._last_news = ""
+        self._next_line_at = 0.0
+
+    def __enter__(self) -> Display:
+        if self._live is not None:
+            self._live.start()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Remove the live view."""
+        if self._live is not None:
+            self._live.stop()
+
+    def say(self, text: str) -> None:
+        """Show what is being done before there is a coordinator to ask."""
+        if self._live is not None:
+            self._live.update(Text(text), refresh=True)
+        else:
+            self.console.print(text)
+
+    def show(self, status: RunStatus) -> None:
+        """Show where the run is."""
+        has_ended = status.text is not None
+        for logged in self._new_lines():
+            if logged.level == "WARNING":
+                self.console.print(f"warning: {logged.text}")
+            elif self._live is None and not has_ended:
+                self.console.print(logged.text)
+            self._recent.append(logged)
+        if self._live is not None:
+            log = [Text(logged.text, "dim") for logged in self._recent]
+            self._live.update(Group(view(status, self.console.width), *log))
+        elif not has_ended:
+            self._print_line(status)
+
+    def show_warnings(self) -> None:
+        """Show the warnings that came after the last status."""
+        for logged in self._new_lines():
+            if logged.level == "WARNING":
+                self.console.print(f"warning: {logged.text}")
+
+    def _print_line(self, status: RunStatus) -> None:
+        text = line(status.progress)
+        news = text
+        if text.startswith("step "):
+            active = status.count("active")
+            replicas = f"  {active} of {status.target} replicas" if active < status.target else ""
+            text += replicas
+            news = f"{status.progress.step}{replicas}"  # another estimate alone is no reason to repeat a step
+        activity = status.progress.activity.split()[0]  # without counts, as in "evaluating 5/13 batches"
+        due = activity != self._last_activity or time.monotonic() >= self._next_line_at
+        if text and news != self._last_news and due:
+            self.console.print(text)
+            self._last_activity = activity
+            self._last_news = news
+            self._next_line_at = time.monotonic() + _LINE_INTERVAL

@@ -1,0 +1,81 @@
+"""What a run has learned, in words: its scores before and after."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterator
+from itertools import islice
+from statistics import fmean, stdev
+
+from actors._internal.reporting.status import evaluation_of
+from launch._internal.terminal.best_step import better_than_last
+from zoray._core.evaluation import LOSS, Evaluation, Metric, comparable_rows
+from zoray._core.run.folder import RunFolder
+
+
+def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
+    """Say what training has achieved up to a step: the held-out scores after and before."""
+    rows = list(folder.rows("evaluations"))
+    evaluations = {int(row["step"]): evaluation_of(row) for row in comparable_rows(rows)}
+    if not evaluations:
+        return _training_loss(folder, metric)
+    first = evaluations[min(evaluations)]
+    last = evaluations[max(evaluations)]
+    when = f"after {max(evaluations)} steps" if max(evaluations) else "before the first step"
+    if first is last:
+        lines = [f"held-out {last.text(metric)} {when}, on {last.count} examples"]
+    else:
+        earlier = f"after {min(evaluations)}" if min(evaluations) else "before"
+        before = f"{metric.value(first.loss):.4f} {earlier}"
+        lines = [f"held-out {metric.text(last.loss)} {when}, {before}: {_change(first, last, metric)}"]
+        for name, form in (("accuracy", ".1%"), ("score", ".4f")):
+            new_score = getattr(last, name)
+            old_score = getattr(first, name)
+            if new_score or old_score:
+                text = f"held-out {name} {new_score:{form}} {when}, {old_score:{form}} {earlier}"
+                lines.insert(0, f"{text}, on {last.count} examples")
+    for site, row in rows[-1].get("sites", {}).items():
+        lines.append(f"  at site {site}: {evaluation_of(row).text(metric)}, on {row['count']} examples")
+    if (best := better_than_last(folder, step)) is not None:
+        lines.append(f"the best evaluated step is {best}, with held-out {metric.text(evaluations[best].loss)}")
+    elif len(evaluations) > 2 and last.loss <= first.loss:
+        lines.append(f"the best evaluated step is the last one, {max(evaluations)}")
+    if others := [row["step"] for row in rows if row["step"] not in evaluations]:
+        again = f"`zoray eval {folder.reference} --step {others[0]}` evaluates that step anew"
+        cause = "sites that took part, or their data," if "sites" in rows[-1] else "held-out data or their scoring"
+        lines.append(f"earlier evaluations are left out, because the {cause} changed: {again}")
+    if max(evaluations) < step:
+        lines.append(f"not evaluated after {step} steps: `zoray eval {folder.reference}` does it")
+    return lines
+
+
+def _change(first: Evaluation, last: Evaluation, metric: Metric) -> str:
+    """Say by how much the metric has changed, with the standard error of differences on equal batches."""
+    # Resumed with other held-out data, it has other batches; and a batch whose scores all failed has no loss.
+    same = len(first.part_losses) == len(last.part_losses)
+    falls = [before - after for before, after in zip(first.part_losses, last.part_losses, strict=False)]
+    falls = [fall for fall in falls if same and math.isfinite(fall)]
+    fall = first.loss - last.loss
+    way = "lower" if (fall >= 0) == (metric.sign > 0) else "higher"
+    if len(falls) < 2:
+        return f"{abs(fall):.4f} {way}"
+    error = stdev(falls) / math.sqrt(len(falls))
+    chance = ", which may be chance" if abs(fall) < 2 * error else ""
+    return f"{abs(fall):.4f} ± {error:.4f} {way}{chance}"
+
+
+def _finite_losses(folder: RunFolder, tail: int | None = None) -> Iterator[float]:
+    return (row["loss"] for row in folder.scan("steps", tail) if math.isfinite(row["loss"]))
+
+
+def _training_loss(folder: RunFolder, metric: Metric) -> list[str]:
+    losses = list(islice(_finite_losses(folder), 20))
+    if not losses:
+        return []
+    if len(losses) < 20:
+        return [f"training {metric.text(losses[-1])} in the last step; no held-out data"]
+    last = fmean(deque(_finite_losses(folder, tail=1 << 16), 10) or deque(_finite_losses(folder), 10))
+    first = fmean(losses[:10])
+    early = metric.value(first)
+    return [f"training {metric.text(last)} in the last 10 steps, {early:.4f} in the first 10; no held-out data"]

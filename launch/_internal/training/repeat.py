@@ -1,0 +1,120 @@
+"""`zoray train --or-resume`: the same command starts a run and continues it, for schedulers that repeat a job."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+
+from actors._internal.supervision.kubernetes_job import how_to_continue
+from launch._internal.policy import policy_of
+from launch._internal.runtime.threads import with_threads_of
+from launch._internal.terminal.console import plain_console
+from launch._internal.training.guest_lead import other_job
+from launch._internal.training.resuming import length_advice, lengthened
+from launch._internal.training.train import Stopped, continue_run, train
+from launch._internal.watching.start_error import write_start_error
+from zoray._core.config.load import RunFile
+from zoray._core.run.folder import TRAINABLE_FILE, RunFolder, StorageError
+from zoray._core.schema import RunConfig
+from zoray._core.schema.fixed import changed, with_rules_of
+from zoray.errors import ConfigError, RunError, ZorayError
+
+LOCK_TIMEOUT = 180.0
+"""Seconds to wait for another process that still has the run, as a pod that is being ended."""
+
+
+def train_or_resume(config_path: str, overrides: list[str]) -> None:
+    """Continue the run of the configuration's `run_name`, or start it if it has no first step.
+
+    Keys that do not change what is computed (replicas, evaluation, more steps) may differ from the run's. If the start
+    fails, `zoray status` says why.
+
+    Raises:
+        ZorayError: The run cannot start or continue, or failed.
+        Stopped: It was stopped by a signal. If `zoray stop` stopped it, the command ends with status 0, so that a
+            scheduler does not start it again.
+    """
+    run_file = RunFile(config_path, overrides)
+    config = run_file.complete()
+    if config.run_name is None:
+        what = "--or-resume cannot tell which run to continue: run_name is not given."
+        raise ConfigError(what, where=f"{config_path}, run_name", advice="name the run: run_name=...")
+    folder = RunFolder.at(config.output_dir, config.run_name)
+    folder.store.check_access()
+    _wait_for_other(folder)
+    if not folder.store.has_ledger() and folder.store.exists():
+        # Another process may have made it a moment ago, or be handing its lock to the coordinator.
+        time.sleep(1.0)
+        _wait_for_other(folder)
+    before = folder.read_state()
+    try:
+        if folder.store.has_ledger():
+            continue_run(folder, _as_begun(folder, config, config_path, overrides, run_file.has_rate))
+        else:
+            if _is_abandoned(folder):
+                _delete(folder)
+            train(config_path, overrides)
+    except Stopped as stopped:
+        if stopped.by_signal:
+            raise
+    except StorageError:
+        raise  # there is no place for it
+    except ZorayError as error:
+        with suppress(StorageError):
+            if _has_failed_to_start(folder, before):
+                write_start_error(folder, error, policy_of(config).stored_error(error))
+        raise
+
+
+def _as_begun(
+    folder: RunFolder, config: RunConfig, config_path: str, overrides: list[str], has_rate: bool
+) -> RunConfig:
+    """Return a run file's configuration with what was settled when the run began.
+
+    Raises:
+        RunError: It would compute something else.
+    """
+    begun = folder.config()
+    if begun.data_rules != config.data_rules:  # they decide the keys that the file leaves to its data
+        config = RunFile(config_path, [*overrides, f"data_rules={begun.data_rules}"]).complete()
+    config = lengthened(begun, with_rules_of(begun, with_threads_of(begun, config)), has_rate)
+    for key, old, new in changed(begun, config):
+        advice = f"give it another run_name, or keep the key as it was: {how_to_continue(folder)}"
+        raise RunError(
+            f"{key} was {old!r} and would become {new!r}; that would be another run under the same name.",
+            where=f"{config_path}, {key}",
+            advice=advice + length_advice(folder, key),
+        )
+    return config
+
+
+def _has_failed_to_start(folder: RunFolder, state_before: Mapping[str, object]) -> bool:
+    """Return whether the run's own state tells nothing of an error, and no other job is at work on it."""
+    if folder.store.owner() is not None:
+        return False
+    return not folder.store.has_ledger() or folder.read_state() == state_before
+
+
+def _delete(folder: RunFolder) -> None:
+    with folder.store.lock() as lock:
+        if not folder.store.has_ledger():  # another process may have begun it meanwhile
+            folder.store.delete(lock)
+
+
+def _is_abandoned(folder: RunFolder) -> bool:
+    """Return whether a folder is what a run leaves that is killed before its first step, and contains nothing else."""
+    names = {name for name in folder.store.names() if not name.startswith(".") and not name.endswith(".tmp")}
+    return folder.store.exists() and names - folder.store.own_names <= {TRAINABLE_FILE}
+
+
+def _wait_for_other(folder: RunFolder) -> None:
+    """Wait until no other process has the run, but not forever: the lock then refuses, and says why."""
+    owner = other_job(folder)
+    if owner is None:
+        return
+    who = f"process {owner['pid']} on {owner['host']}"
+    plain_console().print(f"{folder.name} is run by {who}: waiting up to {LOCK_TIMEOUT:g} s for it to end")
+    deadline = time.monotonic() + LOCK_TIMEOUT
+    while other_job(folder) is not None and time.monotonic() < deadline:
+        time.sleep(1.0)

@@ -1,0 +1,274 @@
+"""`zoray train` and `zoray resume`: run a job on a Ray cluster, and show it."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Collection
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from actors._internal.reporting.status import Progress, counted
+from actors._internal.storage.scaling import forget_replaced, scaled
+from actors._internal.supervision.kubernetes_job import how_it_goes_on, job_of
+from launch._internal.inputs.bucket import with_inputs_in_bucket
+from launch._internal.jobs.live_status import publishing
+from launch._internal.policy import policy_of
+from launch._internal.runtime.cluster import connect, importing_ahead
+from launch._internal.runtime.preflight import check_inputs, check_machine, check_snapshots
+from launch._internal.runtime.signals import STOPPED as STOPPED
+from launch._internal.runtime.signals import on_signal
+from launch._internal.runtime.threads import with_shared_cores
+from launch._internal.stored.summary import stored_status
+from launch._internal.terminal.console import clock, plain_console
+from launch._internal.terminal.display import Display
+from launch._internal.terminal.view import exchanged
+from launch._internal.training.guest_lead import join_lead, join_successor, lead_until_end
+from launch._internal.training.resuming import check_length, check_upload, length_advice
+from launch._internal.watching.start_error import remove_start_error
+from launch._internal.watching.status import show_end
+from zoray._core.config.load import RunFile
+from zoray._core.models.source import needs_download, pin_revision
+from zoray._core.pacing.pace import pace_before, progress_at
+from zoray._core.recipe import make_recipe
+from zoray._core.run.folder import RunFolder
+from zoray._core.schema import RunConfig
+from zoray._core.schema.fixed import changed
+from zoray._core.store import open_store
+from zoray._core.store.lock import Lock
+from zoray._core.system.files import expanded
+from zoray.errors import LedgerError, NumericsError, ResourceError, RunError, StoppedAtStart, ZorayError
+
+if TYPE_CHECKING:
+    from zoray._core.protocol.messages import Finish
+
+_ERRORS: dict[str, type[ZorayError]] = {"numerics": NumericsError, "storage": LedgerError, "failed": RunError}
+"""The error class for each reason with which a run can fail."""
+
+
+class Stopped(SystemExit):
+    """The run was stopped, by a signal to this process or by `zoray stop`."""
+
+    def __init__(self, by_signal: bool) -> None:
+        super().__init__(STOPPED)
+        self.by_signal = by_signal
+
+
+class Host:
+    """Who has started a job. This is the command; `zoray.train` has a subclass."""
+
+    def with_inputs(self, config: RunConfig, folder: RunFolder) -> RunConfig:
+        """Store the inputs that only the host has, and return the configuration with their new paths."""
+        return config
+
+    def announce(self, folder: RunFolder) -> None:
+        """Take note that the run has passed the checks that need no Ray."""
+
+    def display(self, folder: RunFolder) -> Display:
+        """Return what shows the run."""
+        return Display(folder)
+
+
+_COMMAND = Host()
+
+
+@importing_ahead()
+def train(config_path: str | None, overrides: list[str], host: Host = _COMMAND) -> None:
+    """Start a run and show it until it ends. If it ends before its first step, its folder is deleted.
+
+    Args:
+        config_path: The run file, or None if the overrides are all its keys.
+
+    Raises:
+        ZorayError: The run cannot start, or failed.
+        Stopped: The run was stopped.
+    """
+    config, threads = with_shared_cores(RunFile(config_path, overrides).complete())
+    if threads:
+        plain_console().print(threads)
+    # First, because the cache for models is often on the same volume.
+    open_store(expanded(config.output_dir)).check_access()
+    check_machine(config)
+    check_inputs(config)
+    config = pin_revision(config)
+    folder = RunFolder.create(config, Path(config_path or "run").stem)
+    try:
+        # Without the lock, `zoray train --or-resume` in another process would take the new folder for an abandoned one.
+        with folder.store.lock() as lock:
+            check_snapshots(folder, config)
+            config = with_inputs_in_bucket(host.with_inputs(config, folder), folder.output_dir)
+            folder.write_config(config)
+            _run(folder, config, lock, host=host)
+    except BaseException:
+        # If another process has the lock, it now uses the folder.
+        with suppress(RunError):
+            if not folder.store.has_ledger():
+                with folder.store.lock():
+                    _delete_unless_started(folder)
+        raise
+
+
+def resume(
+    run: str,
+    overrides: list[str],
+    output_dir: str = "runs",
+    break_lock: bool = False,
+    repair: bool = False,
+    host: Host = _COMMAND,
+) -> None:
+    """Continue a run after its last committed step. If it is finished, print its result.
+
+    `zoray resume --help` describes the arguments.
+
+    Raises:
+        ZorayError: The run cannot continue; the error names the key if an override would change what it computes.
+        Stopped: The run was stopped again.
+    """
+    folder = RunFolder.find(run, output_dir)
+    config = folder.config(overrides)
+    for key, old, new in changed(folder.config(), config):
+        advice = f"resume without it, or start a new run{length_advice(folder, key)}"
+        what = f"{key} was {old!r} and would become {new!r}; that would change what the run computes."
+        raise RunError(what, where=f"{folder.address}/config.yaml, {key}", advice=advice)
+    given = {override.partition("=")[0].partition(".")[0].strip() for override in overrides}
+    continue_run(folder, config, break_lock, repair, given, host)
+
+
+@importing_ahead()
+def continue_run(
+    folder: RunFolder,
+    config: RunConfig,
+    break_lock: bool = False,
+    repair: bool = False,
+    given: Collection[str] = (),
+    host: Host = _COMMAND,
+) -> None:
+    """Continue a run as `resume` does. `config` computes the same as the run's own, and replaces it.
+
+    What `zoray scale` has set still holds, unless `config` changes that key, or it is among the keys `given`.
+    """
+    if not break_lock and join_lead(folder, config, given, host.announce):
+        return
+    with folder.store.lock().acquire(break_lock) as lock:
+        folder.require_ledger()
+        with folder.store.open_ledger(repair=repair, quick=True) as ledger:
+            for text in ledger.warnings:
+                plain_console(stderr=True).print(f"warning: {text}")
+            step = ledger.next_step
+            pace = pace_before(ledger)
+        check_length(config, step, pace)
+        status = stored_status(folder)
+        if status.state == "done" and progress_at(step, pace) >= config.max_steps:
+            remove_start_error(folder)
+            show_end(folder, status, f"{folder.name} is finished: {status.text}")
+            return
+        check_upload(config)
+        check_machine(scaled(folder, config, given))
+        forget_replaced(folder, step, config, given)
+        config = with_inputs_in_bucket(host.with_inputs(config, folder), folder.output_dir)
+        _run(folder, config, lock, resume=True, host=host)
+
+
+def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False, host: Host = _COMMAND) -> None:
+    """Start or join Ray, keep a coordinator at work, and show the run until it ends."""
+    import ray
+
+    from actors._internal.cluster.autoscaler import request_machines
+    from actors._internal.supervision.supervisor import Supervisor
+
+    console = plain_console()
+    before = folder.read_state()
+    console.print(f"run {folder.reference}: {config.model}, {config.max_steps} steps")
+    # config.yaml keeps the user's own values, so that the next job can tell whether they have changed.
+    current = scaled(folder, config) if resume else config
+    if (current.replicas, current.memory) != (config.replicas, config.memory):
+        console.print(_describe_scaling(config, current))
+    if not os.environ.get("RAY_ADDRESS") and needs_download(config.model_keys):
+        console.print("the model is downloaded first; later runs find it on this machine")
+
+    def exit_now() -> None:
+        """Exit without Ray's shutdown, which takes seconds, and may hang if Ray's processes got the signal too."""
+        display.close()
+        if os.environ.get("RAY_ADDRESS") and ray.is_initialized():
+            # The autoscaler would go on starting the machines that the coordinator has asked for.
+            withdrawing = threading.Thread(target=request_machines, args=({}, 0), daemon=True)
+            withdrawing.start()
+            withdrawing.join(2.0)
+        console.print("stopped while it was starting")
+        if resume:
+            folder.write_state(before)  # how the run ended is still true
+            folder.store.flush()
+        _delete_unless_started(folder)
+        os._exit(STOPPED)
+
+    host.announce(folder)
+    with host.display(folder) as display, ExitStack() as job:
+        with on_signal(exit_now):
+            display.say("starting Ray")
+            embedded = connect()
+            gpus = ray.cluster_resources().get("GPU")  # type: ignore[no-untyped-call]
+            if gpus and not config.gpus_per_replica:
+                display.console.print(f"{gpus:g} GPUs are there, and this run uses none; add gpus_per_replica=1")
+            show = display.show if embedded else publishing(display.show)
+            supervisor = job.enter_context(Supervisor(folder, current, lock, embedded, show))
+            try:
+                display.console.print(_describe_run(config, supervisor.prepare()))
+            except StoppedAtStart as stopped:
+                console.print(stopped.what)
+                raise Stopped(by_signal=supervisor.interrupted) from None
+        if resume:
+            folder.write_config(config)
+        remove_start_error(folder)
+        began = time.monotonic()
+        finish = lead_until_end(supervisor, folder)
+        if supervisor.interrupted and supervisor.without_coordinator and embedded:
+            # `timeout`, Slurm and systemd send a signal to every process of a command, so to this run's Ray too.
+            display.close()
+            advice = f"nothing that was committed is lost: continue with `zoray resume {folder.reference}`"
+            console.print(f"stopped by a signal to all processes of this command; {advice}")
+            os._exit(STOPPED)
+        display.show_warnings()
+    lock.release()
+    if join_successor(supervisor, folder, current, finish, lock.term.job):
+        return
+    took = clock(time.monotonic() - began)
+    end = "ended by an error" if finish.reason in _ERRORS else finish.text
+    if finish.reason == "storage" and folder.store.is_remote:  # there is no status to read, or it is another job's
+        _raise_unless_done(finish, folder, supervisor.interrupted)
+    if finish.reason == "stopped" and supervisor.interrupted and job_of(folder):
+        console.print(f"{end}, in {took}; {how_it_goes_on(folder)}")
+        raise Stopped(by_signal=True)
+    show_end(folder, stored_status(folder), f"{end}, in {took}; exchanged {exchanged(supervisor.progress)}")
+    _raise_unless_done(finish, folder, supervisor.interrupted)
+
+
+def _describe_run(config: RunConfig, progress: Progress) -> str:
+    trained = "all" if progress.trainable == progress.weights else f"{progress.trainable:,}"
+    step = policy_of(config).describe_step(make_recipe(config).description)
+    first = f", continuing with step {progress.step}" if progress.step else ""
+    replicas = counted(progress.replicas, "replica")
+    return f"{progress.weights:,} weights, {trained} of them trained; {step}; {replicas}{first}"
+
+
+def _describe_scaling(config: RunConfig, current: RunConfig) -> str:
+    kept = []
+    if current.replicas != config.replicas:
+        kept.append(f"replicas={current.replicas} in place of {config.replicas}")
+    if current.memory != config.memory:
+        kept.append(f"memory={current.memory.model_dump_json(exclude_none=True)}")
+    return f"the run keeps what `zoray scale` has set: {', '.join(kept)}"
+
+
+def _raise_unless_done(finish: Finish, folder: RunFolder, interrupted: bool) -> None:
+    if finish.reason == "stopped":
+        raise Stopped(interrupted)
+    if finish.reason in _ERRORS:
+        kind = ResourceError if finish.lacks_resources else _ERRORS[finish.reason]
+        raise kind(finish.text, where=f"step {finish.step} of {folder.name}", advice=finish.advice)
+
+
+def _delete_unless_started(folder: RunFolder) -> None:
+    if not folder.store.has_ledger():
+        folder.store.delete()

@@ -1,0 +1,141 @@
+"""What `zoray plan`, `scale` and `log` say of a run's batch, beyond the coordinator's own report."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+from actors._internal.reporting.growth import price_of_scaling
+from actors._internal.reporting.status import RunStatus, counted
+from actors._internal.storage.scaling import scaled, with_growth
+from launch._internal.stored.summary import in_progress, to_json
+from launch._internal.terminal.console import plain_console
+from zoray._core.config.load import with_memory
+from zoray._core.config.yaml12 import in_yaml
+from zoray._core.ledger.commits import Commit
+from zoray._core.ledger.log import Ledger
+from zoray._core.pacing.history import recorded_schedule
+from zoray._core.pacing.pace import Pacing, pace_before, progress_at
+from zoray._core.protocol.attendance import site_columns
+from zoray._core.run.folder import RunFolder
+from zoray._core.schema import RunConfig
+from zoray._core.schema.rules import StepShape
+from zoray._core.store.base import CONFIG
+
+
+def planned_steps(config: RunConfig) -> tuple[int | None, int]:
+    """Return the least and the most steps that a run can have. The least is None if growth decides."""
+    least, most = (sum(span.steps for span in config.spans(longest)) for longest in (False, True))
+    return None if config.grow else least, most
+
+
+def describe_plan(config: RunConfig) -> Iterator[str]:
+    """Yield sentences on the passes of a step, which limit the replicas that can work, and on how they change."""
+    plan = config.plan
+    for key, sizes in config.scheduled_keys.items():
+        entries = (f"{value} from step {step} ({_passes(plan.resized(value))})" for step, value in sizes.items())
+        yield f"{key} is {', '.join(entries)}."
+    if config.grow:
+        follows = "the replicas at work" if config.grow == "replicas" else "the gradient's noise"
+        limit = "max_batch_size would limit them"
+        if config.max_batch_size is not None:
+            largest = max(plan.size, Pacing.of(config).largest_size)
+            limit = f"max_batch_size allows {_passes(plan.resized(largest))}"
+        yield f"The first batch has {_passes(plan)}. Their number follows {follows}; {limit}."
+    elif config.later_sizes:
+        counts = dict.fromkeys(planned_steps(config))
+        yield f"So the run has {' to '.join(map(str, counts))} steps, for a max_steps of {config.max_steps}."
+    elif config.can_grow:
+        yield f"A step has {_passes(plan)}, whatever the machines. With grow=replicas, each replica gets one or more."
+    if config.grow or config.later_sizes:
+        length = "reads the same examples" if config.counts_examples else "ends when it has made the same progress"
+        yield f"A pass keeps its size, and so its memory. With another batch, the run {length}."
+
+
+def _passes(step: StepShape) -> str:
+    return counted(len(step.passes), "pass")
+
+
+def requested(folder: RunFolder, memory: str | None, grow: bool | None) -> RunConfig:
+    """Return a run's configuration after `zoray scale`. The coordinator of a run in a bucket has not seen that yet."""
+    config = scaled(folder, folder.config())
+    if memory is not None:
+        config = with_memory(config, memory)
+    return config if grow is None else with_growth(config, grow)
+
+
+def show_scaled_batch(folder: RunFolder, config: RunConfig, before: RunStatus, replicas: int) -> None:
+    """Print what becomes of the batch after `zoray scale`, if growth changes it.
+
+    Args:
+        config: The run's configuration with all that `zoray scale` has set, also by this request.
+        before: The run's status before the request.
+    """
+    say = plain_console().print
+    progress = before.progress
+    pacing = Pacing.of(config)
+    # The batch of the step after the one in progress, if all replicas work and the run does not end there.
+    going_on = replace(pacing, max_steps=progress.step + 2, counts_examples=False)
+    stride = going_on.stride(progress.step + 1, None, replicas * config.memory.shards)
+    size = stride.extent.size
+    batch = (config.plan if size == config.plan.size else config.plan.resized(size)).examples
+    if config.grow == "replicas":
+        now = f", {progress.batch_size:,} now" if progress.batch_size else ""
+        say(f"the batch follows the replicas at work: {batch:,} examples a step with {replicas} of them{now}")
+        if before.grow != config.grow:
+            length = "ends after fewer steps, as larger ones make more progress"
+            if config.counts_examples:
+                length = "reads the same examples in fewer steps"
+            say(f"the learning rate follows the batch, and the run {length}")
+            command = f"zoray log {folder.reference} --schedule"
+            say(f"the weights now depend on the replicas; `{command}` says how to get the same ones again")
+        if price := price_of_scaling(pacing, batch, progress):
+            plain_console(stderr=True).print(f"warning: {price}")
+    elif config.grow is None and before.grow is not None:
+        say(f"the batch no longer follows the {before.grow}: it returns to the run file's {batch:,} examples a step")
+
+
+def size_columns(ledger: Ledger) -> dict[str, Callable[[Commit], float]]:
+    """Return the columns of `zoray log` on the batch, as functions of a commit. A batch that never changed has none."""
+    if pace_before(ledger) is None:
+        return {}
+    keys = ledger.header["mathematics"]
+    sizes = keys.get("batch_size") or keys["directions"]  # a run records only its own estimator's
+    first_size = sizes["0"] if isinstance(sizes, dict) else sizes
+    return {
+        "size": lambda commit: commit.pace.size if commit.pace else first_size,
+        "gain": lambda commit: commit.pace.gain if commit.pace else 1.0,
+        "progress": lambda commit: float(progress_at(commit.step + 1, commit.pace)),
+    }
+
+
+def show_schedule(folder: RunFolder, ledger: Ledger, as_json: bool) -> None:
+    """Print the keys with which a new run takes the same steps as this one. Standard error says how to use them."""
+    config = folder.config()
+    keys: dict[str, object] = {}
+    if size_key := config.plan.size_key:
+        schedule = recorded_schedule(ledger, Pacing.of(config))
+        keys[size_key] = schedule if len(schedule) > 1 else schedule[0]
+    keys["grow"] = None
+    if as_json:
+        print(to_json(keys))
+    else:
+        for name, value in keys.items():
+            print(f"{name}: {in_yaml(value)}", flush=True)
+    note = plain_console(stderr=True).print
+    end = ledger.next_step
+    if progress_at(end, pace_before(ledger)) < config.max_steps:
+        state = "goes on" if in_progress(folder) else "is not complete"
+        note(f"note: {folder.name} {state}, so this gives its weights up to step {end}")
+    run_file = folder.store.locate(CONFIG)
+    conditions = [
+        "the same hardware and data",
+        *(f"the same {name} in each step" for name in site_columns(ledger.header)),
+    ]
+    if folder.store.is_remote:
+        conditions.append(f"a copy of {run_file}")
+        run_file = CONFIG
+    overrides = [f"{name}={in_yaml(value)}" for name, value in keys.items()]
+    command = shlex.join(["zoray", "train", run_file, f"run_name={folder.name}-again", *overrides])
+    note(f"note: with {', and '.join(conditions)}, this trains the same weights again:\n  {command}")

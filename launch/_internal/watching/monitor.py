@@ -1,0 +1,214 @@
+"""`zoray monitor`: Prometheus, and Grafana if it is installed, for the runs of this machine.
+
+They use the rules and dashboards of k8s/monitoring. All their files are in `<output_dir>/.monitor`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import urlsplit
+from urllib.request import ProxyHandler, build_opener
+
+from launch._internal.stored.summary import in_progress
+from launch._internal.terminal.console import plain_console
+from zoray._core.config.yaml12 import dump_manifests, parse_all
+from zoray._core.run.folder import RunFolder
+from zoray._core.system.files import local_or
+from zoray.errors import ResourceError
+
+SHIPPED = Path(__file__).with_name("monitoring")
+"""The rules and dashboards: k8s/monitoring of a checkout, a copy of it in an installed package."""
+
+_PACKAGED_PLUGINS = "/var/lib/grafana/plugins-bundled"
+"""Where the deb and rpm packages move the bundled plugins. From Grafana 13.2 on, Prometheus' data source is one."""
+
+
+def monitor(output_dir: str, port: int, grafana_port: int, interval: float) -> None:
+    """Watch the runs below a folder until Ctrl-C.
+
+    Args:
+        output_dir: Folder of the runs.
+        port, grafana_port: Ports of the servers, which listen on this machine only.
+        interval: Seconds between two scrapes.
+
+    Raises:
+        ResourceError: Prometheus is not installed, or ends by itself.
+    """
+    runs = RunFolder.at(output_dir).address
+    console = plain_console()
+    folder = Path(local_or(runs, "runs"), ".monitor").absolute()
+    url = f"http://127.0.0.1:{port}"
+    prometheus = find_prometheus()
+    grafana = find_grafana()
+    write_settings(folder, url, interval)
+    write_targets(folder, runs)
+    # The end of the terminal, or of a job, is like Ctrl-C.
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, lambda *_: sys.exit(0))
+    command = [prometheus, "--config.file=prometheus.yml", "--storage.tsdb.path=data", "--log.level=warn"]
+    servers = [Server("prometheus", [*command, f"--web.listen-address=127.0.0.1:{port}"], folder)]
+    try:
+        servers[0].wait_until_ready(f"{url}/-/ready")
+        console.print(f"Prometheus  {url}/graph?g0.expr=zoray_loss&g0.tab=0")
+        if grafana is None:
+            console.print("Grafana     not installed; docs/monitoring.md says how to use the dashboards elsewhere")
+        else:
+            servers.append(Server("grafana", grafana, folder, grafana_settings(folder, grafana_port)))
+            console.print(f"Grafana     http://127.0.0.1:{grafana_port}/d/zoray-fleet, ready in a few seconds")
+        shown = None
+        while True:
+            names = write_targets(folder, runs)
+            if names != shown:
+                console.print(f"runs        {', '.join(names) or f'none in progress in {runs}'}")
+                shown = names
+            servers[0].check()
+            try:
+                for server in servers[1:]:
+                    server.check()
+            except ResourceError as error:
+                console.print(f"warning: {error.what} ({error.where}). Prometheus goes on without the dashboards")
+                servers.pop().end()
+            time.sleep(1.0)
+    except KeyboardInterrupt:
+        pass
+    finally:
+        for server in servers:
+            server.end()
+
+
+class Server:
+    """A process that runs until `end`; its output goes to a log in its folder."""
+
+    def __init__(self, name: str, command: list[str], folder: Path, environment: dict[str, str] | None = None) -> None:
+        self.name = name
+        self.log = folder / f"{name}.log"
+        with self.log.open("wb") as log:
+            # In a session of its own, because Ctrl-C is for this command, which ends its servers in order.
+            self._process = subprocess.Popen(
+                command,
+                cwd=folder,
+                env={**os.environ, **(environment or {})},
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+
+    def check(self) -> None:
+        """Raise a `ResourceError`, with the last line of its log, if the process has ended."""
+        status = self._process.poll()
+        if status is not None:
+            last_line = (self.log.read_text(errors="replace").strip() or "nothing").splitlines()[-1]
+            raise ResourceError(f"{self.name} has ended with status {status}: {last_line}", where=str(self.log))
+
+    def wait_until_ready(self, url: str) -> None:
+        """Wait until the process replies at `url`, and raise a `ResourceError` if it ends instead."""
+        direct = build_opener(ProxyHandler({}))  # a proxy does not know this machine's own address
+        while True:
+            self.check()
+            with suppress(OSError), direct.open(url, timeout=5.0):
+                return
+            time.sleep(0.1)
+
+    def end(self) -> None:
+        """End the process, and wait for it."""
+        self._process.terminate()
+        with suppress(subprocess.TimeoutExpired):
+            self._process.wait(10.0)
+        self._process.kill()
+        self._process.wait()
+
+
+def write_settings(folder: Path, url: str, interval: float) -> None:
+    """Write the rules, the configuration of Prometheus at `url`, and what Grafana is to show."""
+    every = f"{max(1, round(1000 * interval))}ms"
+    provider = {"name": "Zoray", "folder": "Zoray", "type": "file", "options": {"path": str(SHIPPED)}}
+    source = {
+        "name": "Prometheus",
+        "uid": "zoray-prometheus",
+        "type": "prometheus",
+        "access": "proxy",
+        "url": url,
+        "isDefault": True,
+        "jsonData": {"timeInterval": every},
+    }
+    files = {
+        "rules.yaml": parse_all((SHIPPED / "prometheusrule.yaml").read_text())[0]["spec"],
+        "prometheus.yml": {
+            "global": {"scrape_interval": every, "scrape_timeout": every, "evaluation_interval": every},
+            "rule_files": ["rules.yaml"],
+            "scrape_configs": [{"job_name": "zoray", "file_sd_configs": [{"files": ["targets.json"]}]}],
+        },
+        "provisioning/datasources/zoray.yaml": {"apiVersion": 1, "datasources": [source]},
+        "provisioning/dashboards/zoray.yaml": {"apiVersion": 1, "providers": [provider]},
+    }
+    for name, content in files.items():
+        path = folder / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(dump_manifests([content]))
+
+
+def write_targets(folder: Path, runs: Path | str) -> list[str]:
+    """Tell Prometheus of the runs in progress below a folder. Return their names."""
+    urls = {run.name: run.read_state().get("metrics_url") for run in RunFolder.all(str(runs)) if in_progress(run)}
+    targets = {name: urlsplit(url).netloc for name, url in urls.items() if url}
+    labels = {"cluster": "local", "namespace": Path(runs).name}
+    content = json.dumps([{"targets": [target], "labels": labels} for target in targets.values()])
+    path = folder / "targets.json"
+    if not path.exists() or path.read_text() != content:
+        # Renamed, because Prometheus reads the file as soon as it changes.
+        temporary = path.with_suffix(".tmp")
+        temporary.write_text(content)
+        temporary.replace(path)
+    return list(targets)
+
+
+def find_prometheus() -> str:
+    """Return the path of the program, or raise a `ResourceError` if it is not installed."""
+    program = shutil.which("prometheus")
+    if program is None:
+        advice = "`apt-get install prometheus` or `brew install prometheus`; `zoray watch` and `plot` work without it"
+        raise ResourceError("There is no program `prometheus` on the PATH.", advice=advice)
+    return program
+
+
+def find_grafana() -> list[str] | None:
+    """Return the command that starts Grafana's server, or None if it is not installed."""
+    program = shutil.which("grafana")
+    if program is None:
+        return None
+    beside = Path(program).resolve().parent.parent
+    homes = (beside / "share" / "grafana", beside, Path("/usr/share/grafana"))
+    home = next((home for home in homes if (home / "conf" / "defaults.ini").is_file()), None)
+    if home is None:
+        return None
+    # In the deb and rpm packages, the program on the PATH is a wrapper. It adds a file that users may not read.
+    return [shutil.which(home / "bin" / "grafana") or program, "server", "--homepath", str(home)]
+
+
+def grafana_settings(folder: Path, port: int) -> dict[str, str]:
+    """Return the environment variables of Grafana: everybody on this machine may look."""
+    settings = {
+        "GF_PATHS_PLUGINS": str(folder / "grafana" / "plugins"),
+        # An update unloads a bundled plugin before it finds that it may not replace it.
+        "GF_PLUGINS_PREINSTALL_AUTO_UPDATE": "false",
+        "GF_PATHS_PROVISIONING": str(folder / "provisioning"),
+        "GF_PATHS_DATA": str(folder / "grafana"),
+        "GF_PATHS_LOGS": str(folder / "grafana"),
+        "GF_SERVER_HTTP_ADDR": "127.0.0.1",
+        "GF_SERVER_HTTP_PORT": str(port),
+        "GF_AUTH_ANONYMOUS_ENABLED": "true",
+        "GF_AUTH_ANONYMOUS_ORG_ROLE": "Viewer",
+    }
+    if os.path.isdir(_PACKAGED_PLUGINS):
+        settings["GF_PATHS_BUNDLED_PLUGINS"] = _PACKAGED_PLUGINS
+    return settings

@@ -1,0 +1,202 @@
+"""`zoray list`, `status`, `watch`, `scale` and `stop`: look at a run from another process, or change it."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Iterator
+
+from rich.table import Table
+
+from actors._internal.reporting.growth import batch_facts
+from actors._internal.reporting.status import Progress, RunStatus, counted, position
+from actors._internal.supervision.kubernetes_job import how_to_continue, job_of
+from launch._internal.stored.code import Outline, outline
+from launch._internal.stored.summary import as_listed, follow, in_progress, stored_status, to_json
+from launch._internal.terminal.best_step import better_than_last
+from launch._internal.terminal.console import plain_console
+from launch._internal.terminal.display import Display
+from launch._internal.terminal.outcome import outcome
+from launch._internal.terminal.status import show_starting, show_status
+from launch._internal.watching.client import RunClient
+from launch._internal.watching.start_error import explaining_absence, read_start_error
+from zoray._core.run.folder import RunFolder
+from zoray._core.schema.sites import guest_sites
+from zoray.errors import RunError
+
+
+def listing(as_json: bool, output_dir: str) -> None:
+    """Show all runs of a folder."""
+    runs = [(folder, stored_status(folder)) for folder in RunFolder.all(output_dir)]
+    if as_json:
+        print(to_json([as_listed(folder, status) for folder, status in runs]))
+        return
+    if not runs:
+        plain_console().print(f"no runs in {output_dir}: start one with `zoray train CONFIG`")
+        return
+    table = Table("run", "state", "step", "loss", "held-out", "", box=None, pad_edge=False)
+    for folder, status in runs:
+        progress = status.progress
+        where = position(progress.step, progress.done, progress.max_steps)
+        loss = "-" if progress.loss is None else progress.metric.text(progress.loss).removeprefix("loss ")
+        reason = "" if status.state in ("done", "stopped") else status.text
+        evaluation = folder.last("evaluations") or {}
+        held_out = "-" if evaluation.get("loss") is None else progress.metric.text(evaluation["loss"])
+        if (evaluation.get("accuracy") or 0) > 0:
+            held_out = f"{evaluation['accuracy']:.1%} right"
+        if evaluation.get("step") not in (None, progress.step):
+            held_out += f" at step {evaluation['step']}"
+        table.add_row(status.run, status.state, where, loss, held_out, reason)
+    plain_console().print(table)
+
+
+def show(run: str, as_json: bool, output_dir: str) -> None:
+    """Show where a run is and what its replicas do, or what came of it.
+
+    Raises:
+        RunError: There is no such run, or it has failed to start.
+        ResourceError: Its coordinator does not reply.
+    """
+    with explaining_absence(run, output_dir):
+        client = RunClient(run, output_dir)
+    if not in_progress(client.folder):
+        status = stored_status(client.folder)
+        if as_json:
+            print(to_json(as_listed(client.folder, status)))
+        else:
+            show_end(client.folder, status)
+    elif "metrics_url" in client.folder.read_state():
+        show_status(client.status(), as_json)
+    else:
+        show_starting(client.folder.name, as_json)
+    if not as_json and (error := read_start_error(client.folder)):
+        plain_console().print(error)
+
+
+def show_end(folder: RunFolder, status: RunStatus, end: str | None = None, known: Outline | None = None) -> None:
+    """Say what came of a run that is not in progress, and how it can go on.
+
+    Args:
+        end: How it ended, if more is known than what the run's folder tells.
+        known: As in `launch._internal.stored.summary.stored_status`.
+    """
+    console = plain_console()
+    progress = status.progress
+    if status.state != "damaged":
+        for text in outcome(folder, progress.step, progress.metric):
+            console.print(text)
+        for label, text in batch_facts(progress):
+            console.print(f"{label}: {text}")
+    if progress.epsilon is not None:
+        console.print(f"privacy: epsilon {progress.epsilon:g} is spent")
+    if progress.goodput is not None:
+        console.print(f"goodput: {progress.goodput:.1%} of the replicas' time went into committed passes")
+    console.print(end or f"{status.run}: {status.text}{_what_is_left(progress)}")
+    for command in commands_after(folder, status, known):
+        console.print(f"  {command}")
+
+
+def _what_is_left(progress: Progress) -> str:
+    """Return the end of a sentence about a run. Once its batch has changed, the number of its steps is not known."""
+    left = progress.max_steps - progress.completed
+    if left <= 0:
+        return ""
+    if progress.done is None:
+        return f"; {left} steps are left"
+    return f"; {math.ceil(100 * left / progress.max_steps)}% of the run is left"
+
+
+def commands_after(folder: RunFolder, status: RunStatus, known: Outline | None = None) -> list[str]:
+    """Return what can be done with a run that is not in progress. `known` is as in `show_end`."""
+    if status.state == "damaged":
+        return []
+    commands = []
+    if status.state != "done":
+        if job := job_of(folder):
+            commands.append(f"{job.delete_command}  # once it has ended; then apply its objects again")
+        else:
+            commands.append(f"zoray resume {folder.reference}")
+    if status.progress.step:
+        best = better_than_last(folder, status.progress.step)
+        step = "" if best is None else f" --step {best}"
+        adapter = " --adapter" if (known or outline(folder)).adapter_only else ""
+        commands.append(f"zoray export {folder.reference}{step} --to DIR{adapter}")
+    return commands
+
+
+def watch(run: str, output_dir: str) -> None:
+    """Show a run until it ends.
+
+    Raises:
+        RunError: There is no such run, or its job was killed.
+    """
+    client = RunClient(run, output_dir)
+    try:
+        with Display(client.folder) as display:
+            follow(client.folder, client.status, display.show)
+    except KeyboardInterrupt:
+        name = client.folder.reference
+        plain_console().print(f"{name} goes on; `zoray stop {name}` ends it")
+        return
+    status = stored_status(client.folder)
+    if status.state == "lost":
+        advice = f"nothing that was committed is lost: {how_to_continue(client.folder)}"
+        raise RunError(f"{status.run} is lost: {status.text}.", where=client.folder.address, advice=advice)
+    show_end(client.folder, status)
+
+
+def scale(run: str, replicas: int, output_dir: str, memory: str | None = None, grow: bool | None = None) -> None:
+    """Change how many replicas a run should have, the memory of new ones, and whether the batch follows them.
+
+    Raises:
+        RunError, ResourceError, ConfigError: As in `zoray.Run.scale`.
+    """
+    from actors._internal.storage.scaling import idle_warning
+    from launch._internal.watching.growth import requested, show_scaled_batch
+
+    client = RunClient(run, output_dir)
+    folder = client.folder
+    before = client.scale(replicas, memory, grow)
+    config = requested(folder, memory, grow)
+    say = plain_console().print
+    warn = plain_console(stderr=True).print
+    own = before.target - sum(before.guests.values())
+    sites = len((config.sites or {}).keys() - guest_sites(config.sites))
+    earlier = f" at each site, {own // sites}" if sites else f", {own}"
+    say(f"{before.run}: {counted(replicas, 'replica')} wanted{earlier} before")
+    if before.guests:
+        whose = f"guest {before.lead} leads it, and starts none for that" if before.lead else "guests come on top"
+        say(f"this number is for the run's own cluster: {whose}. `zoray join --replicas` sets a guest's")
+    show_scaled_batch(folder, config, before, replicas)
+    if idle := idle_warning(config, replicas, before.progress.step, folder.reference):
+        warn(f"warning: {idle}")
+    for text in _missing_pods(folder, replicas, own):
+        warn(text)
+
+
+def _missing_pods(folder: RunFolder, replicas: int, earlier: int) -> Iterator[str]:
+    """Yield what to do on Kubernetes, if the replicas get no pods by themselves."""
+    limit = os.environ.get("ZORAY_MAX_REPLICAS", "")
+    if limit.isdecimal() and replicas > int(limit):
+        yield (
+            f"warning: this cluster began with pods for at most {limit} replicas. Unless you have done so, raise "
+            "`maxReplicas` with `kubectl edit raycluster`; for the clusters of later retries and suspensions, also "
+            f"apply the run again with `--max-replicas {replicas}`"
+        )
+    job = job_of(folder)
+    if job is not None and job.kind == "job" and replicas > earlier:
+        command = f"kubectl -n {job.namespace} scale deployment/{job.name}-workers --replicas=PODS"
+        yield f"note: a plain run gets more pods only from `{command}`"
+
+
+def stop(run: str, output_dir: str) -> None:
+    """End a run at its next step boundary.
+
+    Raises:
+        RunError, ResourceError: As in `zoray.Run.stop`.
+    """
+    client = RunClient(run, output_dir)
+    client.stop()
+    begun = client.folder.store.has_ledger()
+    later = f"at its last committed step; {how_to_continue(client.folder)}" if begun else "before its first step"
+    plain_console().print(f"{client.folder.reference} stops {later}")

@@ -1,6 +1,0 @@
-"""What `zoray.train` and `zoray.Run` do in the user's own process.
-
-That is little, so that the program stays as it was. `arguments` turns the keys of a call into the overrides of a
-command, with `rows` and `code` for the objects among them. `child` runs the command's own function in another process,
-and `screen` shows it. `launch._called` is the other side.
-"""

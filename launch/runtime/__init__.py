@@ -1,1 +1,0 @@
-"""Starts or joins Ray, checks the machine, and keeps a run's coordinator alive."""

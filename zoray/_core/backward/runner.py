@@ -1,0 +1,299 @@
+"""One forward and one backward pass, from a batch to the sketches of its gradient. Weights are only read.
+
+With checkpointing, the forward keeps the input of each block and nothing else. The backward pass runs the block again,
+and only then are its weights needed. So streamed and sharded weights come one block at a time, in both directions.
+`Headroom` decides whether a pass can go without checkpointing, and `Determinism` makes it repeatable on GPUs.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from copy import copy
+from functools import cached_property, partial
+from typing import Any, NamedTuple, TypeVar
+
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+from zoray._core.backward.fused import FusedLayers
+from zoray._core.backward.headroom import Headroom
+from zoray._core.backward.taps import TappedLinear, Taps, is_linear, tapped_parameters, unpack_on_device
+from zoray._core.directions import SketchLayout
+from zoray._core.forward.batch import Batch, batch_device
+from zoray._core.forward.loss import RowLosses
+from zoray._core.forward.model_loss import ModelLoss
+from zoray._core.forward.modules import replaced_forwards
+from zoray._core.forward.objective import Objective
+from zoray._core.forward.packing import PackedLoss, keeps_rows_apart
+from zoray._core.forward.prefix_tree import TreeLoss
+from zoray._core.ledger.commits import Ranks
+from zoray._core.memory.base import Resident, WeightStore
+from zoray._core.memory.blocks import listed_modules
+from zoray._core.memory.process_group import peer_failed
+from zoray._core.system.devices import device_failed, keep_freed_memory
+from zoray.errors import ModelError, reason, shorten
+
+_USE_SPSA = "set estimator to spsa, which needs forward passes only"
+
+_T = TypeVar("_T")
+_REFUSAL = " does not have a deterministic implementation"
+
+
+class _Part(NamedTuple):
+    """Modules, and the parameters that no other part uses."""
+
+    modules: list[nn.Module]
+    parameters: list[nn.Parameter]
+
+
+class BackwardRunner:
+    """Runs the backward passes of a replica.
+
+    Args:
+        losses: Function that runs the model on a batch.
+
+    Attributes:
+        device: Where the replica's batches are, and so its sketches.
+        fused: Whether LoRA layers get a faster forward.
+        packed: Whether the rows of a batch run as one. `can_pack` must have allowed it.
+        as_tree: Whether packed rows compute a shared prefix once.
+    """
+
+    device = torch.device("cpu")
+    fused = False
+    packed = False
+    as_tree = False
+
+    def __init__(
+        self, model: nn.Module, memory: WeightStore, losses: Callable[[Batch], RowLosses], objective: Objective
+    ) -> None:
+        self._model = model
+        self._memory = memory
+        self._losses = losses
+        self._objective = objective
+        self._blocks, self._rest = _parts(model)
+        self._modules = list(model.modules())
+        self._signs_of: tuple[int, tuple[Ranks, ...]] | None = None
+        self._signs = torch.empty(0)
+        self.determinism = Determinism()
+
+    @cached_property
+    def headroom(self) -> Headroom:
+        """Return the estimate of whether a pass needs checkpointing."""
+        return Headroom(self._model, self.fused and all(map(self._fused_layers.is_lean, self._blocks)))
+
+    def can_pack(self, batch: Batch, follows_trees: Callable[[nn.Module, Batch], bool]) -> bool:
+        """Try whether the model gives packed rows the outputs of padded ones. `follows_trees` tries it for trees."""
+        if self.as_tree:
+            with self.inference():
+                is_causal = isinstance(self._losses, ModelLoss) and self._losses.shifted
+                return is_causal and follows_trees(self._model, batch)
+        with self._running(None, checkpointing=False):
+            return keeps_rows_apart(self._losses, batch)
+
+    def backward(
+        self, step: int, batch: Batch, ranks: Sequence[Ranks], checkpointing: bool = True
+    ) -> tuple[RowLosses, Taps]:
+        """Return the losses of a batch, and the tap of each parameter that has a sketch of their sum's gradient.
+
+        Args:
+            ranks: Ranks of each trained parameter, in the order of the layout. (0, 0) means no sketch.
+            checkpointing: Whether to save memory. Without it the bits are the same, but weights must be resident.
+        """
+
+        def run() -> tuple[RowLosses, Taps]:
+            with self.recording(step, batch_device(batch), ranks, checkpointing) as (forward, taps):
+                losses = forward(batch)
+                taps.backward(losses.sums.sum())
+            return RowLosses(losses.sums.detach(), losses.counts), taps
+
+        return self.determinism.run(batch_device(batch), run)
+
+    @contextmanager
+    def recording(
+        self, step: int, device: torch.device, ranks: Sequence[Ranks], checkpointing: bool
+    ) -> Iterator[tuple[Callable[[Batch], RowLosses], Taps]]:
+        """Yield a function from a batch to its examples' losses, and the taps. Call `Taps.backward` in the block."""
+        if device.type == "cpu" and not checkpointing:
+            keep_freed_memory()
+        taps = self.new_taps(step, ranks, device)
+        losses_of = self._loss_function(checkpointing)
+        with torch.enable_grad(), self._running(taps, checkpointing):
+            yield (lambda batch: self._objective.by_example(losses_of(batch), batch)), taps
+
+    def evaluate(self, batch: Batch) -> RowLosses:
+        """Return the losses of held-out examples, computed with the shortcuts of a pass."""
+
+        def losses() -> RowLosses:
+            with self._running(None, checkpointing=False):
+                return self._loss_function(checkpointing=False)(batch)
+
+        with torch.no_grad(), self._memory.forwards():
+            return self._objective.evaluate(self._model, batch, losses)
+
+    def check(self, batch: Batch, ranks: Sequence[Ranks], checkpointing: bool = True) -> None:
+        """Try a backward pass, and warn of trained parameters that it does not reach.
+
+        Raises:
+            ModelError: The model has no backward pass.
+        """
+        try:
+            _, taps = self.backward(0, batch, ranks, checkpointing)
+        except (RuntimeError, TypeError) as error:
+            if device_failed(error) or peer_failed(error):
+                raise
+            what = f"The model cannot be backpropagated: {reason(error)}."
+            raise ModelError(what, where="estimator", advice=_USE_SPSA) from error
+        missed = [tap.spec.name for tap in taps.values() if not tap.reached]
+        if missed:
+            text = "the first example gives no gradient for %d of the trained parameters: %s"
+            logging.getLogger(__name__).warning(text, len(missed), shorten(missed))
+
+    @contextmanager
+    def inference(self) -> Iterator[Callable[[Batch], RowLosses]]:
+        """Let the model run with the shortcuts of a pass and without gradients. Yield what gives the rows' losses."""
+        with torch.no_grad(), self._running(None, checkpointing=False):
+            yield self._loss_function(checkpointing=False)
+
+    @property
+    def merged_bytes(self) -> int:
+        """Return the size of the copy that `merged` keeps."""
+        return self._fused_layers.merged_bytes if self.fused else 0
+
+    @contextmanager
+    def merged(self, is_whole: bool) -> Iterator[None]:
+        """Let many forwards of few tokens run with merged adapters, within `inference` and the store's `whole`."""
+        forwards = self._fused_layers.merged_forwards(keep=is_whole) if self.fused else {}
+        # That mode saves a CPU time in each operation. Other stores could not use again what they allocate in it.
+        is_plain = forwards and is_whole and self.device.type == "cpu" and isinstance(self._memory, Resident)
+        with replaced_forwards(forwards), torch.inference_mode() if is_plain else nullcontext():
+            yield
+
+    def _loss_function(self, checkpointing: bool) -> Callable[[Batch], RowLosses]:
+        plain = self._losses
+        if not isinstance(plain, ModelLoss):
+            return plain
+        packing = TreeLoss if self.as_tree else PackedLoss
+        losses = packing(plain.model, plain.shifted, plain.head) if self.packed else copy(plain)
+        losses.checkpointing = checkpointing
+        return losses
+
+    @contextmanager
+    def _running(self, taps: Taps | None, checkpointing: bool) -> Iterator[None]:
+        """Let the model run block by block, with its gradients going to the taps if there are any."""
+        with (
+            self._memory.forwards(),
+            self._entered(self._rest, taps),
+            replaced_forwards(self._forwards(taps, checkpointing)),
+        ):
+            yield
+
+    @contextmanager
+    def _entered(self, part: _Part, taps: Taps | None) -> Iterator[None]:
+        tapping = nullcontext() if taps is None else tapped_parameters(self._unfused(part.modules), taps)
+        with self._memory.held(part.parameters), tapping:
+            yield
+
+    @cached_property
+    def _fused_layers(self) -> FusedLayers:
+        return FusedLayers(self._model)
+
+    def _unfused(self, modules: list[nn.Module]) -> list[nn.Module]:
+        return [module for module in modules if module not in self._fused_layers.inside] if self.fused else modules
+
+    def new_taps(self, step: int, ranks: Sequence[Ranks], device: torch.device) -> Taps:
+        """Return empty sketches. The bases are unpacked once for all passes of a step."""
+        directions = self._memory.directions
+        layout = SketchLayout(directions, ranks)
+        if self._signs_of != (step, tuple(ranks)):
+            # A CPU saves memory and converts at each use. On a GPU that would be a kernel launch each time.
+            dtype = torch.int8 if device.type == "cpu" else directions.layout.main_dtype
+            self._signs = unpack_on_device(layout.packed_bases(step), device, dtype)
+            self._signs_of = step, tuple(ranks)
+        return Taps(layout, self._memory.parameters, self._signs)
+
+    def _forwards(self, taps: Taps | None, checkpointing: bool) -> dict[nn.Module, Callable[..., Any]]:
+        """Return what linear layers and blocks run in place of their own forward."""
+        forwards = self._fused_layers.forwards(taps) if self.fused else {}
+        for module in self._unfused(self._modules):
+            weight = module._parameters.get("weight")
+            if taps is not None and is_linear(module) and weight is not None and weight in taps:
+                forwards[module] = TappedLinear(module, taps[weight], taps)
+
+        def run(part: _Part, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+            with self._entered(part, taps):
+                return forward(*args, **kwargs)
+
+        def run_block(part: _Part, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+            if taps is None or not checkpointing:
+                return run(part, forward, args, kwargs)
+            return checkpoint(
+                partial(run, part, forward),
+                args,
+                kwargs,
+                use_reentrant=False,
+                preserve_rng_state=False,
+                context_fn=lambda: (taps.before_recomputation(), nullcontext()),
+            )
+
+        for block, part in self._blocks.items():
+            forwards[block] = partial(run_block, part, forwards.get(block, block.forward))
+        return forwards
+
+
+def _parts(model: nn.Module) -> tuple[dict[nn.Module, _Part], _Part]:
+    """Return the model's blocks and the rest: embeddings, the head, and parameters that blocks share."""
+    blocks = list(dict.fromkeys(listed_modules(model)))
+    inside = {module for block in blocks for module in block.modules()}
+    outside = [module for module in model.modules() if module not in inside]
+    in_rest = {parameter for module in outside for parameter in module.parameters(recurse=False)}
+    users = Counter(parameter for block in blocks for parameter in block.parameters())
+    in_rest |= {parameter for parameter, count in users.items() if count > 1}
+    parts = {
+        block: _Part(list(block.modules()), [p for p in block.parameters() if p not in in_rest]) for block in blocks
+    }
+    return parts, _Part(outside, [parameter for parameter in model.parameters() if parameter in in_rest])
+
+
+class Determinism:
+    """Runs the passes of one model with torch's deterministic algorithms, unless torch has none for it.
+
+    By default, a GPU's fused attention adds in the order of its threads.
+    """
+
+    _refused = False
+
+    def run(self, device: torch.device, work: Callable[[], _T]) -> _T:
+        """Run a forward and a backward pass. They are run again if torch refuses one of their operations."""
+        if device.type == "cpu" or self._refused:
+            return work()
+        try:
+            with _deterministic_algorithms():
+                return work()
+        except RuntimeError as error:
+            operation, refusal, _ = str(error).partition(_REFUSAL)
+            if not refusal:
+                raise
+        self._refused = True
+        text = "torch has no deterministic %s, so another run will write another ledger; the replicas still agree"
+        logging.getLogger(f"{__name__}.determinism").warning(text, operation)  # it tells nothing of the data
+        return work()
+
+
+@contextmanager
+def _deterministic_algorithms() -> Iterator[None]:
+    settings: Any = torch.utils.deterministic
+    was_enabled = torch.are_deterministic_algorithms_enabled()
+    warned_only = torch.is_deterministic_algorithms_warn_only_enabled()
+    filled = settings.fill_uninitialized_memory
+    torch.use_deterministic_algorithms(True)  # with `warn_only`, attention stays as it is
+    settings.fill_uninitialized_memory = False  # it would cost a kernel for each allocation
+    try:
+        yield
+    finally:
+        settings.fill_uninitialized_memory = filled
+        torch.use_deterministic_algorithms(was_enabled, warn_only=warned_only)

@@ -1,0 +1,177 @@
+"""Puts the parts of a run together: from its configuration to a replica. Every process gets the same bits.
+
+The steps are `load_model` or `load_placed`; `make_trainable_file`, once in a run; `make_replica`; and `make_batches`.
+They take the whole configuration, and each part gets the record of its own keys (`zoray._core.schema.replica_keys`).
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext
+from typing import Any
+
+import torch
+from torch import nn
+
+from zoray._core.batches import Batches
+from zoray._core.data.base import Task
+from zoray._core.directions import Directions
+from zoray._core.engines import make_engine
+from zoray._core.forward.objective import Objective
+from zoray._core.loading.check import Reference
+from zoray._core.memory.base import Resident, WeightStore
+from zoray._core.memory.disk import loading_to_disk
+from zoray._core.memory.streamed import Streamed
+from zoray._core.models.checkpoint import Checkpoint, align
+from zoray._core.models.quiet import quiet
+from zoray._core.recipe import make_recipe
+from zoray._core.replica import Replica
+from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import PlacementKeys
+from zoray._core.system.devices import Dtype, best_dtype, prepare_gpu
+from zoray._core.trainables import make_trainable
+
+MakeMemory = Callable[[nn.Module, Directions], WeightStore]
+
+_log = logging.getLogger(__name__)
+
+
+def choose_dtype(config: RunConfig) -> Dtype:
+    """Return what `dtype: auto` means in this process. In a run the first replica chooses, for all others too.
+
+    Raises:
+        ResourceError: The run has GPUs, and this process cannot use one.
+    """
+    # vLLM has no adapters in float32.
+    return best_dtype(needs_16_bits=config.engine_rule.has_server) if config.gpus_per_replica else "float32"
+
+
+def load_model(
+    config: RunConfig, *, num_labels: int | None = None, id2label: Mapping[int, str] | None = None
+) -> nn.Module:
+    """Load the model for the configuration's task, on the CPU, in evaluation mode, with `trainable` applied.
+
+    New weights (a classification head, adapters) depend on `seed` alone.
+
+    Args:
+        num_labels, id2label: Number of a classification's classes, and their names if they have any.
+
+    Raises:
+        ModelError: The model is missing, damaged, or not of the kind the task needs.
+        ConfigError: `trainable` matches nothing.
+    """
+    return _load(_with_own_dtype(config), {"num_labels": num_labels, "id2label": id2label}, lambda _: None)
+
+
+def load_placed(
+    config: RunConfig,
+    *,
+    num_labels: int | None = None,
+    id2label: Mapping[int, str] | None = None,
+    reference: Reference | None = None,
+) -> tuple[nn.Module, MakeMemory]:
+    """Load a model to the place that `memory` names: a device, a disk, or several processes.
+
+    With `memory.kind: zero3`, all processes of the replica must call this, after `join_process_group`. Weights that
+    are left out or newly made are named in warnings.
+
+    Args:
+        num_labels, id2label: The classes, as for `load_model`.
+        reference: The load check, which records the plain model.
+
+    Returns:
+        The model, and the function that makes the `memory` of its `Replica`.
+
+    Raises:
+        ConfigError: DeepSpeed or the folder `memory.nvme_path` is missing.
+        ModelError: See `load_model`.
+        ResourceError: torch cannot use the GPU.
+    """
+
+    def on_loaded(checkpoint: Checkpoint) -> None:
+        for note in checkpoint.notes:
+            _log.warning("%s", note)
+        if reference is not None and not config.engine_rule.is_external:
+            reference.record(checkpoint.model)
+
+    config = _with_own_dtype(config)
+    labels = {"num_labels": num_labels, "id2label": id2label}
+    return _place(PlacementKeys.of(config), lambda: _load(config, labels, on_loaded))
+
+
+def _place(keys: PlacementKeys, load: Callable[[], nn.Module]) -> tuple[nn.Module, MakeMemory]:
+    """Call `load` so that the weights end up in their place. Return what `load_placed` does."""
+    memory = keys.memory
+    if keys.device == "cuda":
+        prepare_gpu(keys.dtype)
+    if keys.device == "cuda" and keys.gpus_per_replica > 1:
+        text = "gpus_per_replica is %g, but a replica computes on one GPU; memory.kind zero3 splits it over several"
+        _log.warning(text, keys.gpus_per_replica)
+    if memory.kind == "zero3":
+        from zoray._core.memory.zero3 import Zero3, partitioned_loading
+
+        offload = memory.offload == "cpu"
+        with partitioned_loading(getattr(torch, keys.dtype), offload):
+            return load(), lambda model, directions: Zero3(model, directions, offload)
+    with loading_to_disk(memory.nvme_path) if memory.nvme_path else nullcontext():
+        model = load()
+    if memory.kind == "streamed":
+        return model, lambda model, directions: Streamed(model, directions, keys.device)
+    return model if keys.device == "cpu" else model.to(keys.device), Resident
+
+
+def make_trainable_file(config: RunConfig, model: nn.Module, task: Task) -> bytes:
+    """Return the run's core.safetensors, or empty if its trainable has none.
+
+    Raises:
+        ZorayError: The model or the data do not suit the trainable.
+    """
+    engine = make_engine(config)
+    file = make_trainable(config).make_file(lambda: engine.runnable_model(model), task)
+    if file:
+        # An external engine starts next, and needs the memory.
+        gc.collect()
+        torch.cuda.empty_cache()
+    return file
+
+
+def make_replica(
+    config: RunConfig,
+    model: nn.Module,
+    file: bytes,
+    objective: Objective | None = None,
+    memory: MakeMemory = Resident,
+) -> Replica:
+    """Return a replica at step 0, from the loaded model and the run's core.safetensors."""
+    model = make_trainable(config).attach(model, file)
+    engine = make_engine(config)
+    optimizer = make_recipe(config).optimizer.make_state
+    return Replica(
+        model, config.seed, objective=objective, memory=memory, engine=engine.make_prober, optimizer=optimizer
+    )
+
+
+def make_batches(config: RunConfig, task: Task, model: nn.Module, device: str = "cpu") -> Batches:
+    """Return the batches of a run, for the model of its replica."""
+    return make_trainable(config).batches(task, model, device)
+
+
+def _with_own_dtype(config: RunConfig) -> RunConfig:
+    """Settle `dtype: auto` in this process, for programs that load a model outside of a run."""
+    return config.with_dtype(choose_dtype(config)) if config.dtype == "auto" else config
+
+
+def _load(config: RunConfig, labels: Mapping[str, Any], on_loaded: Callable[[Checkpoint], None]) -> nn.Module:
+    """Load as `load_model` does. `on_loaded` sees the model before anything is done to it."""
+    engine = make_engine(config)
+    with torch.random.fork_rng(devices=[]), quiet():
+        torch.manual_seed(config.seed)
+        checkpoint = engine.load_base(labels)
+        on_loaded(checkpoint)
+        model = make_trainable(config).select(checkpoint.model, checkpoint.new)
+        make_recipe(config).estimator.narrow(model, checkpoint.new)
+    engine.release_base(model)
+    align(model)
+    return model.eval()

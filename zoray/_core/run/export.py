@@ -1,0 +1,210 @@
+"""Writes a trained model or its adapter, loads it again, and compares it with the trained model."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+from safetensors.torch import load_file
+from torch import nn
+
+from zoray._core.models.base_settings import copy_processor, copy_tensors, save_model, unloaded_names
+from zoray._core.models.bnb import eight_bit_layers, four_bit_type, unrounded_activations
+from zoray._core.models.checkpoint import load_checkpoint, load_export
+from zoray._core.models.checks import describe_loading
+from zoray._core.models.outputs import difference, moved, sample_batch, tolerance
+from zoray._core.models.quiet import quiet
+from zoray._core.models.source import find, read_config
+from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import ModelKeys
+from zoray._core.system.devices import out_of_memory
+from zoray._core.trainables import make_trainable
+from zoray._core.update.digest import tensor_digest
+from zoray.errors import ModelError, NumericsError, ZorayError, reason, shorten
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+_LARGE_MODEL_BYTES = 1 << 26
+"""Size above which freeing a model is worth a garbage collection, which takes half a second."""
+
+_SHARD_SIZE = "5GB"
+"""Largest weight file. The last may be written twice, to add the tensors that transformers does not load."""
+
+
+class Comparison(NamedTuple):
+    """Mean absolute differences from the trained model's logits: of the export's, and of the base model's."""
+
+    error: float
+    effect: float
+
+
+class _Logits(NamedTuple):
+    """A model's logits as it runs, and with `unrounded_activations`. They differ only for 8-bit layers."""
+
+    actual: torch.Tensor
+    unrounded: torch.Tensor
+
+
+class Export:
+    """One export: made at step 0, then `write` with the trained model, then `check`.
+
+    Args:
+        base: The run's model before the first commit.
+        adapter: Whether to export the adapter alone.
+        labels: The arguments `num_labels` and `id2label` of `load_model`.
+
+    Attributes:
+        notes: Sentences for the user, after `write`, on how the export differs from the base model or must be loaded.
+    """
+
+    def __init__(
+        self,
+        config: RunConfig,
+        tokenizer: PreTrainedTokenizerBase,
+        base: nn.Module,
+        adapter: bool,
+        labels: Mapping[str, Any],
+    ) -> None:
+        self.notes: list[str] = []
+        self._keys = config.model_keys
+        self._adapter = adapter
+        self._labels = labels
+        self._trainable = make_trainable(config)
+        self._is_large = sum(parameter.nbytes for parameter in base.parameters()) > _LARGE_MODEL_BYTES
+        self._can_run = not config.engine_rule.is_external
+        self._compared_logits = self._trainable.compared_logits(base)
+        self._batch = sample_batch(self._keys, tokenizer, self._trainable.inner_model(base))
+        self._base_logits = self._logits(base) if self._can_run else None
+
+    def write(self, model: Any, folder: Path) -> None:
+        """Save the trained model into a folder. The model is changed, and of no use afterwards.
+
+        Raises:
+            ModelError: Its adapter cannot be merged.
+        """
+        self._trained_logits = self._logits(model) if self._can_run else None
+        with quiet():
+            if self._adapter:
+                self._note_class(self._trainable.inner_model(model))
+                self._note_4_bits()
+                revision = find(self._keys, weights=False).get("revision")
+                self._weights = _digests(self._trainable.save_adapter(model, folder, revision))
+            else:
+                model = self._merged(model)
+                _restore_settings(model, self._keys)
+                self.notes += save_model(self._keys, model, folder, _SHARD_SIZE)
+                self._add_unloaded(model, folder)
+                self._weights = _digests(dict(model.named_parameters(remove_duplicate=False)))
+        copy_processor(self._keys, folder)
+
+    def check(self, folder: Path) -> Comparison | None:
+        """Load what was written, and compare it. Drop the trained model first: both may not fit into memory.
+
+        Returns:
+            How close the logits are; None with an external engine, where only the adapter's weights can be compared.
+
+        Raises:
+            NumericsError: The export cannot be loaded, or is not the trained model.
+        """
+        if self._is_large:
+            gc.collect()  # a replica refers to itself, so only this frees its model
+        try:
+            model, weights = self._load(folder)
+            logits = None if model is None else self._logits(model)
+        except Exception as error:
+            if isinstance(error, ZorayError) or out_of_memory(error):
+                raise
+            raise self._refusal(f"it cannot be loaded again: {reason(error)}") from error
+        loaded = _digests(weights)
+        changed = [name for name, digest in self._weights.items() if loaded.get(name) != digest]
+        if changed:
+            raise self._refusal(f"loaded again, it has other weights in {shorten(changed)}")
+        if logits is None or self._trained_logits is None or self._base_logits is None:
+            return None
+        trained = self._trained_logits
+        distance = difference(logits.unrounded, trained.unrounded)
+        allowed = tolerance(trained.unrounded, self._keys.dtype)
+        if not distance <= allowed:
+            raise self._refusal(f"its logits differ by {distance:.2g}, and rounding explains {allowed:.2g}")
+        effect = difference(self._base_logits.unrounded, trained.unrounded)
+        return Comparison(difference(logits.actual, trained.actual), effect)
+
+    def _note_class(self, model: Any) -> None:
+        """Name the class for an adapter of a multimodal model: in another one, its layers have other names."""
+        if "text_config" in read_config(self._keys):
+            base = model.get_base_model() if hasattr(model, "get_base_model") else model
+            self.notes.append(f"load the base model as {type(base).__name__}: the adapter may not act on another class")
+
+    def _note_4_bits(self) -> None:
+        """Name the type of 4 bits, which an adapter's files do not. `BitsAndBytesConfig` would take FP4."""
+        if kind := four_bit_type(self._keys):
+            settings = f'BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="{kind}")'
+            self.notes.append(f"for the trained model's outputs, load the base model with {settings}")
+
+    def _add_unloaded(self, model: Any, folder: Path) -> None:
+        """Give the export the checkpoint's other tensors if it has the checkpoint's form, and else name them."""
+        names = unloaded_names(self._keys, model)
+        base = read_config(self._keys)
+        has_same_class = type(model).__name__ in (base.get("architectures") or [type(model).__name__])
+        was_dequantized = base.get("quantization_config") and not getattr(model.config, "quantization_config", None)
+        if has_same_class and self._keys.layers is None and not was_dequantized:
+            copy_tensors(self._keys, names, folder)
+        else:
+            self.notes += describe_loading((), names)
+
+    def _load(self, folder: Path) -> tuple[nn.Module | None, Mapping[str, torch.Tensor]]:
+        """Return the exported model as a user loads it, and the weights that came from the folder."""
+        import peft
+
+        if not self._adapter:
+            model = load_export(self._keys, folder)
+            return model, dict(model.named_parameters(remove_duplicate=False))
+        weights = load_file(folder / "adapter_model.safetensors")
+        if not self._can_run:
+            return None, weights
+        with quiet():
+            base = load_checkpoint(self._keys, **self._labels).model
+            return peft.PeftModel.from_pretrained(base, folder).eval(), weights
+
+    def _logits(self, model: nn.Module) -> _Logits:
+        batch = moved(self._batch, next(model.parameters()).device)
+        actual = self._compared_logits(model, batch)
+        if not eight_bit_layers(model):
+            return _Logits(actual, actual)
+        with unrounded_activations(model):
+            return _Logits(actual, self._compared_logits(model, batch))
+
+    def _merged(self, model: Any) -> Any:
+        try:
+            return self._trainable.merged(model)
+        except (NotImplementedError, ValueError) as error:  # peft, for formats such as GPTQ
+            what = f"The adapter cannot be merged into {self._keys.model}: {reason(error)}."
+            raise ModelError(what, where="--to", advice="add --adapter") from error
+
+    def _refusal(self, fault: str) -> NumericsError:
+        advice = "check the disk, and report this"
+        if self._trainable.is_adapter and not self._adapter:
+            advice = "add --adapter, which merges nothing"
+        elif self._adapter and self._can_run:
+            advice = "leave --adapter out: a whole model is loaded without peft"
+        what = f"The export is not the trained model, and was deleted: {fault}."
+        return NumericsError(what, where="--to", advice=advice)
+
+
+def _digests(weights: Mapping[str, torch.Tensor]) -> dict[str, int]:
+    return {name: tensor_digest(name, tensor.detach()) for name, tensor in weights.items()}
+
+
+def _restore_settings(model: Any, config: ModelKeys) -> None:
+    """Give the exported model those settings of its base model that training has turned off."""
+    from transformers import AutoConfig
+
+    base = AutoConfig.from_pretrained(**find(config))
+    for settings, original in ((model.config, base), (model.config.get_text_config(), base.get_text_config())):
+        for name in ("use_cache", "output_router_logits"):
+            if hasattr(original, name):
+                setattr(settings, name, getattr(original, name))

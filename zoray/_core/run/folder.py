@@ -1,0 +1,248 @@
+"""The folder of a run. A bucket holds the same, in another layout (docs/formats.md).
+
+config.yaml      the configuration as resolved
+ledger/          the commits: the run itself
+core.safetensors the scale of a linear probe, or the bases of subspace adapters
+metrics/         steps.jsonl, evaluations.jsonl, digests.jsonl, scaling.jsonl: one JSON object a line
+snapshots/       step-N/: weights at a step, to shorten replay; `snapshot_dir` puts them elsewhere
+inputs/          the rows and the code that `zoray.train` was given as objects
+log.txt          what happened, in words
+state.json       who runs it and where, or how it ended
+handover.json    while a job runs: what a coordinator leaves for its successor
+token            lets its owner scale and stop the run
+tensorboard/     event files, if `report_to` asks for them
+trackers/        the run's id in W&B and MLflow
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import secrets
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from hashlib import sha256
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+
+from zoray._core.ledger.log import Ledger
+from zoray._core.store import open_store
+from zoray._core.store.base import CONFIG, LOG, STATE, TOKEN
+from zoray._core.store.base import StorageError as StorageError
+from zoray._core.store.base import storage_error as storage_error
+from zoray._core.store.folder import FolderStore
+from zoray._core.system.files import absolute, is_uri
+from zoray.errors import RunError
+
+if TYPE_CHECKING:
+    # Importing it takes longer than `zoray status` does otherwise.
+    from zoray._core.schema import RunConfig
+
+TRAINABLE_FILE = "core.safetensors"
+_TAIL = 1 << 20
+"""Bytes at the end of a table that are read for its latest rows: it may have a million."""
+
+_LAST_ROWS = 1 << 14
+
+_DRAWS = 20
+"""Number of names that are tried for a new run: an earlier one may have drawn the same digits."""
+
+Table = Literal["steps", "evaluations", "digests", "scaling"]
+
+
+class RunFolder:
+    """The files of one run. `create` makes a new run, `find` opens one that exists.
+
+    Attributes:
+        store: The run's files, ledger and lock.
+        address: Path or URI of the run: `output_dir`, a slash, and its `name`.
+        path, config_path, ledger, snapshots, log, state_path, token_path: Paths of the folder, and of the files that
+            this module's docstring lists. A run in a bucket does not have these attributes.
+    """
+
+    def __init__(self, path: Path | str) -> None:
+        self.store = open_store(path)
+        if isinstance(self.store, FolderStore):
+            self.path = self.store.path
+            self.config_path = self.path / CONFIG
+            self.ledger = self.path / "ledger"
+            self.snapshots = self.path / "snapshots"
+            self.log = self.path / LOG
+            self.state_path = self.path / STATE
+            self.token_path = self.path / TOKEN
+        self.address = self.store.address
+        self.output_dir, self.name = os.path.split(self.address)
+
+    @property
+    def reference(self) -> str:
+        """Return what to call the run in a command: its name if the command would find it, otherwise its address."""
+        return self.name if self.output_dir == os.path.abspath("runs") else self.address
+
+    @staticmethod
+    def at(place: str, name: str = "") -> RunFolder:
+        """Return the run at a path or URI, or the one called `name` in it, whether or not it exists."""
+        return RunFolder(os.path.join(absolute(place), name))
+
+    @staticmethod
+    def create(config: RunConfig, stem: str) -> RunFolder:
+        """Create a new folder under `output_dir`, named `run_name`, or `stem` and four hexadecimal digits.
+
+        Raises:
+            RunError: A folder of that name exists.
+            StorageError: It cannot be made.
+        """
+        from zoray._core.config.load import dump
+
+        for _ in range(1 if config.run_name else _DRAWS):
+            folder = RunFolder.at(config.output_dir, new_name(config, stem))
+            try:
+                if folder.store.make(dump(config).encode()):
+                    return folder
+            except OSError as error:
+                raise storage_error(error, folder.path) from error
+        advice = f"continue it with `zoray resume {folder.reference}`, or choose another run_name"
+        raise RunError(f"The run {folder.name} exists already.", where=folder.address, advice=advice)
+
+    @staticmethod
+    def find(run: str, output_dir: str = "runs") -> RunFolder:
+        """Find the folder of a run, given by its path, its URI, or its name under `output_dir`.
+
+        Raises:
+            RunError: There is no such run, its configuration is missing, or it is from before release 0.2.0.
+        """
+        places = [RunFolder.at(run)]
+        if is_uri(run):
+            output_dir = run if places[0].output_dir.endswith(":") else places[0].output_dir
+        elif not (is_uri(output_dir) and os.path.dirname(run)):
+            places.append(RunFolder.at(output_dir, run))
+        for folder in places:
+            if folder.store.has(CONFIG):
+                folder.require_current()
+                return folder
+            if "ledger" in folder.store.names():
+                advice = "copy the configuration it was started with to that place"
+                raise RunError(f"The run {run} has no config.yaml.", where=folder.address, advice=advice)
+        known = ", ".join(folder.name for folder in RunFolder.all(output_dir))
+        advice = f"give one of: {known}" if known else "start one with `zoray train CONFIG`"
+        raise RunError(f"There is no run {run!r}.", where=RunFolder.at(output_dir).address, advice=advice)
+
+    @staticmethod
+    def all(output_dir: str = "runs") -> list[RunFolder]:
+        """Return the runs under `output_dir`, by name."""
+        return [RunFolder.at(output_dir, name) for name in RunFolder.at(output_dir).store.run_names()]
+
+    def snapshots_of(self, config: RunConfig) -> str:
+        """Return the path or URI of the run's snapshots."""
+        if config.snapshot_dir is None:
+            return self.store.locate("snapshots")
+        # A relative path starts at the folder of the runs, so that every process finds the same one.
+        return f"{absolute(config.snapshot_dir, start=self.output_dir).rstrip('/')}/{self.name}"
+
+    def agreed_digests(self, ledger: Ledger) -> dict[int, tuple[str, bytes]]:
+        """Return by recent step the digest (hex) that replicas agreed on, and the hash of the commit before it."""
+        agreed = {}
+        for row in self.scan("digests", _TAIL):
+            step = int(row["step"])
+            if step <= ledger.next_step:
+                # See `RunStore.head_column`.
+                head = bytes.fromhex(row["head"]) if "head" in row else ledger.hash_before(step)
+                agreed[step] = (str(row["digest"]), head)
+        return agreed
+
+    def require_ledger(self) -> None:
+        """Raise a `RunError` if the run ended before its first step."""
+        if not self.store.has_ledger():
+            advice = "remove that folder, and start it anew with `zoray train`"
+            what = "The run has no ledger: it ended before its first step."
+            raise RunError(what, where=self.address, advice=advice)
+
+    def require_current(self) -> None:
+        """Raise a `RunError` if the run is from before release 0.2.0."""
+        if self.store.has_old_ledger():
+            # Not as advice, which `zoray list` does not show.
+            command = f"zoray migrate {self.reference}"
+            what = f"The run {self.name} is from before release 0.2.0: convert it with `{command}`."
+            raise RunError(what, where=self.address)
+
+    def write_trainable_file(self, file: bytes) -> None:
+        """Write core.safetensors, if the run's trainable has one."""
+        if file:
+            self.store.write(TRAINABLE_FILE, file)
+
+    def read_trainable_file(self, ledger: Ledger) -> bytes:
+        """Return the bytes of core.safetensors, or empty if the run has none.
+
+        Raises:
+            RunError: The file is missing, or is not the one that the ledger was made with.
+        """
+        if "scale" not in ledger.header:
+            return b""
+        file = self.store.read(TRAINABLE_FILE) or b""
+        if sha256(file).hexdigest() != ledger.header.get("scale"):
+            advice = "copy the file from where the run was made"
+            where = self.store.locate(TRAINABLE_FILE)
+            raise RunError("The run's core.safetensors is missing, or was changed.", where=where, advice=advice)
+        return file
+
+    def write_config(self, config: RunConfig) -> None:
+        """Write the configuration as resolved."""
+        from zoray._core.config.load import dump
+
+        self.store.write(CONFIG, dump(config).encode())
+
+    def config(self, overrides: list[str] | None = None) -> RunConfig:
+        """Return the run's configuration, with overrides of the form `key=value`."""
+        from zoray._core.config.load import load
+
+        self.require_current()
+        with self.store.local_file(CONFIG) as path:
+            return load(path, overrides or [], stored=True)
+
+    def write_state(self, state: Mapping[str, Any]) -> None:
+        """Write who runs the run and where, or how it ended."""
+        self.store.write_state(state)
+
+    def read_state(self) -> dict[str, Any]:
+        """Return what `write_state` wrote last, or empty if that is nothing, or damaged."""
+        return self.store.read_state()
+
+    def append(self, table: Table, row: Mapping[str, Any]) -> None:
+        """Add a row, which has a `step`, to a table of metrics."""
+        self.store.append(table_name(table), json.dumps(row) + "\n")
+
+    def rows(self, table: Table) -> Iterator[dict[str, Any]]:
+        """Yield the rows of a table by step; of several rows of a step, the last."""
+        rows = {int(row["step"]): row for row in self.scan(table)}
+        yield from (rows[step] for step in sorted(rows))
+
+    def last(self, table: Table) -> dict[str, Any] | None:
+        """Return the row of the latest step, or None if there is none."""
+        rows = list(self.scan(table, _LAST_ROWS)) or list(self.scan(table, _TAIL)) or list(self.scan(table))
+        return max(reversed(rows), key=lambda row: int(row["step"]), default=None)
+
+    def forget(self, table: Table, after: int) -> None:
+        """Remove the rows of steps later than `after`, whose commits were removed, and a row that a crash cut short."""
+        self.store.forget(table_name(table), after)
+
+    def scan(self, table: Table, tail: int | None = None) -> Iterator[dict[str, Any]]:
+        """Yield the rows as they were written, one at a time: all, or those in the last `tail` bytes."""
+        start = max(0, self.store.size(table_name(table)) - tail) if tail else 0
+        whole_lines = islice(self.store.lines(table_name(table), start), 1 if start else 0, None)
+        for line in whole_lines:
+            with suppress(ValueError):  # a crash cut the line short
+                yield json.loads(line)
+
+
+def new_name(config: RunConfig, stem: str) -> str:
+    """Return the name of a new run: `run_name`, or `stem` (the configuration file's) and four hexadecimal digits."""
+    if config.run_name:
+        return config.run_name
+    prefix = re.sub(r"[^A-Za-z0-9._-]+", "-", stem).strip("-.")
+    return f"{prefix or 'run'}-{secrets.token_hex(2)}"
+
+
+def table_name(table: Table) -> str:
+    """Return the name of a table's text in a store."""
+    return f"metrics/{table}.jsonl"

@@ -1,0 +1,192 @@
+"""What replicas must have in common to share a ledger, and which model, data and configuration a ledger belongs to.
+
+The checks raise a `RunError` or a `LedgerError` that names the first difference.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, replace
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+from zoray._core import __version__
+from zoray._core.ledger.header import Header, RecordedIdentity
+from zoray._core.lookup.versions import versioned
+from zoray._core.schema import RunConfig
+from zoray._core.schema.fixed import UNRECORDED, fixed_keys
+from zoray._core.user_code.functions import SOURCE, source_digests
+from zoray.errors import LedgerError, RunError
+
+if TYPE_CHECKING:
+    # These need torch, and the coordinator does without it.
+    from zoray._core.data.base import Task
+    from zoray._core.replica import Replica
+
+
+_WORDS = {
+    "version": "version of Zoray",
+    "code": "code of Zoray",
+    "config": "configuration",
+    "base": "base model",
+    "layout": "set of trainable parameters",
+    "data": "training data",
+    "proof": "way to run the model",
+    "objective": "objective",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """What decides the numbers a replica computes.
+
+    Attributes:
+        code: Digest (hex) of Zoray's sources.
+        config: Digest (hex) of the keys of the configuration that change the numbers.
+        base: Digest (hex) of the base model with new heads and adapters.
+        layout: Digest (hex) of the trainable parameters' names, shapes and dtypes.
+        data: Digest (hex) of the tokenized training data.
+        proof: How the model is run, as the JSON of a `SelfCheck`.
+        objective: What the run minimizes; of a user's function, with a digest of its source.
+    """
+
+    version: str
+    code: str
+    config: str
+    base: str
+    layout: str
+    data: str
+    proof: dict[str, Any]
+    objective: str = "loss"
+
+    def check(self, other: Identity, who: str) -> None:
+        """Refuse the replica `who`, whose identity is `other`, if it differs."""
+        for field, word in _WORDS.items():
+            mine = getattr(self, field)
+            theirs = getattr(other, field)
+            if _differ(field, mine, theirs):
+                what = f"{who} has another {word}: {theirs}, not {mine}."
+                advice = "every machine must have the same files and the same version of Zoray"
+                raise RunError(what, where=f"handshake, {field}", advice=advice)
+
+
+def identify(replica: Replica, data: str, config: RunConfig, base: str | None = None) -> Identity:
+    """Return the identity of a replica at step 0, after `Worker.prepare`.
+
+    Args:
+        data: Digest of the training data.
+        base: Digest of the base model, if another replica has computed it of the same bytes.
+    """
+    own_classes = source_digests({"loss": config.loss, "optimizer": config.optimizer}, config.task.functions_dir)
+    return Identity(
+        version=__version__,
+        code=code_digest(),
+        config=_config_digest(config),
+        base=base or f"{replica.base_digest():016x}",
+        layout=replica.layout.identity,
+        data=data,
+        proof={**asdict(replica.self_check), "reasons": []} if replica.self_check else {},
+        objective=SOURCE.join([replica.objective.identity, *own_classes]),
+    )
+
+
+def check_newcomer(identity: Identity, config: RunConfig, who: str) -> None:
+    """Refuse a replica whose process has other code or another configuration than this process."""
+    replace(identity, version=__version__, code=code_digest(), config=_config_digest(config)).check(identity, who)
+
+
+@cache
+def code_digest() -> str:
+    """Return the short digest (hex) of the sources of the package `zoray`."""
+    digest = hashlib.sha256()
+    root = Path(__file__).parents[2]
+    for path in sorted(root.rglob("*.py")):
+        digest.update(path.relative_to(root).as_posix().encode() + b"\0" + path.read_bytes() + b"\0")
+    return digest.hexdigest()[:16]
+
+
+def _config_digest(config: RunConfig) -> str:
+    return hashlib.sha256(json.dumps(fixed_keys(config), sort_keys=True).encode()).hexdigest()[:16]
+
+
+def ledger_header(
+    config: RunConfig, identity: Identity, task: Task, core: bytes = b"", prepared: Mapping[str, Any] | None = None
+) -> Header:
+    """Return a new ledger's header. `core` is the run's core.safetensors, `prepared` is from `Worker.prepare`."""
+    header: Header = {
+        "run_seed": config.seed,
+        "identity": _recorded(identity),
+        "labels": {"num_labels": task.num_labels, "id2label": task.id2label},
+        "mathematics": fixed_keys(config),
+    }
+    if prompting := getattr(task, "prompting", None):
+        header["prompting"] = prompting
+    if core:
+        header["scale"] = hashlib.sha256(core).hexdigest()
+    return cast(Header, {**(prepared or {}), **header})
+
+
+def check_header(header: Header, identity: Identity, config: RunConfig, where: str) -> None:
+    """Refuse to continue a ledger with another model, other data, or a configuration that changes the numbers."""
+    old = {"estimator": "spsa", **header["mathematics"]}
+    new = {"estimator": config.estimator, **fixed_keys(config)}
+    for key in sorted(old.keys() & new.keys()):
+        if old[key] != new[key]:
+            what = f"The run was made with {key} = {old[key]!r}, not {new[key]!r}; that would change what it computes."
+            advice = f"resume with {key}={old[key]}, or start a new run"
+            raise LedgerError(what, where=f"{where}, {key}", advice=advice)
+    facts = dict(_recorded(identity))
+    _check_recorded(header, {field: facts[field] for field in sorted(facts.keys() - {"version"})}, where)
+
+
+def _recorded(identity: Identity) -> RecordedIdentity:
+    """Return what a ledger keeps. Another version of Zoray, or of a user's function, may continue the run."""
+    return RecordedIdentity(
+        version=identity.version,
+        base=identity.base,
+        layout=identity.layout,
+        data=identity.data,
+        proof=dict(identity.proof),
+        objective=identity.objective.partition(SOURCE)[0],
+    )
+
+
+def check_base(header: Header, replica: Replica, where: str) -> None:
+    """Refuse to replay a ledger onto another base model."""
+    _check_recorded(header, {"base": f"{replica.base_digest():016x}", "layout": replica.layout.identity}, where)
+    check_optimizer(header, replica, where)
+
+
+def check_optimizer(header: Header, replica: Replica, where: str) -> None:
+    """Refuse an optimizer that would make other weights of the ledger's gradients."""
+    if replica.optimizer.fingerprint not in (None, header.get("optimizer")):
+        what = "The optimizer computes other steps here than it did when the run began."
+        advice = "if it is your own, restore its code, and use only operations that zoray.exact allows"
+        raise LedgerError(what, where=f"{where}, optimizer", advice=advice)
+
+
+def _check_recorded(header: Header, facts: Mapping[str, Any], where: str) -> None:
+    recorded = dict(header["identity"])
+    for field, value in facts.items():
+        if _differ(field, recorded[field], value):
+            what = f"The ledger belongs to another {_WORDS[field]}: {recorded[field]}, not {value}."
+            advice = "use the model and the data it was made with (see the run's config.yaml), or start a new run"
+            if field == "base":
+                rules = (UNRECORDED | header.get("mathematics", {}))["model_rules"]
+                advice += "; model=FOLDER or revision=COMMIT names other files" + _machine_advice(header, rules)
+            raise LedgerError(what, where=f"{where}, identity.{field}", advice=advice)
+
+
+def _differ(field: str, one: Any, other: Any) -> bool:
+    if field == "proof":  # a replica takes `by_row` from the ledger (`Replica.adopt_self_check`)
+        return {**one, "by_row": None} != {**other, "by_row": None}
+    return bool(one != other)
+
+
+@versioned("model_rules", rules_1="_models:machine_advice")
+def _machine_advice(header: Header, model_rules: object) -> str:
+    """Return no advice: the first weights are the same on every machine."""
+    return ""

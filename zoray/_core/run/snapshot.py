@@ -1,0 +1,399 @@
+"""Snapshots: the trained weights and the optimizer's moments at a step. They only shorten a replay of the ledger.
+
+A snapshot is a folder `step-N`. Its file `snapshot.json` is written last: without that file it does not exist. It is
+used only if its weights have the digest that the replicas agreed on at its step. `save` writes one and waits for it.
+`Uploads` writes it beside a replica's passes, so that a slow or frozen folder or bucket costs only snapshots.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import logging
+import struct
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from concurrent.futures import Future, wait
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors import safe_open
+from safetensors.torch import load_file
+from safetensors.torch import save as serialize
+
+from zoray._core.directions import ParamSpec
+from zoray._core.ledger.log import Ledger
+from zoray._core.replica import Replica
+from zoray._core.run.identity import check_base
+from zoray._core.system import files as stores
+from zoray._core.update.digest import tensor_digest
+from zoray.errors import ResourceError, RunError
+
+_log = logging.getLogger(__name__)
+_MANIFEST = "snapshot.json"
+_MOMENTS = "moments.safetensors"
+
+_SPARE_BYTES = 64 << 20
+"""Disk space that a snapshot leaves for commits."""
+
+_CHUNK_BYTES = 4 << 20
+
+_STALL_SECONDS = 20.0
+"""Seconds without progress after which a folder counts as hanging, as a mount does whose server is gone."""
+
+_BETWEEN_SNAPSHOTS = 2.0
+"""Seconds from its start that an upload has before the next snapshot is left out for it."""
+
+_AT_END = 10.0
+"""Seconds from its start that an upload has when the run is complete."""
+
+_SLOWEST_RATE = 5e6
+"""Bytes a second of the slowest upload that the snapshot of the last step is given time for."""
+
+Agreed = Mapping[int, tuple[str, bytes]]
+"""By step, the digest (hex) that replicas agreed on, and the hash of the last commit before it."""
+
+
+def save(folder: str, replica: Replica, keep: int | None = None) -> int:
+    """Write a replica's weights to folder/step-N and return their digest. Each of its processes writes its own part.
+
+    Args:
+        folder: Path or URI of the run's snapshots.
+        keep: Number of the newest snapshots to keep, or None to keep all.
+
+    Raises:
+        OSError: The storage is full or gone.
+    """
+    memory = replica.memory
+    digest = replica.digest()
+    is_first_rank = memory.rank == 0
+    memory.together(lambda: _remove_incomplete(folder, replica.step) if is_first_rank else None)
+    memory.together(lambda: _Part(replica).stage(folder).close())
+    memory.together(lambda: _finish(folder, replica.step, memory.size, keep) if is_first_rank else None)
+    return digest
+
+
+class _Part:
+    """What one process writes of a snapshot. Weights on the CPU are not copied: they must stay until it is staged."""
+
+    def __init__(self, replica: Replica) -> None:
+        memory = replica.memory
+        shards = list(memory.shards())
+        weights = {shard.spec.name: shard.values.cpu() for shard in shards}
+        starts = {shard.spec.name: shard.start for shard in shards}
+        self.step = replica.step
+        self._name = _part_name(memory.rank, memory.size)
+        self._snapshot_bytes = memory.size * sum(tensor.nbytes for tensor in weights.values())
+        self._snapshot_bytes += sum(tensor.nbytes for tensor in replica.moments.values())
+        self._files = {self._name: _safetensors(weights, {"starts": json.dumps(starts)})}
+        if memory.rank == 0 and replica.moments:
+            moments = {name: tensor.cpu() for name, tensor in replica.moments.items()}
+            self._files[_MOMENTS] = _safetensors(moments, {})
+
+    def stage(self, folder: str, on_progress: Callable[[], None] = lambda: None) -> ExitStack:
+        """Write the part into temporary files, once. Closing the result flushes them, and moves or uploads them."""
+        if not _has_room(folder, self._snapshot_bytes):
+            _remove_incomplete(folder, self.step)
+            if not _has_room(folder, self._snapshot_bytes):
+                raise OSError(errno.ENOSPC, "a snapshot would fill the disk", folder)
+        on_progress()
+        with ExitStack() as stack:
+            staging = stack.enter_context(stores.new_files(f"{folder}/step-{self.step}", last=self._name))
+            for name, chunks in self._files.items():
+                file = stack.enter_context((staging / name).open("wb"))  # on NFS, closing it waits for the server
+                for chunk in chunks:
+                    file.write(chunk)
+                    on_progress()
+            return stack.pop_all()
+
+
+def _safetensors(tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str]) -> Iterator[bytes]:
+    """Yield a safetensors file in chunks. The library writes in one call, in which a hang looks like a slow disk."""
+    names = sorted(tensors, key=lambda name: -tensors[name].element_size())  # so that each tensor is aligned
+    empty = serialize({name: torch.empty(0, dtype=tensors[name].dtype) for name in names}, dict(metadata) or None)
+    header = json.loads(empty[8:])
+    end = 0
+    for name in names:
+        header[name]["shape"] = list(tensors[name].shape)
+        header[name]["data_offsets"] = [end, end + tensors[name].nbytes]
+        end += tensors[name].nbytes
+    text = json.dumps(header).encode()
+    text += b" " * (-len(text) % 8)
+    yield struct.pack("<Q", len(text)) + text
+    for name in names:
+        if tensors[name].numel():
+            content = tensors[name].detach().contiguous().view(-1).view(torch.uint8).numpy()
+            for start in range(0, len(content), _CHUNK_BYTES):
+                yield content[start : start + _CHUNK_BYTES].tobytes()
+
+
+def _finish(folder: str, step: int, parts: int, keep: int | None) -> None:
+    """Write the manifest of a snapshot whose parts are all there, and delete old snapshots."""
+    with stores.new_files(f"{folder}/step-{step}") as staging:
+        (staging / _MANIFEST).write_text(json.dumps({"parts": parts}))
+    if keep:
+        # Later snapshots stay: a straggler may be the last to finish.
+        steps = [other for other in _steps(folder) if other <= step]
+        for old in steps[:-keep]:
+            stores.remove(f"{folder}/step-{old}")
+
+
+def _remove_incomplete(folder: str, before: int) -> None:
+    """Delete what killed replicas have left of earlier snapshots: it may fill the disk."""
+    for step in _steps(folder):
+        if step < before and not _is_complete(folder, step):
+            stores.remove(f"{folder}/step-{step}")
+
+
+def _has_room(folder: str, size: int) -> bool:
+    """Return whether the disk has room for a snapshot. A full one ends the run, whose commits go there too."""
+    return stores.free_bytes(folder) >= size + _SPARE_BYTES
+
+
+class Uploads:
+    """Has at most one upload of a process under way. The arguments are those of `save`."""
+
+    def __init__(self, folder: str, replica: Replica, keep: int) -> None:
+        self._folder = folder
+        self._replica = replica
+        self._keep = keep
+        self._upload: _Upload | None = None
+
+    def save(self, is_last: bool) -> int:
+        """Write the weights to temporary files, begin to move or upload them, and return their digest.
+
+        Args:
+            is_last: Whether the run ends with this snapshot, and so waits a while for it.
+
+        Raises:
+            OSError: The temporary files cannot be written.
+        """
+        replica = self._replica
+        digest = replica.digest()
+        timeout = self._final_timeout() if is_last else _BETWEEN_SNAPSHOTS
+        if replica.memory.total(int(not self._ends_within(timeout))):
+            _log.warning("snapshots are left out while an earlier one is still on its way to %s", self._folder)
+            return digest
+        replica.memory.together(self._begin)
+        if is_last:
+            self.finish(timeout)
+        else:
+            self._ends_within(stores.timeouts_of(self._folder).flush)
+        return digest
+
+    def finish(self, timeout: float = _AT_END) -> None:
+        """Wait a while for an upload that the end of the run would cut off."""
+        if not self._ends_within(timeout):
+            _log.warning("the last snapshot has not reached %s, and is given up: the ledger is complete", self._folder)
+
+    def _begin(self) -> None:
+        self._upload = _Upload(self._folder, self._replica, self._keep)
+        self._upload.stage()
+
+    def _final_timeout(self) -> float:
+        tensors = [*(shard.values for shard in self._replica.memory.shards()), *self._replica.moments.values()]
+        return _AT_END + sum(tensor.nbytes for tensor in tensors) / _SLOWEST_RATE
+
+    def _ends_within(self, seconds: float) -> bool:
+        return self._upload is None or self._upload.ends_within(seconds)
+
+
+class _Upload:
+    """One part of a snapshot on its way. A thread makes all calls to the folder: nothing interrupts one that hangs."""
+
+    def __init__(self, folder: str, replica: Replica, keep: int) -> None:
+        self._folder = folder
+        self._step = replica.step
+        self._parts = replica.memory.size
+        self._keep = keep
+        self._staged: Future[None] = Future()
+        self._progressed = time.monotonic()
+        self._is_given_up = False
+        self._thread = threading.Thread(target=self._run, args=(_Part(replica),), daemon=True)
+
+    def stage(self) -> None:
+        """Begin, and return once the weights may change: they are written, or the snapshot is given up."""
+        self._progressed = time.monotonic()
+        self._thread.start()
+        while not self._staged.done():
+            now = time.monotonic()  # first, or progress that is made in between would count as a stall
+            left = self._progressed + _STALL_SECONDS - now
+            if left <= 0:
+                self._is_given_up = True
+                text = "the snapshot of step %d is left out: writing it for %s has hung for %g s"
+                _log.warning(text, self._step, self._folder, _STALL_SECONDS)
+                return
+            wait([self._staged], left)
+        self._staged.result()
+
+    def ends_within(self, seconds: float) -> bool:
+        """Wait for its end, until `seconds` after it was staged. Return whether it has ended."""
+        if not self._is_given_up:
+            self._thread.join(max(0.0, self._progressed + seconds - time.monotonic()))
+        return not self._thread.is_alive()
+
+    def _note_progress(self) -> None:
+        if self._is_given_up:
+            raise TimeoutError("the weights have changed meanwhile")
+        self._progressed = time.monotonic()
+
+    def _run(self, part: _Part) -> None:
+        """Store this process's part. Whichever shard then finds all parts completes the snapshot."""
+        try:
+            staged = part.stage(self._folder, self._note_progress)
+        except Exception as error:
+            self._staged.set_exception(error)
+            return
+        self._staged.set_result(None)
+        try:
+            staged.close()
+            names = stores.list_names(f"{self._folder}/step-{self._step}")
+            if all(_part_name(rank, self._parts) in names for rank in range(self._parts)):
+                _remove_incomplete(self._folder, self._step)
+                _finish(self._folder, self._step, self._parts, self._keep)
+        except OSError as error:
+            _log.warning("the snapshot of step %d is left out: %s", self._step, error)
+
+
+def load_newest(folder: str, replica: Replica, agreed: Agreed) -> bytes | None:
+    """Bring the replica to the newest snapshot that can be used.
+
+    Returns:
+        The hash of the last commit in it. None if there is no such snapshot, and the replica is as it was.
+
+    Raises:
+        ResourceError: A snapshot could not be read to its end; the replica cannot be used any more.
+    """
+    memory = replica.memory
+    while True:
+        # Rank 0 chooses, and the sum over the ranks broadcasts its choice.
+        step = memory.total(_newest(folder, agreed) if memory.rank == 0 else 0)
+        if not step:
+            return None
+        digest, head = agreed[step]
+        try:
+            _load(f"{folder}/step-{step}", replica, step, digest)
+            return head
+        except ResourceError:
+            raise
+        except Exception as error:
+            _log.warning("the snapshot of step %d in %s is not used: %s", step, folder, error)
+        agreed = {earlier: agreed[earlier] for earlier in agreed if earlier < step}
+
+
+def replay(
+    replica: Replica,
+    ledger: Ledger,
+    snapshots: str | None = None,
+    agreed: Agreed | None = None,
+    step: int | None = None,
+) -> None:
+    """Bring a replica of the base model to a step of a run: from the newest usable snapshot, then commit by commit.
+
+    Args:
+        replica: A replica at step 0.
+        snapshots: Path or URI of the run's snapshots.
+        agreed: Digests of the snapshots that can be used; by default there are none.
+        step: Step to reach, by default the last one.
+
+    Raises:
+        LedgerError: The ledger belongs to another model.
+        RunError: The ledger does not have the step.
+    """
+    check_base(ledger.header, replica, str(ledger.path))
+    goal = ledger.next_step if step is None else step
+    if not 0 <= goal <= ledger.next_step:
+        advice = f"give a step from 0 to {ledger.next_step}"
+        raise RunError(f"The run has no step {goal}.", where=str(ledger.path), advice=advice)
+    if snapshots and agreed:
+        load_newest(snapshots, replica, {earlier: agreed[earlier] for earlier in agreed if earlier <= goal})
+    for commits in ledger.chunks(replica.step, goal):
+        replica.apply(commits)
+
+
+class _Weights:
+    """The weights in a snapshot, a `zoray._core.memory.base.Reader`. The files are mapped, not read."""
+
+    def __init__(self, folder: Path, unneeded: Container[str]) -> None:
+        self._parts: dict[str, list[tuple[int, torch.Tensor]]] = defaultdict(list)
+        self.moments = load_file(folder / _MOMENTS) if (folder / _MOMENTS).exists() else {}
+        size = json.loads((folder / _MANIFEST).read_text())["parts"]
+        for rank in range(size):
+            part = _part_name(rank, size)
+            if part in unneeded:
+                continue
+            file: Any = safe_open(folder / part, framework="pt")
+            for name, start in json.loads(file.metadata()["starts"]).items():
+                self._parts[name].append((start, file.get_tensor(name)))
+
+    def __call__(self, spec: ParamSpec, start: int, stop: int) -> torch.Tensor:
+        """Read elements [start, stop) of a parameter."""
+        parts = self._parts[spec.name]
+        return torch.cat([values[max(start - first, 0) : max(stop - first, 0)] for first, values in parts])
+
+
+def _load(place: str, replica: Replica, step: int, digest: str) -> None:
+    memory = replica.memory
+    # If as many processes wrote the snapshot, each has the same part of every parameter again.
+    unneeded = {_part_name(rank, memory.size) for rank in range(memory.size) if rank != memory.rank}
+    with ExitStack() as stack:
+
+        def open_weights() -> _Weights:
+            local = stack.enter_context(stores.local_folder(place, unneeded))
+            return _Weights(local, unneeded)
+
+        def part_digest() -> int:
+            return sum(
+                tensor_digest(shard.spec.name, weights(shard.spec, shard.start, shard.stop), shard.start)
+                for shard in memory.shards()
+            )
+
+        weights = memory.together(open_weights)
+        actual = f"{replica.total_digest(memory.together(part_digest), weights.moments):016x}"
+        if actual != digest:
+            raise ValueError(f"its digest is {actual}, and the replicas agreed on {digest}")
+        try:
+            replica.load(weights, step, weights.moments)
+        except Exception as error:
+            what = f"The snapshot of step {step} could not be read to its end: {error}"
+            raise ResourceError(what, where=place, advice="check its storage and this machine's free memory") from error
+
+
+def _newest(folder: str, steps: Iterable[int]) -> int:
+    """Return the latest of `steps` that has a complete snapshot, or 0 if there is none."""
+    newest: Future[int] = Future()
+
+    def find() -> None:
+        try:
+            newest_first = [step for step in reversed(_steps(folder)) if step in steps]
+            newest.set_result(next((step for step in newest_first if _is_complete(folder, step)), 0))
+        except Exception as error:
+            newest.set_exception(error)
+
+    threading.Thread(target=find, daemon=True).start()  # nothing interrupts a call to a mount that hangs
+    timeout = stores.timeouts_of(folder).listing
+    try:
+        return newest.result(timeout)
+    except stores.StoreError as error:
+        _log.warning("no snapshot is used: %s", error)
+    except TimeoutError:
+        _log.warning("no snapshot is used: %s has not replied for %g s", folder, timeout)
+    return 0
+
+
+def _is_complete(folder: str, step: int) -> bool:
+    return _MANIFEST in stores.list_names(f"{folder}/step-{step}")
+
+
+def _steps(folder: str) -> list[int]:
+    """Return the steps that have a snapshot, complete or not, in ascending order."""
+    names = (name.removeprefix("step-") for name in stores.list_names(folder) if name.startswith("step-"))
+    return sorted(int(name) for name in names if name.isdecimal())
+
+
+def _part_name(rank: int, size: int) -> str:
+    return f"part-{rank}-of-{size}.safetensors"

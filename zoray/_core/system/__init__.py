@@ -1,0 +1,1 @@
+"""What this machine offers: CPUs, GPUs, and files in folders and buckets."""
