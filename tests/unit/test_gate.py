@@ -229,7 +229,7 @@ def test_the_version_of_a_living_lead_is_compared_first(tmp_path):
 
 def as_guest(run, offer):
     accepted = accept(run, offer)
-    return join.Guest(run, accepted, offer, lambda: for_takeover(run, accepted, offer), screen=None)
+    return join.Guest(run, accepted, offer, lambda: for_takeover(run, accepted, offer), join._Screen(join.Display(run)))
 
 
 def with_pickled_loss(marking):
