@@ -17,8 +17,8 @@ from zoray._core.privacy.accounting import Terms, spent
 from zoray._core.privacy.key import make_key
 from zoray._core.privacy.randomness import Secret
 from zoray._core.run.identity import Identity
+from zoray._core.transport.comparison import Comparison
 from zoray._core.transport.records import HandshakeReply
-from zoray._core.transport.site_handshakes import SiteComparison
 from zoray.errors import ConfigError
 
 OLD_KEY = bytes(range(32))
@@ -142,7 +142,7 @@ def test_one_key_does_not_give_a_unit_two_budgets(folder):
 def test_the_header_has_each_sites_noise_and_equal_keys_are_a_warning(folder, words, warnings):
     keygen(folder, *words)
     files = {"north": "rows", "south": "others"}
-    replies = SiteComparison(files, {})
+    replies = Comparison(files)
     records = {}
     for site in files:
         config = at_site(folder, site, files)

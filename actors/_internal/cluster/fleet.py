@@ -26,9 +26,9 @@ from zoray._core.schema import RunConfig
 from zoray._core.schema.sites import guest_sites
 from zoray._core.store.lock import Term
 from zoray._core.transport.base import ORPHAN_TIMEOUT, Link, ProcessFailed, RoomTaken, Stage, Transport, explained
+from zoray._core.transport.comparison import Comparison
 from zoray._core.transport.guests import left_to_guests
 from zoray._core.transport.records import HandshakeReply, MalformedRecord, UnexpectedError
-from zoray._core.transport.site_handshakes import comparison_for
 from zoray.errors import ResourceError, StoppedAtStart, ZorayError, shorten
 
 Events = asyncio.Queue[Event | ZorayError]
@@ -72,7 +72,7 @@ class Fleet:
         self.handshakes: dict[str, HandshakeReply] = {}
         self.trainable_file = b""
         self.dtype: str = config.dtype
-        self.comparison = comparison_for(config)
+        self.comparison = Comparison(sites)
         self.on_change: Callable[[], None] = lambda: None
         self._config = config
         self._snapshots = snapshots
@@ -100,7 +100,7 @@ class Fleet:
 
     def expect(self, header: Header) -> None:
         """Let only replicas join that have the data with which the run began."""
-        self.comparison = comparison_for(self._config, header)
+        self.comparison = Comparison(self._config.sites or (), header)
         self._recorded = header
 
     def inherit(self, handover: Handover, config: RunConfig) -> None:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import replace
 from glob import iglob
 
+from zoray._core.ledger.header import Header, RecordedSite
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import named
 from zoray._core.schema.sites import data_section
@@ -17,23 +20,36 @@ from zoray.errors import DataError, LedgerError, ModelError, ZorayError, shorten
 class Comparison:
     """Compares a replica's data with those of its site, and all else with the first replica's.
 
+    Args:
+        header: Header of the ledger. Without one the run is new, and needs a handshake of each site.
+
     Attributes:
         digests: Digest of each site's training data, once it is known. A run without sites has one, whose name is "".
     """
 
-    def __init__(self, digests: Mapping[str, str] | None = None) -> None:
-        self.digests = dict(digests or {})
+    def __init__(self, sites: Iterable[str] = (), header: Header | None = None) -> None:
+        self._sites = sorted(sites)
+        self._recorded = dict(header.get("sites", {})) if header else {}
+        self.digests = {site: facts["data"] for site, facts in self._recorded.items()}
+        if header and not self._sites:
+            self.digests[""] = header["identity"]["data"]
         self._replies: dict[str, HandshakeReply] = {}  # the first of each site
+        self._sites_by_key = defaultdict[str, set[str]](set)
 
     @property
-    def missing(self) -> Sequence[str]:
+    def missing(self) -> list[str]:
         """Return the sites without whose handshakes the run cannot begin."""
-        return ()
+        return [site for site in self._sites if site not in self._recorded]
 
     @property
-    def warnings(self) -> Sequence[str]:
-        """Return what the user should know about the handshakes so far, taken together."""
-        return ()
+    def warnings(self) -> list[str]:
+        """Return a warning for each privacy key that several sites have, in one place or as copies."""
+        return [
+            f"sites {shorten(sites)} have the same key, so they must trust each other, and epsilon holds only for a "
+            "row that is at one of them. For a new run, make a key for each: zoray keygen FOLDER --site NAME"
+            for sites in sorted(map(sorted, self._sites_by_key.values()))
+            if len(sites) > 1
+        ]
 
     def add(self, config: RunConfig, reply: HandshakeReply, who: str) -> None:
         """Take in the handshake of a replica with this configuration, or raise a `ZorayError` if it differs."""
@@ -47,10 +63,31 @@ class Comparison:
             advice = "restore them, or stop and resume the run to use the new ones"
             raise DataError(what, where="task.eval", advice=advice)
         self.digests[site] = reply.identity.data
+        facts = RecordedSite(rows=reply.rows, data=reply.identity.data, tokens_per_example=reply.tokens_per_example)
+        if "privacy" in reply.header:
+            facts["privacy"] = reply.header["privacy"]
+            self._sites_by_key[facts["privacy"]["key"]].add(site)
+        self._recorded.setdefault(site, facts)
 
     def of_run(self) -> HandshakeReply:
-        """Return the handshake that stands for the whole run, after an `add` that has left nothing `missing`."""
-        return self._replies[""]
+        """Return the handshake that stands for the run, once nothing is `missing`. The order of sites has no effect."""
+        if not self._sites:
+            return self._replies[""]
+        first, *others = (reply for _, reply in sorted(self._replies.items()))
+        header = first.header.copy()
+        for reply in others:
+            header = reply.header | header  # only some sites may have chats
+        header.pop("privacy", None)  # each site has its own
+        sites = {site: self._recorded[site] for site in self._sites}
+        digest = hashlib.sha256(" ".join(facts["data"] for facts in sites.values()).encode()).hexdigest()
+        return replace(
+            first,
+            identity=replace(first.identity, data=digest),
+            header={**header, "identity": {**header["identity"], "data": digest}, "sites": sites},
+            tokens_per_example=sum(facts["tokens_per_example"] for facts in sites.values()),  # each has a whole batch
+            eval_digest="",
+            rows=sum(facts["rows"] for facts in sites.values()),
+        )
 
 
 def check_training_data(config: RunConfig, digest: str, expected: str) -> None:
