@@ -37,7 +37,6 @@ from actors._internal.storage.handover import HandoverFile, remove_handover
 from actors._internal.storage.scaling import record_scaling, was_scaled, with_growth
 from zoray._core.config.load import with_memory
 from zoray._core.ledger.commits import Pace
-from zoray._core.ledger.header import recorded_dtype
 from zoray._core.ledger.log import Ledger
 from zoray._core.pacing.history import largest_recorded_size
 from zoray._core.protocol import messages
@@ -221,6 +220,7 @@ class Coordinator:
         self.term.check()
         self.journal.write_during(self.term)
         before = self.folder.read_state()
+        handshake = self.fleet.handshake
         try:
             require(self.config, socket.gethostname())
             handover = self._inherit(resume)
@@ -229,8 +229,8 @@ class Coordinator:
             await self._frontend.serve(before.get("metrics_url", ""))
             if resume:  # before the model is loaded, so that damaged files are reported at once
                 self.ledger = await self._in_store(partial(self.folder.store.open_ledger, writable=True, quick=True))
-                self.fleet.trainable_file = await self._in_store(self.folder.read_trainable_file, self.ledger)
-                self.fleet.dtype = recorded_dtype(self.ledger.header)  # a takeover may be given `auto`
+                handshake.trainable_file = await self._in_store(self.folder.read_trainable_file, self.ledger)
+                handshake.dtype = self.ledger.header["mathematics"]["dtype"]  # a takeover may be given `auto`
                 self.fleet.expect(self.ledger.header)
                 self._was_scaled |= await self._in_store(was_scaled, self.folder)
             self._frontend.start_relay()
@@ -239,7 +239,7 @@ class Coordinator:
             self.term.check()
             await self._in_store(self._record_dtype)
             if self.ledger is None:
-                self.ledger = await self._in_store(create_ledger, self.folder, first, self.fleet.trainable_file)
+                self.ledger = await self._in_store(create_ledger, self.folder, first, handshake.trainable_file)
             else:
                 is_takeover = self.term.is_takeover or bool(self.term.guest)
                 await self._in_store(continue_ledger, self.ledger, self.folder, self.config, first, is_takeover)
@@ -299,7 +299,7 @@ class Coordinator:
             self.finish,
             self.fleet.members,
             self.state,
-            self.fleet.handshakes,
+            self.fleet.handshake.replies,
             self.progress(),
             time.monotonic(),
             self.grow,
@@ -380,7 +380,7 @@ class Coordinator:
     def _record_dtype(self) -> None:
         """Replace `dtype: auto` by the replicas' choice, also in config.yaml. A ledger is made only after that."""
         if self.config.dtype == "auto":
-            self.config = self.config.with_dtype(self.fleet.dtype)
+            self.config = self.config.with_dtype(self.fleet.handshake.dtype)
             self.folder.write_config(self.config)
             self.journal.say(f"dtype: auto is {self.config.dtype}, by the first replica's device")
 

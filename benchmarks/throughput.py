@@ -111,7 +111,7 @@ def main() -> None:
 
         async def train() -> None:
             await coordinator.prepare()
-            while len(coordinator.fleet.handshakes) < REPLICAS or coordinator.events.qsize() < REPLICAS:
+            while len(coordinator.fleet.handshake.replies) < REPLICAS or coordinator.events.qsize() < REPLICAS:
                 await asyncio.sleep(0.1)
             finish = await coordinator.run()
             assert finish.reason == "done", finish

@@ -144,7 +144,7 @@ def assert_same_result(ran: Ran, reference: Ran) -> None:
 
 def kill(coordinator: Any, name: str) -> None:
     """kill -9 of a replica."""
-    os.kill(coordinator.fleet.handshakes[name].pids[0], signal.SIGKILL)
+    os.kill(coordinator.fleet.handshake.replies[name].pids[0], signal.SIGKILL)
 
 
 async def until(happened: Callable[[], Any]) -> None:

@@ -45,7 +45,7 @@ def test_a_sharded_replica_that_loses_a_process_ends_and_the_run_goes_on(
     pids: list[int] = []
 
     def kill_one(coordinator: Any) -> None:
-        pids.extend(coordinator.fleet.handshakes["r0"].pids)
+        pids.extend(coordinator.fleet.handshake.replies["r0"].pids)
         os.kill(pids[1], signal.SIGKILL)
 
     ran = launch(inputs.config(memory={"kind": "zero3", "shards": 2}, **KEYS), at=after({12: kill_one}))

@@ -58,7 +58,7 @@ def kill(launch, config, store):
     """The last process of a replica with the store is killed, and another replica takes its place."""
 
     def kill_last(coordinator):
-        os.kill(coordinator.fleet.handshakes["r0"].pids[-1], signal.SIGKILL)
+        os.kill(coordinator.fleet.handshake.replies["r0"].pids[-1], signal.SIGKILL)
 
     ran = launch(config(store), at=after({5: kill_last}))
     assert ran.coordinator.state.counters.lost == 1 and ran.snapshots_loaded == [4]

@@ -128,7 +128,7 @@ def test_vllm_finds_the_same_as_transformers_and_is_replaced_when_it_dies(
     keys["model"] = str(make_model("llama", tmp_path, **sizes))
 
     def kill_vllm(coordinator: Any) -> None:
-        (replica,) = coordinator.fleet.handshakes.values()
+        (replica,) = coordinator.fleet.handshake.replies.values()
         server = next(child for child in Process(replica.pids[0]).children() if "--enable-lora" in child.cmdline())
         os.killpg(server.pid, signal.SIGKILL)
 

@@ -30,7 +30,7 @@ def test_a_sharded_replica_joins_dies_with_one_process_and_is_replaced(
     async def join(coordinator: Any) -> None:
         coordinator.scale(2, "{kind: zero3, shards: 2, offload: cpu}")
         await until_active(coordinator, 2)
-        seen["pids"] = coordinator.fleet.handshakes["r1"].pids
+        seen["pids"] = coordinator.fleet.handshake.replies["r1"].pids
 
     def kill_one(coordinator: Any) -> None:
         assert [member.width for member in coordinator.state.members.values()] == [1, 2]

@@ -27,7 +27,6 @@ from zoray._core.schema.sites import guest_sites
 from zoray._core.store.lock import Term
 from zoray._core.transport.base import ORPHAN_TIMEOUT, Link, ProcessFailed, RoomTaken, Stage, Transport, explained
 from zoray._core.transport.comparison import Comparison
-from zoray._core.transport.guests import left_to_guests
 from zoray._core.transport.records import HandshakeReply, MalformedRecord, UnexpectedError
 from zoray.errors import ResourceError, StoppedAtStart, ZorayError, shorten
 
@@ -55,10 +54,7 @@ class Fleet:
     Attributes:
         members: What is known of the replicas and their machines.
         workforce: The processes that a growing batch follows.
-        handshakes: Handshakes of the replicas that have loaded the model, by name.
-        trainable_file: The run's core.safetensors, if it has one.
-        dtype: The run's dtype. It is `auto` until `start` has returned, unless the run file or the ledger names one.
-        comparison: What refuses a replica whose model or data are not the run's.
+        handshake: What brings replicas in, and keeps what they have agreed on.
         on_change: Function that is called when `members` has changed, before anything is done about it.
     """
 
@@ -69,25 +65,22 @@ class Fleet:
         self.members = membership.Membership(config.replicas, shards=config.memory.shards, sites=sites)
         self.members.left_to_guests = guest_sites(config.sites)
         self.workforce = Workforce()
-        self.handshakes: dict[str, HandshakeReply] = {}
-        self.trainable_file = b""
-        self.dtype: str = config.dtype
-        self.comparison = Comparison(sites)
+        self.handshake = Handshake(snapshots, journal)
+        self.handshake.dtype = config.dtype
+        self.handshake.comparison = Comparison(sites)
         self.on_change: Callable[[], None] = lambda: None
         self._config = config
-        self._snapshots = snapshots
         self._journal = journal
         self._events = events
         self._transport = transport
         self._replicas: dict[str, Link] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._recorded: Header | None = None
         self._lost_races = 0  # replicas whose room other work has taken
 
     @property
     def activity(self) -> str:
         """Say what the replica that is nearest to joining does."""
-        away = sorted(set(self.comparison.missing) - set(map(replica_owner, self._replicas)))
+        away = sorted(set(self.handshake.comparison.missing) - set(map(replica_owner, self._replicas)))
         if away and (self.members.nodes or not self.members.owners):
             return f"waiting for site {shorten(away)}: a new run needs a machine of each"
         stages = {replica.stage for replica in self._replicas.values() if replica.joining is not None}
@@ -100,8 +93,8 @@ class Fleet:
 
     def expect(self, header: Header) -> None:
         """Let only replicas join that have the data with which the run began."""
-        self.comparison = Comparison(self._config.sites or (), header)
-        self._recorded = header
+        self.handshake.comparison = Comparison(self._config.sites or (), header)
+        self.handshake.recorded = header
 
     def inherit(self, handover: Handover, config: RunConfig) -> None:
         """Go on with the replicas of an earlier coordinator, and start new ones with this configuration."""
@@ -119,24 +112,16 @@ class Fleet:
             ZorayError: The model, the data or the configuration are wrong, or no machine can run a replica.
         """
         self._term = term
-        self._handshake = Handshake(self._snapshots, self._journal)
-        self._handshake.trainable_file = self.trainable_file
-        self._handshake.dtype = self.dtype
-        self._handshake.comparison = self.comparison
-        self._handshake.recorded = self._recorded
-        self.members.left_to_guests = left_to_guests(self._config, term)
-        self.handshakes = self._handshake.replies
+        if term.guest:  # a guest that leads starts its own replicas, as before
+            self.members.left_to_guests = frozenset(self.members.all_owners)
         if handover is not None:
             self._adopt(handover)
         self._run(self._watch_machines())
-        first = await self._handshake.first
-        self.trainable_file = self._handshake.trainable_file
-        self.dtype = self._handshake.dtype
-        return first
+        return await self.handshake.first
 
     def stop_start(self) -> None:
         """End `start` with `StoppedAtStart` if it is waiting for the first replica."""
-        if self._tasks and not self._handshake.first.done():
+        if self._tasks and not self.handshake.first.done():
             self._fail(StoppedAtStart("stopped while it was starting"))
 
     def admit(self, ledger: Ledger, workers: Mapping[str, int] | None = None) -> None:
@@ -148,7 +133,7 @@ class Fleet:
         if workers is not None:
             self.workforce = Workforce.beginning_with(workers, time.monotonic())
             self._count_processes()
-        self._handshake.ledger.set_result(ledger)
+        self.handshake.ledger.set_result(ledger)
 
     def receive(self, replica: Link) -> None:
         """Bring a guest's replica into the run. Its name is the `next_name` of `members`."""
@@ -204,7 +189,7 @@ class Fleet:
             replica = self._replicas.pop(name)
             replica.reason = reason
             replica.end(healthy=not fault)
-            self.handshakes.pop(name, None)
+            self.handshake.replies.pop(name, None)
             self._events.put_nowait(messages.ReplicaLost(name, reason))  # without effect if it has been released
             self._journal.exporter.changed("lost" if fault else "left")
             if not fault:
@@ -265,9 +250,8 @@ class Fleet:
             self._term.check()
             if seen is not None and config is self._config:
                 self._rebalance(seen)
-                if (
-                    self.members.owners and self.members.launched == self._lost_races
-                ):  # no replica has had a machine yet
+                has_had_machine = self.members.launched != self._lost_races
+                if self.members.owners and not has_had_machine:
                     self._transport.wait_for_first_machine(config)
             self._transport.provide(self._config, self.members)
             if second % _REPORT_INTERVAL == 0:
@@ -294,7 +278,7 @@ class Fleet:
                 await replica.reach(Stage.STARTING, replica.claim())
             else:  # it first finishes what the last coordinator has asked for
                 await replica.reach(Stage.LOADING, replica.claim(), ORPHAN_TIMEOUT if worked else None)
-            step = await self._handshake.bring_in(replica)
+            step = await self.handshake.bring_in(replica)
         except RoomTaken:
             # Until the next look at the machines, these count as full.
             full = tuple(replace(view, room=0) if view.node in replica.nodes else view for view in self.members.nodes)
@@ -324,11 +308,11 @@ class Fleet:
         hosts = self.members.hosts_of(name)
         text = error.what if error.advice is None else f"{error.what} ({error.advice})"
         self._journal.note_refusal(f"{name} on {hosts}: {text}")
-        can_do_without = self._config.site_timeout is not None and not self.comparison.missing
+        can_do_without = self._config.site_timeout is not None and not self.handshake.comparison.missing
         may_pass = (
             isinstance(error, ResourceError) or name in self.members.guests or self.members.may_work_elsewhere(name)
         )
-        if self._handshake.first.done() or may_pass or can_do_without:
+        if self.handshake.first.done() or may_pass or can_do_without:
             self._journal.warn(f"replica {name} cannot join on {hosts}: {text}")
             self._replicas[name].refuse(error)
             self.end(name, text, fault=True)
@@ -422,7 +406,7 @@ class Fleet:
         self._journal.exporter.changed("started")
 
     def _give_up(self, text: str) -> None:
-        if self._handshake.first.done():
+        if self.handshake.first.done():
             advice = "see the log; if memory is short, set memory.max_tokens. Then resume: nothing is lost"
             self._fail(ResourceError(text, where=self._journal.folder.store.log_place, advice=advice))
         else:  # such a run leaves no folder behind
@@ -430,10 +414,10 @@ class Fleet:
 
     def _fail(self, error: ZorayError) -> None:
         """End the run with an error."""
-        if self._handshake.first.done():
+        if self.handshake.first.done():
             self._events.put_nowait(error)
         else:
-            self._handshake.first.set_exception(error)
+            self.handshake.first.set_exception(error)
 
     def _run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Do something beside the training loop. An error that it does not expect ends the run."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from dataclasses import replace
+from functools import cached_property
 
 from actors._internal.reporting.journal import Journal
 from zoray._core.ledger.header import Header
@@ -34,8 +35,6 @@ class Handshake:
         snapshots: Folder or URI where the run keeps its snapshots.
 
     Attributes:
-        first: Handshake that stands for the run: the first replica's, or one made of those of all sites.
-        ledger: The run's ledger, for which replicas wait before they replay. In a new run it is made from `first`.
         replies: Handshakes of the replicas that have loaded the model, by name.
         trainable_file: The run's core.safetensors. In a new run, the first replica makes it.
         dtype: The run's dtype. While it is `auto`, the first replica that is asked chooses it.
@@ -44,8 +43,6 @@ class Handshake:
     """
 
     def __init__(self, snapshots: str, journal: Journal) -> None:
-        self.first: asyncio.Future[HandshakeReply] = asyncio.get_running_loop().create_future()
-        self.ledger: asyncio.Future[Ledger] = asyncio.get_running_loop().create_future()
         self.replies: dict[str, HandshakeReply] = {}
         self.trainable_file = b""
         self.dtype = "auto"
@@ -56,6 +53,16 @@ class Handshake:
         self._journal = journal
         self._making_file = asyncio.Lock()
         self._has_asked_for_file = False
+
+    @cached_property
+    def first(self) -> asyncio.Future[HandshakeReply]:
+        """Return the handshake that stands for the run: the first replica's, or one made of those of all sites."""
+        return asyncio.get_running_loop().create_future()
+
+    @cached_property
+    def ledger(self) -> asyncio.Future[Ledger]:
+        """Return the run's ledger, for which replicas wait before they replay. A new run makes it from `first`."""
+        return asyncio.get_running_loop().create_future()
 
     async def bring_in(self, replica: Link) -> int:
         """Load the model, the newest snapshot and the commits after it. Return the step of the weights.

@@ -84,6 +84,20 @@ def with_data_digest(cls: Any) -> Any:
     return cls
 
 
+def with_handshake_attributes(cls: Any) -> Any:
+    """Add the attributes that `Fleet` has left to its `Handshake`."""
+
+    def forwarded(name: str) -> property:
+        return property(
+            lambda self: getattr(self.handshake, name), lambda self, value: setattr(self.handshake, name, value)
+        )
+
+    cls.handshakes = forwarded("replies")
+    for name in ("trainable_file", "dtype", "comparison"):
+        setattr(cls, name, forwarded(name))
+    return with_data_digest(cls)
+
+
 def _endless_term() -> FolderTerm:
     """Return a term that nobody can take over: the null device always reads as its empty claim."""
     return FolderTerm(Path(os.devnull), claim=b"", job=secrets.token_hex(8), epoch=1)

@@ -3,24 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import cache
 from typing import Any, Protocol, cast
+
+from pydantic import TypeAdapter
 
 from zoray._core.ledger.commits import HASH_SIZE, HEADER_SIZE, read_header
 from zoray._core.ledger.header import Header
+from zoray._core.ledger.log import encode_header
 from zoray._core.protocol.member import THROUGH_STORE
 from zoray._core.protocol.messages import Failed, Item, replica_guest
 from zoray._core.protocol.wire import decode_reply, decode_request
+from zoray._core.recipe import make_recipe
+from zoray._core.run.identity import check_header
 from zoray._core.schema import RunConfig
+from zoray._core.schema.fixed import fixed_keys
 from zoray._core.schema.sites import guest_sites
 from zoray._core.store.lock import Term
 from zoray._core.transport import records
 from zoray._core.transport.base import Link, Outcome
-from zoray._core.transport.guests import check_guest
 from zoray._core.transport.mail import Answer, AskDtype, AwaitLoad, Order
 from zoray._core.transport.records import HandshakeReply, MalformedRecord, ProcessReport, Request, Result
-from zoray.errors import ResourceError, RunError, ZorayError
+from zoray.errors import ResourceError, RunError, ZorayError, reason
 
 _MEMORY_KINDS = ("resident", "peak", "reserved")
 """What a report may name. Each kind is a series in Prometheus."""
@@ -29,6 +36,7 @@ _RECORDS_SIZE = 8 << 20
 _REPORT_SIZE = 1 << 20
 """Bytes of the records that answer a request, and of the reports in an answer. Parsing them takes time and memory."""
 
+_MOST = 2**53
 _UNTRUSTED = records.untrusted(most_entries=64)
 
 
@@ -173,6 +181,33 @@ class GuestLink(Link):
         known = [{kind: size for kind, size in report.memory.items() if kind in _MEMORY_KINDS} for report in reports]
         latest = [report._replace(memory=memory) for report, memory in zip(reports, known, strict=True)]
         self._reports = [*self._reports[-3:], latest]
+
+
+def check_guest(reply: HandshakeReply, config: RunConfig, recorded: Header | None, who: str) -> None:
+    """Raise a `ZorayError` unless a ledger could begin with a handshake, and it fits the `recorded` one."""
+    numbers = (reply.weights, reply.trainable, reply.eval_batches, reply.rows, reply.tokens_per_example)
+    try:
+        if not all(math.isfinite(number) and 0 <= number < _MOST for number in numbers):
+            raise ValueError("a size is out of range")
+        _header().validate_python(reply.header)
+        encode_header(reply.header)
+        if encode_header(reply.header["mathematics"]) != encode_header(fixed_keys(config)):
+            raise ValueError("its header has other keys than the run")
+        if reply.header["run_seed"] != config.seed or ("privacy" in reply.header) != (config.privacy is not None):
+            raise ValueError("its header has another seed, or other privacy")
+        make_recipe(config).for_ledger(reply.header)
+    except Exception as error:
+        raise MalformedRecord(f"The handshake of {who} is malformed: {reason(error)}.") from error
+    check_header(reply.header, reply.identity, config, who)
+    if recorded is not None:
+        site = recorded.get("sites", {}).get(config.site or "")
+        of_site: Header = {**recorded, "identity": {**recorded["identity"], "data": site["data"]}} if site else recorded
+        check_header(of_site, reply.identity, config, who)
+
+
+@cache
+def _header() -> TypeAdapter[Header]:
+    return TypeAdapter(Header)
 
 
 def _following(order: Order, commit: bytes) -> Order:

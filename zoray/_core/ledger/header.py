@@ -110,11 +110,6 @@ def recorded_ranks(header: Prepared) -> tuple[tuple[int, int], ...]:
     return tuple((int(left), int(right)) for left, right, _ in header["sketches"])
 
 
-def recorded_dtype(header: Header) -> str:
-    """Return the dtype of the run's weights, which is never `auto`."""
-    return str(header["mathematics"]["dtype"])
-
-
 def shares_forwards(header: Header) -> bool:
     """Return whether the self-check found that all directions of a pass can share one forward."""
     return bool(header["identity"]["proof"].get("by_row"))
