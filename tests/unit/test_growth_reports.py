@@ -11,9 +11,8 @@ from prometheus_client import generate_latest
 
 from actors._internal.reporting.describe import first_estimate
 from actors._internal.reporting.exporter import Exporter
-from actors._internal.reporting.growth import describe_noise, with_batch_of
+from actors._internal.reporting.growth import Sample, describe_noise, estimate, with_batch_of
 from actors._internal.reporting.journal import Journal
-from actors._internal.reporting.noise import Sample, estimate
 from actors._internal.reporting.status import Progress
 from actors._internal.reporting.trackers import Trackers
 from launch._internal.terminal.view import facts, line

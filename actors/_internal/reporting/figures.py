@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import time
-from abc import ABC, abstractmethod
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import fields, replace
@@ -93,19 +92,7 @@ class StepTimes:
         return Split(*(fmean(getattr(split, part.name) for split in splits) for part in fields(Split)))
 
 
-class Figures(ABC):
-    """Follows one aspect of a run from step to step. The exporter and the trackers read its columns."""
-
-    @abstractmethod
-    def add(self, record: StepRecord, split: Split, row: dict[str, float], progress: Progress) -> Progress:
-        """Add columns to the row of a committed step, and return the progress with these figures."""
-
-    def warnings(self) -> list[str]:
-        """Return what is wrong with the recent steps. The journal says each text once."""
-        return []
-
-
-class Speed(Figures):
+class Speed:
     """The time left, and the goodput: the share of the replicas' time that went into committed passes.
 
     Both times are in seconds of one process, and each row has the run's totals so far. A replica counts from its
@@ -143,7 +130,7 @@ class Speed(Figures):
         self._processes = processes
 
     def add(self, record: StepRecord, split: Split, row: dict[str, float], progress: Progress) -> Progress:
-        """Add the goodput and the speed, and estimate the time left."""
+        """Add the goodput and the speed to a step's row. Return the progress with them and the time left."""
         self._count_time()
         self._useful += record.probe_seconds + record.apply_seconds
         row["useful_seconds"] = round(self._useful, 3)
@@ -185,7 +172,7 @@ def _times_ahead(record: StepRecord, progress: Progress, seconds: float) -> list
     return [(stretch.steps, seconds * math.ceil(stretch.passes / workers) / rounds) for stretch in stretches]
 
 
-class Completions(Figures):
+class Completions:
     """The statistics of sampled completions, with warnings of a run that cannot learn.
 
     Args:
@@ -197,8 +184,8 @@ class Completions(Figures):
         self._steps: deque[list[CompletionSums]] = deque(maxlen=_WINDOW)
         self._step = 0
 
-    def add(self, record: StepRecord, split: Split, row: dict[str, float], progress: Progress) -> Progress:
-        """Add the means over the step's completions, if it has any."""
+    def add(self, record: StepRecord, row: dict[str, float], progress: Progress) -> Progress:
+        """Add the means over a step's completions, if it has any, to its row. Return the progress with them."""
         if not record.statistics:
             return progress
         self._step = record.step

@@ -12,9 +12,8 @@ from typing import Any
 import numpy as np
 
 from actors._internal.reporting.exporter import Exporter
-from actors._internal.reporting.figures import Completions, Curve, Figures, Speed
+from actors._internal.reporting.figures import Completions, Curve, Speed
 from actors._internal.reporting.growth import Growth, with_batch_of, with_pace
-from actors._internal.reporting.privacy import Budget
 from actors._internal.reporting.status import RECENT, Progress, Split, evaluation_of
 from actors._internal.reporting.trackers import Trackers
 from actors._internal.storage.run_log import file_logger
@@ -66,7 +65,7 @@ class Journal:
         self._curve = Curve()
         self._speed = Speed()
         self._growth = Growth(measures_noise=not private)
-        self._figures: list[Figures] = [Budget(folder)] if private else [Completions(functions), self._speed]
+        self._completions = Completions(functions)
         self._samples: dict[str, str] = {}
         self._is_takeover = False
         self._eval_digest = ""
@@ -257,9 +256,12 @@ class Journal:
         for text in lines:
             self.say(text)
         self.warn(*warnings)
-        for figures in self._figures:
-            self.progress = figures.add(record, split, row, self.progress)
-            self.warn(*figures.warnings())
+        if self.progress.hides_times:
+            self._make_private(record, row)
+        else:
+            self.progress = self._completions.add(record, row, self.progress)
+            self.warn(*self._completions.warnings())
+            self.progress = self._speed.add(record, split, row, self.progress)
         if self._speed.next_step_seconds is not None:
             self.exporter.expects_step(self._speed.next_step_seconds)
         if self.progress.remaining is not None:
@@ -277,6 +279,14 @@ class Journal:
             curve=self._curve.points,
         )
         self.exporter.advanced(self.progress)
+
+    def _make_private(self, record: StepRecord, row: dict[str, float]) -> None:
+        """Add the largest epsilon so far, and hide the loss and the times. A time tells of a sampled long row."""
+        # A site that is away has still spent what it had.
+        earlier = self.progress.epsilon or (self.folder.last("steps") or {}).get("epsilon", 0.0)
+        row |= dict.fromkeys(("loss", "seconds", "probe_seconds", "wait_seconds", "time"), math.nan)
+        row["epsilon"] = max([earlier, *(math.ceil(1000 * spent) / 1000 for spent in record.epsilons)])
+        self.progress = replace(self.progress, epsilon=row["epsilon"])
 
     def _warn_of_update(self, step: int, update: StepUpdate) -> None:
         if update.step_factor < self._step_factor:

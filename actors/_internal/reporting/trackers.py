@@ -16,7 +16,6 @@ from queue import SimpleQueue
 from threading import Lock, Thread
 from typing import Any, get_args
 
-from actors._internal.reporting.privacy import log_options, tracker_warnings
 from zoray._core.config.load import dump
 from zoray._core.evaluation import Evaluation
 from zoray._core.protocol.messages import Counters
@@ -63,7 +62,12 @@ class Trackers:
     """
 
     def __init__(self, config: RunConfig, folder: RunFolder) -> None:
-        self.warnings = tracker_warnings(config, chosen(config))
+        self.warnings = [
+            f"{name} records when each value arrives, and perhaps its machine's load and memory. These depend on the "
+            "private rows, and epsilon does not cover them: keep its records private, or use report_to: tensorboard"
+            for name in chosen(config)
+            if config.privacy and name != "tensorboard"
+        ]
         self._config = config
         self._folder = folder
         self._path = folder.store.local_folder()
@@ -146,7 +150,7 @@ class Trackers:
     def _run(self, name: TrackerName, queue: SimpleQueue[Any]) -> None:
         """Pass the messages on to one tracker. Runs in its thread."""
         tracker: Any = None
-        options = log_options(self._config, name)
+        options = {"walltime": 0.0} if self._config.privacy and name == "tensorboard" else {}  # hides step times
         try:
             while message := queue.get():
                 step, values = message
