@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
+import os
 import secrets
 import socket
 import time
@@ -23,7 +25,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from actors._internal.cluster.fleet import Events, Fleet
-from actors._internal.cluster.noise_replicas import replicas_for_noise
 from actors._internal.cluster.pool import ReplicaPool
 from actors._internal.cluster.ray_transport import RayTransport
 from actors._internal.guests.reception import Reception
@@ -38,7 +39,6 @@ from actors._internal.storage.scaling import record_scaling, was_scaled, with_gr
 from zoray._core.config.load import with_memory
 from zoray._core.ledger.commits import Pace
 from zoray._core.ledger.log import Ledger
-from zoray._core.pacing.history import largest_recorded_size
 from zoray._core.protocol import messages
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS
 from zoray._core.protocol.handover import Handover
@@ -329,10 +329,18 @@ class Coordinator:
             self._handover_file.grow = grow
 
     def _follow_noise(self) -> None:
-        """Ask for as many replicas as the step in progress has work for."""
+        """Ask for as many replicas as the step in progress has work for, if its batch has grown."""
         assert self.state is not None
+        pacing = self.state.settings.pacing
+        extent = self.state.extent
+        if pacing is None or extent is None or extent.size <= pacing.scheduled(self.state.step):
+            return
         before = self.fleet.members
-        if (target := replicas_for_noise(self.state, before.shards)) > before.target:
+        target = math.ceil(extent.size / (pacing.first.pass_width * before.shards))
+        # Ray's autoscaler adds all machines or none, so a request beyond the cluster's limit would get none at first.
+        if (limit := os.environ.get("ZORAY_MAX_REPLICAS", "")).isdecimal():
+            target = min(target, int(limit))
+        if target > before.target:
             self.fleet.scale_up(target)
         if (target := self.fleet.members.target) > before.target:
             self.journal.say(f"the run asks for {target} replicas for its larger batch; `zoray scale` overrides that")
@@ -455,7 +463,8 @@ def read_end(ledger: Ledger) -> LedgerEnd:
         return LedgerEnd(0, ())
     skipped = list(takewhile(lambda commit: not commit.applied, reversed(last)))
     before = last[-2].pace if len(last) > 1 else None
-    return LedgerEnd(len(skipped), last[-1].method_state, last[-1].pace, before, largest_recorded_size(last))
+    reached = max((commit.pace.size for commit in last if commit.pace), default=0)
+    return LedgerEnd(len(skipped), last[-1].method_state, last[-1].pace, before, reached)
 
 
 def create_ledger(folder: RunFolder, first: HandshakeReply, trainable_file: bytes) -> Ledger:

@@ -22,7 +22,7 @@ from zoray._core.protocol import messages as m
 from zoray._core.protocol.state import Settings, initial_state
 from zoray._core.protocol.state_machine import transition
 from zoray._core.recipe import plain_recipe
-from zoray._core.run.coordination import tolerance
+from zoray._core.run.coordination import protocol_settings
 from zoray._core.step import Committer, LocalRun
 
 OLD_CPU = {"ATEN_CPU_CAPABILITY": "default", "MKL_ENABLE_INSTRUCTIONS": "SSE4_2", "ONEDNN_MAX_CPU_ISA": "SSE41"}
@@ -50,7 +50,7 @@ def run_passes(folder: Path, threads: int) -> None:
         run = LocalRun(load(path, [*data, *keys]))
         passes = [(step, part) for step in range(steps) for part in range(len(run.config.passes))]
         measured = [run.worker.run_pass(*place) for place in passes]
-        results[name] = tolerance(run.config, run.header), measured
+        results[name] = protocol_settings(run.config, 0, run.header).tolerance, measured
     (folder / f"{threads}.pickle").write_bytes(pickle.dumps(results))
 
 

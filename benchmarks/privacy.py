@@ -20,7 +20,7 @@ import torch
 from benchmarks.common import ROOT, Row, write_section
 from zoray._core.config.load import load
 from zoray._core.forward.batch import Batch, join_batches
-from zoray._core.privacy.budget import make_key
+from zoray._core.privacy.key import make_key
 from zoray._core.schema import RunConfig
 from zoray._core.step import LocalRun
 

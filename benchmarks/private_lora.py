@@ -23,7 +23,7 @@ from benchmarks.common import Ratio, Row, cpu_seconds, write_section
 from benchmarks.learning_tasks import configure
 from zoray._core.gradients.curator import with_noise
 from zoray._core.privacy.accounting import Terms
-from zoray._core.privacy.budget import make_key
+from zoray._core.privacy.key import make_key
 from zoray._core.privacy.randomness import Secret
 from zoray._core.step import LocalRun
 

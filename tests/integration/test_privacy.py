@@ -14,7 +14,7 @@ from tests.integration.conftest import after, assert_same_result, kill
 from tests.integration.test_adamw import KEYS, grow_to
 from zoray._core.data.load import load_task
 from zoray._core.models.source import load_tokenizer
-from zoray._core.privacy.budget import make_key
+from zoray._core.privacy.key import make_key
 
 pytestmark = pytest.mark.slow
 

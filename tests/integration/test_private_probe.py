@@ -8,7 +8,7 @@ from launch._internal.results.verify import verify
 from tests.conftest import make_model
 from tests.integration.conftest import after, assert_same_result, kill
 from tests.unit.test_private_learning import write_rows
-from zoray._core.privacy.budget import make_key
+from zoray._core.privacy.key import make_key
 from zoray._core.schema import RunConfig
 
 pytestmark = pytest.mark.slow

@@ -35,7 +35,7 @@ from zoray._core.memory.streamed import Streamed
 from zoray._core.optimizers import adamw
 from zoray._core.optimizers.adamw import AdamW, checked_device, trial_digest
 from zoray._core.records import NOT_FINITE, Step
-from zoray._core.run.coordination import tolerance
+from zoray._core.run.coordination import protocol_settings
 from zoray._core.run.snapshot import load_newest
 from zoray._core.step import LocalRun
 from zoray.errors import NumericsError
@@ -253,7 +253,7 @@ def test_a_check_takes_other_rounding_and_finds_wrong_slopes(bits, tmp_path):
     honest = measure(run)
     run.model.get_decoder().norm.register_full_backward_hook(lambda _, x, y: (x[0].bfloat16().float(),))
     other_hardware = measure(run)
-    allowed = tolerance(run.config, run.header)
+    allowed = protocol_settings(run.config, 0, run.header).tolerance
     assert honest.sketches != other_hardware.sketches
     assert allowed.agree(honest, other_hardware) and allowed.is_telling(honest)
     zeros = replace(honest, sketches=replace(honest.sketches, scales=bytes(len(honest.sketches.scales))))

@@ -12,7 +12,7 @@ from tests.commands import PYTHON
 from tests.conftest import SENTENCES
 from tests.unit.imitated_device import NAME, train
 from zoray._core.config.load import load
-from zoray._core.privacy.budget import make_key
+from zoray._core.privacy.key import make_key
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # each operation goes through Python
 

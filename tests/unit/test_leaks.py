@@ -39,7 +39,7 @@ from tests.unit.test_journal import record
 from zoray._core.config.load import load
 from zoray._core.data.load import load_task
 from zoray._core.models.source import load_tokenizer
-from zoray._core.privacy.budget import make_key
+from zoray._core.privacy.key import make_key
 from zoray._core.protocol.messages import Item, Kind
 from zoray._core.protocol.state import Member, Settings, initial_state
 from zoray._core.protocol.wire import decode_reply, encode_request

@@ -19,7 +19,7 @@ from tests.unit.run_builder import write_config
 from zoray._core.config.load import load
 from zoray._core.gradients.curator import RADIUS, clipped_sum
 from zoray._core.privacy.accounting import Terms, calibrated
-from zoray._core.privacy.budget import make_key
+from zoray._core.privacy.key import make_key
 from zoray._core.privacy.randomness import Secret
 from zoray._core.records import Step
 from zoray._core.step import LocalRun

@@ -21,7 +21,7 @@ from tests.unit.run_builder import build_run, write_config
 from zoray._core.config.load import dump, load
 from zoray._core.gradients.curator import RADIUS, clipped_sum, with_noise
 from zoray._core.loading.load import load_model, make_trainable_file
-from zoray._core.privacy.budget import make_key
+from zoray._core.privacy.key import make_key
 from zoray._core.privacy.randomness import Secret
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed, fixed_keys

@@ -7,8 +7,9 @@ from typing import Any
 
 import ray
 
+from actors._internal.cluster.machines import sites_of
 from actors._internal.cluster.ray_private import draining_nodes, free_resources
-from actors._internal.cluster.site_labels import label_selector, sites_of
+from zoray._core.schema.sites import SITE_LABEL
 from zoray.errors import reason
 
 
@@ -29,7 +30,7 @@ def request_machines(
     """
     from ray.autoscaler.sdk import request_resources
 
-    selectors = [label_selector()] * missing if isinstance(missing, int) else list(map(label_selector, missing))
+    selectors = [_selector()] * missing if isinstance(missing, int) else list(map(_selector, missing))
     try:
         bundles = [(selector, {kind: need for kind, need in needs.items() if need > 0}) for selector in selectors]
         if bundles:
@@ -52,9 +53,14 @@ def _in_use(avoided: Collection[str]) -> list[tuple[dict[str, str], dict[str, fl
         if node["Alive"] and node["NodeID"] not in draining:
             unused = {} if node["NodeID"] in avoided else free.get(node["NodeID"], {})
             used = {kind: node["Resources"].get(kind, 0) - unused.get(kind, 0) for kind in ("CPU", "GPU")}
-            selector = label_selector(*sites_of(node))
+            selector = _selector(*sites_of(node))
             bundles.append((selector, {kind: amount for kind, amount in used.items() if amount > 0}))
     return bundles
+
+
+def _selector(site: str = "") -> dict[str, str]:
+    """Return the labels that a machine of this site must have."""
+    return {SITE_LABEL: site} if site else {}
 
 
 def _whole_as_int(bundle: Mapping[str, float]) -> dict[str, Any]:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 import ray
 
 from actors._internal.cluster.ray_private import draining_nodes, free_resources
-from actors._internal.cluster.site_labels import sites_of
 from zoray._core.protocol.membership import NodeView
+from zoray._core.schema.sites import SITE_LABEL
 from zoray.errors import ResourceError
 
 _HEAD = "node:__internal_head__"
@@ -34,6 +35,12 @@ def find_machines(needs: Mapping[str, float]) -> tuple[NodeView, ...]:
             room = min(rooms, default=_UNLIMITED)
             views.append(NodeView(name, room, name in draining, node["NodeManagerHostname"], sites_of(node)))
     return tuple(views)
+
+
+def sites_of(node: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the site in the label of an entry of `ray.nodes()`, or nothing."""
+    site = node.get("Labels", {}).get(SITE_LABEL)
+    return (site,) if site else ()
 
 
 def host_names() -> dict[str, str]:

@@ -5,20 +5,19 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import replace
-from typing import Protocol
 
 from actors._internal.cluster.autoscaler import request_machines
 from actors._internal.cluster.failures import as_zoray_error
 from actors._internal.cluster.machines import describe_needs, find_machines, host_names, no_room
 from actors._internal.cluster.pool import ReplicaPool
 from actors._internal.cluster.processes import ReplicaProcesses
-from actors._internal.cluster.site_labels import no_labeled_machine, standing_in, where_missing
-from actors._internal.reporting.status import Progress, describe_replicas
+from actors._internal.reporting.status import Log, describe_replicas
 from zoray._core.protocol.membership import Membership, NodesSeen, ReplicaPhase, rebalance
 from zoray._core.schema import RunConfig
-from zoray._core.schema.sites import guest_sites
+from zoray._core.schema.sites import SITE_LABEL, guest_sites
 from zoray._core.store.lock import Term
 from zoray._core.transport.base import Transport
+from zoray.errors import ResourceError, shorten
 
 _VIEW_LAG = 2.0
 """Seconds until a new process shows in Ray's view of its machine."""
@@ -40,16 +39,6 @@ _REPORT_AFTER = 10.0
 
 _REPORT_INTERVAL = 300.0
 """Seconds after which the log says again that the same replicas are missing."""
-
-
-class Log(Protocol):
-    """The part of a `Journal` that a transport uses."""
-
-    progress: Progress
-
-    def say(self, text: str) -> None: ...
-
-    def warn(self, *texts: str) -> None: ...
 
 
 class RayTransport(Transport):
@@ -94,8 +83,10 @@ class RayTransport(Transport):
         except Exception as error:  # the cluster's head may be restarting
             self._journal.warn(f"the machines of the cluster cannot be listed: {error}")
             return None
-        if self._pool.embedded:
-            machines = standing_in(machines, config, self._journal.warn)
+        if self._pool.embedded and config.sites:
+            machines = tuple(replace(view, sites=tuple(config.sites)) for view in machines)
+            if config.sites.keys() - guest_sites(config.sites):
+                self._journal.warn("without a cluster, this machine stands in for all sites, and opens all their files")
         views = (replace(view, room=view.room + self._pool.idle(view.node, config)) for view in machines)
         return NodesSeen(tuple(views), seen)
 
@@ -106,8 +97,10 @@ class RayTransport(Transport):
             ResourceError: No machine will come, or none has come for too long.
         """
         error = no_room(self._pool.needs(config), config.memory.shards)
-        if not self._pool.embedded:
-            error = no_labeled_machine(config, describe_needs(config.needs)) or error
+        if config.sites and not self._pool.embedded:
+            what = f"No machine with {describe_needs(config.needs)} free has a site's name in its label {SITE_LABEL}."
+            advice = f"ray start --labels={SITE_LABEL}={min(config.sites)} ..."
+            error = ResourceError(what, where="sites", advice=advice)
         waited = time.monotonic() - self._began
         if self._pool.embedded or waited >= _MACHINE_TIMEOUT:
             raise error
@@ -144,9 +137,9 @@ class RayTransport(Transport):
             return
         self._next_report = now + _REPORT_INTERVAL
         needs = describe_needs(self._pool.needs(config))
-        self._journal.say(
-            (f"{missing} with {needs} free" if needs and not refused else missing) + where_missing(members)
-        )
+        room = f" with {needs} free" if needs and not refused else ""
+        sites = f", at {SITE_LABEL}={shorten(list(members.unfilled()))}" if members.sites else ""
+        self._journal.say(missing + room + sites)
 
     def withdraw(self, config: RunConfig) -> None:
         """Ask for no more machines. What was asked for has to be withdrawn, or its machines stay."""

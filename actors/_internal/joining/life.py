@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Protocol
 from actors._internal.guests.host import Host
 from actors._internal.joining.succession import hand_on, has_ended
 from actors._internal.joining.terms import Accepted, Offer, on_machines
-from actors._internal.reporting.status import Progress, RunStatus
+from actors._internal.reporting.status import Log, RunStatus
 from actors._internal.storage.scaling import scaled
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
@@ -57,16 +57,8 @@ class _PinnedFolder(RunFolder):
         return self.pinned
 
 
-class Screen(Protocol):
-    """Where a guest tells its user what happens. The transport of its replicas reports there too."""
-
-    progress: Progress
-
-    def say(self, text: str) -> None:
-        """Show a line."""
-
-    def warn(self, *texts: str) -> None:
-        """Show those warnings that are new."""
+class Screen(Log, Protocol):
+    """Where a guest tells its user what happens."""
 
     def show(self, status: RunStatus) -> None:
         """Show where the run is."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
-from typing import Any
+from typing import Any, Protocol
 
 from zoray._core.evaluation import LOSS, Evaluation, Metric
 
@@ -173,6 +173,18 @@ class RunStatus:
     def count(self, state: str) -> int:
         """Return the number of replicas in a state: "starting", "active" or "leaving"."""
         return sum(replica.state == state for replica in self.replicas)
+
+
+class Log(Protocol):
+    """Where a transport tells the user what happens: a run's `Journal`, or a guest's screen."""
+
+    progress: Progress
+
+    def say(self, text: str) -> None:
+        """Show a line."""
+
+    def warn(self, *texts: str) -> None:
+        """Show those warnings that are new."""
 
 
 def describe_replicas(target: int, active: int, starting: int, refused: bool = False) -> str:

@@ -12,11 +12,9 @@ import math
 
 from zoray._core.privacy.account import Account
 from zoray._core.privacy.accounting import NEW_KEY, Terms, refusal, spent
-from zoray._core.privacy.key import explained, make_key
+from zoray._core.privacy.key import explained
 from zoray._core.privacy.site_budgets import SUMS, SiteFiles
 from zoray.errors import ConfigError
-
-__all__ = ["Budget", "make_key"]
 
 _REPORTS = 16
 """Number of times that epsilon is computed in a run. In between it is rounded up."""

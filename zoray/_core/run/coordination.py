@@ -15,7 +15,9 @@ from zoray._core.system.files import timeouts_of
 
 def protocol_settings(config: RunConfig, eval_batches: int, header: Header) -> Settings:
     """Return what the state machine needs to know of a run, whose evaluations have `eval_batches` batches."""
-    committer = Committer(make_recipe(config).for_ledger(header))
+    recipe = make_recipe(config).for_ledger(header)
+    committer = Committer(recipe)
+    bits = 32 if config.dtype == "float32" and config.quantization is None else 16
     settings = Settings(
         max_steps=config.max_steps,
         committer=committer,
@@ -29,13 +31,7 @@ def protocol_settings(config: RunConfig, eval_batches: int, header: Header) -> S
         metric=config.task.metric,
         compiles=config.compiled,
         check_share=config.checked_share,
-        tolerance=tolerance(config, header),
+        tolerance=Tolerance(bits, config.epsilon, recipe.codec.decoder),
         pacing=Pacing.of(config),
     )
     return with_sites(settings, committer, config, header)
-
-
-def tolerance(config: RunConfig, header: Header) -> Tolerance:
-    """Return how far two honest results of one of the run's passes may differ."""
-    bits = 32 if config.dtype == "float32" and config.quantization is None else 16
-    return Tolerance(bits, config.epsilon, make_recipe(config).for_ledger(header).codec.decoder)
