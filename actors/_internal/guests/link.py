@@ -7,7 +7,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache
-from typing import Any, Protocol, cast
+from typing import Protocol, cast
 
 from pydantic import TypeAdapter
 
@@ -72,18 +72,8 @@ class GuestLink(Link):
         self._mailbox = mailbox
         self._reports: list[list[ProcessReport]] = []
 
-    def start(self) -> None:
-        pass
-
-    def find(self) -> bool:
-        return False
-
     async def claim(self) -> None:
         pass
-
-    def post(self, request: bytes) -> list[Any]:
-        """Send nothing: only claims are posted, and a guest keeps its processes itself."""
-        return []
 
     def release(self, *, healthy: bool) -> None:
         if self.reason:  # at the end of a term there is none, and the next lead wants the replica as it is

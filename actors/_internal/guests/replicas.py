@@ -63,15 +63,6 @@ class _OwnTerm(Term):
     def holds(self) -> bool:
         return True
 
-    def read_note(self, name: str) -> None:
-        return None
-
-    def write_note(self, name: str, note: bytes) -> None:
-        pass
-
-    def remove_note(self, name: str) -> None:
-        pass
-
 
 @dataclass
 class _Replica:

@@ -52,16 +52,6 @@ class BucketTerm(Term):
     def holds(self) -> bool:
         return self.claim not in _ended and self.read_note(f"ended/{self.epoch}") is None
 
-    def read_note(self, name: str) -> bytes | None:
-        return self.notes.get(f"{self.job}/{name}")
-
-    def write_note(self, name: str, note: bytes) -> None:
-        self.check()
-        self.notes.put(f"{self.job}/{name}", note)
-
-    def remove_note(self, name: str) -> None:
-        self.notes.delete(f"{self.job}/{name}")
-
 
 def hold(manifests: Manifests, term: Term, heartbeat: float = _HEARTBEAT) -> None:
     """Make this process's changes of the manifest depend on a term, and keep the lock fresh."""

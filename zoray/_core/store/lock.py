@@ -58,6 +58,7 @@ class Term(ABC):
     job: str
     epoch: int
     supervised: bool
+    notes: JobNotes = JobNotes()
 
     @property
     def is_takeover(self) -> bool:
@@ -80,17 +81,18 @@ class Term(ABC):
         if not self.holds():
             raise taken_over()
 
-    @abstractmethod
     def read_note(self, name: str) -> bytes | None:
         """Return a note, or None if there is none. An earlier job may have left it."""
+        return self.notes.get(f"{self.job}/{name}")
 
-    @abstractmethod
     def write_note(self, name: str, note: bytes) -> None:
         """Write a note or replace it, or raise a `LedgerError` if the term is over."""
+        self.check()
+        self.notes.put(f"{self.job}/{name}", note)
 
-    @abstractmethod
     def remove_note(self, name: str) -> None:
         """Delete a note, if there is one."""
+        self.notes.delete(f"{self.job}/{name}")
 
 
 class Lock(ABC):

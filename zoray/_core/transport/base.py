@@ -136,13 +136,12 @@ class Link(ABC):
         self._term = term
         self._tenant = f"zoray-{term.job}-{name}"
 
-    @abstractmethod
-    def start(self) -> None:
-        """Ask for new processes, without waiting for them."""
+    def start(self) -> None:  # noqa: B027
+        """Ask for new processes, without waiting for them, unless the other end starts its own."""
 
-    @abstractmethod
     def find(self) -> bool:
         """Look for the processes that an earlier coordinator has started. Return whether all of them are there."""
+        return False
 
     @abstractmethod
     async def send(self, rank: int, request: bytes) -> bytes:
@@ -154,9 +153,9 @@ class Link(ABC):
             RoomTaken: The process cannot start.
         """
 
-    @abstractmethod
     def post(self, request: bytes) -> list[Any]:
-        """Send a request to all processes, without waiting. Return the transport's handles of their replies."""
+        """Send a claim to processes that would end as orphans, without waiting. Return handles of their replies."""
+        return []
 
     @abstractmethod
     def release(self, *, healthy: bool) -> None:
