@@ -13,6 +13,7 @@ from itertools import count
 from typing import Any
 
 from actors._internal.cluster.handshake import Handshake
+from actors._internal.cluster.tasks import Tasks
 from actors._internal.reporting.journal import Journal
 from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import Ledger
@@ -74,7 +75,7 @@ class Fleet:
         self._events = events
         self._transport = transport
         self._replicas: dict[str, Link] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._lost_races = 0  # replicas whose room other work has taken
 
     @property
@@ -209,9 +210,7 @@ class Fleet:
         started = bool(self._tasks)
         for name in tuple(self._replicas):
             self._replicas.pop(name).end(healthy=True)
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.cancel()
         if started and self._term.holds():
             self._transport.withdraw(self._config)
 
@@ -421,16 +420,7 @@ class Fleet:
 
     def _run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Do something beside the training loop. An error that it does not expect ends the run."""
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._ended)
-        return task
-
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        error = None if task.cancelled() else task.exception()
-        if error is not None:
-            self._fail(self._transport.explain(error, "the coordinator"))
+        return self._tasks.start(work, lambda error: self._fail(self._transport.explain(error, "the coordinator")))
 
 
 async def collect_report(replica: Link, journal: Journal) -> None:

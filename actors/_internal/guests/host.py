@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
+from actors._internal.cluster.tasks import wait_at_most
 from actors._internal.guests.replicas import OwnReplicas, Terms
 from actors._internal.reporting.status import RunStatus
 from zoray._core.store.base import RunStore, StorageError
@@ -149,9 +150,7 @@ class Host:
         while True:
             while (pause := self._next_poll(polled) - time.monotonic()) > 0:
                 self._woken.clear()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(pause):
-                        await self._woken.wait()
+                await wait_at_most(self._woken, pause)
             polled = time.monotonic()
             try:
                 data = await asyncio.to_thread(self._mailboxes.read, mail.CURRENT, mail.MAX_SIZE)
@@ -281,9 +280,7 @@ class Host:
             self._has_warned = False
             if is_last:
                 return
-            with suppress(TimeoutError):
-                async with asyncio.timeout(mail.HEARTBEAT):
-                    await self._changed.wait()
+            await wait_at_most(self._changed, mail.HEARTBEAT)
 
     async def _write(self, farewell: str) -> None:
         answers: list[Answer] = []

@@ -19,6 +19,7 @@ from itertools import count
 from typing import Any, NamedTuple, TypeVar
 
 from actors._internal.cluster.fleet import Fleet
+from actors._internal.cluster.tasks import Tasks, wait_at_most
 from actors._internal.guests.link import GuestLink
 from actors._internal.reporting.journal import Journal
 from actors._internal.reporting.status import RunStatus
@@ -81,7 +82,7 @@ class Reception:
         self._last_read: dict[str, int] = {}  # of guests that are gone, whose outboxes may be left
         self._parcels: dict[str, bytes | None] = {}  # None once it is stored
         self._changed = asyncio.Event()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._threads = ThreadPoolExecutor(_THREADS, "mail")
         self._listing: asyncio.Task[None] | None = None
         self._has_written = False
@@ -100,9 +101,7 @@ class Reception:
 
     async def close(self) -> None:
         """Stop, and tell the guests so. They keep their replicas, in case another lead goes on."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.cancel()
         if self._has_written and self.term.holds():
             with suppress(MailError, TimeoutError):
                 async with asyncio.timeout(_CLOSING_TIMEOUT):
@@ -185,9 +184,7 @@ class Reception:
 
     async def _keep_writing(self) -> None:
         while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(mail.HEARTBEAT if self._guests else None):
-                    await self._changed.wait()
+            await wait_at_most(self._changed, mail.HEARTBEAT if self._guests else None)
             await asyncio.sleep(0.002)  # for the other assignments of the step
             await asyncio.sleep(self.mailboxes.pause_before(mail.CURRENT))
             self._changed.clear()
@@ -216,15 +213,7 @@ class Reception:
         return records.write_reply(Orders(secrets.token_hex(8), told, records.write_reply(shown), is_last))
 
     def _run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._ended)
-        return task
-
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and task.exception() is not None:
-            self.journal.warn(f"a guest is no longer served: {task.exception()!r}")
+        return self._tasks.start(work, lambda error: self.journal.warn(f"a guest is no longer served: {error!r}"))
 
 
 class _Guest:
@@ -351,9 +340,7 @@ class _Guest:
             if due <= time.monotonic():
                 return
             self._woken.clear()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(due - time.monotonic()):
-                    await self._woken.wait()
+            await wait_at_most(self._woken, due - time.monotonic())
 
     async def _poll(self) -> Outbox | None:
         """Return the guest's message if it is new."""

@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from actors._internal.cluster.tasks import Tasks
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol import membership
 from zoray._core.protocol.messages import Failed, Kind
@@ -113,7 +114,7 @@ class OwnReplicas:
         self._term = _OwnTerm()
         self._commits = _Commits(store)
         self._replicas: dict[str, _Replica] = {}
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks = Tasks()
 
     @property
     def offer(self) -> dict[str, int]:
@@ -283,16 +284,7 @@ class OwnReplicas:
 
     def _run(self, name: str, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Do something for a replica beside its orders. An error ends the replica."""
-
-        def ended(task: asyncio.Task[None]) -> None:
-            self._tasks.discard(task)
-            if not task.cancelled() and (error := task.exception()):
-                self._lose(name, self._explain(name, error), is_joining=True)
-
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(ended)
-        return task
+        return self._tasks.start(work, lambda error: self._lose(name, self._explain(name, error), is_joining=True))
 
     def _explain(self, name: str, error: BaseException) -> ZorayError:
         if isinstance(error, RoomTaken):
