@@ -36,8 +36,8 @@ from zoray._core.protocol.state_machine import transition
 from zoray._core.protocol.wire import decode_reply, encode_reply, encode_request
 from zoray._core.recipe import plain_recipe
 from zoray._core.records import PassResult, PassSketches
-from zoray._core.run.snapshot import save
 from zoray._core.step import Committer
+from zoray.compat._snapshots import save
 
 PASSES = 256
 

@@ -22,9 +22,9 @@ from zoray._core.methods.probes import StepUpdate
 from zoray._core.replica import Replica
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.identity import identify, ledger_header
-from zoray._core.run.snapshot import save
 from zoray._core.schema import RunConfig
 from zoray._core.step import LocalRun
+from zoray.compat._snapshots import save
 
 _SPSA = {"directions": 4, "per_direction_batch_size": 2, "learning_rate": 1e-2, "method": "mezo"}
 _BACKPROP = {"batch_size": 4, "per_pass_batch_size": 2, "bytes_per_step": 4000}

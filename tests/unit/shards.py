@@ -35,9 +35,10 @@ from zoray._core.recipe import Recipe, make_recipe, plain_recipe
 from zoray._core.records import Step
 from zoray._core.replica import Replica
 from zoray._core.rollouts.groups import with_samples
-from zoray._core.run.snapshot import load_newest, save
+from zoray._core.run.snapshot import load_newest
 from zoray._core.step import Committer, LocalRun, Worker
 from zoray._core.trainables.new_tokens import add_token_rows
+from zoray.compat._snapshots import save
 from zoray.errors import ModelError
 
 RANK, SIZE, DEVICE = int(sys.argv[1]), int(sys.argv[2]), sys.argv[5]

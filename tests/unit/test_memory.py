@@ -18,9 +18,10 @@ from zoray._core.loading.memory_plan import shortage_error
 from zoray._core.memory.disk import is_on_disk, loading_to_disk
 from zoray._core.memory.streamed import Streamed
 from zoray._core.replica import Replica
-from zoray._core.run.snapshot import load_newest, save
+from zoray._core.run.snapshot import load_newest
 from zoray._core.schema import RunConfig
 from zoray._core.system.devices import out_of_memory
+from zoray.compat._snapshots import save
 from zoray.errors import ConfigError, ResourceError
 
 

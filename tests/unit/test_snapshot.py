@@ -20,8 +20,9 @@ from zoray._core.ledger.commits import make_commit
 from zoray._core.ledger.log import Ledger
 from zoray._core.replica import Replica
 from zoray._core.run import snapshot
-from zoray._core.run.snapshot import Agreed, load_newest, replay, save
+from zoray._core.run.snapshot import Agreed, load_newest, replay
 from zoray._core.system import files as stores
+from zoray.compat._snapshots import save
 from zoray.errors import LedgerError, RunError
 
 

@@ -1,8 +1,8 @@
 """Snapshots: the trained weights and the optimizer's moments at a step. They only shorten a replay of the ledger.
 
 A snapshot is a folder `step-N`. Its file `snapshot.json` is written last: without that file it does not exist. It is
-used only if its weights have the digest that the replicas agreed on at its step. `save` writes one and waits for it.
-`Uploads` writes it beside a replica's passes, so that a slow or frozen folder or bucket costs only snapshots.
+used only if its weights have the digest that the replicas agreed on at its step. `Uploads` writes it beside a replica's
+passes, so that a slow or frozen folder or bucket costs only snapshots.
 """
 
 from __future__ import annotations
@@ -56,25 +56,6 @@ _SLOWEST_RATE = 5e6
 
 Agreed = Mapping[int, tuple[str, bytes]]
 """By step, the digest (hex) that replicas agreed on, and the hash of the last commit before it."""
-
-
-def save(folder: str, replica: Replica, keep: int | None = None) -> int:
-    """Write a replica's weights to folder/step-N and return their digest. Each of its processes writes its own part.
-
-    Args:
-        folder: Path or URI of the run's snapshots.
-        keep: Number of the newest snapshots to keep, or None to keep all.
-
-    Raises:
-        OSError: The storage is full or gone.
-    """
-    memory = replica.memory
-    digest = replica.digest()
-    is_first_rank = memory.rank == 0
-    memory.together(lambda: _remove_incomplete(folder, replica.step) if is_first_rank else None)
-    memory.together(lambda: _Part(replica).stage(folder).close())
-    memory.together(lambda: _finish(folder, replica.step, memory.size, keep) if is_first_rank else None)
-    return digest
 
 
 class _Part:
@@ -155,7 +136,7 @@ def _has_room(folder: str, size: int) -> bool:
 
 
 class Uploads:
-    """Has at most one upload of a process under way. The arguments are those of `save`."""
+    """Has at most one upload of a process under way. `keep` is the number of the newest snapshots that stay."""
 
     def __init__(self, folder: str, replica: Replica, keep: int) -> None:
         self._folder = folder
