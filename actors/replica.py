@@ -35,7 +35,7 @@ from zoray._core.run.identity import check_optimizer, identify, ledger_header
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import EngineKeys, LoadCheckKeys, PlacementKeys
 from zoray._core.step import Worker
-from zoray._core.system.devices import require_gpu
+from zoray._core.system.devices import out_of_memory, require_gpu
 from zoray._core.transport.comparison import check_training_data, is_here
 from zoray._core.transport.records import HandshakeReply, JoinReply, Position, ProcessReport
 from zoray._core.user_code.copies import keep_code
@@ -366,7 +366,6 @@ class ReplicaActor:
     def _reading_model(self) -> Iterator[None]:
         """At a site, withhold the errors of a model's files, which the run has chosen: they may quote what was read."""
         from zoray._core.memory.process_group import peer_failed
-        from zoray._core.system.devices import out_of_memory
 
         try:
             yield
@@ -380,7 +379,6 @@ class ReplicaActor:
     def _explained(self, doing: str, loading: bool = False) -> Iterator[None]:
         """Turn out-of-memory errors, and the death of another shard, into errors with advice."""
         from zoray._core.memory.process_group import peer_failed
-        from zoray._core.system.devices import out_of_memory
 
         try:
             yield

@@ -170,7 +170,7 @@ def test_a_guest_that_is_turned_away_leaves_no_outbox(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_on_google_cloud_storage_no_mailbox_is_written_twice_in_a_second(monkeypatch):
     writes = {"orders": [], "guests": []}
-    client = Mock(first_files=lambda *_: {}, read_start=lambda *_: None)
+    client = Mock(first_files=lambda *_: {}, read=lambda *_: None)
     client.write = lambda path, content: writes[path.split("/")[2]].append(time.monotonic())
     monkeypatch.setattr("zoray._core.store.mail.connect", lambda address: client)
     on_s3 = BucketMailboxes("s3://bucket/run")

@@ -19,16 +19,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from actors._internal.cluster.ray_private import WORKER_MODULES, watch_job
 from actors._internal.cluster.remote import remote_class
-from actors._internal.worker import stand_in
-from actors._internal.worker.fork_server import (
-    ADDRESS_VARIABLE,
-    LIBRARIES,
-    is_running,
-    is_supported,
-    python_command,
-    start_quietly,
-    start_server,
-)
+from actors._internal.worker import fork_server, stand_in
 
 _OWN_PYTHON = ("py_executable", "container", "image_uri", "nsight", "_nsight", "rocprof_sys", "_rocprof_sys")
 """Keys of a runtime environment that start Python in a way of their own, which a fork would bypass."""
@@ -83,18 +74,22 @@ class _Starter:
 
     def start(self) -> str | None:
         """Start the job's server unless one runs. Return the command of its stand-ins, or None if there can be none."""
-        if not is_supported():
+        if not fork_server.is_supported():
             return None
         context = ray.get_runtime_context()
-        address = os.environ.get(ADDRESS_VARIABLE)
-        if address is None or not is_running(address):
+        address = os.environ.get(fork_server.ADDRESS_VARIABLE)
+        if address is None or not fork_server.is_running(address):
             address = f"zoray-{context.get_job_id()}-{context.get_node_id()}"
             with suppress(OSError):  # it runs already. Otherwise each replica warns that it has none
                 # Ray's modules wait for the first worker: a driver's environment lacks the job's id.
-                server, lifeline = start_server(address, LIBRARIES, WORKER_MODULES, wrapper=_IN_BACKGROUND)
+                server, lifeline = fork_server.start_server(
+                    address, fork_server.LIBRARIES, WORKER_MODULES, wrapper=_IN_BACKGROUND
+                )
                 try:
-                    keeper = python_command(f"{__name__}:wait_for_end", context.gcs_address, context.get_job_id())
-                    start_quietly([*_IN_BACKGROUND, *keeper], lifeline).wait()
+                    keeper = fork_server.python_command(
+                        f"{__name__}:wait_for_end", context.gcs_address, context.get_job_id()
+                    )
+                    fork_server.start_quietly([*_IN_BACKGROUND, *keeper], lifeline).wait()
                 finally:
                     os.close(lifeline)
                     server.wait()  # for its shell

@@ -36,7 +36,6 @@ from actors._internal.reporting.journal import Journal
 from actors._internal.reporting.status import RunStatus
 from actors._internal.storage.scaling import idle_warning
 from zoray._core import __version__
-from zoray._core.ledger.header import shares_forwards
 from zoray._core.ledger.log import Ledger
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
@@ -123,7 +122,7 @@ class Frontend:
         else:
             journal.say(f"{'resumed' if resume else 'started'} at step {ledger.next_step}")
             # If they cannot, the replica has warned of it.
-            if shares_forwards(ledger.header) and not config.engine_rule.is_external:
+            if ledger.header["identity"]["proof"].get("by_row") and not config.engine_rule.is_external:
                 journal.say("self-check on the first batch: all directions of a pass can share one forward")
         self.write_state("running", metrics_url=self._url)
 

@@ -108,8 +108,3 @@ class Header(Prepared):
 def recorded_ranks(header: Prepared) -> tuple[tuple[int, int], ...]:
     """Return the rows and columns of each trained parameter's sketch."""
     return tuple((int(left), int(right)) for left, right, _ in header["sketches"])
-
-
-def shares_forwards(header: Header) -> bool:
-    """Return whether the self-check found that all directions of a pass can share one forward."""
-    return bool(header["identity"]["proof"].get("by_row"))

@@ -165,7 +165,7 @@ class BucketMailboxes(Mailboxes):
 
     def read(self, name: str, limit: int) -> bytes | None:
         with self._client() as client:
-            return client.read_start(f"{self._root}/{name}", limit + 1)
+            return client.read(f"{self._root}/{name}", limit + 1)
 
     def write(self, name: str, content: bytes) -> None:
         with self._client() as client:

@@ -95,18 +95,13 @@ class Client:
         file: IO[bytes] = self._filesystem.open(path, "rb")
         return file
 
-    def read(self, path: str) -> bytes | None:
-        """Return the content of an object, with one request, or None if there is none."""
+    def read(self, path: str, size: int | None = None) -> bytes | None:
+        """Return the content of an object or its first `size` bytes, with one request, or None if there is none."""
         options = {} if self._is_s3 else {"concurrency": 1}  # or gcsfs may ask for the size first, and list
-        with suppress(FileNotFoundError):
-            return bytes(self._filesystem.cat_file(path, **options))
-        return None
-
-    def read_start(self, path: str, size: int) -> bytes | None:
-        """Return what `read` does, but at most `size` bytes."""
-        options = {} if self._is_s3 else {"concurrency": 1}
+        if size is not None:
+            options |= {"start": 0, "end": size}
         try:
-            return bytes(self._filesystem.cat_file(path, start=0, end=size, **options))
+            return bytes(self._filesystem.cat_file(path, **options))
         except FileNotFoundError:
             return None
         except OSError as error:
