@@ -31,9 +31,6 @@ _PROGRESS_INTERVAL = 3.0
 class Handshake:
     """Brings replicas into one run. A replica that has been through it before does no part of it again.
 
-    Args:
-        snapshots: Folder or URI where the run keeps its snapshots.
-
     Attributes:
         replies: Handshakes of the replicas that have loaded the model, by name.
         trainable_file: The run's core.safetensors. In a new run, the first replica makes it.

@@ -32,11 +32,7 @@ class ReplicaPool:
                 status = run_here(config, RunFolder.create(config, "trial"), pool)
 
     Args:
-        keep: Whether to keep processes between runs.
         embedded: Whether Ray was started for this program alone. Replicas may then share CPU cores.
-
-    Attributes:
-        fork_servers: What the processes are forked from, on each machine.
     """
 
     def __init__(self, *, keep: bool = True, embedded: bool = False) -> None:

@@ -50,7 +50,6 @@ class Host:
     """One guest, from its first message to its last. Other threads may read its attributes, and call `leave`.
 
     Args:
-        name: The guest's name.
         say: Function that shows a line to the guest's user.
 
     Attributes:

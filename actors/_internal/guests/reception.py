@@ -64,11 +64,7 @@ class _Pending(NamedTuple):
 
 
 class Reception:
-    """All guests of one coordinator. It does nothing before `open`.
-
-    Args:
-        status: Function that returns what guests show.
-    """
+    """All guests of one coordinator, which show what `status` returns. It does nothing before `open`."""
 
     def __init__(self, mailboxes: Mailboxes, fleet: Fleet, journal: Journal, status: Callable[[], RunStatus]) -> None:
         self.fleet = fleet

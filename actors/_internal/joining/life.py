@@ -80,7 +80,6 @@ class Guest:
 
     Attributes:
         folder: The run, with the configuration that this guest has accepted.
-        is_interrupted: Whether the guest has been asked to leave.
 
     Raises:
         StorageError: The guest may lead, and lacks the rights for it.

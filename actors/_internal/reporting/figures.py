@@ -173,11 +173,7 @@ def _times_ahead(record: StepRecord, progress: Progress, seconds: float) -> list
 
 
 class Completions:
-    """The statistics of sampled completions, with warnings of a run that cannot learn.
-
-    Args:
-        functions: Names of the reward functions.
-    """
+    """The statistics of sampled completions, with warnings of a run that cannot learn."""
 
     def __init__(self, functions: Sequence[str]) -> None:
         self._functions = functions

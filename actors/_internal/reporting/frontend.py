@@ -170,11 +170,7 @@ class Frontend:
 
 
 class Server:
-    """Serves a coordinator in its event loop, from now until `close`.
-
-    Attributes:
-        server_port: Port of `listener`.
-    """
+    """Serves a coordinator in its event loop, from now until `close`."""
 
     def __init__(self, coordinator: Controlled, listener: socket.socket) -> None:
         self.server_port: int = listener.getsockname()[1]

@@ -93,10 +93,8 @@ class Journal:
         """Start at `step`, the first one that is not in the ledger.
 
         Args:
-            metrics_url: Address at which Prometheus finds the run.
             tokens: Number of training tokens in a step of the first size.
             weights, trainable: Numbers of the model's weights, and of those that are trained.
-            eval_digest: Digest of the held-out data.
         """
         self._eval_digest = eval_digest
         self._tokens = tokens

@@ -42,7 +42,6 @@ class Progress:
         replica_steps: Sum of the numbers of replicas over the steps since it started.
         weights, trainable: Numbers of the model's weights, and of those that are trained. Both are 0 before it loads.
         curve: Training loss from the first step on, as (step, mean loss around it).
-        metrics_url: Address at which Prometheus finds the run.
         goodput: Share of the replicas' time that went into committed passes, or None before a step.
         refusal: Reason why the latest replica could not join, or empty if it could.
         epsilon: Privacy budget that is spent, or None without privacy or before a step.
@@ -51,7 +50,6 @@ class Progress:
         hides_times: Whether the run is private, so that `split`, `remaining`, `goodput` and the speed stay unset.
         done: Progress in steps of the first size, at most `max_steps`. None while the batch has never changed.
         batch_size, passes: Numbers of the last step's examples and passes. Both are 0 before a step.
-        examples_per_second: Training speed of recent steps.
         noise_scale: Number of examples whose gradient has as much noise as signal, or None while it is not known.
         useful_replicas: Number of replicas that run this many examples with one pass in each process.
         noise_is_lower_bound: Whether these two are only known to be at least so large.

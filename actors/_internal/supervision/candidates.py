@@ -43,7 +43,6 @@ class Candidate:
 
     Attributes:
         sees_folder: Ray's reference to whether it sees the run's folder.
-        has_replied: Whether it has replied before.
         asked: Monotonic time at which `sees_folder` was asked for.
     """
 
@@ -59,7 +58,6 @@ class Candidates:
 
     Args:
         embedded: Whether Ray runs on this machine for this run alone.
-        log: Logger of the run's log.
 
     Attributes:
         head: Id of Ray's head.

@@ -23,7 +23,6 @@ def run_here(
 
     Args:
         show: Function that gets the progress four times a second.
-        resume: Whether to go on with the ledger in the folder.
 
     Raises:
         ZorayError: The run cannot start. How it ended otherwise is in the status: `state` and `text`.

@@ -87,7 +87,6 @@ def start_server(
 
     Args:
         address: Name of an abstract Unix socket.
-        modules: Modules to import now.
         with_worker: Modules to import in the environment of the first worker.
         wrapper: Command that runs the server's command.
 

@@ -143,7 +143,6 @@ class RoundedSlopes:
     """A step's gradient, as slopes along seeded directions (see `zoray._core.optimizers.adamw`).
 
     Attributes:
-        bits: Bits per slope.
         scales: One byte for each block.
         packed: The slopes of all blocks.
     """

@@ -54,9 +54,6 @@ class Account:
     def open(self, secret: Secret) -> Terms:
         """Return the terms, and bind the key to them and to the data unless it is bound.
 
-        Args:
-            secret: The site's secret for the tokenized data.
-
         Raises:
             ConfigError: The key does not pay for the request.
         """

@@ -23,9 +23,7 @@ class Parts:
     """The parts of one sum.
 
     Attributes:
-        name: Name of the sum.
         run: A name that all replicas of the run have, whatever their weights.
-        count: Number of parts.
     """
 
     files: SiteFiles

@@ -60,7 +60,6 @@ class Workforce:
         These are as many as the ledger's last step was made for, if the run still wants that many.
 
         Args:
-            step: First step that is not in the ledger.
             last, before_last: Paces of the last two commits.
         """
         # Step 0 has the first size whatever the workers, so it tells nothing of them.

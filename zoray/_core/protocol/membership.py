@@ -82,7 +82,6 @@ class NodeView:
     """A live machine.
 
     Attributes:
-        node: Ray's id of the machine.
         room: Number of further replica processes that fit on it.
         draining: Whether it is about to be taken away.
         host: Host name, which on Kubernetes is the name of its pod.

@@ -297,7 +297,6 @@ class StepRecord:
         probe_seconds, apply_seconds: Sums over all passes.
         statistics, epsilons: `PassResult.statistics` and `PassResult.epsilon` of each pass that has them.
         passes: Number of passes of each owner that took part.
-        pacing: What has decided the step's size.
         guest_passes: Number of passes that each guest has contributed.
     """
 

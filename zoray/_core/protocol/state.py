@@ -161,7 +161,6 @@ class State:
         step, started: Step in progress, and this coordinator's first step.
         previous, method_state: Hash and `method_state` of the last commit.
         skipped: Number of null commits in a row.
-        stopping: Whether the user has asked to stop.
         opened, decided: Time when the step began or its evaluation was done, and time when all results were in.
         update: Commit that is being written.
         work, queue, results: All items of the step, those that wait to be assigned, and those that are done.

@@ -54,7 +54,6 @@ class Export:
 
     Args:
         base: The run's model before the first commit.
-        adapter: Whether to export the adapter alone.
         labels: The arguments `num_labels` and `id2label` of `load_model`.
 
     Attributes:

@@ -56,7 +56,6 @@ class RunFolder:
     """The files of one run. `create` makes a new run, `find` opens one that exists.
 
     Attributes:
-        store: The run's files, ledger and lock.
         address: Path or URI of the run: `output_dir`, a slash, and its `name`.
         path, config_path, ledger, snapshots, log, state_path, token_path: Paths of the folder, and of the files that
             this module's docstring lists. A run in a bucket does not have these attributes.

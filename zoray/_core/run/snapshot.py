@@ -273,10 +273,9 @@ def replay(
     agreed: Agreed | None = None,
     step: int | None = None,
 ) -> None:
-    """Bring a replica of the base model to a step of a run: from the newest usable snapshot, then commit by commit.
+    """Bring a replica at step 0 to a step of a run: from the newest usable snapshot, then commit by commit.
 
     Args:
-        replica: A replica at step 0.
         snapshots: Path or URI of the run's snapshots.
         agreed: Digests of the snapshots that can be used; by default there are none.
         step: Step to reach, by default the last one.

@@ -54,7 +54,6 @@ class RunStore(ABC):
 
     Attributes:
         address: Absolute path or URI of the run.
-        log_place: Where a user finds the log.
         is_remote: Whether calls may wait for a network.
         ledger_file: Name of the file that begins with the ledger's header.
         own_names: Files and folders that every run may have from its start on, and that cannot be copied as they are.

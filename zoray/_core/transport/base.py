@@ -114,7 +114,6 @@ class Link(ABC):
         joining: Task that loads the model and replays commits, or None once the replica has joined.
         stage: How far that task is.
         reported: Errors after which the transport ends the replica itself, and says why.
-        round_trip: How the way to the replica and back bears on its work.
         may_found: Whether a new run's header may be made from this replica's handshake. Otherwise it waits for one.
         reason: Why the replica has ended, or empty if it has not, or if its coordinator has.
     """

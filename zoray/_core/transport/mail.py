@@ -117,7 +117,6 @@ class Outbox:
     """A guest's message.
 
     Attributes:
-        sequence: Number of the message.
         replicas: Number of processes of each of its replicas.
         farewell: Why the guest has left, or empty while it stays.
     """

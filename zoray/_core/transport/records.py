@@ -51,11 +51,8 @@ class HandshakeReply:
         identity: What must equal that of the other replicas and of the ledger.
         header: Header of the ledger, if this is a new run.
         weights, trainable: Number of the model's weights, and of those that are trained.
-        eval_batches: Number of batches in an evaluation.
         tokens_per_example: Mean length of the training examples.
-        warnings: What the user should know about the model and the data.
         host, pids: Machine and ids of the replica's processes.
-        eval_digest: Digest of the held-out data.
         rows: Number of training examples.
         base_checksum: Fast hash of the bytes whose digest is `identity.base`, or empty.
     """
