@@ -38,27 +38,22 @@ from actors._internal.storage.handover import HandoverFile, remove_handover
 from actors._internal.storage.scaling import record_scaling, was_scaled, with_growth
 from zoray._core.config.load import with_memory
 from zoray._core.ledger.commits import Pace
-from zoray._core.ledger.header import Header
 from zoray._core.ledger.log import Ledger
-from zoray._core.pacing.pace import Pacing
+from zoray._core.pacing.history import largest_recorded_size
 from zoray._core.protocol import messages
-from zoray._core.protocol.attendance import with_sites
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS
 from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.membership import check_target
 from zoray._core.protocol.messages import Finish
-from zoray._core.protocol.state import Settings, State, initial_state
+from zoray._core.protocol.state import State, initial_state
 from zoray._core.protocol.state_machine import transition
-from zoray._core.protocol.tolerance import Tolerance
-from zoray._core.recipe import make_recipe
+from zoray._core.run.coordination import protocol_settings
 from zoray._core.run.folder import RunFolder, storage_error
 from zoray._core.run.identity import check_header
 from zoray._core.schema import RunConfig
 from zoray._core.schema.rules import Grow
-from zoray._core.step import Committer
 from zoray._core.store.base import R
 from zoray._core.store.lock import Term
-from zoray._core.system.files import timeouts_of
 from zoray._core.transport.records import HandshakeReply
 from zoray.errors import LedgerError, ResourceError, StoppedAtStart, ZorayError
 
@@ -445,30 +440,6 @@ class Coordinator:
                     self._frontend.write_state(self.finish.reason, step=self.finish.step, text=self.finish.text)
 
 
-def protocol_settings(config: RunConfig, eval_batches: int, header: Header) -> Settings:
-    """Return what the state machine needs to know of a run, whose evaluations have `eval_batches` batches."""
-    recipe = make_recipe(config).for_ledger(header)
-    committer = Committer(recipe)
-    bits = 32 if config.dtype == "float32" and config.quantization is None else 16
-    settings = Settings(
-        max_steps=config.max_steps,
-        committer=committer,
-        learning_rate=config.rate_at,
-        weight_decay=config.weight_decay,
-        eval_steps=config.eval_steps,
-        eval_batches=eval_batches,
-        save_steps=config.save_steps,
-        snapshot_timeout=timeouts_of(config.snapshot_dir or config.output_dir).write,
-        keeps_batches=config.trainable_rule.is_linear_probe,
-        metric=config.task.metric,
-        compiles=config.compiled,
-        check_share=config.checked_share,
-        tolerance=Tolerance(bits, config.epsilon, recipe.codec.decoder),
-        pacing=Pacing.of(config),
-    )
-    return with_sites(settings, committer, config, header)
-
-
 class LedgerEnd(NamedTuple):
     """What the state machine needs of the last commits.
 
@@ -493,8 +464,7 @@ def read_end(ledger: Ledger) -> LedgerEnd:
         return LedgerEnd(0, ())
     skipped = list(takewhile(lambda commit: not commit.applied, reversed(last)))
     before = last[-2].pace if len(last) > 1 else None
-    reached = max((commit.pace.size for commit in last if commit.pace), default=0)
-    return LedgerEnd(len(skipped), last[-1].method_state, last[-1].pace, before, reached)
+    return LedgerEnd(len(skipped), last[-1].method_state, last[-1].pace, before, largest_recorded_size(last))
 
 
 def create_ledger(folder: RunFolder, first: HandshakeReply, trainable_file: bytes) -> Ledger:

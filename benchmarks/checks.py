@@ -16,13 +16,13 @@ from pathlib import Path
 
 import torch
 
-from actors.coordinator import protocol_settings
 from benchmarks.common import Row, small_run, write_section
 from zoray._core.config.load import load
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.state import Settings, initial_state
 from zoray._core.protocol.state_machine import transition
 from zoray._core.recipe import plain_recipe
+from zoray._core.run.coordination import protocol_settings
 from zoray._core.step import Committer, LocalRun
 
 OLD_CPU = {"ATEN_CPU_CAPABILITY": "default", "MKL_ENABLE_INSTRUCTIONS": "SSE4_2", "ONEDNN_MAX_CPU_ISA": "SSE41"}

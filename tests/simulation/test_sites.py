@@ -7,13 +7,13 @@ import random
 
 import pytest
 
-from actors.coordinator import protocol_settings
 from zoray._core.evaluation import Evaluation
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.attendance import attendance, awaited_sites
 from zoray._core.protocol.state import initial_state
 from zoray._core.protocol.state_machine import transition
 from zoray._core.records import PassResult, Step
+from zoray._core.run.coordination import protocol_settings
 from zoray._core.schema import RunConfig
 
 SITES = ["a", "b", "c"]

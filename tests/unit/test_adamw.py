@@ -14,7 +14,6 @@ import torch
 import transformers
 from safetensors.torch import load_file, save_file
 
-from actors.coordinator import protocol_settings
 from launch._internal.doctor.timing import time_worker
 from launch._internal.results.export import export
 from launch._internal.results.stored import base_replica, open_run
@@ -36,6 +35,7 @@ from zoray._core.memory.streamed import Streamed
 from zoray._core.optimizers import adamw
 from zoray._core.optimizers.adamw import AdamW, checked_device, trial_digest
 from zoray._core.records import NOT_FINITE, Step
+from zoray._core.run.coordination import protocol_settings
 from zoray._core.run.snapshot import load_newest
 from zoray._core.step import LocalRun
 from zoray.errors import NumericsError

@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 from actors._internal.worker.redaction import redaction_for
-from actors.coordinator import protocol_settings
 from tests.unit.private_runs import configure, notes, run_file, write_rows
 from zoray._core.config.load import dump, load
 from zoray._core.gradients.curator import dealt
@@ -18,6 +17,7 @@ from zoray._core.protocol.state import initial_state
 from zoray._core.protocol.state_machine import transition
 from zoray._core.protocol.wire import encode_reply
 from zoray._core.records import PassResult
+from zoray._core.run.coordination import protocol_settings
 from zoray._core.schema.fixed import changed, fixed_keys, with_rules_of
 from zoray._core.step import LocalRun
 from zoray.errors import ConfigError

@@ -20,6 +20,7 @@ from zoray._core.ledger.log import Ledger
 from zoray._core.pacing.pace import Extent
 from zoray._core.protocol import membership, messages
 from zoray._core.protocol.growth import Workforce
+from zoray._core.protocol.guests import left_to_guests
 from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.messages import Event, Failed, Item, Kind, Reply, replica_owner
 from zoray._core.protocol.wire import encode_request
@@ -113,8 +114,7 @@ class Fleet:
             ZorayError: The model, the data or the configuration are wrong, or no machine can run a replica.
         """
         self._term = term
-        if term.guest:  # a guest that leads starts its own replicas, as before
-            self.members.left_to_guests = frozenset(self.members.all_owners)
+        self.members.left_to_guests = left_to_guests(self._config, term)
         if handover is not None:
             self._adopt(handover)
         self._run(self._watch_machines())

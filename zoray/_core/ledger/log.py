@@ -69,6 +69,7 @@ class Ledger(AbstractContextManager["Ledger"]):
     All methods raise a `LedgerError` if they fail, with the byte offset if a record is damaged.
 
     Attributes:
+        path: File of commits.
         header: JSON object that `create` was given.
         genesis: Hash of the header (32 bytes). It stands in for the commit before step 0.
         head: Hash of the last commit, or `genesis` (32 bytes).

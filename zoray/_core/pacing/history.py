@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from zoray._core.ledger.commits import Commit, Pace
@@ -43,6 +43,11 @@ def _stretches(ledger: Ledger) -> Iterator[tuple[int, int]]:
     while pace := pace_before(ledger, step):
         step = max(0, step - max(1, pace.samples))
         yield step, pace.size
+
+
+def largest_recorded_size(commits: Iterable[Commit]) -> int:
+    """Return the largest size in the paces of some commits, or 0 if they have none."""
+    return max((commit.pace.size for commit in commits if commit.pace), default=0)
 
 
 class PaceCheck:

@@ -12,6 +12,14 @@ from collections.abc import Iterable, Mapping
 from zoray._core.protocol.member import THROUGH_RAY, THROUGH_STORE, Member, RoundTrip
 from zoray._core.protocol.messages import replica_guest
 from zoray._core.records import PassResult
+from zoray._core.schema import RunConfig
+from zoray._core.schema.sites import guest_sites
+from zoray._core.store.lock import Term
+
+
+def left_to_guests(config: RunConfig, term: Term) -> frozenset[str]:
+    """Return the owners for which a coordinator starts no replicas. A guest that leads starts its own, as before."""
+    return frozenset(config.sites or ("",)) if term.guest else guest_sites(config.sites)
 
 
 def round_trip_of(name: str) -> RoundTrip:

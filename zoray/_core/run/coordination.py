@@ -1,0 +1,37 @@
+"""The settings of the state machine, from a run's configuration and the header of its ledger."""
+
+from __future__ import annotations
+
+from zoray._core.ledger.header import Header
+from zoray._core.pacing.pace import Pacing
+from zoray._core.protocol.attendance import with_sites
+from zoray._core.protocol.state import Settings
+from zoray._core.protocol.tolerance import Tolerance
+from zoray._core.recipe import make_recipe
+from zoray._core.schema import RunConfig
+from zoray._core.step import Committer
+from zoray._core.system.files import timeouts_of
+
+
+def protocol_settings(config: RunConfig, eval_batches: int, header: Header) -> Settings:
+    """Return what the state machine needs to know of a run, whose evaluations have `eval_batches` batches."""
+    recipe = make_recipe(config).for_ledger(header)
+    committer = Committer(recipe)
+    bits = 32 if config.dtype == "float32" and config.quantization is None else 16
+    settings = Settings(
+        max_steps=config.max_steps,
+        committer=committer,
+        learning_rate=config.rate_at,
+        weight_decay=config.weight_decay,
+        eval_steps=config.eval_steps,
+        eval_batches=eval_batches,
+        save_steps=config.save_steps,
+        snapshot_timeout=timeouts_of(config.snapshot_dir or config.output_dir).write,
+        keeps_batches=config.trainable_rule.is_linear_probe,
+        metric=config.task.metric,
+        compiles=config.compiled,
+        check_share=config.checked_share,
+        tolerance=Tolerance(bits, config.epsilon, recipe.codec.decoder),
+        pacing=Pacing.of(config),
+    )
+    return with_sites(settings, committer, config, header)
