@@ -37,12 +37,12 @@ from zoray._core.recipe import make_recipe
 from zoray._core.replica import Replica, base_digest
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.identity import identify, ledger_header
-from zoray._core.run.snapshot import save
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import named
 from zoray._core.schema.trainables import BIAS_AND_NORM
 from zoray._core.step import Worker
 from zoray._core.system import files as stores
+from zoray.compat._snapshots import save
 from zoray.errors import DataError, ModelError, RunError, shorten
 
 _BASE = "base"
