@@ -16,19 +16,18 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Literal, Self, Unpack
 
+from actors._internal.reporting.status import RunStatus
 from actors._internal.supervision.kubernetes_job import how_to_continue
 from launch._internal.program import calls
 from launch._internal.program.keys import RunKeys
 from launch._internal.program.records import full_status, history
-from launch._internal.stored.summary import in_progress, stored_status
+from launch._internal.stored.summary import stored_status
 from launch._internal.watching.client import RunClient
 from zoray._core.run.folder import RunFolder
 from zoray.errors import RunError
 
 if TYPE_CHECKING:
     import pyarrow
-
-    from actors._internal.reporting.status import RunStatus
 
 __all__ = ["Run"]  # a program's `import *` must not hide Python's `open`
 
@@ -82,7 +81,7 @@ class Run:
             return self._client.status()
         job = calls.job_of(self.folder)
         is_starting = job.status is None if job and job.is_alive else "metrics_url" not in self.folder.read_state()
-        if not is_starting and in_progress(self.folder):
+        if not is_starting and self.folder.store.in_progress():
             with suppress(RunError):  # it has just ended
                 return self._client.status()
         return calls.last_status(self.folder) or full_status(self.folder)
@@ -129,7 +128,7 @@ class Run:
         Raises:
             RunError, ResourceError: As in `status`.
         """
-        if not calls.stop(self.folder) and (not self._after_end or in_progress(self.folder)):
+        if not calls.stop(self.folder) and (not self._after_end or self.folder.store.in_progress()):
             self._client.stop()
 
     def resume(

@@ -15,7 +15,7 @@ from actors._internal.cluster.pool import ReplicaPool
 from actors._internal.supervision.in_process import run_here
 from actors._internal.supervision.supervisor import Supervisor
 from actors.coordinator import Coordinator
-from launch._internal.inputs.bucket import with_inputs_in_bucket
+from launch._internal.inputs import with_inputs_in_bucket
 from launch._internal.serving.served import Served
 from launch.cli import app
 from launch.control import Run

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from launch._internal.inputs.bucket import with_inputs_in_bucket
+from launch._internal.inputs import with_inputs_in_bucket
 from tests.unit.test_prompts import MODEL
 from tests.unit.test_teacher import run_file
 from zoray._core.config.load import load

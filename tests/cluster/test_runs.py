@@ -12,7 +12,6 @@ import pytest
 import yaml
 
 from launch._internal.jobs.job_client import FOLDER_KEY, JobServer
-from launch._internal.jobs.live_status import fetch
 from launch.control import Run
 from tests.cluster.conftest import TIMEOUT, Cluster, free_port, until
 
@@ -113,9 +112,9 @@ def test_a_run_is_controlled_through_the_job_server_alone(cluster: Cluster, undi
     until(lambda: cluster.steps("far") >= 2, "step 2")
     assert "of 4 replicas" in cluster.run("scale", "far", "4", *there)  # a step has fewer passes
     jobs = JobServer(cluster.http)
-    until(lambda: (status := fetch(jobs, jobs.run("far"))) and status.target == 4, "the status on the dashboard")
+    until(lambda: (status := jobs.run_status(jobs.run("far"))) and status.target == 4, "the status on the dashboard")
     cluster.run("scale", "far", "4", "--grow", *there)  # there is room for two, and they have a pass each as it is
-    until(lambda: (status := fetch(jobs, jobs.run("far"))) and status.grow == "replicas", "growth")
+    until(lambda: (status := jobs.run_status(jobs.run("far"))) and status.grow == "replicas", "growth")
     assert json.loads(cluster.run("status", "far", "--json", *there))["target"] == 4
     assert "step " in cluster.run("logs", "far", *there)
 

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from launch._internal.results.answers import show_answers
+from launch._internal.results.evaluate import show_answers
 from launch._internal.terminal.view import facts
 from tests.conftest import make_model
 from tests.integration.conftest import after, assert_same_result, kill

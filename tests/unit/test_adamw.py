@@ -14,7 +14,7 @@ import torch
 import transformers
 from safetensors.torch import load_file, save_file
 
-from launch._internal.doctor.timing import time_worker
+from launch._internal.doctor.hardware import time_worker
 from launch._internal.results.export import export
 from launch._internal.results.stored import base_replica, open_run
 from launch._internal.results.verify import verify

@@ -8,7 +8,7 @@ import pytest
 from tokenizers.processors import TemplateProcessing
 from transformers import AutoTokenizer, GPT2Config, T5Config
 
-from launch._internal.serving.prompts import Prompts
+from launch._internal.serving.generation import Prompts
 from launch._internal.serving.request import Request
 from tests.unit.chat_templates import TEMPLATES
 from zoray._core.data.chat.messages import prompt_chat

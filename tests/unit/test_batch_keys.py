@@ -12,7 +12,8 @@ import pytest
 
 from docs.configuration import markdown
 from launch._internal.preparing.plan import plan
-from launch._internal.training.resuming import check_length, lengthened
+from launch._internal.training.repeat import lengthened
+from launch._internal.training.train import check_length
 from launch._internal.training.tune import _load
 from zoray._core.config.load import RunFile, dump, load, with_memory
 from zoray._core.ledger.commits import Pace

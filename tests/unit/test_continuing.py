@@ -9,8 +9,8 @@ from typer.testing import CliRunner
 from actors._internal.storage.scaling import record_scaling
 from launch._internal.jobs.remote import print_output
 from launch._internal.policy.private import PrivatePolicy
+from launch._internal.stored.summary import read_start_error, write_start_error
 from launch._internal.training import train
-from launch._internal.watching.start_error import read_start_error, write_start_error
 from launch.cli import app
 from zoray._core.config.load import load
 from zoray._core.run.folder import RunFolder

@@ -11,7 +11,7 @@ from contextlib import nullcontext
 import openpyxl
 import pytest
 
-from launch._internal.inputs.local_files import local_files
+from launch._internal.inputs import local_files
 from launch._internal.preparing.preview import preview
 from tests.unit.test_chats import EOS, MODEL
 from tests.unit.test_recognize import TEMPLATE

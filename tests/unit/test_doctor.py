@@ -123,7 +123,7 @@ def test_with_an_address_the_configuration_travels_to_the_head_and_the_status_co
     server = create_autospec(JobServer, instance=True)
     server.follow.return_value = ["failed   device"]
     server.job.return_value = {"driver_exit_code": 7}
-    monkeypatch.setattr("launch._internal.jobs.job_client.JobServer", lambda address: server)
+    monkeypatch.setattr("launch._internal.doctor.command.JobServer", lambda address: server)
     with pytest.raises(SystemExit, match="7"):
         doctor(str(path), ["gpus_per_replica=1"], "http://head:8265")
     assert "failed   device" in capsys.readouterr().out

@@ -9,7 +9,7 @@ import pytest
 from pydantic import ValidationError
 from tokenizers import AddedToken
 
-from launch._internal.results.answers import _shown
+from launch._internal.results.evaluate import _shown
 from tests.unit import episode_functions
 from tests.unit.chat_templates import CONTENT, TOKENS, template
 from tests.unit.test_prompts import TOKENIZER, opened

@@ -14,7 +14,7 @@ from pydantic import ValidationError
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, DynamicLayer
 
-from launch._internal.results.answers import show_answers
+from launch._internal.results.evaluate import show_answers
 from launch._internal.results.export import export
 from launch._internal.results.verify import verify
 from tests.unit.run_builder import BuiltRun, build_run

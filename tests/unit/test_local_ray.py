@@ -10,7 +10,7 @@ import pytest
 import ray
 from ray._private import ray_constants, services
 
-from launch._internal.runtime import local_ray
+from launch._internal.runtime import cluster
 
 
 def is_running(process):
@@ -25,13 +25,13 @@ def starts(monkeypatch):
     monkeypatch.setattr(os, "environ", dict(os.environ))
     monkeypatch.setattr(ray_constants, "ENABLE_RAY_CLUSTER", True)
     monkeypatch.setattr(ray, "shutdown", Mock())
-    monkeypatch.setattr(local_ray, "_WATCH_INTERVAL", 0.01)
-    monkeypatch.setattr(local_ray, "_KILL_TIMEOUT", 0.1)
+    monkeypatch.setattr(cluster, "_WATCH_INTERVAL", 0.01)
+    monkeypatch.setattr(cluster, "_KILL_TIMEOUT", 0.1)
     attempts = []
     seen = []
-    add_descendants = local_ray._Processes._add_descendants
+    add_descendants = cluster._Processes._add_descendants
     monkeypatch.setattr(
-        local_ray._Processes, "_add_descendants", lambda self: add_descendants(self) or seen.extend(tuple(self.seen))
+        cluster._Processes, "_add_descendants", lambda self: add_descendants(self) or seen.extend(tuple(self.seen))
     )
 
     def arrange(*outcomes):
@@ -65,7 +65,7 @@ def starts(monkeypatch):
 def test_there_are_three_attempts_and_a_failed_one_leaves_no_process(starts, outcomes, capsys):
     attempts = starts(*outcomes)
     with nullcontext() if "up" in outcomes else pytest.raises(Exception, match="timed out"):
-        local_ray.start_local_ray()
+        cluster.start_local_ray()
     assert [list(map(is_running, attempt)) for attempt in attempts] == [[outcome == "up"] * 2 for outcome in outcomes]
     assert capsys.readouterr().err.count("timed out") == len(outcomes) - 1
 
@@ -73,5 +73,5 @@ def test_there_are_three_attempts_and_a_failed_one_leaves_no_process(starts, out
 def test_settings_that_ray_refuses_are_not_tried_again(starts):
     attempts = starts("refused")
     with pytest.raises(OSError, match="too long"):
-        local_ray.start_local_ray()
+        cluster.start_local_ray()
     assert len(attempts) == 1

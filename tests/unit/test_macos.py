@@ -43,10 +43,10 @@ for attempt in attempts:
 NO_FORK_SERVER = """
 import os
 from actors._internal.cluster.fork_servers import _Starter
-from launch._internal.kubernetes import _pods
+from launch._internal.kubernetes import pods
 from launch._internal.runtime.cluster import importing_ahead
-from launch._internal.runtime.local_ray import _LOOPBACK
-from zoray._core import cpus, devices
+from launch._internal.runtime.cluster import _LOOPBACK
+from zoray._core.system import cpus, devices
 
 with importing_ahead():
     assert "ZORAY_FORK_SERVER" not in os.environ and os.environ["OBJC_DISABLE_INITIALIZE_FORK_SAFETY"] == "YES"

@@ -7,8 +7,8 @@ import torch
 from transformers import AutoModelForSequenceClassification
 
 from launch._internal.results.export import export
-from launch._internal.serving.classifier import ServedClassifier
 from launch._internal.serving.request import RequestError
+from launch._internal.serving.served import ServedClassifier
 from tests.conftest import SENTENCES
 from tests.unit.run_builder import build_run
 from tests.unit.test_chats import MODEL

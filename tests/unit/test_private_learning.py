@@ -13,7 +13,7 @@ import pytest
 import torch
 from transformers import AutoModelForSequenceClassification
 
-from launch._internal.serving.classifier import ServedClassifier
+from launch._internal.serving.served import ServedClassifier
 from tests.conftest import SENTENCES, make_model
 from tests.unit.families import check_exports, exported
 from tests.unit.private_runs import alone, vectors

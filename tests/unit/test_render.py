@@ -16,7 +16,8 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
-from launch._internal.kubernetes.volume_pod import VolumePod
+from launch._internal.kubernetes.templates import PodOptions
+from launch._internal.kubernetes.transfer import VolumePod
 from launch.cli import app
 from zoray._core.config.load import load
 from zoray._core.pacing.pace import Pacing
@@ -190,7 +191,7 @@ def test_all_pods_have_the_account_and_the_pull_secret(write: Write) -> None:
     plain = objects(*words, "--plain")
     head = job["spec"]["rayClusterSpec"]["headGroupSpec"]
     pods = [owner["template"] for owner in (head, workers(job), plain["Job"]["spec"], plain["Deployment"]["spec"])]
-    pods.append(VolumePod("a:1", "b", "c", service_account="trainer", image_pull_secret="registry").manifest())
+    pods.append(VolumePod(PodOptions("a:1", "b", "c", None, "trainer", "registry")).manifest())
     for pod in pods:
         assert pod["spec"]["serviceAccountName"] == "trainer"
         assert pod["spec"]["imagePullSecrets"] == [{"name": "registry"}]

@@ -25,8 +25,7 @@ from aiohttp import web
 from actors._internal.worker.yielding import is_serving
 from launch._internal.compat.aliases import handler_for
 from launch._internal.results.export import export
-from launch._internal.serving.routes import application
-from launch._internal.serving.serve import Served, VllmServedModel
+from launch._internal.serving.serve import Served, VllmServedModel, application
 from launch._internal.stored.summary import stored_status
 from launch._internal.watching.status import commands_after
 from tests.commands import ZORAY

@@ -15,7 +15,7 @@ from urllib.parse import parse_qs, urlsplit
 import fsspec
 import pytest
 
-from launch._internal.inputs.bucket import _Input
+from launch._internal.inputs import _Input
 from tests.bucket.proxy import Proxy, Reply, Request, error, serving
 from tests.conftest import S3
 from zoray._core.store import objects

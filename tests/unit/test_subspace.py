@@ -11,7 +11,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from launch._internal.inputs.local_files import paths_relative_to
+from launch._internal.inputs import paths_relative_to
 from launch._internal.results.export import export
 from launch._internal.results.verify import verify
 from tests.conftest import make_model

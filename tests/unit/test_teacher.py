@@ -9,7 +9,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from launch._internal.inputs.local_files import local_files
+from launch._internal.inputs import local_files
 from tests.unit.test_judge import JUDGES
 from tests.unit.test_policy_gradient import distance, gradient, plain_gradient, samples_of, start
 from tests.unit.test_prompts import MODEL

@@ -9,8 +9,7 @@ from transformers import AutoTokenizer
 
 from actors._internal.worker.redaction import redaction_for
 from launch._internal.preparing.preview import preview
-from launch._internal.results.answers import show_answers
-from launch._internal.results.evaluate import evaluate
+from launch._internal.results.evaluate import evaluate, show_answers
 from tests.unit.run_builder import build_run
 from zoray._core.config.load import load
 from zoray._core.data.load import load_task
@@ -171,7 +170,7 @@ def test_eval_reads_the_forms_that_train_reads(tmp_path, capsys):
 
 @pytest.mark.slow
 def test_answers_shows_the_prompts_of_an_encoder_decoder(tmp_path, capsys, monkeypatch):
-    from launch._internal.results import answers
+    from launch._internal.results import evaluate as answers
 
     task = {"prompt": "{text}", "label_words": {"bad": "dull", "good": "warm"}}
     run = build_run(tmp_path, "t5", "classification", task=task, max_steps=1)

@@ -92,47 +92,16 @@ def render(
 ) -> None:
     """Print a run as Kubernetes objects, by default a RayJob for KubeRay. Pipe them into `kubectl apply -f -`."""
     from launch._internal.kubernetes.guest import join_options, render_guest
+    from launch._internal.kubernetes.render import render_run
+    from launch._internal.kubernetes.templates import ClusterOptions, PodOptions
 
-    has_cluster_options = bool(queue or plain or max_replicas or pods_per_replica > 1 or not (auth and network_policy))
-    options = join_options(guest, pin, site, lead, has_cluster_options)
-    if guest is not None:
-        render_guest(
-            config,
-            overrides or [],
-            name=guest,
-            options=options,
-            image=image,
-            namespace=namespace,
-            claim=storage_claim,
-            memory=memory,
-            spot=spot,
-            retries=retries,
-            ttl=ttl,
-            service_account=service_account,
-            image_pull_secret=image_pull_secret,
-        )
-        return
-    from launch._internal.kubernetes import render
-
-    render.render(
-        config,
-        overrides or [],
-        image=image,
-        namespace=namespace,
-        claim=storage_claim,
-        memory=memory,
-        spot=spot,
-        queue=queue,
-        auth=auth,
-        retries=retries,
-        ttl=ttl,
-        pods_per_replica=pods_per_replica,
-        plain=plain,
-        network_policy=network_policy,
-        service_account=service_account,
-        image_pull_secret=image_pull_secret,
-        max_replicas=max_replicas,
-    )
+    cluster = ClusterOptions(plain, queue or None, auth, network_policy, pods_per_replica, max_replicas)
+    for_join = join_options(guest, pin, site, lead, for_cluster=cluster != ClusterOptions())
+    pods = PodOptions(image, namespace, storage_claim, memory or None, service_account, image_pull_secret)
+    if guest is None:
+        render_run(config, overrides or [], pods, cluster, spot=spot, retries=retries, ttl=ttl)
+    else:
+        render_guest(config, overrides or [], pods, guest, for_join, spot=spot, retries=retries, ttl=ttl)
 
 
 def upload(
@@ -150,11 +119,9 @@ def upload(
 ) -> None:
     """Copy the local model, data and functions of a configuration to its bucket, or to a Kubernetes volume."""
     from launch._internal.kubernetes import transfer
-    from launch._internal.kubernetes.volume_pod import VolumePod
+    from launch._internal.kubernetes.templates import PodOptions
 
-    pod = VolumePod(
-        image, namespace, storage_claim, service_account=service_account, image_pull_secret=image_pull_secret
-    )
+    pod = transfer.VolumePod(PodOptions(image, namespace, storage_claim, None, service_account, image_pull_secret))
     transfer.upload(config, overrides or [], also or [], replace, pod)
 
 
@@ -175,34 +142,22 @@ def download(
 ) -> None:
     """Export a run in a pod of a Kubernetes cluster, and copy the model to this machine."""
     from launch._internal.kubernetes import transfer
-    from launch._internal.kubernetes.log import download_log
-    from launch._internal.kubernetes.volume_pod import VolumePod
+    from launch._internal.kubernetes.templates import PodOptions
     from zoray.errors import ConfigError
 
     if log and (adapter or step is not None):
         raise ConfigError("--step and --adapter choose a model, not a log.", where="--log", advice="leave them out")
     pod = None  # this machine reaches a bucket without one
     if "://" not in run and "://" not in output_dir:
-        pod = VolumePod(
-            image,
-            namespace,
-            storage_claim,
-            memory,
-            service_account=service_account,
-            image_pull_secret=image_pull_secret,
-        )
+        options = PodOptions(image, namespace, storage_claim, memory, service_account, image_pull_secret)
+        pod = transfer.VolumePod(options)
     if log:
-        download_log(run, output_dir, to, pod)
+        transfer.download_log(run, output_dir, to, pod)
     elif pod is None:
         from launch._internal.results import export
 
         export.export(run, str(to), step, adapter, output_dir, trust=trust)
     else:
-        arguments = [f"--output-dir={output_dir}"]
-        if step is not None:
-            arguments.append(f"--step={step}")
-        if adapter:
-            arguments.append("--adapter")
-        if trust:
-            arguments.append("--trust")
+        flags = {f"--step={step}": step is not None, "--adapter": adapter, "--trust": trust}
+        arguments = [f"--output-dir={output_dir}", *(flag for flag, given in flags.items() if given)]
         transfer.download(run, to, arguments, pod)

@@ -25,9 +25,9 @@ def answers(
     overrides: Places = None,
 ) -> None:
     """Show answers to held-out examples that training has changed."""
-    from launch._internal.results import answers
+    from launch._internal.results import evaluate
 
-    answers.show_answers(run, count, output_dir, overrides or [])
+    evaluate.show_answers(run, count, output_dir, overrides or [])
 
 
 def export(

@@ -19,7 +19,7 @@ from launch._internal.commands.cluster import download, logs, render, submit, up
 from launch._internal.kubernetes import pod_commands
 from launch._internal.serving.replies import JSON, error_reply, model_card
 from launch._internal.serving.request import RequestError
-from launch._internal.serving.routes import COMPLETIONS, read_body
+from launch._internal.serving.serve import COMPLETIONS, read_body
 from launch._internal.serving.served import Served
 
 
@@ -31,7 +31,7 @@ def add_commands(app: typer.Typer) -> None:
 
 
 def handler_for(served: Served) -> type[BaseHTTPRequestHandler]:
-    """Return a handler of models, completions and chat completions. New programs use `routes.application`."""
+    """Return a handler of models, completions and chat completions. New programs use `serve.application`."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:

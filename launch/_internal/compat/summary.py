@@ -55,6 +55,11 @@ def summarize(folder: RunFolder, known: Outline | None = None) -> Summary:
     return Summary(**as_listed(folder, stored_status(folder, known), known))
 
 
+def in_progress(folder: RunFolder) -> bool:
+    """Return whether a coordinator works on the run, or one is about to."""
+    return folder.store.in_progress()
+
+
 def stored_position(step: int | None, done: float | None, max_steps: int | None) -> str:
     """Say how far a run is, from the fields of its `Summary`."""
     return position(step or 0, done, max_steps or 0)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from launch._internal.doctor.timing import time_worker
+from launch._internal.doctor.hardware import time_worker
 from zoray._core.batches import Batches
 from zoray._core.replica import Replica
 from zoray._core.step import Worker

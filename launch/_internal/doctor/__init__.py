@@ -4,8 +4,8 @@
 |---|---|
 | `command` | reads the configuration, reaches the cluster, prints, and sets the exit status |
 | `machines` | finds the machines that could hold a replica, and checks their versions and storage |
-| `replicas` | starts a trial replica on each of them, and takes it through the checks |
-| `hardware`, `timing` | what a trial replica measures |
+| `replicas` | checks the cluster: starts a trial replica on each machine, and takes it through the checks |
+| `hardware` | what a trial replica measures |
 | `sample` | the model and the data for a check without a run file |
 | `report` | results, and their text without secrets |
 """

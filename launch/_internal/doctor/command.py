@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 from launch._internal.doctor.report import Report
 from launch._internal.doctor.sample import sample_config
+from launch._internal.jobs.job_client import JobServer
 from launch._internal.policy import policy_of
 from zoray._core.config.load import RunFile
 from zoray._core.schema import RunConfig
@@ -40,6 +41,8 @@ def doctor(path: str | None, overrides: Sequence[str], address: str | None = Non
 
     import ray
 
+    from launch._internal.doctor.machines import installed_versions
+    from launch._internal.doctor.replicas import check_cluster
     from launch._internal.runtime.cluster import connect
 
     report = Report()
@@ -50,41 +53,14 @@ def doctor(path: str | None, overrides: Sequence[str], address: str | None = Non
     else:
         if path is None and ray.cluster_resources().get("GPU"):  # type: ignore[no-untyped-call]
             config = sample_config(["gpus_per_replica=1", *overrides])
-        config = asyncio.run(_check_cluster(config, embedded, report))
-    print(f"\nReport to paste into a bug:\n{report.text(_facts(config))}")
+        config = asyncio.run(check_cluster(config, embedded, report))
+    print(f"\nReport to paste into a bug:\n{report.text(_facts(config, installed_versions()))}")
     if report.has_failed:
         raise SystemExit(ResourceError.exit_code)
 
 
-async def _check_cluster(config: RunConfig, embedded: bool, report: Report) -> RunConfig:
-    """Check the cluster, and return the configuration with the dtype that was checked."""
-    from actors._internal.cluster.machines import no_room
-    from actors._internal.cluster.pool import ReplicaPool
-    from launch._internal.doctor.machines import check_machines, suitable_machines
-    from launch._internal.doctor.replicas import check_replicas, place_replicas
-
-    pool = ReplicaPool(embedded=embedded)
-    needs = pool.needs_of_process(config)
-    machines = suitable_machines(needs)
-    placements = place_replicas(machines, config.memory.shards)
-    if placements:
-        count = f"{len(machines)} machine(s) could hold a replica"
-        report.passed("Ray", "head", "it starts on this machine" if embedded else count)
-    else:
-        report.failed("Ray", "head", no_room(pool.needs(config), config.memory.shards))
-        report.not_run("replica", "any machine", "there is no room for one, so no device, kernel or model is checked")
-    await check_machines(machines, config, report)
-    for machine in machines:
-        if placements and not machine.room:
-            report.not_run("replica", machine.name, "other work has its CPUs or GPUs, and is not disturbed")
-    first = await check_replicas(placements, config, needs, report)
-    return config.with_dtype(first.dtype)
-
-
-def _facts(config: RunConfig) -> dict[str, str]:
+def _facts(config: RunConfig, versions: dict[str, str]) -> dict[str, str]:
     """Return what a bug report needs, without the user's prompts and data."""
-    from launch._internal.doctor.machines import installed_versions
-
     run = {
         "model": stores.shown(config.model),
         "task": config.task.kind,
@@ -99,7 +75,7 @@ def _facts(config: RunConfig) -> dict[str, str]:
         "threads_per_replica": config.threads_per_replica,
     }
     return {
-        "versions": ", ".join(f"{name} {version}" for name, version in installed_versions().items()),
+        "versions": ", ".join(f"{name} {version}" for name, version in versions.items()),
         "platform": platform.platform(),
         "run": ", ".join(f"{name} {value}" for name, value in run.items() if value is not None),
     }
@@ -107,8 +83,6 @@ def _facts(config: RunConfig) -> dict[str, str]:
 
 def _run_on_head(address: str, config: RunConfig | None, overrides: Sequence[str]) -> None:
     """Run the command as a job, and print its output as it comes. The configuration travels in the command."""
-    from launch._internal.jobs.job_client import JobServer
-
     command = shlex.join(["zoray", "doctor", *overrides])
     if config is not None:
         text = json.dumps(config.model_dump(mode="json"), ensure_ascii=False)

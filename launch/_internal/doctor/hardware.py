@@ -1,15 +1,26 @@
-"""Checks of a process's device. Each returns what it has seen, or raises a `ZorayError` with what to do."""
+"""What a trial replica measures: its device, and how long a step takes beside plain passes over the same rows.
+
+Each check returns what it has seen, or raises a `ZorayError` with what to do.
+"""
 
 from __future__ import annotations
 
+import math
 import platform
 import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
 
 import torch
 from torch import distributed
 
 from zoray._core.directions import Directions, make_layout
+from zoray._core.forward.batch import Batch
 from zoray._core.ledger.commits import SketchUpdate, float32, make_commit
+from zoray._core.records import PassResult, Step
+from zoray._core.replica import Replica
+from zoray._core.step import Committer, Worker
 from zoray._core.system.devices import driver_cuda_version, has_bfloat16, require_driver, require_gpu
 from zoray._core.update.apply import apply_commits, kernel_fault
 from zoray._core.update.digest import tensor_digest
@@ -23,6 +34,14 @@ _GATHERED_BYTES = 16 << 20
 """Bytes that each process contributes to the all-gather that is timed."""
 
 _BROKEN = "do not train on this machine; if it happens on others too, report it"
+
+
+_PASSES = 3
+"""Number of passes that are run. The others are taken to last as long."""
+
+_REPEATS = 3
+_REPEAT_BELOW = 0.5
+"""Seconds below which work is repeated. Its best time counts."""
 
 
 def check_driver() -> str:
@@ -95,3 +114,59 @@ def check_collective(device: str) -> str:
         raise NumericsError("An all-gather brings wrong values.", advice="try NCCL_P2P_DISABLE=1, and report it")
     speed = (size - 1) * _GATHERED_BYTES / seconds / 1e9
     return f"{distributed.get_backend()} gathers from {size} processes at {speed:.2g} GB/s"
+
+
+def time_worker(worker: Worker, learning_rate: float) -> str:
+    """Run a step's first passes and two updates. All processes of a sharded replica must call this.
+
+    Raises:
+        NumericsError: The loss is not finite.
+    """
+    replica = worker.replica
+    committer = Committer(worker.recipe)
+    results: dict[int, PassResult] = {}
+    kinds: list[str] = []
+
+    def measure(part: int) -> None:
+        results[part] = worker.run_pass(0, part)
+
+    def plain_pass(batches: Sequence[Batch]) -> None:
+        kinds.append(worker.recipe.estimator.plain_pass(replica, batches))
+
+    def update() -> None:
+        # The passes that were not run repeat the last one that was.
+        last = results[len(results) - 1]
+        of_step = [
+            results.get(part) or replace(last, slopes=last.slopes[: len(members)])
+            for part, members in enumerate(committer.passes)
+        ]
+        replica.apply(committer.commit(Step(replica.step, learning_rate), of_step).commit)
+        replica.memory.free_copies()  # a streamed replica would put the update off
+
+    passes = 0.0
+    plain = 0.0
+    for part in range(min(_PASSES, len(committer.passes))):
+        passes += _seconds(replica, partial(measure, part))
+        plain += _seconds(replica, partial(plain_pass, worker.data.of_pass(0, part)))
+    if not all(math.isfinite(result.loss) for result in results.values()):
+        raise NumericsError("The loss of the first step is not finite.", advice="try dtype bfloat16 or float32")
+    update()  # the first one compiles the kernels
+    update_seconds = _seconds(replica, update)
+    # Each process of a sharded replica runs passes of its own.
+    scale = math.ceil(len(committer.passes) / replica.memory.size) / len(results)
+    step = scale * passes + update_seconds
+    ratio = step / (scale * plain)
+    return f"{step:.3g} s on one replica, {ratio:.2f} times its plain {kinds[0]} ({scale * plain:.3g} s)"
+
+
+def _seconds(replica: Replica, work: Callable[[], None]) -> float:
+    best = math.inf
+    for _ in range(_REPEATS):
+        started = time.perf_counter()
+        work()
+        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            torch.cuda.synchronize()
+        best = min(best, time.perf_counter() - started)
+        if replica.memory.total(int(best > _REPEAT_BELOW)):  # all processes of the replica stop together
+            break
+    return best

@@ -175,21 +175,20 @@ def _trial_place(config: RunConfig, report: Report) -> Iterator[str | None]:
     output_dir = folder.output_dir
     new_folders = [path for path in stores.local_paths([output_dir]) if not stores.exists(path)]
     places = [folder.address, folder.snapshots_of(config)]
+    writable = None
     try:
         folder.store.check_conditions()
         for place in places:
             _write(place, "head")
     except StorageError as error:
         report.failed("run folder", "head", error)
-        is_writable = False
     except OSError as error:
         report.failed("run folder", "head", _storage_error(error, place))
-        is_writable = False
     else:
         report.passed("run folder", "head", f"{output_dir} can be written")
-        is_writable = True
+        writable = places[-1]
     try:
-        yield places[-1] if is_writable else None
+        yield writable
     finally:
         for place in reversed(places):
             with suppress(OSError):

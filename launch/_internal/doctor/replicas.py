@@ -9,8 +9,10 @@ from typing import Any
 
 import ray
 
+from actors._internal.cluster.machines import no_room
+from actors._internal.cluster.pool import ReplicaPool
 from actors.replica import ReplicaActor
-from launch._internal.doctor.machines import Machine, await_reply
+from launch._internal.doctor.machines import Machine, await_reply, check_machines, suitable_machines
 from launch._internal.doctor.report import Report, shareable
 from launch._internal.doctor.sample import with_local_sample
 from zoray._core.ledger.header import Header
@@ -55,6 +57,26 @@ class FirstReplica:
     trainable_files: list[bytes] = field(default_factory=list)
     reply: HandshakeReply | None = None
     machine: str = ""
+
+
+async def check_cluster(config: RunConfig, embedded: bool, report: Report) -> RunConfig:
+    """Check the cluster, and return the configuration with the dtype that was checked."""
+    pool = ReplicaPool(embedded=embedded)
+    needs = pool.needs_of_process(config)
+    machines = suitable_machines(needs)
+    placements = place_replicas(machines, config.memory.shards)
+    if placements:
+        count = f"{len(machines)} machine(s) could hold a replica"
+        report.passed("Ray", "head", "it starts on this machine" if embedded else count)
+    else:
+        report.failed("Ray", "head", no_room(pool.needs(config), config.memory.shards))
+        report.not_run("replica", "any machine", "there is no room for one, so no device, kernel or model is checked")
+    await check_machines(machines, config, report)
+    for machine in machines:
+        if placements and not machine.room:
+            report.not_run("replica", machine.name, "other work has its CPUs or GPUs, and is not disturbed")
+    first = await check_replicas(placements, config, needs, report)
+    return config.with_dtype(first.dtype)
 
 
 def place_replicas(machines: Sequence[Machine], shards: int) -> list[list[Machine]]:
@@ -257,7 +279,7 @@ class TrialProcess(ReplicaActor):
 
     def time_step(self, header: Header) -> str:
         """Time a step, and describe the result. `header` is that of the handshake."""
-        from launch._internal.doctor.timing import time_worker
+        from launch._internal.doctor.hardware import time_worker
 
         self.worker.follow(header)
         with self._explained("a step"):

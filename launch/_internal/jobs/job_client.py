@@ -8,16 +8,20 @@ import os
 import re
 import shlex
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from http.client import BadStatusLine, HTTPException, UnknownProtocol
 from ipaddress import ip_address
 from pathlib import Path, PurePath
 from typing import Any
 from urllib.error import HTTPError
-from urllib.parse import urlsplit
+from urllib.parse import urlencode, urlsplit
 from urllib.request import Request, proxy_bypass, urlopen
 
+from pydantic import TypeAdapter
+from pydantic_core import to_json
+
+from actors._internal.reporting.status import RunStatus
 from zoray.errors import ConfigError, ResourceError, RunError
 
 Job = dict[str, Any]
@@ -25,6 +29,9 @@ Job = dict[str, Any]
 
 FOLDER_KEY = "zoray_run"
 """Key in the metadata of a run's job. The value is the run's folder on the cluster."""
+
+_STATUS_FILE = "zoray-status-{}.json"
+"""Name of the file with a run's status, by the id of its job."""
 
 ENDED = ("SUCCEEDED", "FAILED", "STOPPED")
 _REQUIRE_ZORAY = (
@@ -103,6 +110,16 @@ class JobServer:
             return run
         runs = self.runs() if output_dir == "runs" else {}
         return str(runs[run]["metadata"][FOLDER_KEY]) if run in runs else os.path.join(output_dir, run)
+
+    def run_status(self, job: Job) -> RunStatus | None:
+        """Return the latest status of a job's run, or None if it has published none."""
+        if job["status"] != "RUNNING" or not job.get("job_id"):
+            return None
+        query = {"node_id": job["driver_node_id"], "filename": _STATUS_FILE.format(job["job_id"]), "lines": -1}
+        request = Request(f"{self.address}/api/v0/logs/file?{urlencode(query)}", headers=self.headers)
+        with suppress(OSError, ValueError, HTTPException), urlopen(request, timeout=10) as response:
+            return TypeAdapter(RunStatus).validate_json(response.read())
+        return None
 
     def output(self, job: str) -> list[str]:
         """Return the lines that a job has printed so far."""
@@ -183,3 +200,25 @@ def _bypass_proxy(host: str) -> None:
     if local and not proxy_bypass(host):
         known = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
         os.environ["no_proxy"] = f"{known},{host}" if known else host
+
+
+def publishing(show: Callable[[RunStatus], None]) -> Callable[[RunStatus], None]:
+    """Return a function that shows a status, and writes it as a file among Ray's logs for `JobServer.run_status`.
+
+    The dashboard serves that file, so `zoray status --address` needs no job. This process must be connected to Ray.
+    """
+    import ray
+
+    from actors._internal.cluster.ray_private import logs_folder
+
+    name = _STATUS_FILE.format(ray.get_runtime_context().get_job_id())
+
+    def publish(status: RunStatus) -> None:
+        show(status)
+        # A driver on Ray Client has no node. Without the file, `zoray status` starts a job on the head.
+        with suppress(OSError, AttributeError):
+            temporary = Path(logs_folder(), f"{name}.tmp")
+            temporary.write_bytes(to_json(status) + b"\n")
+            temporary.replace(temporary.with_name(name))
+
+    return publish

@@ -9,8 +9,7 @@ import sys
 
 from actors._internal.reporting.status import position
 from launch._internal.jobs.job_client import ENDED, Job, JobServer
-from launch._internal.jobs.live_status import fetch
-from launch._internal.terminal.status import show_starting, show_status
+from launch._internal.terminal.view import show_starting, show_status
 from zoray.errors import ResourceError
 
 _JOB_STATES = {"starting": "running", "done": "succeeded", "numerics": "failed", "storage": "failed"}
@@ -67,7 +66,7 @@ def _show_without_a_job(server: JobServer, run: str, as_json: bool) -> bool:
     if not job.get("job_id"):  # it has not connected to Ray, and may have no folder yet
         show_starting(run, as_json)
         return True
-    status = fetch(server, job)
+    status = server.run_status(job)
     if status is None or status.text is not None:
         return False
     show_status(status, as_json)
@@ -97,7 +96,7 @@ def listing(address: str, as_json: bool = False, output_dir: str = "runs") -> No
 
 def _latest_activity(server: JobServer, job: Job) -> str:
     """Return what a job's run is doing, or else its last line of progress or error."""
-    status = fetch(server, job)
+    status = server.run_status(job)
     if status is not None and status.progress.activity != "training":
         progress = status.progress
         return f"step {position(progress.step, progress.done, progress.max_steps)}  {progress.activity}"

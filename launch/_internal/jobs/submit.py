@@ -15,8 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path, PurePath
 from typing import Any
 
-from launch._internal.inputs.bucket import with_inputs_in_bucket
-from launch._internal.inputs.local_files import paths_relative_to
+from launch._internal.inputs import paths_relative_to, with_inputs_in_bucket
 from launch._internal.jobs.job_client import ENDED, FOLDER_KEY, JobServer
 from launch._internal.jobs.remote import print_output
 from launch._internal.policy import policy_of

@@ -10,9 +10,8 @@ from pathlib import Path
 from actors._internal.joining.terms import guest_name
 from actors._internal.supervision.kubernetes_job import JOB_VARIABLE
 from launch._internal.kubernetes import templates
-from launch._internal.kubernetes.options import check_options, give_credentials
 from launch._internal.kubernetes.sizing import pods_for, prefer_spot, replicas_per_pod, size_workers
-from launch._internal.kubernetes.templates import container, worker_group
+from launch._internal.kubernetes.templates import PodOptions, container, worker_group
 from zoray._core.config.load import from_document
 from zoray._core.config.yaml12 import Document, dump_manifests
 from zoray._core.schema import RunConfig
@@ -46,45 +45,32 @@ def join_options(name: str | None, pin: str | None, site: str | None, lead: bool
 def render_guest(
     run: str,
     overrides: Sequence[str],
-    *,
+    pods: PodOptions,
     name: str,
     options: Sequence[str],
-    image: str,
-    namespace: str,
-    claim: str | None,
-    memory: str | None,
+    *,
     spot: bool,
     retries: int,
     ttl: int | None,
-    service_account: str | None,
-    image_pull_secret: str | None,
 ) -> None:
-    """Print the objects of a guest. `zoray render --help` describes the arguments.
-
-    Args:
-        options: Further options of `zoray join`.
-
-    Raises:
-        ConfigError: An option or an override is wrong.
-    """
-    check_options({"--image": image, "--namespace": namespace, "--storage-claim": claim, "--memory": memory})
-    check_options({"--service-account": service_account, "--image-pull-secret": image_pull_secret})
+    """Print the objects of the guest `name`, whose `zoray join` gets these further `options`."""
     if fault := bucket_fault(run) or (Path(run).suffix in (".yaml", ".yml") and "A guest joins a run, not a run file."):
         advice = "name the run: s3://BUCKET/runs/NAME, or its folder on the volume"
         raise ConfigError(fault, where="--guest", advice=advice)
     stem = re.sub("[^a-z0-9]+", "-", run.rstrip("/").rpartition("/")[2].lower())[:14].strip("-")
     job_name = f"guest-{guest_name(name)}-{stem}".rstrip("-")
     needs_volume = not is_uri(run) or any(option.startswith("--site") for option in options)
-    group = worker_group(templates.read_ray_job(job_name, image, claim or ("zoray" if needs_volume else None)))
+    claim = pods.storage_claim or ("zoray" if needs_volume else None)
+    group = worker_group(templates.read_ray_job(job_name, pods.image, claim))
     config = _placement(overrides)
     per_pod = replicas_per_pod(config)
-    if memory is None:
-        memory = f"{_GIB_PER_PROCESS * per_pod * config.memory.shards}Gi"
+    memory = pods.memory or f"{_GIB_PER_PROCESS * per_pod * config.memory.shards}Gi"
+    if pods.memory is None:
         print(f"note: --memory is {memory}; `zoray plan` of the run file tells what a replica needs", file=sys.stderr)
     size_workers(group, config, memory)
 
     pod = group["template"]
-    give_credentials(pod, service_account, image_pull_secret)
+    pods.give_credentials(pod)
     if spot:
         prefer_spot(pod["spec"])
     words = [text for text in overrides if _key(text) != "replicas"]
@@ -101,7 +87,7 @@ def render_guest(
     if ttl is not None:
         objects[-1]["spec"]["ttlSecondsAfterFinished"] = ttl
     for described in objects:
-        described["metadata"].update(namespace=namespace, labels=dict(pod["metadata"]["labels"]))
+        described["metadata"].update(namespace=pods.namespace, labels=dict(pod["metadata"]["labels"]))
     print(dump_manifests(objects), end="")
     if not config.gpus_per_replica:
         print("note: the replicas use CPUs; add gpus_per_replica=1 for GPUs", file=sys.stderr)

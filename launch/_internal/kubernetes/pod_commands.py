@@ -49,7 +49,7 @@ def digests() -> None:
     with _on_volume() as volume:
         names = json.load(sys.stdin)
         tempfile.TemporaryDirectory(dir=volume).cleanup()  # an unwritable volume fails before anything is sent
-        print(json.dumps(archive.digests(volume, names)))
+        print(json.dumps({name: archive.digest(volume / name) for name in names if (volume / name).is_file()}))
 
 
 @app.command()
@@ -84,7 +84,7 @@ def export(arguments: list[str], shown_as: Annotated[str, typer.Option(help="The
 @app.command()
 def log(run: str, output_dir: str) -> None:
     """Print a run's log."""
-    from launch._internal.kubernetes.log import read_log
+    from launch._internal.stored.summary import read_log
 
     sys.stdout.buffer.write(read_log(run, output_dir))
 

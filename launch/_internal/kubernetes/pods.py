@@ -26,15 +26,13 @@ import psutil
 from launch._internal.kubernetes import lean_ray
 from launch._internal.kubernetes.api import RunObjects
 from launch._internal.kubernetes.templates import METRICS_PORT, VOLUME
+from launch._internal.runtime.signals import STOPPED
 from zoray.errors import ResourceError, ZorayError
 
 GCS_PORT = 6379
 
 LIFELINE_PORT = 6380
 """Port on which the head accepts connections while its Ray is up. They carry nothing, and break when its pod ends."""
-
-_STOPPED = 130
-"""The status of `zoray train` after SIGTERM. The Job then starts a new head, and counts no failure."""
 
 _STEP_TIMEOUT = 60
 """Seconds that the run has to finish its step after SIGTERM. The pod is killed after 90."""
@@ -69,7 +67,7 @@ def run_head(
         ResourceError: This is not a pod.
         SystemExit: A SIGTERM has come while the command was not running.
     """
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(_STOPPED))
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(STOPPED))
     objects = RunObjects(name)
     files = PodFiles(name, objects, secret)
     try:
@@ -89,7 +87,7 @@ def run_head(
     except ZorayError as error:
         print(f"error: {error}", file=sys.stderr)  # before the wait below
         status = error.exit_code
-    if status not in (0, _STOPPED):
+    if status not in (0, STOPPED):  # after STOPPED, the Job starts a new head and counts no failure
         _export_failure(name, status)
     return status
 
@@ -144,7 +142,7 @@ def _run(command: Sequence[str]) -> int:
     signal.signal(signal.SIGTERM, stop)
     status = process.wait()
     if status and stopping.is_set():
-        return _STOPPED  # also if the signal came before the command could handle it
+        return STOPPED  # also if the signal came before the command could handle it
     return status if status >= 0 else 128 - status
 
 

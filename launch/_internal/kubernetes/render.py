@@ -11,14 +11,11 @@ import shlex
 import sys
 from importlib.metadata import version
 from pathlib import Path
-from typing import NamedTuple
 
 from actors._internal.supervision.kubernetes_job import JOB_VARIABLE
-from launch._internal.inputs.bucket import with_inputs_in_bucket
-from launch._internal.inputs.local_files import local_files, with_cluster_paths
+from launch._internal.inputs import local_files, with_cluster_paths, with_inputs_in_bucket
 from launch._internal.kubernetes import templates
 from launch._internal.kubernetes.growth import default_max_replicas, scaling_notes, size_head
-from launch._internal.kubernetes.options import check_options, give_credentials
 from launch._internal.kubernetes.sizing import (
     avoid_spot,
     pods_for,
@@ -27,7 +24,16 @@ from launch._internal.kubernetes.sizing import (
     size_workers,
     worker_memory,
 )
-from launch._internal.kubernetes.templates import METRICS_PORT, VOLUME, Object, container, head_group, worker_group
+from launch._internal.kubernetes.templates import (
+    METRICS_PORT,
+    VOLUME,
+    ClusterOptions,
+    Object,
+    PodOptions,
+    container,
+    head_group,
+    worker_group,
+)
 from launch._internal.policy import policy_of
 from zoray._core.config.load import RunFile, dump
 from zoray._core.config.yaml12 import dump_manifests
@@ -41,43 +47,15 @@ _UNUSED_PORTS = ("dashboard", "client")
 """Ports of a RayJob's head that a plain head lacks. It needs no job server, because its pod runs the command itself."""
 
 
-class _Storage(NamedTuple):
-    """Where pods find a run and the files that `zoray upload` copies.
-
-    Attributes:
-        title: Its name in messages.
-        claim: The default of `--storage-claim`.
-        root: The folder outside which no path of the rendered run can be uploaded.
-    """
-
-    title: str
-    claim: str | None
-    root: Path
-
-
-_ON_VOLUME = _Storage("the cluster's volume", "zoray", VOLUME)
-_IN_BUCKET = _Storage("the bucket", None, Path("/"))
-
-
-def render(
+def render_run(
     config_path: str,
     overrides: list[str],
+    pods: PodOptions,
+    cluster: ClusterOptions,
     *,
-    image: str,
-    namespace: str,
-    claim: str | None,
-    memory: str | None,
     spot: bool,
-    queue: str | None,
-    auth: bool,
     retries: int,
     ttl: int | None,
-    pods_per_replica: int = 1,
-    plain: bool = False,
-    network_policy: bool = True,
-    service_account: str | None = None,
-    image_pull_secret: str | None = None,
-    max_replicas: int | None = None,
 ) -> None:
     """Print a ConfigMap with the configuration, a network policy, and the RayJob or the plain objects that run it.
 
@@ -87,13 +65,11 @@ def render(
         ConfigError: An option or the configuration is wrong, or run_name cannot name Kubernetes objects.
         DataError: Data that go from this machine to the run's bucket do not fit the task.
     """
-    check_options({"--image": image, "--namespace": namespace, "--storage-claim": claim, "--memory": memory or None})
-    check_options({"--service-account": service_account, "--image-pull-secret": image_pull_secret})
     run_file = RunFile(config_path, overrides)
     local = run_file.complete()
     policy = policy_of(local)
-    policy.check_pods(plain)
-    _check_combination(local, plain, queue, pods_per_replica, max_replicas)
+    policy.check_pods(cluster.plain)
+    _check_combination(local, cluster)
     name = job_name(local, Path(config_path).stem)
     for paths, held_out in policy.data_sets():
         if not all(map(exists, listed(paths))):
@@ -105,39 +81,42 @@ def render(
                 raise  # the objects name these very files
             print(f"warning: the job will fail unless the cluster has other data there. {error}", file=sys.stderr)
     uploaded = with_inputs_in_bucket(local, local.output_dir, upload=False)
-    storage = _IN_BUCKET if is_uri(local.output_dir) else _ON_VOLUME
     keys: dict[str, object] = {"run_name": name, "metrics_port": METRICS_PORT}
     if not run_file.has_rate:  # the head finds the default, or keeps the rate of a run that is lengthened
         keys["learning_rate"] = None
     config = with_cluster_paths(uploaded, config_path).model_copy(update=keys)
 
-    job = templates.read_ray_job(name, image, claim or storage.claim)
+    claim = pods.storage_claim or (None if is_uri(local.output_dir) else "zoray")
+    job = templates.read_ray_job(name, pods.image, claim)
     labels = dict(job["metadata"]["labels"])
-    _fill_pods(job, config, memory or worker_memory(local, pods_per_replica), pods_per_replica, spot)
-    max_replicas = config.replicas if queue else max_replicas or default_max_replicas(config)
-    limit = None if plain else max_replicas
+    per_replica = cluster.pods_per_replica
+    _fill_pods(job, config, pods.memory or worker_memory(local, per_replica), per_replica, spot)
+    max_replicas = config.replicas if cluster.queue else cluster.max_replicas or default_max_replicas(config)
+    limit = None if cluster.plain else max_replicas
     size_head(head_group(job), local, limit)
     for group in (head_group(job), worker_group(job)):
-        give_credentials(group["template"], service_account, image_pull_secret)
+        pods.give_credentials(group["template"])
     objects = [_config_map(name, config)]
-    if network_policy:
+    if cluster.network_policy:
         objects += templates.read_template("network-policy.yaml", name)
-    if plain:
-        objects += plain_objects(job, auth=auth, retries=retries, ttl=ttl, pods_per_replica=pods_per_replica)
+    if cluster.plain:
+        objects += plain_objects(job, auth=cluster.auth, retries=retries, ttl=ttl, pods_per_replica=per_replica)
     else:
-        _fill_ray_job(job, config, auth, retries, ttl)
-        _limit_replicas(job, config, max_replicas, pods_per_replica)
-        if queue:
-            _put_in_queue(job, queue)
+        _fill_ray_job(job, config, cluster.auth, retries, ttl)
+        _limit_replicas(job, config, max_replicas, per_replica)
+        if cluster.queue:
+            _put_in_queue(job, cluster.queue)
         job["spec"]["rayClusterSpec"]["workerGroupSpecs"] = policy.worker_groups(worker_group(job))
         objects.append(job)
     for described in objects:
-        described["metadata"]["namespace"] = namespace
+        described["metadata"]["namespace"] = pods.namespace
         described["metadata"].setdefault("labels", labels)
     print(dump_manifests(objects), end="")
-    for note in scaling_notes(local, limit, autoscales=not (plain or queue)):
+    notes = scaling_notes(local, limit, autoscales=not (cluster.plain or cluster.queue)) + policy.cluster_notes()
+    if not config.gpus_per_replica:
+        notes.append("the replicas use CPUs; add gpus_per_replica=1 for GPUs")
+    for note in notes + _upload_notes(local, config_path, overrides):
         print(f"note: {note}", file=sys.stderr)
-    _print_notes(local, storage, config_path, overrides)
 
 
 def job_name(config: RunConfig, stem: str) -> str:
@@ -153,22 +132,22 @@ def job_name(config: RunConfig, stem: str) -> str:
     return name
 
 
-def _check_combination(
-    config: RunConfig, plain: bool, queue: str | None, pods_per_replica: int, max_replicas: int | None
-) -> None:
-    if plain and queue:
+def _check_combination(config: RunConfig, cluster: ClusterOptions) -> None:
+    if cluster.plain and cluster.queue:
         what = "Kueue would admit the head and the workers of a plain run separately."
         raise ConfigError(what, where="--queue", advice="leave out --plain or --queue")
-    if config.memory.shards % pods_per_replica:
-        what = f"A replica's {config.memory.shards} shards cannot be divided among {pods_per_replica} pods."
+    if config.memory.shards % cluster.pods_per_replica:
+        what = f"A replica's {config.memory.shards} shards cannot be divided among {cluster.pods_per_replica} pods."
         raise ConfigError(what, where="--pods-per-replica", advice="give a number that divides memory.shards")
-    if max_replicas is None:
+    if cluster.max_replicas is None:
         return
-    if plain or queue:
-        what = "`kubectl scale` has no limit for a plain run." if plain else "Kueue admits a fixed number of pods."
+    if cluster.plain or cluster.queue:
+        what = (
+            "Kueue admits a fixed number of pods." if cluster.queue else "`kubectl scale` has no limit for a plain run."
+        )
         raise ConfigError(what, where="--max-replicas", advice="leave it out")
-    if max_replicas < config.replicas:
-        what = f"The run begins with {config.replicas} replicas, which is more than {max_replicas}."
+    if cluster.max_replicas < config.replicas:
+        what = f"The run begins with {config.replicas} replicas, which is more than {cluster.max_replicas}."
         raise ConfigError(what, where="--max-replicas", advice=f"give at least {config.replicas}, or lower `replicas`")
 
 
@@ -222,19 +201,16 @@ def _put_in_queue(job: Object, queue: str) -> None:
     workers["replicas"] = workers["minReplicas"] = workers["maxReplicas"]
 
 
-def _print_notes(config: RunConfig, storage: _Storage, config_path: str, overrides: list[str]) -> None:
-    notes = policy_of(config).cluster_notes()
-    if not config.gpus_per_replica:
-        notes.append("the replicas use CPUs; add gpus_per_replica=1 for GPUs")
+def _upload_notes(config: RunConfig, config_path: str, overrides: list[str]) -> list[str]:
+    """Return how the files of this machine reach the pods. A bucket takes any path, the volume only those within it."""
+    in_bucket = is_uri(config.output_dir)
     files = local_files(config, config_path)
-    outside = [path for path in files if not (VOLUME / path).is_relative_to(storage.root)]
+    if outside := [path for path in files if not in_bucket and not (VOLUME / path).is_relative_to(VOLUME)]:
+        advice = "move it beside the configuration, and render again"
+        return [f"{path} is only on this machine: {advice}" for path in outside]
+    storage = "the bucket" if in_bucket else "the cluster's volume"
     upload = shlex.join(["zoray", "upload", config_path, *overrides])
-    for path in outside:
-        notes.append(f"{path} is only on this machine: move it beside the configuration, and render again")
-    if files and not outside:
-        notes.append(f"{storage.title} must have {', '.join(files)}; `{upload}` copies them")
-    for note in notes:
-        print(f"note: {note}", file=sys.stderr)
+    return [f"{storage} must have {', '.join(files)}; `{upload}` copies them"] if files else []
 
 
 def plain_objects(ray_job: Object, *, auth: bool, retries: int, ttl: int | None, pods_per_replica: int) -> list[Object]:

@@ -1,12 +1,15 @@
-"""The YAML templates of a run's objects, and access to their parts."""
+"""The YAML templates of a run's objects, access to their parts, and the options of the commands that fill them."""
 
 from __future__ import annotations
 
 import json
+import re
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
 
 from zoray._core.config.yaml12 import parse_all
+from zoray.errors import ConfigError
 
 Object = dict[str, Any]
 """A Kubernetes object, or a part of one."""
@@ -19,6 +22,57 @@ METRICS_PORT = 9464
 
 TEMPLATE = Path(__file__).with_name("rayjob.yaml")
 """A link to k8s/base/run/rayjob.yaml. The other templates are beside it."""
+
+
+_OBJECT_NAME = r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?"
+
+OPTION_FORMATS = {
+    "--image": (r"(?![/:])[^\s\\]*[^\s\\/:]", "set --image or ZORAY_IMAGE to a name such as registry.example/zoray:1"),
+    "--namespace": (r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?", "write a name that `kubectl get namespaces` lists"),
+    "--storage-claim": (_OBJECT_NAME, "write a name that `kubectl get pvc` lists"),
+    "--service-account": (_OBJECT_NAME, "write a name that `kubectl get serviceaccounts` lists"),
+    "--image-pull-secret": (_OBJECT_NAME, "write a name that `kubectl get secrets` lists"),
+    "--memory": (r"\d*\.?\d+(k|Ki|[MGT]i?)", "write a number and a unit, such as 16Gi or 2500Mi"),
+}
+"""The pattern that an option must match, and the advice if it does not."""
+
+
+@dataclass(frozen=True)
+class PodOptions:
+    """The options for any pod. A wrong format is a ConfigError: Kubernetes would accept `16` as 16 bytes of memory."""
+
+    image: str
+    namespace: str
+    storage_claim: str | None
+    memory: str | None
+    service_account: str | None
+    image_pull_secret: str | None
+
+    def __post_init__(self) -> None:
+        for name, value in vars(self).items():
+            option = f"--{name.replace('_', '-')}"
+            pattern, advice = OPTION_FORMATS[option]
+            if value is not None and not re.fullmatch(pattern, value):
+                raise ConfigError(f"{value!r} has the wrong format.", where=option, advice=advice)
+
+    def give_credentials(self, pod: Object) -> None:
+        """Let a pod reach a bucket and pull its image. Without an account, KubeRay gives each head a random new one."""
+        if self.service_account:
+            pod["spec"]["serviceAccountName"] = self.service_account
+        if self.image_pull_secret:
+            pod["spec"]["imagePullSecrets"] = [{"name": self.image_pull_secret}]
+
+
+@dataclass(frozen=True)
+class ClusterOptions:
+    """The options for pods that form a cluster, as those of a guest do not."""
+
+    plain: bool = False
+    queue: str | None = None
+    auth: bool = True
+    network_policy: bool = True
+    pods_per_replica: int = 1
+    max_replicas: int | None = None
 
 
 def read_template(file: str, name: str) -> list[Object]:

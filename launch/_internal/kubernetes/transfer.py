@@ -1,29 +1,125 @@
-"""`zoray upload` and `zoray download`: data onto the cluster's volume, and a trained model off it."""
+"""`zoray upload` and `zoray download`: data onto the cluster's volume, and a trained model or a run's log off it.
+
+A short-lived pod mounts the volume, and the user's `kubectl` reaches it.
+"""
 
 from __future__ import annotations
 
 import json
 import os
+import shutil
+import subprocess
 import sys
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from glob import glob
 from pathlib import Path
 from subprocess import PIPE, Popen
+from typing import Any
 
-from launch._internal.inputs.bucket import with_inputs_in_bucket
-from launch._internal.inputs.local_files import local_files
+from launch._internal.inputs import local_files, with_inputs_in_bucket
 from launch._internal.kubernetes import archive
-from launch._internal.kubernetes.templates import VOLUME
-from launch._internal.kubernetes.volume_pod import VolumePod
+from launch._internal.kubernetes.templates import VOLUME, Object, PodOptions, container, read_ray_job, worker_group
 from launch._internal.policy import policy_of
 from launch._internal.policy.uploads import is_private_file
+from launch._internal.stored.summary import read_log
 from zoray._core.config.load import RunFile
 from zoray._core.schema import RunConfig
 from zoray._core.system.files import is_uri
 from zoray.errors import DataError, ResourceError, RunError, shorten
 
 _KILLED = 137
+
+
+_START_TIMEOUT = 900.0
+"""Seconds for a node to come up and to pull the image."""
+
+_LIFETIME = 12 * 3600
+"""Seconds after which a pod ends if nobody has deleted it."""
+
+_FATAL_REASONS = ("ErrImageNeverPull", "ImagePullBackOff", "InvalidImageName", "CreateContainerConfigError")
+
+
+class VolumePod:
+    """A pod like a run's workers, without Ray and GPUs, that mounts the volume. It exists within a `with` block."""
+
+    def __init__(self, options: PodOptions) -> None:
+        self.options = options
+        self.name = ""
+
+    def __enter__(self) -> VolumePod:
+        if shutil.which("kubectl") is None:
+            raise ResourceError("There is no command `kubectl`.", where="PATH", advice="install Kubernetes' client")
+        self._kubectl("get", "persistentvolumeclaim", self.options.storage_claim or "")
+        self.name = self._kubectl("create", "--filename=-", "--output=name", stdin=json.dumps(self.manifest())).strip()
+        try:
+            self._wait_until_running()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *raised: object) -> None:
+        try:
+            self._kubectl("delete", self.name, "--wait=false", "--ignore-not-found")
+        except ResourceError as error:
+            print(f"warning: {self.name} is left behind: {error.what}", file=sys.stderr)
+
+    def manifest(self) -> Object:
+        """Return the pod, as it is created."""
+        pod = worker_group(read_ray_job("zoray-copy", self.options.image, self.options.storage_claim))["template"]
+        pod["metadata"]["generateName"] = "zoray-copy-"
+        pod["spec"].update(terminationGracePeriodSeconds=1, activeDeadlineSeconds=_LIFETIME)
+        self.options.give_credentials(pod)
+        sleeper = container(pod)
+        for probe in ("startupProbe", "readinessProbe", "livenessProbe"):
+            del sleeper[probe]
+        sleeper["command"] = ["sleep", "infinity"]
+        sleeper["resources"] = {"requests": {"cpu": "100m", "memory": self.options.memory or "512Mi"}}
+        if self.options.memory:
+            sleeper["resources"]["limits"] = {"memory": self.options.memory}
+        return {"apiVersion": "v1", "kind": "Pod", **pod}
+
+    def start(self, *words: str, **streams: Any) -> Popen[bytes]:
+        """Start `zoray pod WORDS` in the pod, with `subprocess.Popen`'s `stdin` and `stdout`."""
+        stdin = ["--stdin"] if "stdin" in streams else []
+        command = ["kubectl", f"--namespace={self.options.namespace}", "exec", *stdin, self.name, "--", "zoray", "pod"]
+        return Popen([*command, *words], **streams)
+
+    def _wait_until_running(self) -> None:
+        deadline = time.monotonic() + _START_TIMEOUT
+        last_obstacle = ""
+        while True:
+            status = json.loads(self._kubectl("get", self.name, "--output=json"))["status"]
+            if status["phase"] == "Running":
+                return
+            obstacle = _obstacle(status)
+            if status["phase"] != "Pending" or obstacle.startswith(_FATAL_REASONS) or time.monotonic() > deadline:
+                what = f"A pod with the image {self.options.image} does not start: {obstacle or status['phase']}"
+                advice = "check --image (or ZORAY_IMAGE), --image-pull-secret, --storage-claim and --memory"
+                raise ResourceError(what, where=f"namespace {self.options.namespace}", advice=advice)
+            if obstacle not in ("", last_obstacle):
+                print(f"waiting for {self.name}: {obstacle}", file=sys.stderr)
+            last_obstacle = obstacle
+            time.sleep(0.5)
+
+    def _kubectl(self, *words: str, stdin: str = "") -> str:
+        command = ["kubectl", f"--namespace={self.options.namespace}", *words]
+        result = subprocess.run(command, input=stdin, capture_output=True, text=True)
+        if result.returncode:
+            complaint = result.stderr.strip().rpartition("\n")[2]
+            advice = "check kubectl's context, --namespace and --storage-claim; k8s/base/cluster makes the last two"
+            raise ResourceError(f"`kubectl {words[0]}` has failed: {complaint}", advice=advice)
+        return result.stdout
+
+
+def _obstacle(status: Object) -> str:
+    """Return Kubernetes' reason why a pod does not run, or an empty string if it is just starting."""
+    states = [state for entry in status.get("containerStatuses", ()) for state in entry["state"].values()]
+    states += [condition for condition in status.get("conditions", ()) if condition["type"] == "PodScheduled"]
+    explained = (f"{state['reason']}: {state['message']}" for state in (*states, status) if state.get("message"))
+    return next(explained, "")
 
 
 def upload(config_path: str, overrides: list[str], also: Sequence[Path], replace: bool, pod: VolumePod) -> None:
@@ -55,7 +151,7 @@ def upload(config_path: str, overrides: list[str], also: Sequence[Path], replace
         if differing and not replace:
             what = f"The volume has other files under these names: {', '.join(differing)}. Nothing was copied."
             advice = "rename yours, or add --replace if no run that has read the others is to be resumed or exported"
-            raise DataError(what, where=f"claim {pod.claim}", advice=advice)
+            raise DataError(what, where=f"claim {pod.options.storage_claim}", advice=advice)
         missing = {name: path for name, path in files.items() if name not in present or name in differing}
         # A broken pipe means that the pod has failed: its message and its status say more.
         with suppress(BrokenPipeError), pod.start("receive", stdin=PIPE) as process:
@@ -91,6 +187,32 @@ def download(run: str, to: Path, export_arguments: Sequence[str], pod: VolumePod
         what = f"{to} cannot be written: {error.strerror}."
         raise RunError(what, where="--to", advice="name a new folder on a disk with room") from error
     print(f"{run} is in {to}")
+
+
+def download_log(run: str, output_dir: str, to: Path, pod: VolumePod | None) -> None:
+    """Copy a run's log into a new file of this machine. `pod` reads the volume; a run in a bucket needs none.
+
+    Raises:
+        RunError: The file exists or cannot be written, or there is no such run.
+        SystemExit: The pod has failed, and has said why.
+    """
+    to = to.expanduser()
+    if to.exists():
+        raise RunError(f"{to} exists already.", where="--to", advice="name a new file")
+    if pod is None:
+        log = read_log(run, output_dir)
+    else:
+        with pod, pod.start("log", "--", run, output_dir, stdout=PIPE) as process:
+            log = process.communicate()[0]
+        if process.returncode:
+            raise SystemExit(process.returncode)
+    try:
+        to.parent.mkdir(parents=True, exist_ok=True)
+        to.write_bytes(log)
+    except OSError as error:
+        what = f"{to} cannot be written: {error.strerror}."
+        raise RunError(what, where="--to", advice="name a new file on a disk with room") from error
+    print(f"the log of {run} is in {to}")
 
 
 def _receive_export(pod: VolumePod, to: Path, arguments: Sequence[str]) -> None:

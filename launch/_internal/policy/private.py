@@ -17,14 +17,14 @@ from typing import Any
 from pydantic import ValidationError
 
 from launch._internal.policy.base import DataPolicy
-from launch._internal.policy.site_access import SitePolicy, check_site_names
+from launch._internal.policy.site_access import SitePolicy
 from launch._internal.policy.uploads import local_matches
 from zoray._core.ledger.header import Header
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.schema.privacy import PrivacyConfig
 from zoray._core.schema.section import listed
-from zoray._core.schema.sites import SiteConfig
+from zoray._core.schema.sites import NAME_ADVICE, SiteConfig, is_site_name
 from zoray._core.system.files import is_uri, local_paths
 from zoray.errors import ConfigError, DataError
 
@@ -243,7 +243,9 @@ def keygen(place: str, sites: Sequence[str], epsilon: float | None, delta: float
     """Make a secret key, and print how to train with it. `zoray keygen --help` describes the arguments."""
     from zoray._core.privacy.key import make_key
 
-    check_site_names(sites)
+    for site in sites:
+        if not is_site_name(site):
+            raise ConfigError(f"{site!r} cannot be the name of a site.", where="--site", advice=NAME_ADVICE)
     limits = {name: value for name, value in (("epsilon", epsilon), ("delta", delta)) if value is not None}
     try:
         privacy = PrivacyConfig.model_validate({"epsilon": 1.0} | limits)

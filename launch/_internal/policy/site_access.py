@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,7 @@ from launch._internal.policy.base import DataPolicy
 from launch._internal.policy.uploads import local_matches
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import Paths, listed
-from zoray._core.schema.sites import NAME_ADVICE, SITE_LABEL, SiteConfig, guest_sites, is_site_name
+from zoray._core.schema.sites import SITE_LABEL, SiteConfig, guest_sites
 from zoray._core.system.files import local_paths
 from zoray.errors import ConfigError
 
@@ -110,13 +109,6 @@ class SitePolicy(DataPolicy):
             pod["volumes"].append({"name": "site", "persistentVolumeClaim": claim})
             container["volumeMounts"].append({"name": "site", "mountPath": _MOUNT, "readOnly": self._read_only})
         return group
-
-
-def check_site_names(names: Iterable[str]) -> None:
-    """Raise ConfigError for a value of `--site` that no run file could have."""
-    for name in names:
-        if not is_site_name(name):
-            raise ConfigError(f"{name!r} cannot be the name of a site.", where="--site", advice=NAME_ADVICE)
 
 
 def _own_name(site: str) -> str:

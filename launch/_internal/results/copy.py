@@ -8,9 +8,8 @@ from contextlib import suppress
 from itertools import islice
 from typing import get_args
 
-from launch._internal.inputs.bucket import with_inputs_in_bucket
+from launch._internal.inputs import with_inputs_in_bucket
 from launch._internal.results.stored import open_run
-from launch._internal.stored.summary import in_progress
 from launch._internal.terminal.console import plain_console
 from zoray._core.ledger.log import Ledger
 from zoray._core.run.folder import RunFolder, Table, table_name
@@ -28,7 +27,7 @@ def copy(run: str, to: str, output_dir: str, overrides: Sequence[str] = ()) -> N
         ZorayError: The run is in progress or damaged, the place is taken, or a store fails.
     """
     source, config, ledger = open_run(run, output_dir, overrides=overrides)
-    if in_progress(source):
+    if source.store.in_progress():
         raise RunError(f"{source.name} is in progress.", advice=f"stop it first: `zoray stop {source.reference}`")
     snapshots = source.snapshots_of(config)
     place = RunFolder.at(to)

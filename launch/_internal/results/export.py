@@ -11,8 +11,8 @@ from safetensors import SafetensorError
 from launch._internal.policy import policy_of
 from launch._internal.results import stored
 from launch._internal.stored.code import replaying
-from launch._internal.terminal.best_step import step_to_load
 from launch._internal.terminal.console import plain_console
+from launch._internal.terminal.outcome import step_to_load
 from zoray._core.data.encoders.choices import prompt_with_examples
 from zoray._core.data.prompting import save_prompting
 from zoray._core.ledger.log import Ledger

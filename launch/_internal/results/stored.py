@@ -81,21 +81,21 @@ def base_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replic
     require_model(config)
     logging.set_verbosity_error()  # type: ignore[no-untyped-call]
     logging.disable_progress_bar()  # type: ignore[no-untyped-call]
-    return _as_recorded(lambda: _load_replica(folder, config, ledger), config, ledger)
+
+    def load() -> Replica:
+        with on_disk(config):
+            model = load_model(config, **labels_of(ledger))
+        if _fits_on_gpu(config, model):
+            model.to(config.device)
+        return make_replica(config, model, folder.read_trainable_file(ledger))
+
+    return _as_recorded(load, config, ledger)
 
 
 @versioned("config.model_rules", rules_1="_adapters:as_recorded")
 def _as_recorded(load: Callable[[], Replica], config: RunConfig, ledger: Ledger) -> Replica:
     """Load the weights that the ledger began with. They are the same on every machine."""
     return load()
-
-
-def _load_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replica:
-    with on_disk(config):
-        model = load_model(config, **labels_of(ledger))
-    if _fits_on_gpu(config, model):
-        model.to(config.device)
-    return make_replica(config, model, folder.read_trainable_file(ledger))
 
 
 def labels_of(ledger: Ledger) -> dict[str, Any]:

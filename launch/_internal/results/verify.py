@@ -29,33 +29,29 @@ def verify(run: str, output_dir: str, overrides: Sequence[str] = (), trust: bool
         RunError: There is no such run.
     """
     with replaying(run, output_dir, trust):
-        _verify(run, output_dir, overrides)
-
-
-def _verify(run: str, output_dir: str, overrides: Sequence[str]) -> None:
-    console = plain_console()
-    # Read the digests before the ledger: a run in progress keeps recording digests of later commits.
-    recorded = {int(row["step"]): str(row["digest"]) for row in RunFolder.find(run, output_dir).rows("digests")}
-    folder, config, ledger = open_run(run, output_dir, quick=False, overrides=overrides)
-    end = ledger.next_step
-    console.print(f"all hashes of {end} commits are right; replaying them")
-    replica = base_replica(folder, config, ledger)
-    check_base(ledger.header, replica, str(ledger.path))
-    may_be_lengthened = "max_steps" not in ledger.header["mathematics"]
-    paces = PaceCheck(Pacing.of(config), len(config.sites or ()) or 1, may_be_lengthened)
-    wrong_steps = []
-    for step in [*sorted(step for step in recorded if step < end), end]:
-        for commits in ledger.chunks(replica.step, step):
-            _check_paces(paces, commits, str(ledger.path))
-            replica.apply(commits)
-        digest = f"{replica.digest():016x}"
-        if step not in recorded:
-            console.print(f"step {step}: digest {digest}")
-        elif recorded[step] == digest:
-            console.print(f"step {step}: digest {digest} as on the replicas")
-        else:
-            console.print(f"step {step}: digest {digest} but {recorded[step]} on the replicas")
-            wrong_steps.append(str(step))
+        console = plain_console()
+        # Read the digests before the ledger: a run in progress keeps recording digests of later commits.
+        recorded = {int(row["step"]): str(row["digest"]) for row in RunFolder.find(run, output_dir).rows("digests")}
+        folder, config, ledger = open_run(run, output_dir, quick=False, overrides=overrides)
+        end = ledger.next_step
+        console.print(f"all hashes of {end} commits are right; replaying them")
+        replica = base_replica(folder, config, ledger)
+        check_base(ledger.header, replica, str(ledger.path))
+        may_be_lengthened = "max_steps" not in ledger.header["mathematics"]
+        paces = PaceCheck(Pacing.of(config), len(config.sites or ()) or 1, may_be_lengthened)
+        wrong_steps = []
+        for step in [*sorted(step for step in recorded if step < end), end]:
+            for commits in ledger.chunks(replica.step, step):
+                _check_paces(paces, commits, str(ledger.path))
+                replica.apply(commits)
+            digest = f"{replica.digest():016x}"
+            if step not in recorded:
+                console.print(f"step {step}: digest {digest}")
+            elif recorded[step] == digest:
+                console.print(f"step {step}: digest {digest} as on the replicas")
+            else:
+                console.print(f"step {step}: digest {digest} but {recorded[step]} on the replicas")
+                wrong_steps.append(str(step))
     if wrong_steps:
         raise NumericsError(
             f"Replay gives other weights than the replicas had at step {', '.join(wrong_steps)}.",

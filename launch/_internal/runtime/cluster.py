@@ -1,20 +1,57 @@
-"""The Ray cluster of a run: the one that `RAY_ADDRESS` names, or one on this machine for this run alone."""
+"""The Ray cluster of a run: the one that `RAY_ADDRESS` names, or one on this machine for this run alone.
+
+A Ray that starts here listens on loopback, contacts nobody, and writes nothing in $HOME.
+"""
 
 from __future__ import annotations
 
 import logging
 import os
+import secrets
 import signal
 import sys
+import threading
 import warnings
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
-from actors._internal.cluster.ray_private import WORKER_MODULES, without_raylet_messages
+import psutil
+
+from actors._internal.cluster.ray_private import (
+    WORKER_MODULES,
+    listen_on_loopback,
+    noting_processes,
+    waiting_for_raylet,
+    without_api_server,
+    without_monitors,
+    without_raylet_messages,
+)
 from actors._internal.worker.fork_server import server_for_children
-from launch._internal.runtime.local_ray import start_local_ray
 from zoray.errors import ResourceError, reason
+
+_OBJECT_STORE_BYTES = 100 << 20
+
+_ATTEMPTS = 3
+"""Attempts to start Ray. A busy machine can miss its fixed timeouts: 30 s for a raylet, 15 s for its agents."""
+
+_RETRY_TIMEOUT = 90.0
+"""Seconds that a later attempt adds to the raylet's timeout."""
+
+_WATCH_INTERVAL = 1.0
+_KILL_TIMEOUT = 5.0
+
+_LOOPBACK_INTERFACE = "lo0" if sys.platform == "darwin" else "lo"
+
+_LOOPBACK = {
+    # Despite its name, it also works on Linux: Ray then takes 127.0.0.1 as the node's address, and binds to it alone.
+    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
+    # Between the processes of a sharded replica, and those of vLLM.
+    "GLOO_SOCKET_IFNAME": _LOOPBACK_INTERFACE,
+    "NCCL_SOCKET_IFNAME": _LOOPBACK_INTERFACE,
+    "VLLM_HOST_IP": "127.0.0.1",
+}
+"""Environment of Ray's processes, and so of the replicas."""
 
 
 @contextmanager
@@ -93,3 +130,79 @@ def _no_ray(address: str | None, error: Exception) -> ResourceError:
         where=os.path.join(temporary, "ray", "session_latest", "logs"),
         advice="if the machine is busy or short of memory, try again when it is not; RAY_TMPDIR moves Ray's folder",
     )
+
+
+def start_local_ray(**options: Any) -> None:
+    """Start Ray, with further `options` of `ray.init`. A start that fails is ended, and tried again with more time."""
+    listen_on_loopback()
+    # Without a token Ray writes one to ~/.ray, and a later `ray start` would demand it of every machine.
+    if not os.environ.get("RAY_AUTH_TOKEN") and not os.environ.get("RAY_AUTH_TOKEN_PATH"):
+        os.environ["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
+    os.environ.update(_LOOPBACK)
+    import ray
+
+    logs = options.get("log_to_driver", True)
+    for attempt in range(1, _ATTEMPTS + 1):
+        processes = _Processes()
+        # Not in the first attempt: it chooses ports that another process may take before Ray does.
+        more_time = nullcontext() if attempt == 1 else waiting_for_raylet(_RETRY_TIMEOUT)
+        try:
+            with processes.watching(), without_api_server(), without_monitors(logs), more_time:
+                ray.init(
+                    address="local",  # or Ray would join a cluster that `ray start` has left on this machine
+                    include_dashboard=False,
+                    object_store_memory=_OBJECT_STORE_BYTES,
+                    # Or Ray may take a device in /dev/vfio for a TPU, and ask Google's metadata address.
+                    resources={"TPU": 0},
+                    **options,
+                )
+            return
+        except Exception as error:  # Ray's timeout is a plain Exception
+            if not processes.seen:
+                raise  # Ray has refused its settings, and would again
+            ray.shutdown()  # resets this process, in case the start has failed after its node was up
+            processes.kill()
+            if attempt == _ATTEMPTS:
+                raise
+            print(f"note: attempt {attempt + 1} of {_ATTEMPTS} to start Ray: {reason(error)}", file=sys.stderr)
+
+
+class _Processes:
+    """The processes of one attempt to start Ray, with their descendants."""
+
+    def __init__(self) -> None:
+        self.seen: set[psutil.Process] = set()
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Collect them during the block: afterwards, nothing leads to the agents of a raylet that has aborted."""
+        ended = threading.Event()
+
+        def watch() -> None:
+            while not ended.wait(_WATCH_INTERVAL):
+                self._add_descendants()
+
+        watcher = threading.Thread(target=watch, daemon=True)
+        watcher.start()
+        try:
+            with noting_processes(lambda pid: self.seen.add(psutil.Process(pid))):
+                yield
+        finally:
+            ended.set()
+            watcher.join()
+
+    def kill(self) -> None:
+        """Kill them all, and wait until they are gone."""
+        for process in self.seen:
+            with suppress(psutil.NoSuchProcess):
+                process.suspend()  # or it could start another one unseen
+        self._add_descendants()
+        for process in self.seen:
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+        psutil.wait_procs(self.seen, timeout=_KILL_TIMEOUT)
+
+    def _add_descendants(self) -> None:
+        for process in tuple(self.seen):
+            with suppress(psutil.NoSuchProcess):
+                self.seen.update(process.children(recursive=True))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+from actors._internal.reporting.status import counted
 from launch._internal.policy import policy_of
 from zoray._core.schema import RunConfig
 from zoray._core.system.cpus import physical_cores
@@ -16,28 +17,22 @@ def with_shared_cores(config: RunConfig) -> tuple[RunConfig, str | None]:
     cores = physical_cores()
     processes = config.replicas * config.memory.shards * policy_of(config).replica_groups()
     threads = max(1, cores // processes)
-    cause = f"for {_counted(processes, 'process', 'processes')} on {_counted(cores, 'core', 'cores')}"
+    cause = f"for {counted(processes, 'process')} on {counted(cores, 'core')}"
     limit = os.environ.get("OMP_NUM_THREADS", "")
     if limit.isdecimal() and 0 < int(limit) < threads:
         threads = int(limit)
         cause = "as OMP_NUM_THREADS says"
-    return _with_threads(config, threads), f"threads_per_replica is not given: {threads}, {cause}"
+    shared = config.model_copy(update={"threads_per_replica": threads})
+    return shared, f"threads_per_replica is not given: {threads}, {cause}"
 
 
 def with_threads_of(begun: RunConfig, config: RunConfig) -> RunConfig:
     """Return a run file's configuration with the threads that its run began with, unless it names others."""
-    return _with_threads(config, begun.threads_per_replica) if _is_left_open(config) else config
+    threads = {"threads_per_replica": begun.threads_per_replica}
+    return config.model_copy(update=threads) if _is_left_open(config) else config
 
 
 def _is_left_open(config: RunConfig) -> bool:
     """Return whether this machine decides. On a cluster the key also sizes pods, and a GPU has no use for threads."""
     is_local = not os.environ.get("RAY_ADDRESS")
     return is_local and not config.gpus_per_replica and "threads_per_replica" not in config.model_fields_set
-
-
-def _with_threads(config: RunConfig, threads: int) -> RunConfig:
-    return config.model_copy(update={"threads_per_replica": threads})
-
-
-def _counted(count: int, one: str, several: str) -> str:
-    return f"{count} {one if count == 1 else several}"

@@ -15,8 +15,7 @@ import torch
 
 from launch._internal.results.export import export
 from launch._internal.results.stored import labels_of, open_run
-from launch._internal.serving.generation import Delta, complete
-from launch._internal.serving.prompts import Prompts
+from launch._internal.serving.generation import Delta, Prompts, complete
 from launch._internal.serving.request import RequestError, parse
 from zoray._core.data.prompting import with_stops
 from zoray._core.ledger.header import Prompting

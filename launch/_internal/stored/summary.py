@@ -1,11 +1,12 @@
-"""The status of a run that has no coordinator, as its folder tells it. It is the record that a coordinator sends."""
+"""A run without a coordinator, as its store tells it: its status, in a coordinator's form, and why a start failed."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
+from datetime import UTC, datetime
 from typing import Any
 
 import pydantic_core
@@ -15,6 +16,7 @@ from actors._internal.reporting.status import Progress, RunStatus
 from launch._internal.stored.code import Outline, outline
 from zoray._core.pacing.pace import pace_before
 from zoray._core.run.folder import RunFolder, StorageError
+from zoray._core.store.base import LOG
 from zoray.errors import ResourceError, RunError, ZorayError
 
 _POLL_SECONDS = 0.5
@@ -37,14 +39,9 @@ _LISTED = (
 """The fields of `Progress` in the JSON of a stored run."""
 
 
-def in_progress(folder: RunFolder) -> bool:
-    """Return whether a coordinator works on the run, or one is about to."""
-    return folder.store.in_progress()
-
-
 def follow(folder: RunFolder, ask: Callable[[], RunStatus], show: Callable[[RunStatus], None]) -> None:
     """Ask for a run's status and show it, twice a second, until the run is no longer in progress."""
-    while in_progress(folder):
+    while folder.store.in_progress():
         with suppress(ResourceError, RunError):  # its coordinator is busy, or has just ended
             show(ask())
         time.sleep(_POLL_SECONDS)
@@ -57,7 +54,7 @@ def stored_status(folder: RunFolder, known: Outline | None = None) -> RunStatus:
         known: The run's outline, if its config.yaml must not be loaded: that can import code.
     """
     stored = folder.read_state()
-    alive = in_progress(folder)
+    alive = folder.store.in_progress()
     state = stored.get("state", "starting")
     text = stored.get("text")
     if state in ("starting", "running") and not alive:
@@ -106,3 +103,59 @@ def as_listed(folder: RunFolder, status: RunStatus, known: Outline | None = None
 def to_json(value: object) -> str:
     """Return one line of JSON; numbers that are not finite are null."""
     return pydantic_core.to_json(value, inf_nan_mode="null").decode()
+
+
+def write_start_error(folder: RunFolder, error: ZorayError, text: str) -> None:
+    """Keep why `zoray train --or-resume` has failed to start, if the store works: a second error would hide the first.
+
+    A scheduler that repeats the command may discard its output, as KubeRay does with each retry.
+
+    Args:
+        text: What may be stored of the error's message.
+    """
+    at = datetime.now(UTC).isoformat(timespec="seconds")
+    content = f"The last start of {folder.name} failed at {at}, with status {error.exit_code}: {text}\n"
+    with suppress(OSError, StorageError):
+        RunFolder.at(folder.output_dir).store.write(_error_file(folder), content.encode(errors="backslashreplace"))
+
+
+def read_start_error(folder: RunFolder) -> str:
+    """Return what `write_start_error` has kept, or an empty string. A user may have access to the run alone."""
+    with suppress(OSError, StorageError):
+        content = RunFolder.at(folder.output_dir).store.read(_error_file(folder)) or b""
+        return content.decode(errors="replace").rstrip()
+    return ""
+
+
+def remove_start_error(folder: RunFolder) -> None:
+    """Remove the error of an earlier start, now that one has succeeded. That is no reason for the run to fail."""
+    if read_start_error(folder):
+        with suppress(OSError, StorageError):
+            RunFolder.at(folder.output_dir).store.remove(_error_file(folder))
+
+
+@contextmanager
+def explaining_absence(run: str, output_dir: str) -> Iterator[None]:
+    """Replace the error of `RunFolder.find` in the block by that of the run's start, if one has failed."""
+    try:
+        yield
+    except StorageError:
+        raise
+    except RunError:
+        folder = RunFolder.at(run) if "/" in run else RunFolder.at(output_dir, run)
+        is_whole_bucket = folder.output_dir.endswith(":")
+        if not is_whole_bucket and (error := read_start_error(folder)):
+            raise RunError(error) from None
+        raise
+
+
+def read_log(run: str, output_dir: str) -> bytes:
+    """Return a run's log.txt, followed by the error of its last start if that has failed."""
+    with explaining_absence(run, output_dir):
+        folder = RunFolder.find(run, output_dir)
+    error = read_start_error(folder)
+    return b"".join(folder.store.lines(LOG)) + (f"{error}\n".encode() if error else b"")
+
+
+def _error_file(folder: RunFolder) -> str:
+    return f".{folder.name}.error"  # beside the folder, because a run that fails before its first step has none

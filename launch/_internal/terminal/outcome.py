@@ -1,4 +1,4 @@
-"""What a run has learned, in words: its scores before and after."""
+"""What a run has learned: its scores before and after in words, and the evaluated step at which it did best."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from itertools import islice
 from statistics import fmean, stdev
 
 from actors._internal.reporting.status import evaluation_of
-from launch._internal.terminal.best_step import better_than_last
+from launch._internal.terminal.console import plain_console
 from zoray._core.evaluation import LOSS, Evaluation, Metric, comparable_rows
 from zoray._core.run.folder import RunFolder
+from zoray._core.schema import RunConfig
 
 
 def outcome(folder: RunFolder, step: int, metric: Metric = LOSS) -> list[str]:
@@ -79,3 +80,33 @@ def _training_loss(folder: RunFolder, metric: Metric) -> list[str]:
     first = fmean(losses[:10])
     early = metric.value(first)
     return [f"training {metric.text(last)} in the last 10 steps, {early:.4f} in the first 10; no held-out data"]
+
+
+def better_than_last(folder: RunFolder, end: int) -> int | None:
+    """Return the step up to `end` with the lowest held-out loss, unless that is the last evaluated one."""
+    losses = _eval_losses(folder, end)
+    best = _best(losses)
+    return None if best is None or best == max(losses) else best
+
+
+def step_to_load(folder: RunFolder, config: RunConfig, end: int, asked: int | None = None) -> int | None:
+    """Return the step that a command takes: the one asked for, or the best if the run says so. None is the last one."""
+    if asked is not None or not config.load_best_model_at_end:
+        return asked
+    best = _best(_eval_losses(folder, end))
+    if best is not None:
+        plain_console(stderr=True).print(f"load_best_model_at_end: step {best} of {end} has the best evaluation")
+    return best
+
+
+def _eval_losses(folder: RunFolder, end: int) -> dict[int, float]:
+    """Return the losses of the evaluations on the same data as the last. As in TRL, the base model's is left out."""
+    rows = [row for row in comparable_rows(folder.rows("evaluations")) if 0 < row["step"] <= end]
+    comparable = [row for row in rows if len(row["part_losses"]) == len(rows[-1]["part_losses"])]
+    return {int(row["step"]): row["loss_sum"] / row["count"] if row["count"] else math.nan for row in comparable}
+
+
+def _best(losses: dict[int, float]) -> int | None:
+    """Return the step with the lowest loss, and the latest of several."""
+    finite = [step for step in sorted(losses, reverse=True) if math.isfinite(losses[step])]
+    return min(finite, key=losses.__getitem__, default=None)

@@ -11,7 +11,8 @@ from rich.text import Text
 
 from actors._internal.reporting.growth import batch_facts, describe_growth, describe_speed
 from actors._internal.reporting.status import Progress, RunStatus, describe_replicas, position
-from launch._internal.terminal.console import clock, size
+from launch._internal.stored.summary import to_json
+from launch._internal.terminal.console import clock, plain_console, size
 from zoray._core.rollouts.statistics import by_function
 
 _MAX_REPLICAS = 12
@@ -163,3 +164,17 @@ def _replicas(status: RunStatus) -> Table:
         cells = replica.name, replica.state, clock(replica.seconds), step, replica.item or "-", processes, machine
         table.add_row(*map(Text, cells))
     return table
+
+
+def show_status(status: RunStatus, as_json: bool) -> None:
+    """Print where a run is, and what its replicas do."""
+    if as_json:
+        print(to_json(status))
+    else:
+        console = plain_console()
+        console.print(view(status, console.width))
+
+
+def show_starting(run: str, as_json: bool) -> None:
+    """Print the status of a run that has no coordinator yet."""
+    print(to_json({"run": run, "state": "starting"}) if as_json else f"{run}: starting")

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from actors._internal.joining.succession import hand_on
 from actors._internal.storage.scaling import scaled
 from launch._internal.runtime.signals import on_signal
+from zoray._core.protocol.messages import Finish
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.store.lock import Owner
@@ -17,7 +18,6 @@ from zoray.errors import LedgerError
 
 if TYPE_CHECKING:
     from actors._internal.supervision.supervisor import Supervisor
-    from zoray._core.protocol.messages import Finish
 
 
 def other_job(folder: RunFolder) -> Owner | None:
@@ -48,8 +48,6 @@ def lead_until_end(supervisor: Supervisor, folder: RunFolder) -> Finish:
     Raises:
         LedgerError: The job has lost its lock or its store, and no guest can have gone on.
     """
-    from zoray._core.protocol.messages import Finish
-
     with on_signal(supervisor.stop) as signals:
         try:
             finish = supervisor.run()

@@ -9,11 +9,10 @@ from contextlib import suppress
 from actors._internal.supervision.kubernetes_job import how_to_continue
 from launch._internal.policy import policy_of
 from launch._internal.runtime.threads import with_threads_of
+from launch._internal.stored.summary import write_start_error
 from launch._internal.terminal.console import plain_console
 from launch._internal.training.guest_lead import other_job
-from launch._internal.training.resuming import length_advice, lengthened
-from launch._internal.training.train import Stopped, continue_run, train
-from launch._internal.watching.start_error import write_start_error
+from launch._internal.training.train import Stopped, continue_run, length_advice, train
 from zoray._core.config.load import RunFile
 from zoray._core.run.folder import TRAINABLE_FILE, RunFolder, StorageError
 from zoray._core.schema import RunConfig
@@ -67,9 +66,7 @@ def train_or_resume(config_path: str, overrides: list[str]) -> None:
         raise
 
 
-def _as_begun(
-    folder: RunFolder, config: RunConfig, config_path: str, overrides: list[str], has_rate: bool
-) -> RunConfig:
+def _as_begun(folder: RunFolder, config: RunConfig, path: str, overrides: list[str], has_rate: bool) -> RunConfig:
     """Return a run file's configuration with what was settled when the run began.
 
     Raises:
@@ -77,13 +74,13 @@ def _as_begun(
     """
     begun = folder.config()
     if begun.data_rules != config.data_rules:  # they decide the keys that the file leaves to its data
-        config = RunFile(config_path, [*overrides, f"data_rules={begun.data_rules}"]).complete()
+        config = RunFile(path, [*overrides, f"data_rules={begun.data_rules}"]).complete()
     config = lengthened(begun, with_rules_of(begun, with_threads_of(begun, config)), has_rate)
     for key, old, new in changed(begun, config):
         advice = f"give it another run_name, or keep the key as it was: {how_to_continue(folder)}"
         raise RunError(
             f"{key} was {old!r} and would become {new!r}; that would be another run under the same name.",
-            where=f"{config_path}, {key}",
+            where=f"{path}, {key}",
             advice=advice + length_advice(folder, key),
         )
     return config
@@ -118,3 +115,21 @@ def _wait_for_other(folder: RunFolder) -> None:
     deadline = time.monotonic() + LOCK_TIMEOUT
     while other_job(folder) is not None and time.monotonic() < deadline:
         time.sleep(1.0)
+
+
+def lengthened(begun: RunConfig, config: RunConfig, has_rate: bool) -> RunConfig:
+    """Return a run file's configuration with the run's own value of what follows from its length.
+
+    Args:
+        has_rate: Whether the file gives `learning_rate`. The default depends on `max_steps`.
+    """
+    if (begun.estimator, begun.method) != (config.estimator, config.method):
+        return config  # another run, whose rate means something else
+    rate = config.learning_rate if has_rate else begun.learning_rate
+    # Epochs have been turned into `max_steps`. The ledger records those of the start, and has counted progress by them.
+    epochs = {"num_train_epochs": begun.num_train_epochs, "expected_examples": begun.expected_examples}
+    kept = config.model_copy(update={"learning_rate": rate, **epochs})
+    if config.learning_rate not in (None, kept.peak_rate) and not changed(begun, kept):
+        default = f"a new run of {config.max_steps} steps would have {config.peak_rate:g}"
+        plain_console(stderr=True).print(f"note: the run keeps its learning_rate of {kept.peak_rate:g}; {default}")
+    return kept

@@ -2,47 +2,53 @@
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 import time
 from collections.abc import Collection
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from actors._internal.reporting.status import Progress, counted
 from actors._internal.storage.scaling import forget_replaced, scaled
 from actors._internal.supervision.kubernetes_job import how_it_goes_on, job_of
-from launch._internal.inputs.bucket import with_inputs_in_bucket
-from launch._internal.jobs.live_status import publishing
+from launch._internal.inputs import with_inputs_in_bucket
+from launch._internal.jobs.job_client import publishing
 from launch._internal.policy import policy_of
 from launch._internal.runtime.cluster import connect, importing_ahead
 from launch._internal.runtime.preflight import check_inputs, check_machine, check_snapshots
-from launch._internal.runtime.signals import STOPPED as STOPPED
-from launch._internal.runtime.signals import on_signal
+from launch._internal.runtime.signals import STOPPED, on_signal
 from launch._internal.runtime.threads import with_shared_cores
-from launch._internal.stored.summary import stored_status
+from launch._internal.stored.summary import remove_start_error, stored_status
 from launch._internal.terminal.console import clock, plain_console
 from launch._internal.terminal.display import Display
 from launch._internal.terminal.view import exchanged
 from launch._internal.training.guest_lead import join_lead, join_successor, lead_until_end
-from launch._internal.training.resuming import check_length, check_upload, length_advice
-from launch._internal.watching.start_error import remove_start_error
 from launch._internal.watching.status import show_end
-from zoray._core.config.load import RunFile
+from zoray._core.config.load import RunFile, within_upload
+from zoray._core.ledger.commits import Pace
 from zoray._core.models.source import needs_download, pin_revision
 from zoray._core.pacing.pace import pace_before, progress_at
+from zoray._core.protocol.messages import Finish
 from zoray._core.recipe import make_recipe
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
+from zoray._core.schema.batch_schedule import LARGEST_SIZES
 from zoray._core.schema.fixed import changed
 from zoray._core.store import open_store
 from zoray._core.store.lock import Lock
-from zoray._core.system.files import expanded
-from zoray.errors import LedgerError, NumericsError, ResourceError, RunError, StoppedAtStart, ZorayError
-
-if TYPE_CHECKING:
-    from zoray._core.protocol.messages import Finish
+from zoray._core.system.files import exists, expanded
+from zoray.errors import (
+    DataError,
+    LedgerError,
+    NumericsError,
+    ResourceError,
+    RunError,
+    StoppedAtStart,
+    ZorayError,
+    shorten,
+)
 
 _ERRORS: dict[str, type[ZorayError]] = {"numerics": NumericsError, "storage": LedgerError, "failed": RunError}
 """The error class for each reason with which a run can fail."""
@@ -272,3 +278,39 @@ def _raise_unless_done(finish: Finish, folder: RunFolder, interrupted: bool) -> 
 def _delete_unless_started(folder: RunFolder) -> None:
     if not folder.store.has_ledger():
         folder.store.delete()
+
+
+def length_advice(folder: RunFolder, key: str) -> str:
+    """Return what to add to the refusal of another value of a key, if that is the length of the run or of a step."""
+    if key in LARGEST_SIZES and folder.config().can_grow:
+        return f". {key} and its schedule are fixed, but with grow=replicas the batch follows the replicas"
+    if key not in ("max_steps", "num_train_epochs"):
+        return ""
+    return (
+        ". max_steps can change only with lr_scheduler_type: constant and a warmup in steps. To train these weights "
+        f"further, `zoray export {folder.reference} --to DIR`, and start a new run with model=DIR"
+    )
+
+
+def check_length(config: RunConfig, committed: int, last: Pace | None = None) -> None:
+    """Raise a `RunError` if the run has a step already that it would not have begun with this `max_steps`.
+
+    Args:
+        last: Pace of the last commit, if it has one. A large step may end beyond `max_steps`.
+    """
+    if (last.start if last else committed - 1) < config.max_steps:
+        return
+    done = math.ceil(progress_at(committed, last))
+    worth = f", which count as {done} of the first size" if last else ""
+    what = f"max_steps is {config.max_steps}, but {committed} steps are committed{worth}."
+    advice = f"it is the run's total: for {config.max_steps} more, give max_steps={done + config.max_steps}"
+    raise RunError(what, where="max_steps", advice=advice)
+
+
+def check_upload(config: RunConfig) -> None:
+    """Raise a `DataError` if the run has read files from an upload that is gone."""
+    gone = [relative for path in config.files if (relative := within_upload(path)) and not exists(path)]
+    if gone:
+        what = f"The run has read {shorten(gone)} from an upload, which Ray has deleted since."
+        advice = "upload a folder with these files again, or name copies: task.train=PATH task.eval=PATH model=PATH"
+        raise DataError(what, where="--working-dir", advice=advice)

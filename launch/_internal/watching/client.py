@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import json
 import time
-from typing import TYPE_CHECKING
 
+from pydantic import TypeAdapter
+
+from actors._internal.reporting.status import RunStatus
 from actors._internal.supervision.kubernetes_job import how_to_continue
-from launch._internal.stored.summary import in_progress, stored_status
+from launch._internal.stored.summary import stored_status
 from zoray._core.run.folder import RunFolder
 from zoray._core.store.base import NoReply, Request
 from zoray.errors import ResourceError, RunError, ZorayError
-
-if TYPE_CHECKING:
-    from actors._internal.reporting.status import RunStatus
 
 _TIMEOUT = 30.0
 """Seconds for a reply, which leave time for a takeover."""
@@ -48,27 +46,13 @@ class RunClient:
         if grow is not None:
             with_growth(self.folder.config(), grow)
             query["grow"] = grow
-        if grow:
-            self._require_growth()
         return self._ask("/scale", **query)
 
     def stop(self) -> None:
         """Ask the run to end at its last committed step."""
         self._ask("/stop")
 
-    def _require_growth(self) -> None:
-        """Refuse a coordinator of a release without growth, which would ignore the argument."""
-        if "grow" not in json.loads(self._request({"path": "/status"})):
-            what = f"{self.folder.name} is in progress under an earlier release of Zoray, whose batch cannot grow."
-            run = self.folder.reference
-            advice = f"run `zoray stop {run}`, then `zoray resume {run}` with this release, and scale it again"
-            raise RunError(what, where=self.folder.address, advice=advice)
-
     def _ask(self, path: str, **query: object) -> RunStatus:
-        from pydantic import TypeAdapter
-
-        from actors._internal.reporting.status import RunStatus
-
         return TypeAdapter(RunStatus).validate_json(self._request({"path": path, **query}))
 
     def _request(self, request: Request) -> bytes:
@@ -78,13 +62,13 @@ class RunClient:
             try:
                 return self.folder.store.ask(request, _REQUEST_TIMEOUT)
             except NoReply as error:
-                if not error.retry or time.monotonic() > deadline or not in_progress(self.folder):
+                if not error.retry or time.monotonic() > deadline or not self.folder.store.in_progress():
                     raise self._unavailable(str(error)) from error
             time.sleep(_RETRY_SECONDS)
 
     def _unavailable(self, reason: str) -> ZorayError:
         """Return the error for a coordinator that cannot be asked: its run has ended, or there is another `reason`."""
-        if in_progress(self.folder):
+        if self.folder.store.in_progress():
             what = f"The coordinator of {self.folder.name} does not answer: {reason}."
             return ResourceError(what, where=self.folder.store.log_place, advice="try again in a moment")
         status = stored_status(self.folder)

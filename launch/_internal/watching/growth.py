@@ -9,7 +9,7 @@ from dataclasses import replace
 from actors._internal.reporting.growth import price_of_scaling
 from actors._internal.reporting.status import RunStatus, counted
 from actors._internal.storage.scaling import scaled, with_growth
-from launch._internal.stored.summary import in_progress, to_json
+from launch._internal.stored.summary import to_json
 from launch._internal.terminal.console import plain_console
 from zoray._core.config.load import with_memory
 from zoray._core.config.yaml12 import in_yaml
@@ -126,7 +126,7 @@ def show_schedule(folder: RunFolder, ledger: Ledger, as_json: bool) -> None:
     note = plain_console(stderr=True).print
     end = ledger.next_step
     if progress_at(end, pace_before(ledger)) < config.max_steps:
-        state = "goes on" if in_progress(folder) else "is not complete"
+        state = "goes on" if folder.store.in_progress() else "is not complete"
         note(f"note: {folder.name} {state}, so this gives its weights up to step {end}")
     run_file = folder.store.locate(CONFIG)
     conditions = [

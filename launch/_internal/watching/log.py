@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from rich.table import Table
 
-from launch._internal.stored.summary import in_progress, to_json
+from launch._internal.stored.summary import to_json
 from launch._internal.terminal.console import plain_console
 from launch._internal.watching.growth import show_schedule, size_columns
 from zoray._core.codecs.slopes import commit_integers
@@ -73,7 +73,7 @@ def open_ledger(folder: RunFolder, quick: bool = True) -> Ledger:
         RunError: The run has none.
         LedgerError: It is damaged.
     """
-    if in_progress(folder) and not folder.store.has_ledger():
+    if folder.store.in_progress() and not folder.store.has_ledger():
         raise RunError(f"The run {folder.name} is still starting.", where=folder.address, advice="try again soon")
     folder.require_ledger()
     ledger = folder.store.open_ledger(quick=quick)

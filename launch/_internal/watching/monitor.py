@@ -17,7 +17,6 @@ from pathlib import Path
 from urllib.parse import urlsplit
 from urllib.request import ProxyHandler, build_opener
 
-from launch._internal.stored.summary import in_progress
 from launch._internal.terminal.console import plain_console
 from zoray._core.config.yaml12 import dump_manifests, parse_all
 from zoray._core.run.folder import RunFolder
@@ -159,7 +158,9 @@ def write_settings(folder: Path, url: str, interval: float) -> None:
 
 def write_targets(folder: Path, runs: Path | str) -> list[str]:
     """Tell Prometheus of the runs in progress below a folder. Return their names."""
-    urls = {run.name: run.read_state().get("metrics_url") for run in RunFolder.all(str(runs)) if in_progress(run)}
+    urls = {
+        run.name: run.read_state().get("metrics_url") for run in RunFolder.all(str(runs)) if run.store.in_progress()
+    }
     targets = {name: urlsplit(url).netloc for name, url in urls.items() if url}
     labels = {"cluster": "local", "namespace": Path(runs).name}
     content = json.dumps([{"targets": [target], "labels": labels} for target in targets.values()])

@@ -12,14 +12,19 @@ from actors._internal.reporting.growth import batch_facts
 from actors._internal.reporting.status import Progress, RunStatus, counted, position
 from actors._internal.supervision.kubernetes_job import how_to_continue, job_of
 from launch._internal.stored.code import Outline, outline
-from launch._internal.stored.summary import as_listed, follow, in_progress, stored_status, to_json
-from launch._internal.terminal.best_step import better_than_last
+from launch._internal.stored.summary import (
+    as_listed,
+    explaining_absence,
+    follow,
+    read_start_error,
+    stored_status,
+    to_json,
+)
 from launch._internal.terminal.console import plain_console
 from launch._internal.terminal.display import Display
-from launch._internal.terminal.outcome import outcome
-from launch._internal.terminal.status import show_starting, show_status
+from launch._internal.terminal.outcome import better_than_last, outcome
+from launch._internal.terminal.view import show_starting, show_status
 from launch._internal.watching.client import RunClient
-from launch._internal.watching.start_error import explaining_absence, read_start_error
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema.sites import guest_sites
 from zoray.errors import RunError
@@ -59,7 +64,7 @@ def show(run: str, as_json: bool, output_dir: str) -> None:
     """
     with explaining_absence(run, output_dir):
         client = RunClient(run, output_dir)
-    if not in_progress(client.folder):
+    if not client.folder.store.in_progress():
         status = stored_status(client.folder)
         if as_json:
             print(to_json(as_listed(client.folder, status)))
