@@ -75,9 +75,6 @@ def with_inputs_in_bucket(config: RunConfig, runs: str, upload: bool = True) -> 
     Args:
         runs: Address that the run is in.
         upload: Whether to upload what is not there yet.
-
-    Raises:
-        ZorayError: A file cannot be read, or the bucket cannot be written.
     """
     if not stores.is_uri(runs):
         return config

@@ -27,7 +27,6 @@ def doctor(path: str | None, overrides: Sequence[str], address: str | None = Non
         address: Address of a cluster's job server, on whose head the command then runs.
 
     Raises:
-        ConfigError: The configuration is wrong.
         SystemExit: A check has failed.
     """
     if path is not None and "=" in path and not os.path.exists(path):  # there is no file, only overrides

@@ -19,11 +19,7 @@ _TEXTS = "(sample texts).jsonl"
 
 
 def sample_config(overrides: Sequence[str]) -> RunConfig:
-    """Return the configuration of a run on the sample.
-
-    Raises:
-        ConfigError: An override is wrong.
-    """
+    """Return the configuration of a run on the sample."""
     has_data = any(text.startswith("task.train=") and stores.exists(text.partition("=")[2]) for text in overrides)
     task = {"max_length": 64} if has_data else {"kind": "causal_lm", "train": _TEXTS, "max_length": 64}
     keys = {"model": _MODEL, "max_steps": 2, "learning_rate": 1e-3, "task": task}

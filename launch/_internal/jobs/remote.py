@@ -26,8 +26,6 @@ def logs(run: str, address: str | None, follow: bool = False) -> None:
     """Print what a run has printed, and with `follow` what it prints until it ends.
 
     Raises:
-        RunError: There is no such run.
-        ResourceError: The job server does not reply.
         SystemExit: With `follow`, the run has failed, or Ctrl-C was pressed.
     """
     server = JobServer(address)
@@ -45,7 +43,6 @@ def run_on_head(address: str, command: str, run: str, *words: str, output_dir: s
     """Run `zoray COMMAND RUN WORDS` on the cluster's head, and print its output.
 
     Raises:
-        ResourceError: The job server does not reply.
         SystemExit: The command has failed. This has its exit status.
     """
     server = JobServer(address)
@@ -74,11 +71,7 @@ def _show_without_a_job(server: JobServer, run: str, as_json: bool) -> bool:
 
 
 def listing(address: str, as_json: bool = False, output_dir: str = "runs") -> None:
-    """Print the runs of a cluster: those that were submitted to its head, and the others in `output_dir` there.
-
-    Raises:
-        ResourceError: The job server does not reply, or the head cannot list its runs.
-    """
+    """Print the runs of a cluster: those that were submitted to its head, and the others in `output_dir` there."""
     server = JobServer(address)
     rows = _stored_runs(server, output_dir)
     for name, job in server.runs().items():

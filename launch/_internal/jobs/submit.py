@@ -42,9 +42,7 @@ def submit(
             are left out, and so are the data of a private run or of sites.
 
     Raises:
-        ConfigError: The configuration or the folder cannot be used.
         RunError: The cluster has a run of this name.
-        ResourceError: The job server does not reply.
         SystemExit: The run has ended, with this exit status. After Ctrl-C it is 130.
     """
     server = JobServer(address)

@@ -62,7 +62,6 @@ def render_run(
     `zoray render --help` describes the arguments. The image must have the version of Ray that is installed here.
 
     Raises:
-        ConfigError: An option or the configuration is wrong, or run_name cannot name Kubernetes objects.
         DataError: Data that go from this machine to the run's bucket do not fit the task.
     """
     run_file = RunFile(config_path, overrides)

@@ -190,12 +190,7 @@ def download(run: str, to: Path, export_arguments: Sequence[str], pod: VolumePod
 
 
 def download_log(run: str, output_dir: str, to: Path, pod: VolumePod | None) -> None:
-    """Copy a run's log into a new file of this machine. `pod` reads the volume; a run in a bucket needs none.
-
-    Raises:
-        RunError: The file exists or cannot be written, or there is no such run.
-        SystemExit: The pod has failed, and has said why.
-    """
+    """Copy a run's log into a new file of this machine. `pod` reads the volume; a run in a bucket needs none."""
     to = to.expanduser()
     if to.exists():
         raise RunError(f"{to} exists already.", where="--to", advice="name a new file")

@@ -67,7 +67,6 @@ def plan(
     `zoray plan --help` describes the arguments.
 
     Raises:
-        ConfigError, ModelError: The configuration is wrong, or the model's shapes cannot be read.
         ResourceError: Not one replica fits.
     """
     config = RunFile(path, overrides).complete()

@@ -168,11 +168,7 @@ def require_step(ledger: Ledger, step: int | None) -> None:
 
 
 def restore(folder: RunFolder, config: RunConfig, ledger: Ledger, step: int | None = None) -> Replica:
-    """Return a replica with a run's weights at a step (by default the last one), replayed from the nearest snapshot.
-
-    Raises:
-        ZorayError: The run's model or the step does not exist.
-    """
+    """Return a replica with a run's weights at a step (by default the last one), replayed from the nearest snapshot."""
     require_step(ledger, step)
     replica = base_replica(folder, config, ledger)
     replay(replica, ledger, folder.snapshots_of(config), folder.agreed_digests(ledger), step)

@@ -26,7 +26,6 @@ def verify(run: str, output_dir: str, overrides: Sequence[str] = (), trust: bool
     Raises:
         LedgerError: The ledger is damaged, belongs to another model, has a wrong pace, or has lost its last commits.
         NumericsError: Replay gives other weights than the replicas had.
-        RunError: There is no such run.
     """
     with replaying(run, output_dir, trust):
         console = plain_console()

@@ -100,9 +100,6 @@ class Generator:
 
         Args:
             options: Parameters of a request to `zoray serve`.
-
-        Raises:
-            ConfigError: A prompt or an option is refused.
         """
         prompts = prompts if isinstance(prompts, str) else list(prompts)
         is_one = isinstance(prompts, str) or (bool(prompts) and isinstance(prompts[0], Mapping))

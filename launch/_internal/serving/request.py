@@ -97,11 +97,7 @@ class Request(BaseModel):
 
 
 def parse(body: Mapping[str, Any]) -> Request:
-    """Parse the request in a JSON object. A null is the parameter's default.
-
-    Raises:
-        RequestError: A parameter is wrong, missing or not supported.
-    """
+    """Parse the request in a JSON object. A null is the parameter's default."""
     given = {name: value for name, value in body.items() if value is not None and name not in _NOTES}
     try:
         json.dumps(given, ensure_ascii=False).encode()

@@ -52,9 +52,6 @@ class Served:
     """A run's model that follows the run's ledger, and generates in this process, for one request at a time.
 
     The arguments are those of `launch._internal.results.stored.open_run`.
-
-    Raises:
-        RunError: The run's model generates no text.
     """
 
     _generates = True
@@ -103,11 +100,7 @@ class Served:
                 self._head = commits[-1].hash
 
     def answer(self, request: Mapping[str, Any]) -> tuple[str, Pieces]:
-        """Return the content type and the pieces of the reply: completions, or chat completions for `messages`.
-
-        Raises:
-            RequestError: The request is refused.
-        """
+        """Return the content type and the pieces of the reply: completions, or chat completions for `messages`."""
         parsed = parse(request)
         content_type = EVENTS if parsed.stream else JSON
         return content_type, self._reply(parsed, self._prompts.of(parsed))
@@ -239,11 +232,7 @@ class ServedClassifier(Served):
             return web.json_response(await asyncio.to_thread(self.classify, body))
 
     def classify(self, body: bytes) -> dict[str, Any]:
-        """Return the labels of each input of a request, and the probability of each class.
-
-        Raises:
-            RequestError: The request is refused.
-        """
+        """Return the labels of each input of a request, and the probability of each class."""
         has_pairs = self._task.text_pair_column is not None
         form = '{"input": [["first text", "second text"], ...]}' if has_pairs else '{"input": ["a text", ...]}'
         try:

@@ -30,7 +30,6 @@ def train_or_resume(config_path: str, overrides: list[str]) -> None:
     fails, `zoray status` says why.
 
     Raises:
-        ZorayError: The run cannot start or continue, or failed.
         Stopped: It was stopped by a signal. If `zoray stop` stopped it, the command ends with status 0, so that a
             scheduler does not start it again.
     """

@@ -86,10 +86,6 @@ def train(config_path: str | None, overrides: list[str], host: Host = _COMMAND) 
 
     Args:
         config_path: The run file, or None if the overrides are all its keys.
-
-    Raises:
-        ZorayError: The run cannot start, or failed.
-        Stopped: The run was stopped.
     """
     config, threads = with_shared_cores(RunFile(config_path, overrides).complete())
     if threads:

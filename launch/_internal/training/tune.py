@@ -56,9 +56,6 @@ def tune(
     """Search, and print the best values, their standard errors, and the command that trains with them.
 
     `zoray tune --help` describes the arguments. With `as_json`, all but the JSON is printed on standard error.
-
-    Raises:
-        ZorayError: The configuration is wrong, a run fails, or no trial is better than the base model.
     """
     rates = _numbers(learning_rates, "--learning-rates")
     epsilon_values = _numbers(epsilons, "--epsilons")

@@ -35,11 +35,6 @@ def log(
 
     Args:
         schedule: Whether to show the schedule of the steps' sizes instead.
-
-    Raises:
-        ConfigError: The options do not go together.
-        RunError: There is no such run, or the Parquet file cannot be written.
-        LedgerError: Its ledger is damaged.
     """
     if schedule and (parquet is not None or last is not None):
         what = "--parquet and --last are for the table of steps, and a schedule covers the whole run."
@@ -67,12 +62,7 @@ def log(
 
 
 def open_ledger(folder: RunFolder, quick: bool = True) -> Ledger:
-    """Open the ledger of a run for reading, and print its warnings on standard error. See `Ledger.open` for `quick`.
-
-    Raises:
-        RunError: The run has none.
-        LedgerError: It is damaged.
-    """
+    """Open the ledger of a run for reading, and print its warnings on standard error. See `Ledger.open` for `quick`."""
     if folder.store.in_progress() and not folder.store.has_ledger():
         raise RunError(f"The run {folder.name} is still starting.", where=folder.address, advice="try again soon")
     folder.require_ledger()

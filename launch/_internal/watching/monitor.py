@@ -34,7 +34,6 @@ def monitor(output_dir: str, port: int, grafana_port: int, interval: float) -> N
     """Watch the runs below a folder until Ctrl-C.
 
     Args:
-        output_dir: Folder of the runs.
         port, grafana_port: Ports of the servers, which listen on this machine only.
         interval: Seconds between two scrapes.
 

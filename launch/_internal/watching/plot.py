@@ -18,12 +18,7 @@ _PHASE_COLORS = {"probe": "#4c78a8", "commit": "#e45756", "wait": "#bbbbbb"}
 
 
 def plot(run: str, to: Path | None, output_dir: str) -> None:
-    """Draw a run's metrics.
-
-    Raises:
-        RunError: The run is unknown, has no step yet, or the picture cannot be written.
-        ConfigError: Matplotlib is not installed.
-    """
+    """Draw a run's metrics."""
     folder = RunFolder.find(run, output_dir)
     steps = list(folder.rows("steps"))
     evaluations = comparable_rows(folder.rows("evaluations"))

@@ -56,12 +56,7 @@ def listing(as_json: bool, output_dir: str) -> None:
 
 
 def show(run: str, as_json: bool, output_dir: str) -> None:
-    """Show where a run is and what its replicas do, or what came of it.
-
-    Raises:
-        RunError: There is no such run, or it has failed to start.
-        ResourceError: Its coordinator does not reply.
-    """
+    """Show where a run is and what its replicas do, or what came of it."""
     with explaining_absence(run, output_dir):
         client = RunClient(run, output_dir)
     if not client.folder.store.in_progress():
@@ -151,11 +146,7 @@ def watch(run: str, output_dir: str) -> None:
 
 
 def scale(run: str, replicas: int, output_dir: str, memory: str | None = None, grow: bool | None = None) -> None:
-    """Change how many replicas a run should have, the memory of new ones, and whether the batch follows them.
-
-    Raises:
-        RunError, ResourceError, ConfigError: As in `zoray.Run.scale`.
-    """
+    """Change how many replicas a run should have, the memory of new ones, and whether the batch follows them."""
     from actors._internal.storage.scaling import idle_warning
     from launch._internal.watching.growth import requested, show_scaled_batch
 
@@ -195,11 +186,7 @@ def _missing_pods(folder: RunFolder, replicas: int, earlier: int) -> Iterator[st
 
 
 def stop(run: str, output_dir: str) -> None:
-    """End a run at its next step boundary.
-
-    Raises:
-        RunError, ResourceError: As in `zoray.Run.stop`.
-    """
+    """End a run at its next step boundary."""
     client = RunClient(run, output_dir)
     client.stop()
     begun = client.folder.store.has_ledger()
