@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 import numpy as np
 
 from benchmarks.common import Ratio, Row, cpu_seconds, seconds, spread, write_section
-from zoray._core.codecs.rounding import Rounding, rotations
+from zoray._core.codecs.rounding import rotations
 from zoray._core.ledger.commits import SLOPE_BLOCK, Commit, RoundedSlopes, make_commit
 from zoray._core.ledger.log import Ledger
 from zoray._core.optimizers.adamw import AdamW
@@ -28,6 +28,7 @@ from zoray._core.protocol.wire import decode_reply, encode_reply
 from zoray._core.recipe import plain_recipe
 from zoray._core.records import PassResult, PassSketches
 from zoray._core.step import Committer
+from zoray.compat._rounding import NumpyRounding
 
 PASSES = 64
 
@@ -35,7 +36,7 @@ WEIGHTS = 32 * 2 * (9 * 4096 + 2 * 1024 + 3 * 14336)
 """Layers times rank times the inputs and outputs of a layer's seven matrices."""
 
 BLOCKS = WEIGHTS // SLOPE_BLOCK
-ROUNDING = Rounding(AdamW().bits)
+ROUNDING = NumpyRounding(AdamW().bits)
 TARGET = 0.040
 
 

@@ -27,7 +27,7 @@ from zoray._core.backward import headroom
 from zoray._core.backward.runner import BackwardRunner
 from zoray._core.codecs import slopes as slope_codec
 from zoray._core.codecs.columns import Columns, Encoded
-from zoray._core.codecs.rounding import Arrays, Rounding
+from zoray._core.codecs.rounding import Rounding
 from zoray._core.config.load import load
 from zoray._core.loading.load import load_model, make_replica
 from zoray._core.loading.memory_plan import ledger_bytes
@@ -41,7 +41,6 @@ from zoray._core.step import LocalRun
 from zoray.errors import NumericsError
 
 UNEVEN_ROWS = {"prompt": "the", "max_length": 24}
-NUMPY = Arrays()
 TRIAL_DIGEST = 13021753964618473859
 
 
@@ -74,12 +73,12 @@ class Unrounded(Rounding):
 
     block_bytes = 4 * 128
 
-    def encode(self, blocks, rotation, arrays=NUMPY):
-        return bytes(len(blocks)), arrays.to_bytes(blocks @ arrays.put(rotation.matrix) / rotation.length)
+    def pack(self, blocks, rotation):
+        return bytes(len(blocks)), (np.asarray(blocks) @ rotation.matrix / rotation.length).tobytes()
 
-    def decode(self, scales, slopes, arrays=NUMPY):
-        values = np.frombuffer(slopes, np.float32).reshape(len(scales), -1).copy()
-        return arrays.put(values), arrays.put(np.ones((len(scales), 1), np.float32))
+    def unpack(self, scales, slopes, device):
+        values = np.frombuffer(slopes, np.float32).reshape(len(scales), -1)
+        return torch.tensor(values), torch.ones(len(scales), 1)
 
 
 class UnroundedColumns(Columns):
@@ -92,7 +91,7 @@ class UnroundedColumns(Columns):
         return np.ones(self.blocks, np.float32)
 
     def encode(self, values, rotation):
-        return Encoded(*Unrounded(self.bits).encode(values.T, rotation), np.square(values).sum(0))
+        return Encoded(*Unrounded(self.bits).pack(values.T, rotation), np.square(values).sum(0))
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,12 @@ import numpy as np
 import pytest
 import torch
 
-from zoray._core.codecs.rounding import LARGEST, Rounding, TorchArrays, rotations
+from zoray._core.codecs.rounding import LARGEST, Rounding, rotations
+from zoray._core.codecs.slopes import SlopeCodec, commit_integers
+from zoray._core.gradients.losses import Likelihood
+from zoray._core.ledger.commits import RoundedSlopes, make_commit
+from zoray._core.records import PassSketches
+from zoray.compat._rounding import NumpyRounding
 
 
 def heavy_tailed(blocks):
@@ -14,8 +19,9 @@ def heavy_tailed(blocks):
 
 def round_trip(values, bits, step):
     rotation, _ = rotations(0, step)
-    levels, factors = Rounding(bits).decode(*Rounding(bits).encode(values, rotation))
-    return levels * factors @ rotation.matrix.T / rotation.length
+    packed = Rounding(bits).pack(torch.from_numpy(values), rotation)
+    levels, factors = Rounding(bits).unpack(*packed, torch.device("cpu"))
+    return (levels * factors).numpy() @ rotation.matrix.T / rotation.length
 
 
 def squared_error(actual, expected):
@@ -33,11 +39,21 @@ def test_the_error_is_that_of_normal_numbers_and_averages_out(bits, of_normal_nu
 @pytest.mark.parametrize("bits", [1, 2, 4, 8])
 def test_numpy_and_torch_give_the_same_bytes(bits):
     values = heavy_tailed(300).clip(-LARGEST, LARGEST)
-    with_torch = TorchArrays(torch.device("cpu"))
     for rotation in rotations(3, 4):
-        assert Rounding(bits).encode(torch.from_numpy(values), rotation, with_torch) == Rounding(bits).encode(
-            values, rotation
-        )
+        packed = Rounding(bits).pack(torch.from_numpy(values), rotation)
+        assert packed == NumpyRounding(bits).encode(values, rotation)
+        unpacked = Rounding(bits).unpack(*packed, torch.device("cpu"))
+        assert all(map(np.array_equal, unpacked, NumpyRounding(bits).decode(*packed)))
+
+
+@pytest.mark.parametrize("bits", [1, 2, 4, 8])
+def test_the_coordinator_and_the_log_read_what_a_replica_packs(bits):
+    scales, slopes = Rounding(bits).pack(torch.from_numpy(heavy_tailed(30)), rotations(0, 0)[0])
+    levels, factors = Rounding(bits).unpack(scales, slopes, torch.device("cpu"))
+    codec = SlopeCodec(loss=Likelihood(), bits=bits, seed=0)
+    assert np.array_equal(codec.decoded(PassSketches(1, scales, slopes)), (levels * factors).flatten())
+    commit = make_commit(0, 0.0, 1.0, 1.0, (), bytes(32), slopes=RoundedSlopes(bits, scales, slopes))
+    assert np.array_equal(commit_integers(commit), levels.flatten())
 
 
 def test_zeros_stay_zeros_and_the_largest_values_survive():

@@ -11,7 +11,7 @@ import torch
 from tests.unit.test_protocol import Run, of
 from zoray._core.codecs import columns
 from zoray._core.codecs.columns import Columns
-from zoray._core.codecs.rounding import LARGEST, SCALE_BORDERS, Rounding, rotations
+from zoray._core.codecs.rounding import LARGEST, SCALE_BORDERS, rotations
 from zoray._core.codecs.sketch_shapes import plan_sketches
 from zoray._core.gradients.losses import Likelihood
 from zoray._core.ledger.commits import Commit, Pace
@@ -24,6 +24,7 @@ from zoray._core.recipe import plain_recipe
 from zoray._core.records import AWAITED, NOT_FINITE, PassResult, PassSketches, Step
 from zoray._core.replica import Replica
 from zoray._core.step import Committer
+from zoray.compat._rounding import NumpyRounding
 
 BLOCKS = 12
 STEP = Step(0, 0.01)
@@ -36,7 +37,7 @@ def committer(passes, bits=2, blocks=BLOCKS, **of_codec):
 
 
 def message(gradient, targets, bits=2):
-    rounded = Rounding(bits).encode(gradient.astype(np.float32).reshape(-1, 128), rotations(0, 0)[0])
+    rounded = NumpyRounding(bits).encode(gradient.astype(np.float32).reshape(-1, 128), rotations(0, 0)[0])
     return PassResult((), 0.0, 1.0, sketches=PassSketches(targets, *rounded), gradient_rms=1.0)
 
 
@@ -48,7 +49,7 @@ def messages(count, bits=2, decades=1.0, seed=0):
 
 
 def decoded(scales, packed, bits):
-    levels, factors = Rounding(bits).decode(scales, packed)
+    levels, factors = NumpyRounding(bits).decode(scales, packed)
     return levels * factors.astype(np.float64)
 
 
@@ -71,10 +72,10 @@ def test_columns_have_the_bits_of_rows(bits):
     values[1:256, 0] = np.sqrt(SCALE_BORDERS)  # many of their squares are a border itself
     values[1:256, 1:] = 0
     rotation = rotations(3, 4)[1]
-    scales, packed = Rounding(bits).encode(values, rotation)
+    scales, packed = NumpyRounding(bits).encode(values, rotation)
     in_columns = Columns(bits, 600)
     assert in_columns.encode(values.T.copy(), rotation)[:2] == (scales, packed)
-    levels, units = Rounding(bits).decode(scales, packed)
+    levels, units = NumpyRounding(bits).decode(scales, packed)
     assert np.array_equal(in_columns.levels(PassSketches(1, scales, packed), slice(None)), levels.T)
     assert np.array_equal(in_columns.units(PassSketches(1, scales, packed)), units[:, 0])
 
@@ -85,9 +86,9 @@ def test_a_few_passes_give_the_commit_of_earlier_releases(bits):
     targets = sum(result.sketches.targets for result in results)
     center = np.zeros((BLOCKS, 128), np.float32)
     for result in results:
-        center += Rounding(bits).values(result.sketches, range(BLOCKS), result.sketches.targets / targets)
+        center += NumpyRounding(bits).values(result.sketches, range(BLOCKS), result.sketches.targets / targets)
     slopes = committer(4, bits).commit(STEP, results).commit.slopes
-    assert (slopes.scales, slopes.packed) == Rounding(bits).encode(center, rotations(0, 0)[1])
+    assert (slopes.scales, slopes.packed) == NumpyRounding(bits).encode(center, rotations(0, 0)[1])
 
 
 @ALL_BITS

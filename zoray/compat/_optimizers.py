@@ -14,7 +14,6 @@ import numpy.typing as npt
 from zoray._core import records
 from zoray._core.codecs.base import Aggregation, GradientCodec, StepScale, Weighted
 from zoray._core.codecs.base import Shapes as Plan
-from zoray._core.codecs.rounding import Rounding
 from zoray._core.codecs.sketches import SketchCodec, repeated, rounded_sketches
 from zoray._core.codecs.slopes import SlopeCodec
 from zoray._core.gradients.losses import Likelihood
@@ -26,6 +25,7 @@ from zoray._core.optimizers.base import GradientOptimizer
 from zoray._core.protocol import tolerance
 from zoray._core.records import PassResult, PassSketches, StepGradient
 from zoray.compat._losses import as_core, as_released
+from zoray.compat._rounding import NumpyRounding
 
 if TYPE_CHECKING:
     import torch
@@ -217,9 +217,9 @@ class SlopeOptimizer(_BuiltIn, adamw.SlopeOptimizer):
     _core = adamw.SlopeOptimizer
 
     @property
-    def codec(self) -> Rounding:
+    def codec(self) -> NumpyRounding:
         """Return what rounds the slopes."""
-        return Rounding(self.bits)
+        return NumpyRounding(self.bits)
 
     @property
     def slope_bits(self) -> int:

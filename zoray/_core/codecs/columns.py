@@ -120,6 +120,9 @@ class Columns:
         """Return the value of a level of 1 in each of a message's blocks."""
         return (DECODED_SCALES * np.float32(GRIDS[self.bits].unit)).take(np.frombuffer(sketches.scales, np.uint8))
 
+    def slopes(self, sketches: PassSketches, blocks: Blocks) -> Floats:
+        return times(self.levels(sketches, blocks), self.units(sketches)[blocks])
+
     def squared_norm(self, sketches: PassSketches) -> float:
         """Return that of a message's slopes. It is estimated from each block's first ones if there are many."""
         packed = self._bytes(sketches)
@@ -147,7 +150,7 @@ class Columns:
         sums += rows.T
 
     def encode(self, values: Floats, rotation: Rotation, units: Floats | float = 1.0) -> Encoded:
-        """Do what `Rounding.encode` does, for a rotation of one round. It overwrites the values.
+        """Do what `Rounding.pack` does, for a rotation of one round. It overwrites the values.
 
         Args:
             units: Factor of each block's values.

@@ -5,8 +5,8 @@ its slopes, are close to normally distributed whatever the gradient was. So one 
 and one constant removes the bias of the rounding (DRIVE and EDEN, Vargaftik et al. 2021 and 2022).
 
 All results have the same bits on any machine. Matrices are multiplied only where they hold integers and every partial
-sum is exact, and every other operation is one IEEE 754 rounding. The coordinator has no torch, so this code takes the
-arrays of NumPy as well.
+sum is exact, and every other operation is one IEEE 754 rounding. Replicas compute this in torch. The coordinator has no
+torch, and uses `columns`.
 """
 
 from __future__ import annotations
@@ -16,24 +16,18 @@ import math
 import struct
 from dataclasses import dataclass
 from functools import cached_property, lru_cache, reduce
-from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from zoray._core.ledger.commits import SLOPE_BLOCK
-from zoray._core.records import PassSketches
 from zoray._core.update.exact import row_sums
 
 if TYPE_CHECKING:
     import torch
 
-Array = Any
-"""An array of NumPy, or a tensor of torch."""
-
 Floats = npt.NDArray[np.float32]
-Table = npt.NDArray[np.generic]
 
 _QUARTER_OCTAVES = (1.0, 1.1892071, 1.4142135, 1.6817929)
 SCALES = np.array([math.ldexp(_QUARTER_OCTAVES[code % 4], code // 4 - 20) for code in range(256)], np.float32)
@@ -103,49 +97,8 @@ def rotations(seed: int, step: int) -> tuple[Rotation, Rotation]:
 @lru_cache
 def hadamard() -> Floats:
     """Return the Walsh-Hadamard matrix of a block. Its top left corners are those of smaller powers of two."""
-    pair: Array = np.array([[1, 1], [1, -1]], np.float32)
+    pair: Any = np.array([[1, 1], [1, -1]], np.float32)
     return np.asarray(reduce(np.kron, [pair] * (SLOPE_BLOCK.bit_length() - 1)), np.float32)
-
-
-class Arrays:
-    """The operations in which NumPy and torch differ. This class has those of NumPy."""
-
-    library: ModuleType = np
-
-    def put(self, array: Table) -> Array:
-        """Return an array of NumPy as one of this library, on its device."""
-        return array
-
-    def look_up(self, table: Table, indices: Array) -> Array:
-        """Return the rows of a table at flat uint8 indices."""
-        return table.take(indices, axis=0)
-
-    def to_bytes(self, values: Array) -> bytes:
-        return bytes(values.tobytes())
-
-
-class TorchArrays(Arrays):
-    """The same operations in torch, on a device."""
-
-    def __init__(self, device: torch.device) -> None:
-        import torch
-
-        self.library = torch
-        self._device = device
-
-    def put(self, array: Table) -> Array:
-        return self.library.from_numpy(array.copy()).to(self._device)
-
-    def look_up(self, table: Table, indices: Array) -> Array:
-        if self._device.type == "cpu":  # NumPy is several times faster for rows this short
-            return self.library.from_numpy(super().look_up(table, indices.numpy()))
-        return self.put(table).index_select(0, indices.int())
-
-    def to_bytes(self, values: Array) -> bytes:
-        return super().to_bytes(values.cpu().numpy())
-
-
-_NUMPY = Arrays()
 
 
 @dataclass(frozen=True)
@@ -163,39 +116,43 @@ class Rounding:
         """Return the bytes of the slopes and scales for a number of weights."""
         return math.ceil(weights / SLOPE_BLOCK) * (1 + self.block_bytes)
 
-    def encode(self, blocks: Array, rotation: Rotation, arrays: Arrays = _NUMPY) -> tuple[bytes, bytes]:
+    def pack(self, blocks: torch.Tensor, rotation: Rotation) -> tuple[bytes, bytes]:
         """Return the scales and the packed slopes of finite float32 values (blocks, 128)."""
-        library = arrays.library
+        import torch
+
         grid = GRIDS[self.bits]
-        codes = library.searchsorted(arrays.put(SCALE_BORDERS), row_sums(blocks * blocks).reshape(-1))
-        codes = library.asarray(codes, dtype=library.uint8)
-        integers = blocks * arrays.look_up(FIXED_POINT / SCALES, codes)[:, None]
-        slopes = library.round(integers, out=integers) @ arrays.put(rotation.matrix)
+        borders = blocks.new_tensor(SCALE_BORDERS)
+        codes = torch.searchsorted(borders, row_sums(blocks * blocks).reshape(-1)).to(torch.uint8)
+        integers = blocks * _look_up(FIXED_POINT / SCALES, codes)[:, None]
+        slopes = integers.round_() @ blocks.new_tensor(rotation.matrix)
         slopes *= 1 / (FIXED_POINT * rotation.length * grid.spacing)
         slopes += len(grid.levels) // 2
-        packed = library.asarray(library.clip(slopes, 0, len(grid.levels) - 1, out=slopes), dtype=library.uint8)
+        packed = slopes.clamp_(0, len(grid.levels) - 1).to(torch.uint8)
         for width in (1, 2, 4):
             if width >= self.bits:  # two bytes become one, whose low bits are the first one's
-                pairs = packed.view(library.int16)
-                packed = library.asarray(pairs | (pairs >> (8 - width)), dtype=library.uint8)
-        return arrays.to_bytes(codes), arrays.to_bytes(packed)
+                pairs = packed.view(torch.int16)
+                packed = (pairs | (pairs >> (8 - width))).to(torch.uint8)
+        return codes.cpu().numpy().tobytes(), packed.cpu().numpy().tobytes()
 
-    def decode(self, scales: bytes, slopes: bytes, arrays: Arrays = _NUMPY) -> tuple[Array, Array]:
+    def unpack(self, scales: bytes, slopes: bytes, device: torch.device) -> tuple[torch.Tensor, torch.Tensor]:
         """Return integers (blocks, 128) and a factor for each block (blocks, 1). Their products are the slopes."""
-        levels = arrays.look_up(self.levels_of_byte, arrays.put(np.frombuffer(slopes, np.uint8)))
-        units = DECODED_SCALES * np.float32(GRIDS[self.bits].unit)
-        factors = arrays.look_up(units, arrays.put(np.frombuffer(scales, np.uint8)))
-        return levels.reshape(-1, SLOPE_BLOCK), factors[:, None]
+        import torch
 
-    def values(self, sketches: PassSketches, blocks: range, factor: float) -> Floats:
-        """Return the slopes of some of a message's blocks, times a factor."""
-        packed = sketches.slopes[blocks.start * self.block_bytes : blocks.stop * self.block_bytes]
-        levels, factors = self.decode(sketches.scales[blocks.start : blocks.stop], packed)
-        levels *= factors * np.float32(factor)
-        return np.asarray(levels, np.float32)
+        packed, codes = (torch.frombuffer(bytearray(part), dtype=torch.uint8).to(device) for part in (slopes, scales))
+        factors = _look_up(DECODED_SCALES * np.float32(GRIDS[self.bits].unit), codes)
+        return _look_up(self.levels_of_byte, packed).reshape(-1, SLOPE_BLOCK), factors[:, None]
 
     @cached_property
     def levels_of_byte(self) -> Floats:
         """Return the levels that each value of a byte holds, shape (256, 8 / bits)."""
         indices = (np.arange(256)[:, None] >> np.arange(0, 8, self.bits)) % 2**self.bits
         return np.asarray(np.array(GRIDS[self.bits].levels)[indices], np.float32)
+
+
+def _look_up(table: npt.NDArray[Any], indices: torch.Tensor) -> torch.Tensor:
+    """Return the rows of a table at flat uint8 indices."""
+    import torch
+
+    if indices.is_cpu:  # NumPy is several times faster for rows this short
+        return torch.from_numpy(table.take(indices.numpy(), axis=0))
+    return torch.from_numpy(table).to(indices.device).index_select(0, indices.int())

@@ -17,7 +17,7 @@ import numpy.typing as npt
 from zoray._core.codecs import base
 from zoray._core.codecs.base import GradientCodec, Shapes, Weighted
 from zoray._core.codecs.columns import Columns, Encoded, column_sums, in_threads, map_chunks, times
-from zoray._core.codecs.rounding import GRIDS, LARGEST, Floats, Rotation, Rounding, TorchArrays, rotations
+from zoray._core.codecs.rounding import GRIDS, LARGEST, Floats, Rotation, Rounding, rotations
 from zoray._core.codecs.running_sum import RunningSum
 from zoray._core.codecs.signal import Squares, ordered_sum
 from zoray._core.ledger.commits import SLOPE_BLOCK, Commit, RoundedSlopes, float32
@@ -79,7 +79,7 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
             return NOT_FINITE
         blocks = replica.optimizer.normalized(gradient).clamp_(-LARGEST, LARGEST)
         of_passes, _ = rotations(self.seed, step)
-        scales, slopes = Rounding(self.bits).encode(blocks, of_passes, TorchArrays(blocks.device))
+        scales, slopes = Rounding(self.bits).pack(blocks, of_passes)
         return PassResult((), 0.0, loss, sketches=PassSketches(targets, scales, slopes), gradient_rms=rms)
 
     def size_defect(self, sketches: PassSketches) -> str | None:
@@ -117,14 +117,13 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
         """Return evenly spaced blocks, which move on with each step."""
         stride = math.ceil(self._blocks / _SAMPLED_BLOCKS) | 1  # odd, so that it meets all matrices of the layers
         blocks = slice(step % min(stride, self._blocks), None, stride)
-        columns = Columns(self.bits, self._blocks)
-        return times(columns.levels(sketches, blocks), columns.units(sketches)[blocks]).astype(np.float64).reshape(-1)
+        return Columns(self.bits, self._blocks).slopes(sketches, blocks).astype(np.float64).reshape(-1)
 
     def commit_bytes(self, weights: int) -> int:
         return Rounding(self.bits).total_bytes(weights)
 
     def decoded(self, sketches: PassSketches) -> npt.NDArray[np.float64]:
-        return Rounding(self.bits).values(sketches, range(len(sketches.scales)), 1.0).astype(np.float64).reshape(-1)
+        return Columns(self.bits, len(sketches.scales)).slopes(sketches, slice(None)).T.astype(np.float64).reshape(-1)
 
     def per_target(self, sketches: PassSketches) -> npt.NDArray[np.float64]:
         return self.decoded(sketches)
@@ -178,19 +177,18 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
 
 def committed_gradient(slopes: RoundedSlopes, seed: int, step: int, device: torch.device) -> torch.Tensor:
     """Undo both projections of a commit's slopes. The result is in units of each weight's usual size, (blocks, 128)."""
-    arrays = TorchArrays(device)
-    levels, factors = Rounding(slopes.bits).decode(slopes.scales, slopes.packed, arrays)
+    levels, factors = Rounding(slopes.bits).unpack(slopes.scales, slopes.packed, device)
     of_passes, of_commit = rotations(seed, step)
     both = of_passes.then(of_commit)
     # float32 holds these integers too, but a global setting of torch can lower the precision of its products.
-    gradient: torch.Tensor = (levels.double() @ arrays.put(both.matrix.T).double()).float()
+    gradient = (levels.double() @ levels.new_tensor(both.matrix.T.copy()).double()).float()
     return gradient.mul_(factors * (1 / both.length))
 
 
 def commit_integers(commit: Commit) -> npt.NDArray[np.integer[Any]]:
     """Return the integers of a commit, in the order of its record: levels of slopes, or sketches and coefficients."""
     if commit.slopes:
-        levels, _ = Rounding(commit.slopes.bits).decode(commit.slopes.scales, commit.slopes.packed)
-        return np.asarray(levels, np.int16).reshape(-1)
+        levels = Rounding(commit.slopes.bits).levels_of_byte.astype(np.int16)
+        return levels.take(np.frombuffer(commit.slopes.packed, np.uint8), axis=0).reshape(-1)
     sketched = np.frombuffer(commit.sketches.coefficients if commit.sketches else b"", np.int8)
     return np.concatenate([sketched, np.array(commit.coefficients, np.int8)])
