@@ -202,7 +202,7 @@ def main(run_files):
     torch.__future__.set_swap_module_params_on_conversion(True)  # tied weights stay tied, as on a GPU
     with (
         Imitation(),
-        patch("zoray._core.backward.headroom.free_bytes", lambda device: 2**34),
+        patch("zoray._core.backward.runner.free_bytes", lambda device: 2**34),
         set_checkpoint_early_stop(False),  # with a backend in Python, an exception in a backward pass aborts
     ):
         print(sorted(name for name, refused in refusals().items() if refused))

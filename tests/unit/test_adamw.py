@@ -23,7 +23,6 @@ from tests.conftest import make_model
 from tests.unit.run_builder import build_run, write_config
 from tests.unit.test_quantization import SIZES
 from zoray import Commit, Replica
-from zoray._core.backward import headroom
 from zoray._core.backward.runner import BackwardRunner
 from zoray._core.codecs import slopes as slope_codec
 from zoray._core.codecs.columns import Columns, Encoded
@@ -212,7 +211,7 @@ def test_blocks_run_twice_only_where_memory_is_short(tmp_path, monkeypatch):
 
     assert forwards() == 1
     with monkeypatch.context() as patch:
-        patch.setattr(headroom, "free_bytes", lambda device: 1000)
+        patch.setattr("zoray._core.backward.runner.free_bytes", lambda device: 1000)
         assert forwards() == 2
     recording = BackwardRunner.recording
     attempts = []

@@ -10,7 +10,7 @@ from transformers.models.llama.modeling_llama import LlamaMLP, LlamaRMSNorm
 from transformers.models.t5.modeling_t5 import T5LayerNorm
 
 from tests.unit.run_builder import write_config
-from zoray._core.backward.lean import lean_forward, origin_of
+from zoray._core.backward.fused import lean_forward, origin_of
 from zoray._core.config.load import load
 from zoray._core.forward.batch import IGNORED, cut_rows
 from zoray._core.forward.frozen_head import FrozenLogits

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from tests.unit.private_runs import configure, curator_of, notes, write_rows
-from zoray._core.gradients.private_sizes import terms_of
+from zoray._core.gradients.curator import terms_of
 from zoray._core.pacing.pace import Extent
 from zoray._core.privacy.key import make_key
 from zoray._core.privacy.randomness import Secret

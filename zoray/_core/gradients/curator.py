@@ -10,6 +10,7 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property, partial, reduce
+from itertools import pairwise
 from typing import NamedTuple
 
 import torch
@@ -19,11 +20,10 @@ from zoray._core.data.base import Task
 from zoray._core.data.load import encoding_of
 from zoray._core.data.private_rows import PrivateRows, PrivateSplit
 from zoray._core.forward.batch import Batch
-from zoray._core.gradients.private_sizes import terms_of
 from zoray._core.ledger.header import RecordedPrivacy
 from zoray._core.pacing.pace import Pacing
 from zoray._core.privacy.account import Account
-from zoray._core.privacy.accounting import Request, refusal
+from zoray._core.privacy.accounting import Request, Terms, refusal
 from zoray._core.privacy.binding import bind, digests_of
 from zoray._core.privacy.budget import Budget
 from zoray._core.privacy.key import read_key
@@ -229,6 +229,18 @@ def request_of(config: RunConfig, rows: PrivateRows) -> Request:
         columns=rows.columns,
         has_old_rules=config.data_rules < 4,
     )
+
+
+def terms_of(config: RunConfig) -> Terms:
+    """Return the terms that a private run needs, without the count and the noise. Its run file alone decides them."""
+    privacy = config.privacy
+    assert privacy is not None
+    plan = config.plan
+    sizes = list(Pacing.of(config).sizes_without_signal())  # no step measures it, so no data change them
+    samples = {size: plan.resized(size).distinct_examples for size in set(sizes)}
+    by_step = [samples[size] for size in sizes]
+    later = tuple((step, size) for step, (before, size) in enumerate(pairwise(by_step), 1) if size != before)
+    return Terms(privacy.epsilon, privacy.delta, by_step[0], len(by_step), unit=privacy.unit, later_sizes=later)
 
 
 def dealt(lengths: Sequence[int], parts: int) -> list[list[int]]:
