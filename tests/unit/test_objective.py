@@ -15,8 +15,9 @@ from tests.unit.scores import last_logit, length, margin
 from tests.unit.test_architectures import batch_for, make
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.objective import Candidates, Objective, Text
-from zoray._core.forward.score import ACCURACY, Score, load_function
+from zoray._core.forward.score import ACCURACY, Score
 from zoray._core.replica import Replica
+from zoray.compat._loading import load_function
 from zoray.errors import ConfigError, NumericsError, RunError, ZorayError
 
 EPSILON = 0.05

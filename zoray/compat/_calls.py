@@ -131,3 +131,17 @@ def can_pack_without_trial(current: Function) -> Function:
         return current(self, batch, follows_trees)
 
     return either(earlier, current)
+
+
+def server_with_generate(server: Any) -> Any:
+    """Give `VllmServer` its method `generate`."""
+
+    def generate(self: Any, adapters: Any, rows: Any) -> tuple[list[str], int]:
+        """Return the text of a completion for each row, and the number of generated tokens."""
+        with self.loaded(adapters) as names:
+            replies = self._replies(names, rows, {})
+        texts = [reply["choices"][0]["text"].strip() for reply in replies]
+        return texts, sum(reply["usage"]["completion_tokens"] for reply in replies)
+
+    server.generate = generate
+    return server

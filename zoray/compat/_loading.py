@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
+from zoray._core.forward.score import Score
 from zoray._core.trainables import make_trainable
+from zoray._core.user_code.functions import import_function
 
 if TYPE_CHECKING:
     from torch import nn
@@ -36,3 +38,9 @@ def batch_for(task: Task, config: RunConfig, step: int, direction: int) -> Batch
 def has_base(header: Header, replica: Replica) -> bool:
     """Return whether a replica at step 0 has the weights that a ledger began with."""
     return bool(header["identity"]["base"] == f"{replica.base_digest():016x}")
+
+
+def load_function(name: str, where: str = "objective", folder: str | None = None) -> Score:
+    """Return the score that `package.module:function` names. See `functions.import_function`."""
+    function, identity = import_function(name, where, folder)
+    return Score(name, function, 0.0, identity)

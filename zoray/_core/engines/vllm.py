@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any
 
 from zoray._core.engines.base import Engine
 from zoray._core.schema import RunConfig
-from zoray._core.schema.replica_keys import EngineKeys
 from zoray._core.schema.section import invalid
 
 if TYPE_CHECKING:
@@ -106,23 +105,16 @@ class Vllm(_WithServer):
 
 
 class VllmBesideTorch(_WithServer):
-    """Keeps the model in the replica's process, and lets vLLM only sample."""
+    """Keeps the model in the replica's process, and lets vLLM only sample, with the model's current adapter."""
 
-    def make_sampler(self) -> VllmSampler:
-        return VllmSampler(self._keys)
-
-
-class VllmSampler:
-    """Generates completions with a model's current adapter."""
-
-    def __init__(self, config: EngineKeys) -> None:
-        self._config = config
+    def make_sampler(self) -> VllmBesideTorch:
+        return self
 
     def start(self) -> None:
         """Start the server, and wait until it is ready."""
         from zoray._core.engines.vllm_server import VllmServer
 
-        self._server = VllmServer(self._config, 1, self._config.task.max_length)
+        self._server = VllmServer(self._keys, 1, self._keys.task.max_length)
 
     @contextmanager
     def turns(self, model: Any, generator: Generator, temperature: float) -> Iterator[Turns]:
@@ -134,7 +126,7 @@ class VllmSampler:
 
             def generate(contexts: Mapping[int, Context]) -> dict[int, Completion]:
                 rows = [(0, *context) for context in contexts.values()]
-                turns = server.completions_of(names, rows, generator, model, temperature=temperature, logprobs=0)
+                turns = server.completions(names, rows, generator, model, temperature=temperature, logprobs=0)
                 return dict(zip(contexts, turns, strict=True))
 
             yield generate

@@ -78,7 +78,8 @@ class VllmProber:
 
         def turns(contexts: Mapping[int, Context]) -> dict[int, Completion]:
             rows = [(adapters[row], *context) for row, context in contexts.items()]
-            completions = self._server.completions(folders, rows, self._objective.generator, self._model)
+            with self._server.loaded(folders) as names:
+                completions = self._server.completions(names, rows, self._objective.generator, self._model)
             return dict(zip(contexts, completions, strict=True))
 
         episodes: list[Episode] = self._objective.player.play(batch, nullcontext(turns))

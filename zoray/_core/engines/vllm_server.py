@@ -108,23 +108,10 @@ class VllmServer:
             )
             self._wait_until_ready()
 
-    def generate(self, adapters: Sequence[Path], rows: Sequence[Row]) -> tuple[list[str], int]:
-        """Return the text of a completion for each row, and the number of generated tokens."""
-        replies = self.complete(adapters, rows, {})
-        texts = [reply["choices"][0]["text"].strip() for reply in replies]
-        return texts, sum(reply["usage"]["completion_tokens"] for reply in replies)
-
     def completions(
-        self, adapters: Sequence[Path], rows: Sequence[Row], generator: Generator, model: Any, **options: Any
-    ) -> list[Completion]:
-        """Return `completions_of` the adapters in some folders."""
-        with self.loaded(adapters) as names:
-            return self.completions_of(names, rows, generator, model, **options)
-
-    def completions_of(
         self, names: Sequence[str], rows: Sequence[Row], generator: Generator, model: Any, **options: Any
     ) -> list[Completion]:
-        """Return completions that the generator has decoded. vLLM's own text can differ by a leading space."""
+        """Generate with `loaded` adapters. The generator decodes, since vLLM's text can differ by a leading space."""
         end_tokens = generator.end_tokens_of(model)
         replies = self._replies(names, rows, {"stop_token_ids": end_tokens, "return_token_ids": True, **options})
         choices = [reply["choices"][0] for reply in replies]
@@ -132,11 +119,6 @@ class VllmServer:
             generator.completion(choice["token_ids"], (choice["logprobs"] or {}).get("token_logprobs", []), end_tokens)
             for choice in choices
         ]
-
-    def complete(self, adapters: Sequence[Path], rows: Sequence[Row], options: Mapping[str, Any]) -> list[Any]:
-        """Return vLLM's reply for each row. `adapters` are folders, and the options win over `sampling`."""
-        with self.loaded(adapters) as names:
-            return self._replies(names, rows, options)
 
     @contextmanager
     def loaded(self, adapters: Sequence[Path]) -> Iterator[list[str]]:
@@ -151,6 +133,8 @@ class VllmServer:
                 list(pool.map(self.unload, names))
 
     def _replies(self, names: Sequence[str], rows: Sequence[Row], options: Mapping[str, Any]) -> list[Any]:
+        """Return vLLM's reply for each row. The options win over `sampling`."""
+
         def generate(row: Row) -> Any:
             adapter, prompt, seed = row
             body = {"model": names[adapter], "prompt": prompt, "seed": seed % (1 << 31), **self.sampling, **options}

@@ -19,7 +19,6 @@ from typing import Any
 
 import torch
 
-from zoray._core.user_code.functions import import_function
 from zoray.errors import ConfigError, NumericsError, RunError
 from zoray.rewards import overlap
 
@@ -68,9 +67,3 @@ ACCURACY = Score("accuracy")
 
 F1 = Score("f1", lambda texts, batch: overlap(texts, batch["references"]))
 """Overlap of texts with the right answers."""
-
-
-def load_function(name: str, where: str = "objective", folder: str | None = None) -> Score:
-    """Return the score that `package.module:function` names. See `functions.import_function`."""
-    function, identity = import_function(name, where, folder)
-    return Score(name, function, 0.0, identity)
