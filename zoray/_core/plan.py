@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, ClassVar, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -81,6 +81,7 @@ class ExamplePlan(Plan):
 
     more_passes = "raise batch_size or lower per_pass_batch_size"
     size_key = "batch_size"
+    first_width: ClassVar[int | None] = _TRIAL_TOKENS
 
     def resized(self, size: int) -> Self:
         return replace(self, batch_size=size, pass_size=self.rows)
@@ -103,16 +104,8 @@ class ExamplePlan(Plan):
         return {"per_pass_batch_size": self.rows}
 
     @property
-    def perturbed_forwards(self) -> int:
-        return 0
-
-    @property
     def first_rows(self) -> int:
         return 1
-
-    @property
-    def first_width(self) -> int | None:
-        return _TRIAL_TOKENS
 
     def batches(self, task: Task, step: int, part: int) -> list[Batch]:
         """Return one batch. Unless passes are balanced, its examples are of like length, the longest in pass 0."""

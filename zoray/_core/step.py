@@ -33,13 +33,13 @@ if TYPE_CHECKING:
     from zoray._core.replica import Replica
 
 
+@dataclass(eq=False)
 class Worker:
     """A replica with its data. It runs the first four stages."""
 
-    def __init__(self, recipe: Recipe, replica: Replica, data: Data) -> None:
-        self.recipe = recipe
-        self.replica = replica
-        self.data = data
+    recipe: Recipe
+    replica: Replica
+    data: Data
 
     def prepare(self) -> Prepared:
         """Try the model at step 0, and return what the ledger's header must record.

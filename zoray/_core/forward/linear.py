@@ -25,16 +25,11 @@ def linear(x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None = No
     if _prefers_onednn():
         product: torch.Tensor = torch.ops.mkldnn._linear_pointwise(x, weight, bias, "none", [], "")
         return product
-    if 2 < rows <= FEW_ROWS and weight.is_contiguous() and _has_mkl():
+    if 2 < rows <= FEW_ROWS and weight.is_contiguous() and torch._C.has_mkl:
         # With the weights on the left, MKL reads them where they are, and does not copy them into blocks first.
         product = torch.mm(weight, x.t().contiguous()).t().contiguous()
         return product if bias is None else product.add_(bias)
     return functional.linear(x, weight, bias)
-
-
-@cache
-def _has_mkl() -> bool:
-    return bool(torch.backends.mkl.is_available())  # type: ignore[no-untyped-call]
 
 
 @cache

@@ -38,6 +38,8 @@ Probes = list[ProbeResult]
 class HybridPlan(ExamplePlan):
     """The passes of backprop. Pass number k also has direction k."""
 
+    first_width = None
+
     def runs_alone(self, part: int) -> bool:
         """Return whether the pass measures the curvature."""
         return part == 0
@@ -45,10 +47,6 @@ class HybridPlan(ExamplePlan):
     @property
     def first_rows(self) -> int:
         return self.rows
-
-    @property
-    def first_width(self) -> None:
-        return None
 
     def first_batch(self, task: Task) -> Batch:
         """Return a whole pass: the self-check of perturbed forwards compares rows."""

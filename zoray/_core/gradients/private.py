@@ -48,8 +48,6 @@ _PROBE_ROWS = 128
 _DONE = PassResult((), 0.0, 0.0)
 """The message of a pass that has computed a part."""
 
-_MORE_PARTS = "raise privacy.parts, the number of replicas that share a private step"
-
 
 def private_plan(plan: ExamplePlan | DirectionPlan, config: RunConfig) -> Plan:
     """Return the private form of a run's plan."""
@@ -64,7 +62,7 @@ class _PrivatePlan(Plan):
 
     parts: int = 1
 
-    more_passes = _MORE_PARTS
+    more_passes = "raise privacy.parts, the number of replicas that share a private step"
 
     def batches(self, task: Task, step: int, part: int) -> list[Batch]:
         """Return none: the estimator samples."""
@@ -104,10 +102,6 @@ class PrivateDirectionPlan(_PrivatePlan, DirectionPlan):
     def rows(self) -> int:
         """Return the rows of evaluations and of the self-check. A pass runs one example at a time."""
         return min(4, self.batch_size)
-
-    @property
-    def first_width(self) -> None:
-        return None
 
     def first_batch(self, task: Task) -> Batch:
         return task.batch(task.first(0, self.rows))

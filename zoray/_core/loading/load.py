@@ -10,6 +10,7 @@ import gc
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -98,11 +99,7 @@ def load_placed(
 
     config = _with_own_dtype(config)
     labels = {"num_labels": num_labels, "id2label": id2label}
-    return _place(PlacementKeys.of(config), lambda: _load(config, labels, on_loaded))
-
-
-def _place(keys: PlacementKeys, load: Callable[[], nn.Module]) -> tuple[nn.Module, MakeMemory]:
-    """Call `load` so that the weights end up in their place. Return what `load_placed` does."""
+    keys = PlacementKeys.of(config)
     memory = keys.memory
     if keys.device == "cuda":
         prepare_gpu(keys.dtype)
@@ -114,11 +111,11 @@ def _place(keys: PlacementKeys, load: Callable[[], nn.Module]) -> tuple[nn.Modul
 
         offload = memory.offload == "cpu"
         with partitioned_loading(getattr(torch, keys.dtype), offload):
-            return load(), lambda model, directions: Zero3(model, directions, offload)
+            return _load(config, labels, on_loaded), partial(Zero3, offload=offload)
     with loading_to_disk(memory.nvme_path) if memory.nvme_path else nullcontext():
-        model = load()
+        model = _load(config, labels, on_loaded)
     if memory.kind == "streamed":
-        return model, lambda model, directions: Streamed(model, directions, keys.device)
+        return model, partial(Streamed, device=keys.device)
     return model if keys.device == "cpu" else model.to(keys.device), Resident
 
 

@@ -53,12 +53,8 @@ def loading_to_disk(folder: str) -> Iterator[None]:
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard_limit))
     # Otherwise transformers reads ahead in threads, faster than a disk is written.
     os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"
-    with file:
-        hook = register_module_parameter_registration_hook(partial(_move_to_disk, file.fileno()))
-        try:
-            yield
-        finally:
-            hook.remove()
+    with file, register_module_parameter_registration_hook(partial(_move_to_disk, file.fileno())):
+        yield
 
 
 def _move_to_disk(file: int, module: nn.Module, name: str, parameter: nn.Parameter) -> None:

@@ -83,9 +83,9 @@ class GradientOptimizer(Optimizer[StepGradient[Values]]):
     fast_passes: ClassVar[bool] = True
 
     @classmethod
-    @abstractmethod
     def from_config(cls, config: RunConfig) -> Self:
-        """Return the optimizer of a run."""
+        """Return the optimizer of a run. By default, it has no settings."""
+        return cls()
 
     @classmethod
     def trainable(cls, given: Any) -> Any:

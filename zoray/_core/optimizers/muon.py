@@ -13,7 +13,7 @@ import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import Any
 
 import numpy as np
 
@@ -54,11 +54,6 @@ class Muon(GradientOptimizer[SummedSketches]):
 
     keys = ("bytes_per_step", "lower_blocks")
     fast_passes = False  # a run file must give the ledger that it gave in earlier releases
-
-    @classmethod
-    def from_config(cls, config: RunConfig) -> Self:
-        """Return the optimizer, which has no settings."""
-        return cls()
 
     @classmethod
     def default_rate(cls, given: Mapping[str, Any], hidden_size: int | None = None) -> float:

@@ -9,7 +9,7 @@ from typing import Any
 from pydantic_core import PydanticCustomError
 
 from zoray._core.lookup.registry import ESTIMATORS, LOSSES, OPTIMIZERS, TRAINABLES
-from zoray._core.schema.privacy import private_defaults, with_default_parts
+from zoray._core.schema.privacy import PRIVATE_DEFAULTS, with_default_parts
 from zoray._core.schema.rules import RecipeRules
 from zoray._core.schema.section import invalid
 from zoray._core.schema.tasks import section_of
@@ -43,7 +43,8 @@ def with_defaults(given: dict[str, Any]) -> dict[str, Any]:
     defaults: dict[str, Any] = dict(_ON_GPU if on_gpu else _ON_CPU)
     if given["dtype"] in ("bfloat16", "float16"):
         defaults["epsilon"] = _EPSILON_IN_16_BITS
-    defaults |= private_defaults(given)
+    if given.get("privacy") is not None:
+        defaults |= PRIVATE_DEFAULTS
     defaults |= trainable.defaults(given)
     defaults |= task.defaults(name)
     if given.get("method") not in (None, defaults.get("method")):

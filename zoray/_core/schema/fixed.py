@@ -8,7 +8,6 @@ from pydantic import BaseModel
 
 from zoray._core.schema.privacy import begun_privacy
 from zoray._core.schema.run import RunConfig
-from zoray._core.schema.sites import recorded_sites
 from zoray._core.schema.tasks.chat import CHAT_KEYS
 from zoray._core.schema.trainables import CORE
 
@@ -38,7 +37,8 @@ def fixed_keys(config: RunConfig) -> dict[str, Any]:
     flat = {name.replace("trainable.subspace.", f"trainable.{CORE}."): value for name, value in flat.items()}
     if config.trainable_name == "head":
         flat["trainable"] = CORE
-    flat |= recorded_sites(config.sites)
+    if config.sites:  # their names and weights, but not their paths
+        flat["sites"] = {name: site.weight for name, site in config.sites.items()}
     for name, sizes in config.scheduled_keys.items():
         flat[name] = {str(step): size for step, size in sizes.items()}
     # A later release may have another default.

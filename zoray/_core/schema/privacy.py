@@ -15,13 +15,13 @@ from zoray._core.lookup.versions import versioned
 from zoray._core.schema import section
 from zoray._core.schema.rules import RecipeRules, TrainableRules
 from zoray._core.schema.section import Section, invalid, refuse_credentials
-from zoray._core.schema.sites import AT_SITES, held_out_override
+from zoray._core.schema.sites import AT_SITES
 from zoray._core.schema.tasks import section_of
 from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.schema.tasks.supervised import ClassificationTask, LabelWordsTask
 from zoray._core.schema.trainables import trainable_name
 
-_DEFAULTS = {
+PRIVATE_DEFAULTS = {
     "batch_size": 128,
     "per_pass_batch_size": 8,
     "slope_bits": 8,
@@ -89,11 +89,6 @@ class PrivacyConfig(Section):
     @classmethod
     def _has_no_credentials(cls, value: str | None) -> str | None:
         return refuse_credentials(value, "privacy.key")
-
-
-def private_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the defaults that privacy calls for with any estimator."""
-    return {} if given.get("privacy") is None else _DEFAULTS
 
 
 def with_default_parts(given: dict[str, Any]) -> dict[str, Any]:
@@ -173,7 +168,7 @@ def check_privacy(config: Any) -> None:
         raise invalid("privacy", what, "Leave privacy out, or train on labels or preferences.")
     if config.task.eval is not None and not config.privacy.public_eval:
         what = "Scores of held-out data are exact, and so not private."
-        override = held_out_override(config.sites)
+        override = "site=NAME sites.NAME.eval=PATH" if config.sites else "task.eval=PATH"
         advice = (
             f"Leave the held-out data out, and score them on your machine with `zoray eval RUN {override}`. Set "
             "privacy.public_eval only if they are public."

@@ -37,11 +37,13 @@ class StepShape(ABC):
         more_passes: Advice on how to give a step more passes.
         size_key: The key whose value is the step's `size`, or None if that cannot change during a run.
         largest_size: Limit of that size.
+        first_width: Number of tokens at which the batch of `first_rows` is cut for a causal model, or None.
     """
 
     more_passes: ClassVar[str]
     size_key: ClassVar[str | None] = None
     largest_size: ClassVar[int] = 2**24
+    first_width: ClassVar[int | None] = None
 
     @property
     @abstractmethod
@@ -89,17 +91,12 @@ class StepShape(ABC):
     @property
     def perturbed_forwards(self) -> int:
         """Return how many forwards of a batch the largest pass runs side by side; 0 if it backpropagates one."""
-        return 2 * len(self.passes[0])
+        return 0
 
     @property
     def first_rows(self) -> int:
         """Return the number of examples in the batch on which a replica tries its model."""
         return self.rows
-
-    @property
-    def first_width(self) -> int | None:
-        """Return the number of tokens at which that batch is cut for a causal model, or None if it is not."""
-        return None
 
 
 class RecipeRules(Generic[_Config]):

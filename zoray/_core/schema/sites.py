@@ -104,19 +104,9 @@ def check_sites(sites: dict[str, SiteConfig] | None, aggregation: str, lower_blo
         raise invalid("lower_blocks", "With sites, lower blocks cannot learn by SPSA.", "Leave lower_blocks out.")
 
 
-def recorded_sites(sites: dict[str, SiteConfig] | None) -> dict[str, Any]:
-    """Return what the sites add to a run's fixed keys: their names and weights, but not their paths."""
-    return {"sites": {name: site.weight for name, site in sites.items()}} if sites else {}
-
-
 def data_section(site: str | None) -> str:
     """Return the section of the run file that names a site's data. A run without sites has them in `task`."""
     return f"sites.{site}" if site else "task"
-
-
-def held_out_override(sites: dict[str, SiteConfig] | None) -> str:
-    """Return the overrides that name held-out data, for advice."""
-    return "site=NAME sites.NAME.eval=PATH" if sites else "task.eval=PATH"
 
 
 def with_site_files(given: dict[str, Any]) -> dict[str, Any]:

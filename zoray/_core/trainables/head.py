@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any
 
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import BatchKeys
@@ -44,21 +44,16 @@ class Head(Trainable):
     takes_seq2seq = False
     # They make the features easier to separate (TREC: from 87 % to 91 %), and their KV cache is computed once.
     few_shot_examples = 4
-    default_keys: ClassVar[Mapping[str, Any]] = _DEFAULTS
-
-    @classmethod
-    def _form(cls, privacy: object) -> type[Head]:
-        return cls if privacy is None else _PrivateHead
 
     @classmethod
     def for_run(cls, config: RunConfig) -> Head:
         """Return the probe, or its private form."""
-        return cls._form(config.privacy)(config)
+        return cls(config) if config.privacy is None else _PrivateHead(config)
 
     @classmethod
     def defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
         """Default to many directions, since they cost no forward pass of the model. A private probe has none."""
-        return dict(cls._form(given.get("privacy")).default_keys)
+        return dict(_DEFAULTS) if given.get("privacy") is None else {}
 
     def check(self) -> None:
         """Refuse backpropagation, weights that are not resident, objectives other than the loss, and useless sizes."""
@@ -128,7 +123,6 @@ class _PrivateHead(Head):
     """A linear probe with `privacy`. It learns from clipped gradients of all rows, and its scale comes from none."""
 
     few_shot_examples = 0
-    default_keys: ClassVar[Mapping[str, Any]] = {}
 
     def check(self) -> None:
         """Refuse all but a classification head that AdamW trains on resident weights."""
