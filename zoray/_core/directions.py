@@ -68,7 +68,6 @@ class ParamSpec:
 
     @property
     def end(self) -> int:
-        """Return where the parameter's bytes end in a direction."""
         return self.offset + self.row_bytes + self.col_bytes
 
 
@@ -81,7 +80,6 @@ class Layout:
 
     @property
     def numel(self) -> int:
-        """Return the number of trained weights."""
         return sum(spec.numel for spec in self.specs)
 
     @property
@@ -235,7 +233,6 @@ class SketchLayout:
 
     Attributes:
         specs: Each sketch by its parameter's name, in the order of the layout.
-        entries: Number of entries in all sketches.
         basis_bytes: Size of all bases of one step.
     """
 

@@ -38,7 +38,6 @@ class Evaluation:
 
     Attributes:
         loss_sum, square_sum: Sums of the losses, and of their squares.
-        count: Number of examples.
         correct: Number of examples whose prediction is right.
         score_sum: Sum of the scores (F1 of generated text, or the user's own function), or 0 without a score.
         part_losses: Mean loss of each part, in order, so that two evaluations can be compared part by part.
@@ -53,7 +52,6 @@ class Evaluation:
 
     @staticmethod
     def total(parts: Iterable[Evaluation]) -> Evaluation:
-        """Add the parts of an evaluation."""
         parts = list(parts)
         return Evaluation(
             _sum(part.loss_sum for part in parts),

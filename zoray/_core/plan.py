@@ -38,7 +38,6 @@ class Plan(StepShape):
     first: int | None = field(default=None, kw_only=True)
 
     def at(self, extent: Extent | None) -> Self:
-        """Return the plan of a step with this extent."""
         return replace(self.resized(extent.size), first=extent.first) if extent else self
 
     @abstractmethod

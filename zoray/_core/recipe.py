@@ -400,7 +400,6 @@ def loss_name(given: Mapping[str, Any]) -> Any:
 
 
 def loss_class(given: Mapping[str, Any]) -> type[Loss[Any]]:
-    """Return the class of the run's loss."""
     loss: type[Loss[Any]] = find_part(LOSSES, loss_name(given), "loss", Loss, given.get("task"))
     return loss
 

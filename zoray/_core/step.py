@@ -82,7 +82,6 @@ class Committer:
     recipe: Recipe
 
     def at(self, extent: Extent) -> Committer:
-        """Return the committer of a step with this extent."""
         return Committer(replace(self.recipe, plan=self.recipe.plan.at(extent)))
 
     @cached_property

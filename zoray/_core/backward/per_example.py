@@ -34,11 +34,7 @@ _KNOWN = {*_OF_TOKENS, "labels", "words", "right", "candidate", "correct"}
 
 
 class PerExample:
-    """Runs examples of one row each.
-
-    Args:
-        longest: The most tokens that the model takes, if it has a limit.
-    """
+    """Runs examples of one row each, on a model that takes at most `longest` tokens."""
 
     def __init__(self, model: Any, memory: WeightStore, longest: int | None) -> None:
         specs = memory.directions.layout.specs

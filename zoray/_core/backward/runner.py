@@ -55,9 +55,6 @@ class _Part(NamedTuple):
 class BackwardRunner:
     """Runs the backward passes of a replica.
 
-    Args:
-        losses: Function that runs the model on a batch.
-
     Attributes:
         device: Where the replica's batches are, and so its sketches.
         fused: Whether LoRA layers get a faster forward.

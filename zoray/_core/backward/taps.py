@@ -270,7 +270,6 @@ class Products:
         self._pending_bytes += left.nbytes + right.nbytes
 
     def flush(self) -> None:
-        """Compute all that is pending."""
         by_shape = defaultdict(list)
         for term in self._pending.values():
             by_shape[term.left.shape, term.right.shape].append(term)

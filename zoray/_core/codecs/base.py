@@ -146,7 +146,6 @@ class Weighted(NamedTuple):
 
     @property
     def targets(self) -> int:
-        """Return the pass's targets, times its weight."""
         return self.sketches.targets * self.weight
 
 
@@ -197,7 +196,6 @@ class GradientCodec(Codec[Gradient, StepGradient[Values]]):
         return self
 
     def prepare(self, replica: Replica, unreached: Collection[str]) -> Prepared:
-        """Return the ranks and the unit of each parameter."""
         ranks, units = self.plan(replica, unreached)
         return {"sketches": [[*pair, unit] for pair, unit in zip(ranks, units, strict=True)]}
 

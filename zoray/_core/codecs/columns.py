@@ -91,7 +91,6 @@ def in_threads(function: Callable[[_Item], _T], items: Sequence[_Item]) -> list[
 
 
 def map_chunks(function: Callable[[slice], _T], blocks: int) -> list[_T]:
-    """Return a function's value for each chunk of blocks."""
     return in_threads(function, cut(blocks, CHUNK))
 
 
@@ -124,7 +123,7 @@ class Columns:
         return times(self.levels(sketches, blocks), self.units(sketches)[blocks])
 
     def squared_norm(self, sketches: PassSketches) -> float:
-        """Return that of a message's slopes. It is estimated from each block's first ones if there are many."""
+        """Return the squared norm of a message's slopes. In a long one, each block's first slopes give an estimate."""
         packed = self._bytes(sketches)
         sample = packed[:, : math.ceil(_SAMPLED_BYTES / self.blocks)].T
         squares = np.square(self._levels_of_byte).sum(1).take(sample).sum(0)  # integers below 2^24

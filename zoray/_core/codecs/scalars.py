@@ -30,7 +30,6 @@ class ScalarCodec(Codec[list[ProbeResult], list[ProbeResult]]):
         return PassResult.of(measured)
 
     def defect(self, result: PassResult, members: range) -> str | None:
-        """Require one slope for each of the pass's directions."""
         if result.sketches is not None:
             return "the result of a backward pass"
         if len(result.slopes) != len(members):

@@ -40,11 +40,7 @@ _LEVEL_CHANGES = 2.8
 
 
 class MeanSlopes(NamedTuple):
-    """The gradient of a step, rotated and rounded once more.
-
-    Attributes:
-        rms: Mean RMS of its passes' gradients.
-    """
+    """The gradient of a step, rotated and rounded once more, with the mean `rms` of its passes' gradients."""
 
     slopes: RoundedSlopes
     rms: float
@@ -83,7 +79,6 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
         return PassResult((), 0.0, loss, sketches=PassSketches(targets, scales, slopes), gradient_rms=rms)
 
     def size_defect(self, sketches: PassSketches) -> str | None:
-        """Require a scale and the slopes of each block."""
         return base.wrong_sizes(sketches, self._blocks, self._blocks * Rounding(self.bits).block_bytes)
 
     @property

@@ -9,5 +9,4 @@ from zoray._core.schema import RunConfig
 
 
 def make_engine(config: RunConfig) -> Engine:
-    """Return the engine of a run."""
     return cast(Engine, config.engine_rule)

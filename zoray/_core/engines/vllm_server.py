@@ -68,7 +68,6 @@ class VllmServer:
     Attributes:
         address: URL of its OpenAI-compatible API.
         folder: Folder into which adapters are written.
-        sampling: Sampling parameters of every request.
 
     Raises:
         ModelError: vLLM is missing, or does not start.
@@ -148,7 +147,6 @@ class VllmServer:
         self._call("/v1/load_lora_adapter", {"lora_name": name, "lora_path": str(adapter)})
 
     def unload(self, name: str) -> None:
-        """Forget an adapter."""
         self._call("/v1/unload_lora_adapter", {"lora_name": name})
 
     def send(self, path: str, body: Mapping[str, Any]) -> HTTPResponse:
@@ -177,7 +175,6 @@ class VllmServer:
         self._process.wait()
 
     def __del__(self) -> None:
-        """End the server with its last user."""
         if hasattr(self, "_process"):
             self.close()
 

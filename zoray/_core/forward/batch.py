@@ -48,7 +48,6 @@ def count_rows(batch: Batch) -> int:
 
 
 def batch_device(batch: Batch) -> torch.device:
-    """Return where a batch's tensors are."""
     return next(iter(batch.values())).device
 
 

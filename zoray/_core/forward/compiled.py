@@ -42,7 +42,6 @@ class CompiledForward:
         self._graphed = torch.compile(self._eager, dynamic=False, options={**exact, "triton.cudagraphs": True})
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Return the model's output."""
         if self.failed:
             return self._eager(*args, **kwargs)
         tokens = max(leaf.shape[:2].numel() for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor))

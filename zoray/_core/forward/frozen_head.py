@@ -40,7 +40,7 @@ class FrozenLogits(NamedTuple):
     bias: torch.Tensor | None
 
     def __call__(self, part: slice) -> torch.Tensor:
-        """Return those of a slice of the vocabulary."""
+        """Return the logits of a slice of the vocabulary."""
         product: torch.Tensor = _Product.apply(self.x, self.weight[part].to(self.x.dtype))  # type: ignore[no-untyped-call]
         return product if self.bias is None else product + self.bias[part]
 

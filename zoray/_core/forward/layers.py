@@ -43,7 +43,6 @@ class Layer:
         self.rows: RowsInFront = ()
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Return the module's output."""
         raise NotImplementedError
 
     def to_perturb(self) -> Specs:
@@ -149,7 +148,6 @@ class CopiedModule(Layer):
         self._in_float32 = not others
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Return the output, of whatever structure."""
         specs = self.to_perturb()
         dtype = next(iter(self.specs)).dtype
         wide = torch.float32 if self._in_float32 else dtype
@@ -254,7 +252,6 @@ def with_values(module: nn.Module) -> Callable[..., Any]:
 
 
 def _cast(values: Any, old: torch.dtype, new: torch.dtype) -> Any:
-    """Cast the tensors of one dtype to another."""
     if old == new:
         return values
     return tree_map(lambda x: x.to(new) if isinstance(x, torch.Tensor) and x.dtype == old else x, values)

@@ -42,7 +42,6 @@ class Objective:
 
     @property
     def needs_logits(self) -> bool:
-        """Return whether the score is computed from all logits."""
         return self.score is not None and self.score.function is not None
 
     def forward(self, model: nn.Module, batch: Batch, losses: Losses) -> RowLosses:

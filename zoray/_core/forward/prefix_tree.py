@@ -45,11 +45,7 @@ class _Call(NamedTuple):
 
 
 class PrefixTree:
-    """A trie of token sequences. Its nodes are numbered in the order in which the model reads them.
-
-    Attributes:
-        ends: Last node of each row.
-    """
+    """A trie of token sequences, with nodes numbered as the model reads them. `ends` has each row's last node."""
 
     def __init__(self, rows: Sequence[Sequence[int]], device: torch.device) -> None:
         self._device = device

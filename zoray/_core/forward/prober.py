@@ -35,7 +35,6 @@ class Prober:
     """Runs the forwards of a model.
 
     Attributes:
-        run: Function that computes the model's losses on a batch.
         by_row: Whether to run all points in one forward.
         can_pad: Whether rows can be padded to one width. That would change a user's loss, and inputs without a mask.
         shared_blocks: Blocks before any trained layer, which run once for all points that share a batch.

@@ -38,7 +38,6 @@ class Slots:
 
     Attributes:
         count: Number of slots. The rows of the pass are divided into as many equal parts, in order.
-        rows: Number of rows in the pass.
         applied_to: Parameters that have perturbed values at the moment.
     """
 

@@ -74,7 +74,6 @@ class Backprop(Estimator[Samples, Gradient]):
         return replace(self, ranks=recorded_ranks(header), packed=header.get("packed", False))
 
     def measure(self, replica: Replica, work: Work, source: Source[Samples]) -> Gradient:
-        """Return the gradient of the pass's samples."""
         (batch,) = work.batches
         return self.gradient(replica, work.step, source, batch)
 

@@ -44,11 +44,7 @@ _MARGIN = 0.995
 
 
 class Summands(NamedTuple):
-    """What is added up in a step.
-
-    Attributes:
-        size: Length of each vector.
-    """
+    """What is added up in a step: a vector of `size` numbers for each example."""
 
     data: Batches
     vectors: Vectors

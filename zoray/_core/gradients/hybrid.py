@@ -61,11 +61,10 @@ class Hybrid(Estimator[Samples, tuple[Gradient, Probes]]):
     lower: Spsa
 
     def narrow(self, model: nn.Module, new: Sequence[str]) -> None:
-        """Freeze what is not trained. The lower blocks are."""
+        """Freeze what `upper` would, except for the lower blocks."""
         replace(self.upper, blocks=None).narrow(model, new)
 
     def unreached(self, replica: Replica) -> set[str]:
-        """Return the parameters of the lower blocks."""
         from zoray._core.backward.selection import lower_parameters
 
         return set(lower_parameters(replica.model, self.upper.blocks, self.upper.model_rules))
@@ -90,7 +89,6 @@ class Hybrid(Estimator[Samples, tuple[Gradient, Probes]]):
         return self.upper.has_own_evaluation
 
     def plain_pass(self, replica: Replica, batches: Sequence[Batch]) -> str:
-        """Run the backward pass alone."""
         return self.upper.plain_pass(replica, batches)
 
 
@@ -113,7 +111,7 @@ class HybridCodec(WrappingCodec[tuple[Gradient, Probes], tuple[StepGradient[Valu
         return self.inner.combine(step, results, shares), ScalarCodec(len(results)).combine(step, results, shares)
 
     def signal_share(self, combined: tuple[StepGradient[Values], Probes]) -> float:
-        """Return that of the top blocks."""
+        """Return the share of signal in the top blocks' gradient."""
         return self.inner.signal_share(combined[0])
 
 

@@ -116,7 +116,6 @@ class PolicyGradient(Loss[Rollouts]):
         return 1 / (math.sqrt(squares / (sum(targets) - 1)) + _SMALLEST_DEVIATION)
 
     def defect(self, result: PassResult) -> str | None:
-        """Require the standard deviation of the rewards."""
         is_valid = result.spread is not None and result.spread >= 0
         return None if is_valid else f"rewards with the standard deviation {result.spread}"
 

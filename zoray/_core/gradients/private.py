@@ -50,7 +50,6 @@ _DONE = PassResult((), 0.0, 0.0)
 
 
 def private_plan(plan: ExamplePlan | DirectionPlan, config: RunConfig) -> Plan:
-    """Return the private form of a run's plan."""
     assert config.privacy is not None
     kind = PrivateDirectionPlan if isinstance(plan, DirectionPlan) else PrivateExamplePlan
     return kind(**vars(plan), parts=config.privacy.parts)

@@ -38,9 +38,6 @@ _USER = "zoray"
 class WeightStore:
     """The trained weights of one replica, as far as this process holds them.
 
-    Args:
-        model: A model whose parameters require a gradient if they are trained.
-
     Attributes:
         rank, size: Number of this process in the replica, and number of the replica's processes.
     """

@@ -19,11 +19,7 @@ _TCPStore: Any = distributed.TCPStore  # type: ignore[attr-defined]  # missing i
 
 
 class Rendezvous:
-    """The TCP store through which processes find each other. Rank 0 keeps it open, on its own `host`.
-
-    Attributes:
-        address: Host and port of the store, for `join_process_group`.
-    """
+    """The TCP store through which processes find each other. Rank 0 keeps it open at `address`, on its own `host`."""
 
     def __init__(self, host: str) -> None:
         listener = socket.create_server((host, 0))  # the store's own would listen on all interfaces

@@ -190,7 +190,6 @@ class _Layer:
     """A module whose parameters are in the host's memory.
 
     Attributes:
-        host: Values of the parameters in the host's memory.
         specs: Spec of each parameter, or None if it is not trained.
         pending: Commits that are not applied yet.
         values: Values of the parameters on the device, during the module's call.
@@ -218,7 +217,6 @@ class _Layer:
         self.hide_values()
 
     def show_values(self, values: list[torch.Tensor]) -> None:
-        """Put these values into the parameters."""
         self.values = values
         for parameter, value in zip(self.parameters, values, strict=True):
             parameter.data = value

@@ -93,7 +93,6 @@ class Curvature(Method):
     default_learning_rate: ClassVar[float] = 0.1
 
     def check(self, step: int, slopes: Slopes) -> None:
-        """Refuse a step whose curvature was not measured."""
         if slopes.curvature is None:
             what = f"the method needs the curvature, and the first probe of step {step} has not measured it"
             raise ZorayError(what, advice="give curvature=True to replica.probe for direction 0")
@@ -210,11 +209,7 @@ class LossHistory(NamedTuple):
 
 
 def add_loss(history: LossHistory, loss: float, gain: float = 1.0) -> LossHistory:
-    """Return the state after a step with this mean loss; one that is too large for float32 is ignored.
-
-    Args:
-        gain: The step's size, as a multiple of the first.
-    """
+    """Return the history after a step of `gain` times the first size. A loss too large for float32 is ignored."""
     loss = float32(loss)
     if not math.isfinite(float32(loss * loss)):
         return history

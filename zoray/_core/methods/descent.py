@@ -63,7 +63,6 @@ class BoldDriver(Method):
     default_learning_rate = 1.0
 
     def coefficients(self, slopes: Slopes, state: State) -> tuple[list[float], State]:
-        """Return the slopes times the factor."""
         loss = float32(slopes.loss)  # as the state keeps it, so that an equal loss has not risen
         factor, last_loss = state or (float32(1 / _FASTER), loss)
         if any(slopes.values):  # otherwise the factor would grow without end where nothing moves

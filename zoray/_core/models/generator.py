@@ -95,7 +95,6 @@ class Generator:
         return [each.text.strip() for each in completions], [each.tokens for each in completions]
 
     def complete(self, model: nn.Module, batch: Batch, temperature: float) -> list[Completion]:
-        """Return the completion of each prompt at some temperature."""
         prompts = batch["prompt_ids"]
         end_tokens = self.end_tokens_of(model)
         logprobs = torch.zeros(len(prompts), self.max_new_tokens, device=prompts.device)

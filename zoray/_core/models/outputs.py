@@ -42,7 +42,6 @@ def sample_batch(config: ModelKeys, tokenizer: PreTrainedTokenizerBase, model: A
 
 
 def moved(batch: Batch, device: str | torch.device) -> Batch:
-    """Return the batch on a device."""
     return {name: tensor.to(device) for name, tensor in batch.items()}
 
 

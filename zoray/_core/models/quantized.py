@@ -52,7 +52,6 @@ class QuantizedLinear(nn.Module):
             self.register_buffer(name, part)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """Compute what `nn.Linear` does."""
         weight = dequantize(dict(self.named_buffers(recurse=False)), self._scheme)
         return functional.linear(x, weight.to(x.dtype), self.bias)
 

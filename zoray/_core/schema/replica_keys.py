@@ -23,7 +23,6 @@ class Keys:
 
     @classmethod
     def of(cls, config: object) -> Self:
-        """Copy the record's fields from a configuration."""
         return cls(**{field.name: getattr(config, field.name) for field in fields(cls)})
 
 

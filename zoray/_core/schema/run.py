@@ -105,7 +105,6 @@ class RunConfig(TopLevelKeys):
 
     @property
     def engine_rule(self) -> EngineRules[RunConfig]:
-        """Return the engine that runs the model."""
         rules: EngineRules = ENGINES[self.task.engine_name].for_run(self)
         return rules
 
@@ -226,7 +225,6 @@ class RunConfig(TopLevelKeys):
 
     @property
     def model_keys(self) -> replica_keys.ModelKeys:
-        """Return the keys for finding and loading the model."""
         return replica_keys.ModelKeys.of(self)
 
     @property
@@ -239,7 +237,6 @@ class RunConfig(TopLevelKeys):
 
     @property
     def data_keys(self) -> replica_keys.DataKeys:
-        """Return the keys of the task and its encoders."""
         return replica_keys.DataKeys.of(self)
 
     def at_site(self, site: str) -> RunConfig:
@@ -247,7 +244,7 @@ class RunConfig(TopLevelKeys):
         return RunConfig.model_validate({**self.model_dump(), "site": site}) if site else self
 
     def rate_at(self, step: float) -> float:
-        """Return the learning rate for the first batch, after the progress of a number of such steps."""
+        """Return the scheduled learning rate, before scaling for the batch size. `step` is the run's progress."""
         return learning_rate(
             step, start=self.peak_rate, max_steps=self.max_steps, schedule=self.lr_scheduler_type, warmup=self.warmup
         )

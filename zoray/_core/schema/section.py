@@ -50,7 +50,6 @@ Paths = str | list[str]
 
 
 def listed(paths: Paths | None) -> list[str]:
-    """Return the paths as a list."""
     return [paths] if isinstance(paths, str) else paths or []
 
 

@@ -18,5 +18,4 @@ from zoray._core.trainables.base import Trainable
 
 
 def make_trainable(config: RunConfig | ModelKeys) -> Trainable:
-    """Return the trainable of a run."""
     return cast(Trainable, config.trainable_rule)

@@ -47,7 +47,6 @@ class Head(Trainable):
 
     @classmethod
     def for_run(cls, config: RunConfig) -> Head:
-        """Return the probe, or its private form."""
         return cls(config) if config.privacy is None else _PrivateHead(config)
 
     @classmethod
@@ -78,7 +77,6 @@ class Head(Trainable):
         return measure_scale(runnable_model(), task)
 
     def attach(self, model: nn.Module, file: bytes) -> nn.Module:
-        """Return the probe, with the model inside."""
         from zoray._core.trainables.linear_probe import LinearProbe
 
         return LinearProbe(model, file)
@@ -152,7 +150,6 @@ class _PrivateHead(Head):
         return public_scale(runnable_model(), task.tokenizer, self._keys.task, is_new)
 
     def attach(self, model: nn.Module, file: bytes) -> nn.Module:
-        """Return the probe, with the model inside."""
         from zoray._core.trainables.private_probe import PrivateLinearProbe
 
         return PrivateLinearProbe(model, file)

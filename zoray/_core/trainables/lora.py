@@ -26,7 +26,6 @@ class Lora(WithTokenRows):
 
     @property
     def settings(self) -> LoraConfig:
-        """Return the keys under `trainable.lora`."""
         assert isinstance(self.config.trainable, TrainableLora)
         return self.config.trainable.lora
 

@@ -56,7 +56,6 @@ class Subspace(Trainable):
 
     @property
     def lora_rank(self) -> int:
-        """Return the largest rank that a layer can get."""
         return MAX_SUBSPACE_RANK
 
     @property

@@ -40,7 +40,6 @@ class Shard:
 
     @property
     def stop(self) -> int:
-        """Return the index after the last element."""
         return self.start + self.values.numel()
 
 

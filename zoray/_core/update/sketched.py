@@ -37,9 +37,6 @@ def sketches_of(directions: Directions, commit: Commit) -> SketchUpdate:
 class SketchedCommits:
     """Consecutive commits whose sketches have the same ranks.
 
-    Attributes:
-        updates: Each commit, with its sketches.
-
     Raises:
         LedgerError: They belong to another set of parameters.
     """
