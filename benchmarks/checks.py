@@ -17,13 +17,14 @@ from pathlib import Path
 import torch
 
 from benchmarks.common import Row, small_run, write_section
+from tests.local_run import LocalRun
 from zoray._core.config.load import load
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.state import Settings, initial_state
 from zoray._core.protocol.state_machine import transition
 from zoray._core.recipe import plain_recipe
 from zoray._core.run.coordination import protocol_settings
-from zoray._core.step import Committer, LocalRun
+from zoray._core.step import Committer
 
 OLD_CPU = {"ATEN_CPU_CAPABILITY": "default", "MKL_ENABLE_INSTRUCTIONS": "SSE4_2", "ONEDNN_MAX_CPU_ISA": "SSE41"}
 

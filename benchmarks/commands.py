@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common import ROOT
+from tests.local_run import LocalRun
 from zoray._core.config.load import dump
 from zoray._core.evaluation import Evaluation
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
-from zoray._core.step import LocalRun
 
 
 def zoray(*words: str, folder: Path) -> subprocess.CompletedProcess[str]:

@@ -25,11 +25,11 @@ from benchmarks.commands import zoray
 from benchmarks.common import MODEL, Ratio, Row, seconds
 from benchmarks.episode_tools import ORDERS, brevity, find_order
 from launch._internal.results.stored import open_run
+from tests.local_run import LocalRun
 from zoray._core.models.generator import draw_tokens
 from zoray._core.rollouts import player
 from zoray._core.rollouts.tool_loop import ToolLoop
 from zoray._core.schema import RunConfig
-from zoray._core.step import LocalRun
 from zoray._core.system.cpus import physical_cores
 from zoray._core.system.devices import keep_freed_memory
 

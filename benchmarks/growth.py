@@ -18,13 +18,14 @@ import torch
 
 from benchmarks import learning_tasks, reward
 from benchmarks.common import Row, write_section
+from tests.local_run import LocalRun, run_steps
 from zoray._core.codecs.base import Codec, WrappingCodec
 from zoray._core.config.load import load
 from zoray._core.evaluation import Evaluation
 from zoray._core.pacing.pace import Extent, Pacing
 from zoray._core.records import PassResult
 from zoray._core.schema import RunConfig
-from zoray._core.step import Committer, LocalRun, Worker, run_steps
+from zoray._core.step import Committer, Worker
 
 E2E = ["optimizer=adamw", "max_steps=256", "batch_size=4"]
 MINILM = "model=sentence-transformers/all-MiniLM-L6-v2"

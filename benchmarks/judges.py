@@ -20,9 +20,9 @@ from benchmarks import tiny
 from benchmarks.commands import evaluate, load_adapter, trl_adapter
 from benchmarks.common import Row, cpu_seconds
 from benchmarks.reward import configure, held_out
+from tests.local_run import LocalRun
 from zoray._core.data.tasks.reward import prompt_tokens
 from zoray._core.schema import RunConfig
-from zoray._core.step import LocalRun
 
 PARTS = ("judge", "distill")
 SEEDS = (0, 1)

@@ -25,6 +25,7 @@ from benchmarks.common import Row, cpu_seconds, seconds, write_section
 from benchmarks.fake_gpu import FakeGPU
 from benchmarks.learning_tasks import LORA, configure
 from benchmarks.roofline import BACKWARD_PASSES, MODELS, estimate, run_backprop
+from tests.local_run import LocalRun
 from zoray import Commit, Replica
 from zoray._core.codecs.rounding import Rounding
 from zoray._core.codecs.slopes import SlopeCodec
@@ -33,7 +34,7 @@ from zoray._core.ledger.commits import SLOPE_BLOCK
 from zoray._core.optimizers.adamw import AdamW, Moments
 from zoray._core.recipe import plain_recipe
 from zoray._core.records import Gradient, PassResult, PassSketches, Step
-from zoray._core.step import Committer, LocalRun
+from zoray._core.step import Committer
 from zoray._core.update.reference import Shard
 
 STEPS = 2

@@ -18,9 +18,9 @@ from tempfile import TemporaryDirectory
 from benchmarks import tiny
 from benchmarks.commands import evaluate, load_adapter, trl_adapter
 from benchmarks.common import MODEL, Row
+from tests.local_run import LocalRun
 from zoray._core.config.load import load
 from zoray._core.schema import RunConfig
-from zoray._core.step import LocalRun
 
 STEPS = {"polite": 40, "gsm8k": 20}
 BATCH_SIZE = 8

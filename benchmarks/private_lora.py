@@ -21,11 +21,11 @@ from opacus.optimizers import DPOptimizer
 
 from benchmarks.common import Ratio, Row, cpu_seconds, write_section
 from benchmarks.learning_tasks import configure
+from tests.local_run import LocalRun
 from zoray._core.gradients.curator import with_noise
 from zoray._core.privacy.accounting import Terms
 from zoray._core.privacy.key import make_key
 from zoray._core.privacy.randomness import Secret
-from zoray._core.step import LocalRun
 
 STEPS = 32
 PLAIN_STEPS = range(1, 4)

@@ -21,12 +21,12 @@ import torch
 from benchmarks.commands import load_adapter, trl_adapter, zoray
 from benchmarks.common import ROOT, Row, cpu_seconds, seconds, write_section
 from launch._internal.results.stored import open_run
+from tests.local_run import LocalRun
 from zoray._core.config.load import dump, load
 from zoray._core.data.tasks.reward import prompt_tokens, prompts_and_cells
 from zoray._core.evaluation import Evaluation
 from zoray._core.rollouts.row_cache import RowCache
 from zoray._core.schema import RunConfig
-from zoray._core.step import LocalRun
 
 SEEDS = (0, 1, 2)
 FIRST_STEPS = 16

@@ -17,9 +17,9 @@ import torch
 
 from benchmarks.common import MODEL, ROOT, Ratio, Row, seconds, write_section
 from benchmarks.long_work import write_run
+from tests.local_run import LocalRun
 from zoray._core.config.load import load
 from zoray._core.rollouts.row_cache import RowCache
-from zoray._core.step import LocalRun
 from zoray._core.system.cpus import physical_cores
 from zoray._core.system.devices import keep_freed_memory
 

@@ -18,8 +18,8 @@ from typing import Any
 import yaml
 
 from benchmarks.common import Row, write_section
+from tests.local_run import LocalRun
 from zoray._core.config.load import load
-from zoray._core.step import LocalRun
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 CLASSES = {"a": (0, 1), "b": (2, 3), "c": (4, 5)}

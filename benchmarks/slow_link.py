@@ -28,8 +28,8 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from benchmarks.commands import rows
 from benchmarks.common import ROOT, Ratio, Row, write_section
 from benchmarks.learning_tasks import configure
+from tests.local_run import LocalRun
 from zoray._core.config.load import dump
-from zoray._core.step import LocalRun
 
 HEAD = 1
 WORKERS = (2, 3)

@@ -17,8 +17,8 @@ import torch
 
 from benchmarks.common import MODEL, Row, write_section
 from benchmarks.learning_tasks import lora_steps
+from tests.local_run import LocalRun
 from zoray._core.schema import RunConfig
-from zoray._core.step import LocalRun
 
 STEPS = 30
 BATCH_SIZE = 4

@@ -8,7 +8,6 @@ from launch._internal.inputs import with_inputs_in_bucket
 from tests.unit.test_prompts import MODEL
 from tests.unit.test_teacher import run_file
 from zoray._core.config.load import load
-from zoray._core.step import LocalRun
 
 pytestmark = pytest.mark.slow
 

@@ -11,10 +11,10 @@ import torch
 
 import zoray
 from tests.compatibility import programs
+from tests.local_run import LocalRun
 from zoray._core.config.load import load
 from zoray._core.loading.load import load_model
 from zoray._core.privacy.key import make_key
-from zoray._core.step import LocalRun
 from zoray.optimizers import adamw, muon
 from zoray.registry import ESTIMATORS
 
@@ -159,7 +159,7 @@ ESTIMATORS["one_batch"] = "{OLD}:OneBatch"
 
 import pytest
 from tests.compatibility.programs import train
-from zoray._core.step import LocalRun
+from tests.local_run import LocalRun
 from zoray.config import load
 from zoray.errors import ConfigError
 

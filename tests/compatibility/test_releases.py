@@ -23,7 +23,7 @@ from launch._internal.results.verify import verify
 from tests.commands import ZORAY
 from tests.compatibility.interface import gone, interface
 from tests.compatibility.names import broken, record
-from zoray._core.step import LocalRun
+from tests.local_run import LocalRun
 from zoray.data.load import load_task
 from zoray.identity import identify, ledger_header
 from zoray.loading import make_batches

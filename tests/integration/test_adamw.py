@@ -6,7 +6,7 @@ from rich.console import Console
 from benchmarks.liar import negate_slopes
 from launch._internal.training.tune import Search, Trial, halve
 from tests.integration.conftest import after, assert_same_result, until_active
-from zoray._core.step import LocalRun
+from tests.local_run import LocalRun
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ import pytest
 from launch.control import Run
 from tests.integration.test_adamw import KEYS
 from tests.integration.test_takeover import supervised
-from zoray._core.step import LocalRun
+from tests.local_run import LocalRun
 
 
 @pytest.mark.slow

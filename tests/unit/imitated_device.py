@@ -16,11 +16,11 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 from torch.utils.checkpoint import set_checkpoint_early_stop
 
+from tests.local_run import LocalRun
 from zoray._core.config.load import load
 from zoray._core.loading.load import load_model
 from zoray._core.rollouts.groups import with_samples
 from zoray._core.rollouts.turn_cache import TurnCache
-from zoray._core.step import LocalRun
 
 NAME = "imitated"
 aten = torch.ops.aten

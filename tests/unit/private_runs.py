@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from tests.local_run import LocalRun
 from zoray._core.config.load import load
 from zoray._core.config.yaml12 import dump_yaml
 from zoray._core.data.load import load_task
@@ -17,7 +18,6 @@ from zoray._core.gradients.curator import Curator
 from zoray._core.gradients.private import gradient_alone
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
-from zoray._core.step import LocalRun
 
 MODEL = Path(__file__).parents[1] / "model"
 

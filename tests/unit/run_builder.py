@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 from tests.conftest import SENTENCES, make_model
+from tests.local_run import LocalRun
 from zoray._core.batches import Batches
 from zoray._core.config.load import load
 from zoray._core.config.yaml12 import dump_yaml
@@ -23,7 +24,6 @@ from zoray._core.replica import Replica
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.identity import identify, ledger_header
 from zoray._core.schema import RunConfig
-from zoray._core.step import LocalRun
 from zoray.compat._snapshots import save
 
 _SPSA = {"directions": 4, "per_direction_batch_size": 2, "learning_rate": 1e-2, "method": "mezo"}

@@ -20,6 +20,7 @@ from unittest.mock import patch
 import torch
 from torch import distributed, nn
 
+from tests.local_run import LocalRun
 from tests.unit.helpers import commit_of
 from tests.unit.run_builder import write_config
 from tests.unit.test_memory import batch_of, load
@@ -36,7 +37,7 @@ from zoray._core.records import Step
 from zoray._core.replica import Replica
 from zoray._core.rollouts.groups import with_samples
 from zoray._core.run.snapshot import load_newest
-from zoray._core.step import Committer, LocalRun, Worker
+from zoray._core.step import Committer, Worker
 from zoray._core.trainables.new_tokens import add_token_rows
 from zoray.compat._snapshots import save
 from zoray.errors import ModelError

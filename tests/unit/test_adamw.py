@@ -20,6 +20,7 @@ from launch._internal.results.stored import base_replica, open_run
 from launch._internal.results.verify import verify
 from launch._internal.watching.log import log
 from tests.conftest import make_model
+from tests.local_run import LocalRun
 from tests.unit.run_builder import build_run, write_config
 from tests.unit.test_quantization import SIZES
 from zoray import Commit, Replica
@@ -36,7 +37,6 @@ from zoray._core.optimizers.adamw import AdamW, checked_device, trial_digest
 from zoray._core.records import NOT_FINITE, Step
 from zoray._core.run.coordination import protocol_settings
 from zoray._core.run.snapshot import load_newest
-from zoray._core.step import LocalRun
 from zoray.errors import NumericsError
 
 UNEVEN_ROWS = {"prompt": "the", "max_length": 24}

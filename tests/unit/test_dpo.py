@@ -6,11 +6,11 @@ import math
 
 import pytest
 
+from tests.local_run import LocalRun
 from tests.unit.test_policy_gradient import distance, gradient, plain_gradient, samples_of
 from tests.unit.test_prompts import TOKENIZER
 from zoray._core.config.load import dump, load
 from zoray._core.data.load import load_task
-from zoray._core.step import LocalRun
 from zoray.errors import ConfigError
 
 TRIPLES = [

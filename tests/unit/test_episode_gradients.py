@@ -10,6 +10,7 @@ import torch
 
 from actors.replica import ReplicaActor
 from tests.conftest import make_model
+from tests.local_run import LocalRun
 from tests.unit.test_policy_gradient import distance, gradient, plain_gradient, samples_of
 from tests.unit.test_prompts import MODEL, TOKENIZER, opened
 from tests.unit.test_rewards import ROWS
@@ -18,7 +19,6 @@ from zoray._core.protocol.wire import decode_reply, encode_request
 from zoray._core.rollouts.groups import with_samples
 from zoray._core.rollouts.statistics import CompletionSums
 from zoray._core.schema import RunConfig
-from zoray._core.step import LocalRun
 
 pytestmark = pytest.mark.slow
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from tests.unit.run_builder import build_run, weights
 from launch.cli import app
 from zoray._core.loading.load import load_model
-from zoray._core.step import LocalRun
+from tests.local_run import LocalRun
 
 keys = {"method": "clipped", "learning_rate": None, "trainable": "attention", "estimator": "one_batch"}
 run = build_run(Path(sys.argv[1]), task={"max_length": 32}, max_steps=2, **keys)

@@ -10,12 +10,12 @@ import pytest
 import torch
 
 from tests.docs.pages import DOCS, sections
+from tests.local_run import LocalRun
 from tests.unit.families import FAMILIES, TOKEN_IDS, check_exports, make_family
 from tests.unit.run_builder import BuiltRun, build_run, write_config
 from zoray._core.config.load import load
 from zoray._core.models.checkpoint import read_checkpoint
 from zoray._core.rollouts.groups import trained_rows, with_samples
-from zoray._core.step import LocalRun
 
 pytestmark = pytest.mark.slow
 

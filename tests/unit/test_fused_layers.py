@@ -9,13 +9,13 @@ from transformers.models.gemma3.modeling_gemma3 import Gemma3RMSNorm
 from transformers.models.llama.modeling_llama import LlamaMLP, LlamaRMSNorm
 from transformers.models.t5.modeling_t5 import T5LayerNorm
 
+from tests.local_run import LocalRun
 from tests.unit.run_builder import write_config
 from zoray._core.backward.fused import lean_forward, origin_of
 from zoray._core.config.load import load
 from zoray._core.forward.batch import IGNORED, cut_rows
 from zoray._core.forward.frozen_head import FrozenLogits
 from zoray._core.forward.linear import linear
-from zoray._core.step import LocalRun
 
 
 def mlp(kind=LlamaMLP, activation="silu"):

@@ -17,6 +17,7 @@ from actors._internal.reporting.status import Progress, RunStatus
 from launch._internal.serving.served import Served
 from launch._internal.watching.client import RunClient
 from tests.conftest import S3
+from tests.local_run import LocalRun
 from tests.unit.private_runs import notes, run_file, write_rows
 from tests.unit.run_builder import BuiltRun, build_run
 from tests.unit.test_cli import Zoray, zoray  # noqa: F401
@@ -28,7 +29,6 @@ from zoray._core.pacing.history import PaceCheck
 from zoray._core.pacing.pace import Pacing
 from zoray._core.privacy.key import make_key
 from zoray._core.run.folder import RunFolder
-from zoray._core.step import LocalRun
 
 # ruff: noqa: F811
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from tests.local_run import LocalRun
 from zoray._core.config.load import load
 from zoray._core.config.yaml12 import dump_yaml
 from zoray._core.data.base import Task
@@ -20,7 +21,7 @@ from zoray._core.ledger.commits import Commit, Pace
 from zoray._core.loading.memory_plan import ledger_bytes
 from zoray._core.pacing.pace import Extent
 from zoray._core.schema import RunConfig
-from zoray._core.step import LocalRun, Worker
+from zoray._core.step import Worker
 from zoray.errors import ConfigError
 
 pytestmark = pytest.mark.slow

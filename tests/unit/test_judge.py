@@ -14,6 +14,7 @@ from safetensors.torch import load_file
 
 import zoray
 from launch._internal.serving.serve import Served
+from tests.local_run import LocalRun
 from tests.unit.run_builder import build_run
 from tests.unit.test_episodes import TOOLS, call, play, task_of
 from tests.unit.test_policy_gradient import samples_of, start
@@ -24,7 +25,6 @@ from zoray._core.engines.vllm_prober import VllmProber
 from zoray._core.loading.load import load_model
 from zoray._core.models.generator import Completion
 from zoray._core.rollouts.groups import with_samples
-from zoray._core.step import LocalRun
 from zoray.errors import ConfigError
 from zoray.rewards import llm_judge
 

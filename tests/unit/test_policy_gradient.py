@@ -8,6 +8,7 @@ import pytest
 import torch
 from pydantic import ValidationError
 
+from tests.local_run import LocalRun
 from tests.unit.test_prompts import TOKENIZER, opened
 from tests.unit.test_rewards import FUNCTIONS, ROWS, TASK
 from zoray._core.data.tasks.reward import prompt_tokens
@@ -16,7 +17,7 @@ from zoray._core.protocol.wire import decode_reply, encode_reply
 from zoray._core.records import PassSketches, Step
 from zoray._core.rollouts.groups import with_samples
 from zoray._core.schema import RunConfig
-from zoray._core.step import Committer, LocalRun
+from zoray._core.step import Committer
 
 
 def start(folder, task=(), **keys):

@@ -14,6 +14,7 @@ import torch
 
 from actors._internal.worker.redaction import redaction_for
 from tests.conftest import SENTENCES
+from tests.local_run import LocalRun
 from tests.unit.private_runs import alone, shares_passes, vectors
 from tests.unit.run_builder import write_config
 from zoray._core.config.load import load
@@ -22,7 +23,6 @@ from zoray._core.privacy.accounting import Terms, calibrated
 from zoray._core.privacy.key import make_key
 from zoray._core.privacy.randomness import Secret
 from zoray._core.records import Step
-from zoray._core.step import LocalRun
 from zoray.errors import ConfigError, DataError
 
 SPSA = {"optimizer": None, "batch_size": None, "per_pass_batch_size": None, "learning_rate": 0.01}

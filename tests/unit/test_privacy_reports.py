@@ -9,12 +9,12 @@ from actors._internal.worker.redaction import redaction_for
 from launch._internal.policy import policy_of
 from launch._internal.preparing.plan import plan
 from launch._internal.results.evaluate import evaluate
+from tests.local_run import LocalRun
 from tests.unit.private_runs import configure, notes, run_file, write_rows
 from zoray._core.privacy.key import make_key
 from zoray._core.records import Step
 from zoray._core.run.folder import RunFolder
 from zoray._core.run.identity import identify, ledger_header
-from zoray._core.step import LocalRun
 
 pytestmark = pytest.mark.slow
 

@@ -10,13 +10,13 @@ import pytest
 import torch
 
 from tests.conftest import SENTENCES, VOCABULARY
+from tests.local_run import LocalRun
 from tests.unit.families import FAMILIES, make_family
 from tests.unit.private_runs import alone, shares_passes, vectors
 from tests.unit.run_builder import write_config
 from zoray._core.config.load import load
 from zoray._core.forward.batch import Batch
 from zoray._core.gradients.curator import RADIUS, clipped_sum
-from zoray._core.step import LocalRun
 
 pytestmark = pytest.mark.slow
 

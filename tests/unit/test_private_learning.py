@@ -15,6 +15,7 @@ from transformers import AutoModelForSequenceClassification
 
 from launch._internal.serving.served import ServedClassifier
 from tests.conftest import SENTENCES, make_model
+from tests.local_run import LocalRun
 from tests.unit.families import check_exports, exported
 from tests.unit.private_runs import alone, vectors
 from tests.unit.run_builder import build_run, write_config
@@ -25,7 +26,6 @@ from zoray._core.privacy.key import make_key
 from zoray._core.privacy.randomness import Secret
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed, fixed_keys
-from zoray._core.step import LocalRun
 from zoray.errors import ConfigError
 
 WORDS = {"prompt": "{text} a", "label_words": {"0": "dull", "1": "good"}}

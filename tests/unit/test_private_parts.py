@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from actors._internal.worker.redaction import redaction_for
+from tests.local_run import LocalRun
 from tests.unit.private_runs import configure, notes, run_file, write_rows
 from zoray._core.config.load import dump, load
 from zoray._core.gradients.curator import dealt
@@ -19,7 +20,6 @@ from zoray._core.protocol.wire import encode_reply
 from zoray._core.records import PassResult
 from zoray._core.run.coordination import protocol_settings
 from zoray._core.schema.fixed import changed, fixed_keys, with_rules_of
-from zoray._core.step import LocalRun
 from zoray.errors import ConfigError
 
 SPSA = {"optimizer": None, "batch_size": None, "learning_rate": 0.01, "per_direction_batch_size": 8}

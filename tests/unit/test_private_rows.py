@@ -11,13 +11,13 @@ import pytest
 import torch
 
 from launch._internal.preparing.preview import preview
+from tests.local_run import LocalRun
 from tests.unit.private_runs import configure, curator_of, notes, run_file, vectors, write_rows
 from zoray._core.data.private_rows import PrivateRows
 from zoray._core.gradients.curator import RADIUS, Draw, clipped_sum
 from zoray._core.privacy.key import make_key
 from zoray._core.privacy.randomness import Secret
 from zoray._core.schema.fixed import fixed_keys
-from zoray._core.step import LocalRun
 from zoray.errors import DataError
 
 SPSA = {"optimizer": None, "batch_size": None, "per_direction_batch_size": 1000, "learning_rate": 0.01}

@@ -7,12 +7,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from tests.local_run import LocalRun
 from tests.unit.private_runs import configure, curator_of, notes, write_rows
 from zoray._core.gradients.curator import terms_of
 from zoray._core.pacing.pace import Extent
 from zoray._core.privacy.key import make_key
 from zoray._core.privacy.randomness import Secret
-from zoray._core.step import LocalRun
 from zoray.errors import ConfigError
 
 SCHEDULE = {"batch_size": {0: 8, 2: 32}, "max_steps": 13}

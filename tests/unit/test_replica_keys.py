@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import nn
 
+from tests.local_run import LocalRun
 from tests.unit.run_builder import write_config
 from zoray._core.batches import Batches
 from zoray._core.config.load import load
@@ -17,7 +18,6 @@ from zoray._core.loading.load import load_placed, make_replica
 from zoray._core.lookup.registry import TRAINABLES
 from zoray._core.models.checkpoint import load_checkpoint
 from zoray._core.schema.replica_keys import BatchKeys, LoadCheckKeys
-from zoray._core.step import LocalRun
 from zoray._core.trainables.base import Trainable
 
 

@@ -4,6 +4,7 @@ import pytest
 import torch
 from torch.utils.flop_counter import FlopCounterMode
 
+from tests.local_run import LocalRun
 from tests.unit.run_builder import write_config
 from zoray._core.config.load import load
 from zoray._core.data.tasks.reward import prompt_tokens
@@ -12,7 +13,7 @@ from zoray._core.memory.streamed import Streamed
 from zoray._core.recipe import make_recipe
 from zoray._core.rollouts.groups import with_samples
 from zoray._core.rollouts.row_cache import RowCache, follows_trees
-from zoray._core.step import LocalRun, Worker
+from zoray._core.step import Worker
 
 CPU = torch.device("cpu")
 

@@ -2,12 +2,12 @@
 
 import pytest
 
+from tests.local_run import LocalRun
 from tests.unit.test_prompts import opened
 from tests.unit.test_rewards import ROWS, TASK
 from zoray._core.batches import Batches
 from zoray._core.forward.batch import in_parts
 from zoray._core.rollouts.groups import with_samples
-from zoray._core.step import LocalRun
 
 SPSA_TASK = {**TASK, "temperature": 1.0, "samples": 2}
 RUNS = {

@@ -7,13 +7,13 @@ from dataclasses import replace
 import pytest
 from safetensors.torch import load_file, save_file
 
+from tests.local_run import LocalRun
 from tests.unit.private_runs import MODEL, configure, curator_of, notes, write_rows
 from zoray._core.data.load import load_task
 from zoray._core.lookup.registry import TASKS
 from zoray._core.models.source import load_tokenizer
 from zoray._core.privacy.key import make_key
 from zoray._core.privacy.randomness import Secret
-from zoray._core.step import LocalRun
 from zoray.errors import ConfigError, DataError
 
 SITE = "north"

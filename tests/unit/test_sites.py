@@ -10,6 +10,7 @@ import yaml
 
 from actors._internal.cluster.autoscaler import request_machines
 from tests.conftest import SENTENCES, make_model
+from tests.local_run import LocalRun
 from tests.unit.helpers import commit_of
 from tests.unit.test_render import render
 from zoray._core.ledger.commits import Commit
@@ -25,7 +26,6 @@ from zoray._core.protocol.membership import (
     rebalance,
 )
 from zoray._core.schema import RunConfig
-from zoray._core.step import LocalRun
 from zoray.errors import ConfigError
 
 

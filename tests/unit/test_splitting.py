@@ -7,6 +7,7 @@ from statistics import fmean, pstdev
 import pytest
 import torch
 
+from tests.local_run import LocalRun
 from tests.unit.run_builder import write_config
 from tests.unit.test_dpo import configure
 from tests.unit.test_policy_gradient import distance, start
@@ -15,7 +16,6 @@ from zoray._core.loading.memory_plan import shortage_error
 from zoray._core.protocol.messages import Failed, Item, Kind
 from zoray._core.protocol.wire import decode_reply, encode_reply
 from zoray._core.records import Gradient
-from zoray._core.step import LocalRun
 from zoray.errors import ConfigError
 
 UNEVEN_ROWS = {"prompt": "the", "max_length": 24}

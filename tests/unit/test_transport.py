@@ -232,10 +232,10 @@ def test_a_malformed_report_ends_its_replica(report, link, tmp_path, monkeypatch
 def test_replicas_join_and_train_without_ray(tmp_path):
     import torch
 
+    from tests.local_run import LocalRun
     from tests.unit.run_builder import write_config
     from zoray._core.config.load import load
     from zoray._core.ledger.log import Ledger
-    from zoray._core.step import LocalRun
 
     keys = {"optimizer": "adamw", "max_steps": 4, "replicas": 1, "threads_per_replica": torch.get_num_threads()}
     config = load(write_config(tmp_path, **keys))

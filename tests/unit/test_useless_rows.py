@@ -13,7 +13,6 @@ from launch._internal.results.evaluate import evaluate, show_answers
 from tests.unit.run_builder import build_run
 from zoray._core.config.load import load
 from zoray._core.data.load import load_task
-from zoray._core.step import LocalRun
 from zoray.errors import ConfigError, DataError
 
 MODEL = str(Path(__file__).parents[1] / "model")
