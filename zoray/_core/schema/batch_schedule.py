@@ -123,8 +123,11 @@ def check_growth_is_allowed(grow: Grow | None, *, is_private: bool, is_linear_pr
         raise invalid("grow", what, "Leave grow out, or train adapters: set optimizer to adamw, without trainable.")
 
 
-def check_growth(grow: Grow | None, max_batch_size: int | None, first: StepShape, estimator: str) -> None:
+def check_growth(grow: Grow | None, max_batch_size: int | None, plan: Callable[[], StepShape], estimator: str) -> None:
     """Raise `invalid` unless `grow` and `max_batch_size` fit the run's first step."""
+    if grow is None and max_batch_size is None:
+        return
+    first = plan()
     if first.size_key is None:
         name = "grow" if grow else "max_batch_size"
         what = f"With estimator {estimator}, the steps of this run have one size."

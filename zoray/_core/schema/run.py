@@ -364,8 +364,7 @@ class RunConfig(TopLevelKeys):
         self.task.check(self)
         check_hidden_data(vars(self), self.task, self.trainable_rule)
         check_sites(self.sites, self.aggregation, self.lower_blocks)
-        if self.grow or self.max_batch_size is not None:
-            check_growth(self.grow, self.max_batch_size, self.plan, self.estimator)
+        check_growth(self.grow, self.max_batch_size, lambda: self.plan, self.estimator)
         return self
 
     @model_validator(mode="after")
