@@ -1,6 +1,6 @@
 """The coordinator of a run: the one process that hands out passes and writes commits. It holds no weights.
 
-`Coordinator.run` is the training loop on a cluster, as `zoray._core.step.LocalRun` is in one process. It takes one
+`Coordinator.run` is the training loop on a cluster, as `zoray.train_steps` is in one process. It takes one
 event at a time, lets the state machine decide what follows from it, and carries that out: assign passes, sum their
 results, append the commit, report the step. Replicas may join, leave, die and straggle meanwhile, and another
 coordinator may take over at any moment (`actors._internal.supervision.supervisor`).
