@@ -13,7 +13,7 @@ from zoray._core.ledger.header import Prepared
 from zoray._core.methods.base import State
 from zoray._core.methods.probes import StepUpdate
 from zoray._core.pacing.pace import Pacing, progress_at
-from zoray._core.protocol.attendance import Sites, site_configs, site_weights
+from zoray._core.protocol.attendance import Sites, site_weights
 from zoray._core.recipe import make_recipe
 from zoray._core.records import Step
 from zoray._core.schema import RunConfig
@@ -57,6 +57,11 @@ def run_steps(
         state = update.commit.method_state
         pace = update.commit.pace
         yield update
+
+
+def site_configs(config: RunConfig) -> list[RunConfig]:
+    """Return the configuration of each site's replicas, or the one of a run or a site with one data set."""
+    return [config.at_site(site) for site in config.sites] if config.sites and not config.site else [config]
 
 
 class LocalRun:

@@ -5,6 +5,7 @@ import shutil
 import pytest
 
 from launch._internal.inputs import with_inputs_in_bucket
+from tests.local_run import LocalRun
 from tests.unit.test_prompts import MODEL
 from tests.unit.test_teacher import run_file
 from zoray._core.config.load import load

@@ -26,7 +26,6 @@ from tests.unit.run_builder import write_config
 from tests.unit.test_memory import batch_of, load
 from zoray._core.config.load import load as load_config
 from zoray._core.forward.loss import RowLosses
-from zoray._core.gradients.hybrid import Hybrid, HybridCodec, HybridOptimizer, HybridPlan
 from zoray._core.gradients.spsa import Spsa
 from zoray._core.loading.load import load_model, make_replica
 from zoray._core.memory.process_group import join_process_group, peer_failed
@@ -39,6 +38,7 @@ from zoray._core.rollouts.groups import with_samples
 from zoray._core.run.snapshot import load_newest
 from zoray._core.step import Committer, Worker
 from zoray._core.trainables.new_tokens import add_token_rows
+from zoray.compat._hybrid import Hybrid, HybridCodec, HybridOptimizer, HybridPlan
 from zoray.compat._snapshots import save
 from zoray.errors import ModelError
 

@@ -11,7 +11,7 @@ from transformers.integrations import hub_kernels
 from tests.conftest import make_model
 from tests.unit.test_models import config
 from zoray._core.models.checkpoint import load_checkpoint, load_export, meta_model
-from zoray._core.models.quantized import load_quantized
+from zoray.compat._quantized import load_quantized
 from zoray.errors import ModelError
 
 

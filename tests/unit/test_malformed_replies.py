@@ -18,7 +18,6 @@ from tests.unit.test_journal import CONFIG
 from tests.unit.test_protocol import of
 from zoray._core.codecs.scalars import ScalarCodec
 from zoray._core.evaluation import Evaluation
-from zoray._core.gradients.hybrid import HybridCodec, HybridOptimizer
 from zoray._core.gradients.losses import Likelihood
 from zoray._core.gradients.policy_gradient import PolicyGradient
 from zoray._core.gradients.private import PrivateCodec
@@ -35,6 +34,7 @@ from zoray._core.recipe import plain_recipe
 from zoray._core.records import NOT_FINITE, PassResult, PassSketches
 from zoray._core.run.folder import RunFolder
 from zoray._core.step import Committer
+from zoray.compat._hybrid import HybridCodec, HybridOptimizer
 from zoray.errors import RunError
 
 

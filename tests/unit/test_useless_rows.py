@@ -10,6 +10,7 @@ from transformers import AutoTokenizer
 from actors._internal.worker.redaction import redaction_for
 from launch._internal.preparing.preview import preview
 from launch._internal.results.evaluate import evaluate, show_answers
+from tests.local_run import LocalRun
 from tests.unit.run_builder import build_run
 from zoray._core.config.load import load
 from zoray._core.data.load import load_task

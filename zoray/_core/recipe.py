@@ -21,11 +21,11 @@ from zoray._core.engines import make_engine
 from zoray._core.gradients import private
 from zoray._core.gradients.backprop import Backprop
 from zoray._core.gradients.base import Estimator
-from zoray._core.gradients.hybrid import Hybrid, HybridCodec, HybridOptimizer, HybridPlan
 from zoray._core.gradients.losses import Likelihood, Loss
 from zoray._core.gradients.spsa import Spsa
 from zoray._core.ledger.header import Prepared
 from zoray._core.lookup.registry import ESTIMATOR_VARIANTS, LOSSES, OPTIMIZERS, SCORERS
+from zoray._core.lookup.versions import frozen_part
 from zoray._core.methods.descent import Mezo
 from zoray._core.methods.probes import ProbeResult
 from zoray._core.optimizers.base import GradientOptimizer, MethodOptimizer, Optimizer
@@ -162,7 +162,7 @@ class BackpropRecipes(Recipes):
 
     @classmethod
     def plan(cls, config: RunConfig) -> Plan:
-        kind = HybridPlan if config.lower_blocks == "spsa" else ExamplePlan
+        kind: type[ExamplePlan] = frozen_part("_hybrid:HybridPlan") if config.lower_blocks == "spsa" else ExamplePlan
         balanced = optimizer_class(vars(config)).fast_passes and config.task.architecture == "causal"
         plan = kind(config.batch_size, config.per_pass_batch_size, config.seed, balanced)
         return private.private_plan(plan, config) if config.privacy else plan
@@ -190,11 +190,8 @@ class BackpropRecipes(Recipes):
             noised = private.PrivateProbe if config.trainable_rule.is_linear_probe else private.PrivateBackprop
             in_parts = private.PrivateCodec(codec, config.privacy.parts)
             return Recipe(plan, source, noised(estimator, config), in_parts, optimizer, text)
-        if config.lower_blocks == "spsa":
-            hybrid = Hybrid(estimator, Spsa(config.epsilon, curvature=True))
-            text += f", {len(plan.passes)} directions below the top {config.backprop_blocks} blocks"
-            return Recipe(plan, source, hybrid, HybridCodec(codec), HybridOptimizer(optimizer, config.peak_rate), text)
-        return Recipe(plan, source, estimator, codec, optimizer, text)
+        recipe = Recipe(plan, source, estimator, codec, optimizer, text)
+        return frozen_part("_hybrid:with_spsa_below")(recipe, config) if config.lower_blocks == "spsa" else recipe
 
     @classmethod
     def objective(cls, config: RunConfig) -> Objective | None:

@@ -16,7 +16,7 @@ from typing_extensions import TypeVar
 
 from zoray._core.codecs.base import Aggregation, Codec, Shapes, Weighted, share_weights
 from zoray._core.codecs.scalars import ScalarCodec, mean_pass
-from zoray._core.gradients import backprop, base, hybrid, spsa
+from zoray._core.gradients import backprop, base, spsa
 from zoray._core.ledger.commits import Ranks
 from zoray._core.ledger.header import Header, recorded_ranks
 from zoray._core.methods.base import Method, State
@@ -41,6 +41,7 @@ from zoray._core.rollouts.source import Examples, Source
 from zoray._core.run import coordination
 from zoray._core.schema import RunConfig
 from zoray._core.step import Committer, Worker
+from zoray.compat import _hybrid as hybrid
 from zoray.compat import _losses, _optimizers
 from zoray.compat._losses import as_core, as_released
 from zoray.compat._registries import ESTIMATOR_VARIANTS, ESTIMATORS, LOSSES, OPTIMIZERS

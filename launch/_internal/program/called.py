@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from launch._internal.program.child import STOP_TIMEOUT, Mailbox
+from launch._internal.runtime.signals import STOPPED
 from launch._internal.terminal.display import Display
 from launch._internal.training import train as runner
 from zoray._core.config.load import INPUTS, within_upload
@@ -57,7 +58,7 @@ def main(path: str, parent: str) -> None:
         signal.signal(number, signal.SIG_IGN)  # Ray is still to be shut down
     if not is_stopped:
         mailbox.put("reply", reply)
-    sys.exit(runner.STOPPED if is_stopped else 0)
+    sys.exit(STOPPED if is_stopped else 0)
 
 
 def _start_watchdog(parent: int, mailbox: Mailbox) -> None:

@@ -22,11 +22,11 @@ from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.modules import linear_shape, zeroed
 from zoray._core.forward.prober import mean_losses
 from zoray._core.forward.slots import Point, Slots
+from zoray._core.lookup.versions import frozen_part
 from zoray._core.memory.blocks import transformer_blocks
 from zoray._core.methods.probes import MeanLoss
 from zoray._core.models.checkpoint import align, load_checkpoint, meta_model
 from zoray._core.models.generator import Completion
-from zoray._core.models.quantized import can_dequantize, load_quantized
 from zoray._core.models.quiet import quiet
 from zoray._core.models.source import digest_of_weights
 from zoray._core.rollouts.episodes import Context, Episode
@@ -130,8 +130,8 @@ def load_runnable(config: EngineKeys, scheme: Mapping[str, Any]) -> nn.Module:
     """
     gpus = [f"cuda:{index}" for index in range(math.ceil(config.gpus_per_replica))]
     try:
-        if can_dequantize(scheme):
-            model: Any = load_quantized(config)
+        if frozen_part("_quantized:can_dequantize")(scheme):
+            model: Any = frozen_part("_quantized:load_quantized")(config)
         else:
             with quiet():
                 model = load_checkpoint(config).model.requires_grad_(False).eval()

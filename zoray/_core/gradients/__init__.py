@@ -4,7 +4,6 @@
 |---|---|---|
 | `spsa.Spsa` | a slope along each of a few directions, from differences of losses | `estimator: spsa` |
 | `backprop.Backprop` | the gradient of a loss (`losses`, `dpo`, `policy_gradient`), or sketches of it | `optimizer` |
-| `hybrid.Hybrid` | both: backprop in the top blocks, SPSA below them | `lower_blocks: spsa` |
 | `private.Private` | the noised sum of clipped gradients of a secret sample | `privacy` |
 
 The coordinator imports these modules too, so they import torch only inside of what replicas call.

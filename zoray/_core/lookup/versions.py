@@ -40,7 +40,7 @@ def versioned(
             given = arguments[position] if position < len(arguments) else keywords.get(parameter)
             version = getattr(given, attribute, None) if attribute else given
             name = frozen.get(version) if isinstance(version, int) else None
-            return (_frozen(name) if name else current)(*arguments, **keywords)
+            return (frozen_part(name) if name else current)(*arguments, **keywords)
 
         return cast(_Function, call)
 
@@ -50,9 +50,10 @@ def versioned(
 def follow_rules(instance: object, version: int) -> None:
     """Give a new object of an older run the frozen methods of its class. Those of a user's subclass still win."""
     if version == 1:
-        instance.__class__ = _frozen("rules_1._encoders:frozen_class")(type(instance))
+        instance.__class__ = frozen_part("rules_1._encoders:frozen_class")(type(instance))
 
 
 @functools.cache
-def _frozen(name: str) -> Any:
+def frozen_part(name: str) -> Any:
+    """Return `module:name` of `zoray.compat`. Besides old rules, that has a few features which get no more work."""
     return resolve_name(f"zoray.compat.{name}")

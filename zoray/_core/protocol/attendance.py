@@ -95,11 +95,6 @@ class Sites:
         return {site: self.weights[site] / whole for site in present}
 
 
-def site_configs(config: RunConfig) -> list[RunConfig]:
-    """Return the configuration of each site's replicas, or the one of a run or a site with one data set."""
-    return [config.at_site(site) for site in config.sites] if config.sites and not config.site else [config]
-
-
 def site_weights(config: RunConfig, rows: Sequence[int]) -> dict[str, float]:
     """Return the weight of each site, from its number of training examples. It is empty with one data set."""
     if not config.sites or config.site:

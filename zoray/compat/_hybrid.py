@@ -30,7 +30,9 @@ if TYPE_CHECKING:
     from zoray._core.data.base import Task
     from zoray._core.forward.batch import Batch
     from zoray._core.forward.loss import RowLosses
+    from zoray._core.recipe import Recipe
     from zoray._core.replica import Replica
+    from zoray._core.schema import RunConfig
 
 Probes = list[ProbeResult]
 
@@ -147,3 +149,12 @@ class HybridOptimizer(Optimizer[tuple[StepGradient[Values], Probes]], Generic[Va
             sketches=upper.commit.sketches,
         )
         return replace(upper, commit=commit)
+
+
+def with_spsa_below(upper: Recipe, config: RunConfig) -> Recipe:
+    """Return the stages of `lower_blocks: spsa`, from those of the top blocks."""
+    assert isinstance(upper.estimator, Backprop) and isinstance(upper.codec, GradientCodec)
+    estimator = Hybrid(upper.estimator, Spsa(config.epsilon, curvature=True))
+    optimizer = HybridOptimizer(upper.optimizer, config.peak_rate)
+    text = f"{upper.description}, {len(upper.plan.passes)} directions below the top {config.backprop_blocks} blocks"
+    return replace(upper, estimator=estimator, codec=HybridCodec(upper.codec), optimizer=optimizer, description=text)
