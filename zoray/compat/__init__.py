@@ -1,1 +1,1 @@
-"""What keeps earlier releases working: their names (`aliases`), and their rules (`rules_1`, `rules_2`)."""
+"""What keeps earlier releases working: their names (`aliases`), and their rules (`rules_1` to `rules_4`)."""

@@ -114,7 +114,7 @@ def _fill_in_task(data: dict[str, Any], where: Where) -> None:
     task = data["task"]
     given = set(task)
     task |= from_keys(task)
-    inferred, samples = _from_columns(task, data.get("data_rules", 4), where)
+    inferred, samples = _from_columns(task, data.get("data_rules", 5), where)
     task |= inferred | task
     task |= _from_labels(data, was_read=bool(samples))
     if "kind" not in given and "max_length" not in task and (length := _shorter_length(data)):

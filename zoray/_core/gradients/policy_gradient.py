@@ -44,7 +44,7 @@ class PolicyGradient(Loss[Rollouts]):
     beta: float = 0.0
     scale_rewards: str = "none"
     mask_truncated_completions: bool = False
-    data_rules: int = field(default=4, kw_only=True)
+    data_rules: int = field(default=5, kw_only=True)
 
     keys = ("beta", "scale_rewards", "mask_truncated_completions")
     rate_factor = 1 / 10

@@ -1,4 +1,4 @@
-"""The one place that chooses between today's code and the frozen code of `rules_1` to `rules_3`.
+"""The one place that chooses between today's code and the frozen code of `rules_1` to `rules_4`.
 
 A run keeps the `data_rules` and `model_rules` that it began with. Today's code implements the newest rules alone, and
 marks what an older run needs in another form. That form is imported on first use.
@@ -16,7 +16,11 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 def versioned(
-    by: str, rules_1: str | None = None, rules_2: str | None = None, rules_3: str | None = None
+    by: str,
+    rules_1: str | None = None,
+    rules_2: str | None = None,
+    rules_3: str | None = None,
+    rules_4: str | None = None,
 ) -> Callable[[_Function], _Function]:
     """Return a decorator that sends the calls of older runs to a frozen function with the same parameters.
 
@@ -25,10 +29,11 @@ def versioned(
         rules_1: The frozen function, as `module:function` within `zoray.compat.rules_1`.
         rules_2: One within `zoray.compat.rules_2`. It also serves older versions that have none of their own.
         rules_3: One within `zoray.compat.rules_3`, likewise.
+        rules_4: One within `zoray.compat.rules_4`, likewise.
     """
     parameter, _, attribute = by.partition(".")
     frozen: dict[int, str] = {}
-    for last, function in ((3, rules_3), (2, rules_2), (1, rules_1)):
+    for last, function in ((4, rules_4), (3, rules_3), (2, rules_2), (1, rules_1)):
         if function:
             frozen |= dict.fromkeys(range(1, last + 1), f"rules_{last}.{function}")
 
