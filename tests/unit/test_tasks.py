@@ -256,7 +256,7 @@ def test_texts_and_pairs_are_tokenized_as_by_the_tokenizer(
 def test_long_texts_are_cut_and_counted(tmp_path: Path, tiny_tokenizer: Any) -> None:
     task = classified(tiny_tokenizer("bert"), [0, 1, 0], tmp_path, max_length=5)
     assert task.batch([0])["input_ids"].shape == (1, 5)
-    assert "2 of 3 examples were cut to task.max_length" in task.warnings[0]
+    assert "2 of 3 examples were cut to task.max_length" in task.warnings[-1]
 
 
 # ---- what a task is given, and keeps ----

@@ -1,4 +1,4 @@
-"""`zoray preview`: what the model will read and learn, by the code that a run uses, without Ray, torch or weights."""
+"""`zoray preview`: what the model will read and learn, by the code that a run uses, without Ray or weights."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import sys
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, groupby, islice
 from statistics import median
@@ -21,6 +21,7 @@ from rich.text import Text
 from actors._internal.reporting.status import counted
 from launch._internal.runtime.preflight import check_prompt
 from launch._internal.terminal.console import plain_console
+from zoray._core.config.differences import differences_of
 from zoray._core.config.load import RunFile
 from zoray._core.data.class_labels.classes import Classes, read_classes
 from zoray._core.data.encoders import encoder_of_form, make_encoder
@@ -32,11 +33,14 @@ from zoray._core.data.private_rows import make_split
 from zoray._core.data.source import CONTINUED, Row
 from zoray._core.data.split import Split
 from zoray._core.data.tokens import Example, trained_mask
+from zoray._core.data.unused import cut_sentence
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import Paths, named
+from zoray._core.schema.tasks.reward import RewardTask
 from zoray._core.schema.tasks.supervised import ClassificationTask, GenerationTask, LabelWordsTask, MultipleChoiceTask
 from zoray._core.system.files import File
+from zoray.errors import ConfigError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -84,7 +88,8 @@ def preview(config_path: str, overrides: list[str], as_json: bool = False, count
 
     Args:
         config_path, overrides: As in `zoray train`.
-        as_json: Whether to print only an object for each example: `text`, `trained_text`, `input_ids`, `labels`.
+        as_json: Whether to print only an object for each example: `text`, `trained_text`, `input_ids`, `labels`,
+            and the run's `warnings` and `differences` from TRL.
         count: Number of examples. Default: 3, and 10 as JSON.
 
     Raises:
@@ -106,8 +111,8 @@ def preview(config_path: str, overrides: list[str], as_json: bool = False, count
 
 @contextmanager
 def _without_torch(config: RunConfig) -> Iterator[None]:
-    """Hide torch from `transformers`, which then imports in less than half the time. A model's own code may need it."""
-    if config.trust_remote_code or sys.modules.keys() & {"torch", "transformers"}:
+    """Hide torch from `transformers`, which then imports in under half the time. Code of others may need it."""
+    if config.trust_remote_code or config.task.functions or sys.modules.keys() & {"torch", "transformers"}:
         yield
         return
     os.environ.setdefault("TRANSFORMERS_NO_ADVISORY_WARNINGS", "1")
@@ -140,19 +145,27 @@ class _Preview:
 
     def print_json(self, count: int) -> None:
         """Print the first examples, one JSON object a line."""
-        examples = chain.from_iterable(
-            self._examples(self._training, encoder, row_chunks(encoder.read(files, self.warnings.append)))
-            for encoder, files in self._encoders(self._training, self._config.task.train)
-        )
-        for example in map(self._model_input, islice(examples, max(0, count))):
+        examples = self._first_examples(max(0, count))
+        if self._has_episodes:
+            examples = self._first_prompts(len(examples))
+        self._warn_of_cuts(named(self._config.task.train), examples)
+        differences = [
+            {"name": entry.name, "zoray": entry.zoray, "trl": entry.trl} for entry in differences_of(self._config)
+        ]
+        notes = {"warnings": list(dict.fromkeys(self.warnings)), "differences": differences}
+        for example in examples:
             trained = self._decode(example.trained) if example.target is None else example.target
             texts = {"text": self._decode(example.input_ids), "trained_text": trained}
-            print(json.dumps({**texts, "input_ids": example.input_ids, "labels": example.labels}))
+            print(json.dumps({**texts, "input_ids": example.input_ids, "labels": example.labels, **notes}))
 
     def print_text(self, console: Console, count: int) -> None:
         """Print the first examples, and the counts of the training and the held-out data."""
         task = self._config.task
         held_out = make_split(self._config, self.warnings.append, held_out=True)
+        if self._has_episodes:
+            for number, prompt in enumerate(self._first_prompts(max(0, count)), start=1):
+                self._print_example(console, number, prompt, [])
+            count = 0
         for key, split, path in (("train", self._training, task.train), ("eval", held_out, task.eval)):
             if path is None:
                 continue
@@ -165,12 +178,65 @@ class _Preview:
                     self._print_example(console, number, self._model_input(example), self._wrong_choices(example))
                 name = named(path if len(parts) == 1 else [file.path for file in files])
                 console.print(f"task.{key}: {_printable(name)}", style="bold")
+                inputs = [self._model_input(example) for example in examples]
+                self._warn_of_cuts(name, inputs)
                 read = sum(not cells.get(CONTINUED) for chunk in chunks for cells, _ in chunk)
-                counts = self._counts(examples, is_all_training=key == "train" and len(parts) == 1)
+                counts = self._counts(examples, inputs, is_all_training=key == "train" and len(parts) == 1)
                 for line in (*_row_counts(read, rows, len(examples)), *counts):
                     console.print(f"  {_printable(line)}")
         for line in self._training.review():
             console.print(_printable(line))
+        if differences := differences_of(self._config):
+            console.print("unlike in TRL (docs/trl.md)", style="bold")
+            for difference in differences:
+                console.print(f"  {difference.zoray}")
+
+    @property
+    def _has_episodes(self) -> bool:
+        return isinstance(self._config.task, RewardTask) and self._config.task.has_turns
+
+    def _first_examples(self, count: int) -> list[_ModelInput]:
+        """Return the first training examples. The readers end here, and add their warnings."""
+        examples = chain.from_iterable(
+            self._examples(self._training, encoder, row_chunks(encoder.read(files, self.warnings.append)))
+            for encoder, files in self._encoders(self._training, self._config.task.train)
+        )
+        return [self._model_input(example) for example in islice(examples, count)]
+
+    def _first_prompts(self, count: int) -> list[_ModelInput]:
+        """Begin an episode for each of the first rows, and return its prompt: with tools, and what `reset` adds.
+
+        Raises:
+            ConfigError: No episode can begin.
+        """
+        from zoray._core.data.tasks.reward import Reward
+        from zoray._core.rollouts.tool_loop import ToolLoop, Tools
+
+        if not count:
+            return []
+        keys = replace(self._config.data_keys, reward_objective=lambda task: None)  # nothing is scored
+        task = Reward(keys, self._tokenizer)
+        tools = Tools(keys, task)
+        try:
+            episodes = ToolLoop(task.batch(range(min(count, task.train_size))), tools, None).episodes
+        finally:
+            tools.processes.close()
+        if all(episode.failure for episode in episodes):
+            what = f"No episode can begin: {episodes[0].failure}"
+            raise ConfigError(what, where=task.settings.toolbox.key, advice="Correct that; a run would lose them too.")
+        prompts = []
+        for number, episode in enumerate(episodes, start=1):
+            if episode.failure:
+                self.warnings.append(f"The episode of row {number} is lost: {episode.failure}")
+                continue
+            if episode.sums.cut_replies:
+                self.warnings.append("The end of what reset returns is not used: it is cut to task.max_reply_tokens.")
+            prompts.append(_ModelInput(episode.prompt, [_IGNORED] * len(episode.prompt), None, False))
+        return prompts
+
+    def _warn_of_cuts(self, name: str, examples: list[_ModelInput]) -> None:
+        if cut := sum(example.cut for example in examples):
+            self.warnings.append(cut_sentence(name, cut, len(examples)))
 
     def _encoders(self, split: Split, path: Paths) -> list[tuple[Encoder, list[File]]]:
         """Return an encoder for each form that the files have, with those files."""
@@ -258,11 +324,11 @@ class _Preview:
             start = end
         return parts
 
-    def _counts(self, examples: list[Example], is_all_training: bool) -> Iterator[str]:
+    def _counts(self, examples: list[Example], rows: list[_ModelInput], is_all_training: bool) -> Iterator[str]:
         """Yield the lines about lengths, cuts and classes."""
-        rows = [self._model_input(example) for example in examples]
         lengths = [len(row.input_ids) for row in rows]
-        yield f"tokens per example: shortest {min(lengths):,}, median {median(lengths):,.0f}, longest {max(lengths):,}"
+        unit = "prompt, without tools and reset" if self._has_episodes else "example"
+        yield f"tokens per {unit}: shortest {min(lengths):,}, median {median(lengths):,.0f}, longest {max(lengths):,}"
         if trained := sum(len(row.trained) for row in rows):
             yield f"trained tokens: {trained:,}; read: {sum(lengths):,}"
         yield f"cut to task.max_length ({self._config.task.max_length}): {sum(row.cut for row in rows):,} examples"

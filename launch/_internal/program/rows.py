@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -11,6 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from zoray.errors import DataError, reason
+
+_log = logging.getLogger(__name__)
 
 _BATCH_ROWS = 1024
 
@@ -25,6 +28,8 @@ def write_rows(data: object, folder: Path, key: str) -> Path:
     """
     import pyarrow as pa
 
+    for sentence in _unused(data):
+        _log.warning("%s: %s", key, sentence)
     draft = folder / "draft"
     try:
         suffix = _write(data, draft, key)
@@ -36,6 +41,26 @@ def write_rows(data: object, folder: Path, key: str) -> Path:
     return draft.replace(folder / f"{key.rpartition('.')[2]}-{digest}{suffix}")
 
 
+def _unused(data: Any) -> Iterator[str]:
+    """Yield a sentence for each property of a data set that its file does not keep."""
+    if _is_a(data, "pandas", "DataFrame"):
+        if names := [str(name) for name in data.index.names if name is not None and name not in data.columns]:
+            yield f"the index ({', '.join(names)}) is not used. reset_index() makes it a column."
+    elif _is_a(data, "datasets", "Dataset"):
+        hidden = [name for name in data.column_names if name not in data.format["columns"]]
+        if hidden and not data.format["output_all_columns"] and data.format["type"] != "custom":
+            yield f"its format is not used, so {', '.join(hidden)} can be read too. remove_columns leaves a column out."
+        features = {name: getattr(feature, "feature", feature) for name, feature in data.features.items()}
+        classes = [name for name, feature in features.items() if _is_a(feature, "datasets", "ClassLabel")]
+        if classes and _needs_rows(data):
+            yield f"the names of the ClassLabel in {', '.join(classes)} are not used. Give them in task.labels."
+
+
+def _needs_rows(dataset: Any) -> bool:
+    """Return whether a Dataset's table differs from its rows: it lacks a transform, and has JSON cells as texts."""
+    return bool(dataset.format["type"] == "custom" or "arrow.json" in str(dataset.features.arrow_schema))
+
+
 def _write(data: Any, path: Path, key: str) -> str:
     """Write a file, and return the suffix of its format."""
     import pyarrow as pa
@@ -43,12 +68,9 @@ def _write(data: Any, path: Path, key: str) -> str:
     if isinstance(data, list | tuple):
         return _write_dicts(data, path, key)
     if _is_a(data, "datasets", "Dataset"):
-        schema = data.features.arrow_schema
-        if data.format["type"] == "custom":  # only its rows show the transform
-            return _write_dicts(data, path, key)
-        if "arrow.json" in str(schema):  # in Arrow, such cells are texts
-            return _write_dicts(data.with_format(None), path, key)
-        return _write_tables(data.with_format("arrow").iter(_BATCH_ROWS), schema, path, key)
+        if _needs_rows(data):
+            return _write_dicts(data if data.format["type"] == "custom" else data.with_format(None), path, key)
+        return _write_tables(data.with_format("arrow").iter(_BATCH_ROWS), data.features.arrow_schema, path, key)
     if _is_a(data, "pandas", "DataFrame"):
         return _write_frame(data, path, key)
     if _is_a(data, "ray.data", "Dataset"):

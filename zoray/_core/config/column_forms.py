@@ -10,13 +10,13 @@ from zoray._core.data.chat.messages import is_chat
 TaskKeys = dict[str, Any]
 
 _CHATS = ("messages", "conversations", "conversation", "chat", "dialogue", "dialog")
-_PROMPTS = ("prompt", "instruction", "question", "query", "problem", "input", "source")
+PROMPTS = ("prompt", "instruction", "question", "query", "problem", "input", "source")
 _CONTEXTS = ("input", "context")
-_COMPLETIONS = ("completion", "output", "response", "answer", "solution", "target")
+COMPLETIONS = ("completion", "output", "response", "answer", "solution", "target")
 _ARTICLES = ("article", "document", "dialogue", "text")
 _SUMMARIES = ("summary", "highlights")
 _PREFERENCES = (("chosen", "rejected"), ("preferred_output", "non_preferred_output"))
-_TEXTS = ("text", "sentence", "content", "review", "document")
+TEXTS = ("text", "sentence", "content", "review", "document")
 _PAIRS = (("sentence1", "sentence2"), ("premise", "hypothesis"), ("question1", "question2"), ("text", "text_pair"))
 _LABELS = ("label", "labels", "class", "sentiment", "intent")
 CHAT_OPTION_COLUMNS = ("system", "system_prompt", "tools", "functions", "history", "documents", "chat_template_kwargs")
@@ -33,7 +33,7 @@ def keys_for_columns(cells: dict[str, Any], task: TaskKeys) -> TaskKeys:
     values = {identifier(name): cell for name, cell in cells.items()}
     names = {identifier(name).lower(): identifier(name) for name in cells}
     label = _first(names, (identifier(str(task["label_column"])).lower(),) if "label_column" in task else _LABELS)
-    completion = _first(names, _COMPLETIONS)
+    completion = _first(names, COMPLETIONS)
     if "prompt" in task:
         return {"kind": "causal_lm", "text_column": completion or "text"}
     if "text_column" in task:
@@ -41,7 +41,7 @@ def keys_for_columns(cells: dict[str, Any], task: TaskKeys) -> TaskKeys:
         return {"kind": "classification", "label_column": label} if label and is_text else {"kind": "causal_lm"}
 
     chat = next((names[name] for name in _CHATS if name in names and is_chat(values[names[name]])), None)
-    prompt = _prompt_keys(names, _first(names, _PROMPTS))
+    prompt = _prompt_keys(names, _first(names, PROMPTS))
     if not (prompt and completion) and _first(names, _ARTICLES) and _first(names, _SUMMARIES):
         prompt = _prompt_keys(names, _first(names, _ARTICLES))
         completion = _first(names, _SUMMARIES)
@@ -62,7 +62,7 @@ def keys_for_columns(cells: dict[str, Any], task: TaskKeys) -> TaskKeys:
         return {"kind": "causal_lm", **prompt, "text_column": completion}
     if label:
         return _classification_keys(names, list(values), label)
-    text = _first(names, _TEXTS)
+    text = _first(names, TEXTS)
     return {"kind": "causal_lm", "text_column": text} if text else {}
 
 
@@ -77,7 +77,7 @@ def _classification_keys(names: dict[str, str], columns: list[str], label: str) 
             pair = {"text_column": names[first], "text_pair_column": names[second]}
             return {"kind": "classification", **pair, "label_column": label}
     others = [name for name in columns if name != label]
-    text = _first(names, _TEXTS) or (others[0] if len(others) == 1 else None)
+    text = _first(names, TEXTS) or (others[0] if len(others) == 1 else None)
     return {"kind": "classification", "text_column": text, "label_column": label} if text else {}
 
 

@@ -15,7 +15,7 @@ from zoray._core.data.chat.messages import is_chat
 from zoray._core.data.encoders import make_encoder
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.parallel import row_chunks
-from zoray._core.data.source import Cells, Row, read_rows
+from zoray._core.data.source import Cells, Row, keeps_empty_rows, read_rows
 from zoray._core.lookup.versions import versioned
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
@@ -47,7 +47,8 @@ def count_examples(config: RunConfig, files: list[File], enough: float) -> tuple
 def _by_rows(task: TaskSection, files: list[File], enough: float, rules: int) -> tuple[float, bool]:
     examples = 0.0
     is_estimate = False
-    for cells, _ in read_rows(files, dict.fromkeys(task.columns, "value"), rules=rules):
+    keep_empty = keeps_empty_rows(task, rules)
+    for cells, _ in read_rows(files, dict.fromkeys(task.columns, "value"), rules=rules, keep_empty=keep_empty):
         if _is_document(task, cells):
             examples += len(_text(task, cells)) / _CHARACTERS_PER_TOKEN / task.max_length
             is_estimate = True
@@ -62,6 +63,8 @@ def _by_rows(task: TaskSection, files: list[File], enough: float, rules: int) ->
 def _by_tokens(config: RunConfig, files: list[File], enough: float) -> tuple[float, bool] | None:
     """Count with the run's encoder, unless each row is one example or the tokenizer is not here."""
     task = config.task
+    if not isinstance(task, CausalLMTask):
+        return None
     first_rows = islice(read_rows(files, dict.fromkeys(task.columns, "value")), _SAMPLE_ROWS)
     if not any(_is_document(task, cells) or _may_be_split(_text(task, cells)) for cells, _ in first_rows):
         return None

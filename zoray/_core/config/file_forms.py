@@ -11,13 +11,14 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from zoray._core.config.column_forms import TaskKeys, identifier, keys_for_columns
+from zoray._core.config.evidence import Sample, check_classes, supported, without_tokens
 from zoray._core.data.cells import as_text, as_texts, is_blank
 from zoray._core.data.chat.messages import is_chat
 from zoray._core.data.class_labels.label_sets import SEPARATORS, several_labels
 from zoray._core.data.forms import files_by_form, fits
 from zoray._core.data.labels import is_score, label_key
 from zoray._core.data.parallel import row_chunks
-from zoray._core.data.source import CONTINUED, Cells, find_column, find_files, read_rows
+from zoray._core.data.source import Cells, find_column, find_files, read_rows
 from zoray._core.lookup.versions import versioned
 from zoray._core.schema import RunConfig
 from zoray._core.schema.tasks import section_of
@@ -50,11 +51,15 @@ _SEPARATOR = re.compile(f"[{SEPARATORS}]")
 
 
 class Form(NamedTuple):
-    """Files with the same columns: their task keys (empty if the form is unknown), first file and first cells."""
+    """Files with the same columns: their task keys (empty if the form is unknown), first file and first rows."""
 
     keys: TaskKeys
     file: File
-    cells: Cells
+    sample: Sample
+
+    @property
+    def cells(self) -> Cells:
+        return self.sample.cells
 
     @property
     def section(self) -> TaskSection:
@@ -62,14 +67,18 @@ class Form(NamedTuple):
 
 
 def forms_of(files: list[File], task: TaskKeys, rules: int) -> list[Form]:
-    """Return a form for each set of columns that the files have. `task` has the keys that the user gave."""
+    """Return a form for each set of columns that the files have. `task` has the keys that the user gave.
+
+    Raises:
+        ConfigError: The rows speak against the form that their columns suggest.
+    """
     forms = []
     for group in _by_columns(files, rules) or [files]:
-        cells = _first_cells(group, rules)
-        keys = _keys(group, cells, task, rules)
+        sample = _sample(group, rules)
+        keys = supported(_keys(group, without_tokens(sample, rules), task, rules), sample, task, rules)
         if "chat" in task and keys:
             keys["chat"] = task["chat"]
-        forms.append(Form(keys, group[0], cells))
+        forms.append(Form(keys, group[0], sample))
     return forms
 
 
@@ -157,13 +166,9 @@ def _by_columns(files: list[File], rules: int) -> list[list[File]] | None:
     return list(groups.values())
 
 
-def _first_cells(files: list[File], rules: int) -> Cells:
-    """Return the columns of the first rows, each with its first cell that is not null."""
-    first: Cells = {}
-    for cells, _ in next(row_chunks(read_rows(files, {}, others=True, rules=rules))):
-        first |= {name: cell for name, cell in cells.items() if name not in first and cell is not None}
-    first.pop(CONTINUED, None)
-    return first
+def _sample(files: list[File], rules: int) -> Sample:
+    rows = next(row_chunks(read_rows(files, {}, others=True, rules=rules)))
+    return Sample([cells for cells, _ in rows], files)
 
 
 def _keys(files: list[File], cells: Cells, task: TaskKeys, rules: int) -> TaskKeys:
@@ -255,6 +260,16 @@ def _find_label_column(files: list[File], names: list[str], rules: int) -> str |
     elif doubtful := possible or named:
         _log.warning("this looks like labels, and is not learned: %s. %s", shorten(doubtful), advice)
     return identifier(likely[0]) if likely else None
+
+
+def check_labels(config: RunConfig) -> None:
+    """Raise ConfigError if the labels of a classification belong to tokens, and not to whole texts."""
+    task = config.task
+    assert isinstance(task, ClassificationTask)
+    rules = config.data_rules
+    for form, files in files_by_form(task, find_files(task.train)):
+        with suppress(DataError):  # a column that the run does not read may be too large
+            check_classes(_sample(files, rules), form.label_column, bool(task.multi_label), rules)
 
 
 @versioned("config.data_rules", rules_2="_tables:unchecked")

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import math
-import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import chain
@@ -17,9 +16,8 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from zoray._core.config.column_forms import CHAT_OPTION_COLUMNS, TaskKeys, identifier
+from zoray._core.config.column_forms import TaskKeys
 from zoray._core.config.yaml12 import Keys
-from zoray._core.data.chat.messages import is_chat
 from zoray._core.lookup.registry import TASKS
 from zoray._core.schema.defaults import rules_for
 from zoray._core.schema.privacy import hiding_key
@@ -114,15 +112,13 @@ def _fill_in_task(data: dict[str, Any], where: Where) -> None:
     task = data["task"]
     given = set(task)
     task |= from_keys(task)
-    inferred, samples = _from_columns(task, data.get("data_rules", 5), where)
+    inferred = _from_columns(task, data.get("data_rules", 5), where)
     task |= inferred | task
-    task |= _from_labels(data, was_read=bool(samples))
+    task |= _from_labels(data, was_read=bool(inferred))
     if "kind" not in given and "max_length" not in task and (length := _shorter_length(data)):
         task["max_length"] = length
     if added := [f"task.{name}: {value!r}" for name, value in task.items() if name not in given]:
         _log.warning("recognized: %s", ", ".join(added))
-        if unread := {name: None for cells in samples for name in _unread_columns(cells, task)}:
-            _log.warning("columns that are not read: %s", shorten(list(unread)))
     if "choices" in task.keys() - given and (loss := rules_for(data).loss_for_pairs(data)):
         data["loss"] = loss
         _log.warning(
@@ -138,8 +134,9 @@ def _from_labels(data: dict[str, Any], was_read: bool) -> TaskKeys:
         if not isinstance(task, ClassificationTask) or task.multi_label is False or task.label_separator:
             return {}
         if was_read or _is_local(task.train):
-            from zoray._core.config.file_forms import multi_label_keys
+            from zoray._core.config.file_forms import check_labels, multi_label_keys
 
+            check_labels(config)
             return multi_label_keys(config) or {}
     return {}
 
@@ -160,35 +157,21 @@ def fill_in_stand_ins(data: dict[str, Any], folders: Sequence[Path]) -> bool:
     return bool(stand_ins)
 
 
-def _unread_columns(cells: dict[str, Any], task: TaskKeys) -> list[str]:
-    """Return the columns that no key names, and that are no part of a chat."""
-    values = " ".join(
-        str(value) for name, value in task.items() if name.endswith(("prompt", "_column", "choices", "_forms"))
-    )
-    named = set(re.findall(r"\w+", values.lower()))
-    if "text_column" not in task:
-        named.add("text")
-    if task.get("kind") == "classification" and "label_column" not in task:
-        named.add("label")
-    if task.get("chat") or any(map(is_chat, cells.values())):
-        named.update(CHAT_OPTION_COLUMNS)
-    return [name for name in cells if identifier(name).lower() not in named]
-
-
 def from_keys(task: TaskKeys) -> TaskKeys:
     """Return the kind that the other keys imply."""
     kinds = [kind for name, kind in _KIND_OF_KEY.items() if name in task]
     return {"kind": kinds[0]} if kinds and "kind" not in task else {}
 
 
-def _from_columns(task: TaskKeys, rules: int, where: Where) -> tuple[TaskKeys, list[dict[str, Any]]]:
-    """Return the keys for the forms of the data, and the cells that they were recognized from."""
+def _from_columns(task: TaskKeys, rules: int, where: Where) -> TaskKeys:
+    """Return the keys for the forms of the data."""
     kind = task.get("kind")
     if not _are_paths(task.get("train")):
-        return {}, []
+        return {}
     naming = _NAMING_KEYS.get(str(kind))
     if kind is not None and not (naming and naming.isdisjoint(task) and _is_local(task["train"])):
-        return {}, []  # the columns have defaults, and remote data are not fetched to see whether others are meant
+        return {}  # the columns have defaults, and remote data are not fetched to see whether others are meant
+    from zoray._core.config.evidence import advice_for_unknown
     from zoray._core.config.file_forms import forms_of, joined
     from zoray._core.data.forms import fits
     from zoray._core.data.source import find_files
@@ -199,22 +182,24 @@ def _from_columns(task: TaskKeys, rules: int, where: Where) -> tuple[TaskKeys, l
     except DataError:
         if kind is None:
             raise
-        return {}, []  # the run reports it
+        return {}  # the run reports it
     first = forms[0]
     if kind is not None and first.keys.get("kind") != kind:
-        return {}, []
+        return {}
     if not first.keys:
         what = f"The key task.kind is missing, and the columns are of no known form: {shorten(list(first.cells))}."
         advice = f"Give task.kind, one of {KINDS}, and name the columns (docs/tasks.md). docs/chats.md lists the forms."
+        if usual := advice_for_unknown(first.sample):
+            advice = f"{usual} Otherwise: {advice}"
         raise ConfigError(what, where=f"{where(('task',))}, and {first.file.path}", advice=advice)
     if task.keys() & {"prompt", "text_column", "label_column", "other_forms"}:
-        return first.keys, [first.cells]
+        return first.keys
     held_out = []
     if _are_paths(task.get("eval")) and _is_local(task["eval"]):
         with suppress(DataError, ConfigError):  # the run reports it
             files = [file for file in find_files(task["eval"], held_out=True) if not fits(first.section, file)]
             held_out = forms_of(files, task, rules) if files else []
-    return joined(forms, held_out), [form.cells for form in forms]
+    return joined(forms, held_out)
 
 
 def _training_files(paths: Paths, key: str, where: str, instead: str) -> list[File]:

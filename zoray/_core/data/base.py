@@ -29,6 +29,7 @@ from zoray._core.data.prompting import template_inputs
 from zoray._core.data.source import Row
 from zoray._core.data.split import Split
 from zoray._core.data.tokens import Example
+from zoray._core.data.unused import cut_sentence, taken_by_code
 from zoray._core.forward.batch import IGNORED, Batch, Divisible
 from zoray._core.forward.objective import Objective
 from zoray._core.forward.score import ACCURACY, F1, Score
@@ -261,6 +262,7 @@ class Task(ABC, Generic[_Section]):
         settings |= {"rows": count, "seed": seed if count else None}
         settings |= {"data_rules": self.encoder.rules, "seq2seq": self.encoder.seq2seq, **split.cache_keys}
         settings["eos_tokens"] = template_inputs(self._config, self.tokenizer)
+        settings["taken"] = taken_by_code(self.settings)  # the warning of unused columns is cached too
         for source in source_digests({"task.kind": self.settings.kind}, self.settings.functions_dir):
             settings["kind"] = source  # an edit of the user's task makes its cached tokens stale
         key = fingerprint(files, self.tokenizer, settings)
@@ -268,7 +270,7 @@ class Task(ABC, Generic[_Section]):
         for warning in examples.warnings:
             self._warn(warning)
         if cut := int(examples.column("cut").sum()):
-            self._warn(f"{named(path)}: {cut} of {len(examples)} examples were cut to task.max_length.")
+            self._warn(cut_sentence(named(path), cut, len(examples)))
         return examples
 
     def _for_form(self, form: _Section) -> Self:

@@ -22,6 +22,7 @@ from zoray._core.data.readers.columns import (
     COMMON_COLUMNS,
     HEADER_ROWS,
     Cells,
+    EmptyRow,
     Warn,
     clean_name,
     find_column,
@@ -43,7 +44,8 @@ from zoray._core.data.readers.streams import open_text, suffix
 from zoray._core.lookup.versions import versioned
 from zoray._core.schema.section import Paths, listed
 from zoray._core.schema.sites import AT_SITES
-from zoray._core.schema.tasks.base import CellKind
+from zoray._core.schema.tasks.base import EMPTY_PROMPTS, CellKind, TaskSection
+from zoray._core.schema.tasks.reward import RewardTask
 from zoray._core.system import files as stores
 from zoray._core.system.files import File
 from zoray.errors import ConfigError, DataError, reason, shorten
@@ -119,13 +121,29 @@ def _files_of(path: str, held_out: bool, warn: Warn) -> list[File]:
         raise DataError(f"{error.what}.", where=stores.shown(path), advice=advice) from error
 
 
+@versioned("rules", rules_4="_rows:never")
+def keeps_empty_rows(task: TaskSection, rules: int) -> bool:
+    """Return whether an empty prompt alone is a row. It is if an environment may make up the task."""
+    return isinstance(task, RewardTask) and task.environment is not None
+
+
 @versioned("rules", rules_1="_data:read_rows")
 def read_rows(
-    files: list[File], columns: Mapping[str, CellKind], others: bool = False, *, rules: int = 3, warn: Warn = _ignore
+    files: list[File],
+    columns: Mapping[str, CellKind],
+    others: bool = False,
+    *,
+    rules: int = 3,
+    warn: Warn = _ignore,
+    keep_empty: bool = False,
+    see: Callable[[Cells], None] | None = None,
 ) -> Iterator[Row]:
     """Yield the rows of all files, with the named columns, every cell checked.
 
-    With `others`, the rows have their other columns too, unchecked.
+    Args:
+        others: Whether the rows have their other columns too, unchecked.
+        keep_empty: Whether a row counts that has one empty text and nothing else.
+        see: Function that is shown each row with all its columns. One that is not loaded has the value True.
 
     Raises:
         DataError: There is no row, a file cannot be parsed, a column is missing, or a cell is null or of another type.
@@ -138,7 +156,11 @@ def read_rows(
         wanted = [] if others and suffix(file.path) in _COLUMNAR else list(columns)
         prefix = f"{file.path}, row "
         with _reading(file):
-            for number, row in _numbered_rows(file.path, wanted, warn, rules):
+            if see and wanted and suffix(file.path) in _COLUMNAR:
+                see(dict.fromkeys(columnar.column_names(file.path), True))
+            for number, row in _numbered_rows(file.path, wanted, warn, rules, keep_empty):
+                if see:
+                    see(row)
                 where = f"{prefix}{number}"
                 cells = dict(row) if others or CONTINUED in row else {}
                 for column, kind in kinds:
@@ -158,19 +180,25 @@ def read_rows(
             warn(f"{shorten([file.name for file in files])}: rows with no text in the column {column}: {count:,}.")
     if empty:
         advice = "Check task.train and task.eval. A table needs the names of its columns, and rows below them."
+        if keep_empty:
+            advice = EMPTY_PROMPTS
         raise DataError("The data set is empty.", where=files[0].path if files else None, advice=advice)
 
 
 @versioned("rules", rules_2="_tables:numbered_rows")
-def _numbered_rows(path: str, wanted: list[str], warn: Warn, rules: int) -> Iterator[tuple[int, Cells]]:
+def _numbered_rows(
+    path: str, wanted: list[str], warn: Warn, rules: int, keep_empty: bool
+) -> Iterator[tuple[int, Cells]]:
     """Return the rows that are not empty. NaN, which pandas has for an empty cell, is null."""
-    rows: Iterator[tuple[int, Cells]] = enumerate(_below_header(path, wanted, warn), start=1)
-    if READERS[suffix(path)] not in (read_delimited, read_workbook, read_text):  # these have only rows with text
-        rows = _without_empty(rows, path, warn)
-    return rows
+    rows = _below_header(path, wanted, warn)
+    if READERS[suffix(path)] in (read_delimited, read_workbook, read_text):  # these leave out other empty rows
+        return enumerate((row for row in rows if keep_empty or type(row) is not EmptyRow), start=1)
+    return _without_empty(enumerate(rows, start=1), path, warn, keep_empty)
 
 
-def _without_empty(rows: Iterator[tuple[int, Cells]], path: str, warn: Warn) -> Iterator[tuple[int, Cells]]:
+def _without_empty(
+    rows: Iterator[tuple[int, Cells]], path: str, warn: Warn, keep_empty: bool
+) -> Iterator[tuple[int, Cells]]:
     skipped = 0
     for number, row in rows:
         is_empty = True
@@ -181,7 +209,7 @@ def _without_empty(rows: Iterator[tuple[int, Cells]], path: str, warn: Warn) -> 
                 row[name] = None
             elif cell is not None:
                 is_empty = False
-        if is_empty:
+        if is_empty and not (keep_empty and sum(cell is not None for cell in row.values()) == 1):
             skipped += 1
         else:
             yield number, row
@@ -270,6 +298,9 @@ def _checked(row: Cells, column: str, kind: CellKind, where: str, rules: int) ->
 
 def _no_column(row: Cells, column: str, kind: CellKind, where: str) -> DataError:
     what = f"There is no column {column!r}; there are {', '.join(short(name) for name in row) or 'none'}."
+    if "input_ids" in row and kind != "label":
+        advice = "The rows are tokenized already, and Zoray needs their texts. Name that column, or decode the tokens."
+        return DataError(what, where=where, advice=advice)
     if not where.endswith(", row 1"):
         advice = "Add it to this row, or remove the row. Rows of another form need a file of their own in task.train."
         return DataError(what, where=where, advice=advice)

@@ -8,14 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from zoray._core.data.readers.columns import Cells, Warn
+from zoray._core.data.readers.columns import Cells, EmptyRow, Warn
 from zoray._core.data.readers.streams import suffix
 from zoray._core.data.source import READERS
 
 
-def numbered_rows(path: str, wanted: list[str], warn: Warn, rules: int) -> Iterator[tuple[int, Cells]]:
+def numbered_rows(
+    path: str, wanted: list[str], warn: Warn, rules: int, keep_empty: bool
+) -> Iterator[tuple[int, Cells]]:
     """Return the rows as the file's reader gives them."""
-    return enumerate(READERS[suffix(path)](path, wanted, warn), start=1)
+    rows = READERS[suffix(path)](path, wanted, warn)
+    return enumerate((row for row in rows if type(row) is not EmptyRow), start=1)
 
 
 def unchecked(*_: object) -> None:

@@ -16,8 +16,9 @@ from zoray._core.data.chat.template import ChatTemplate, Rendered
 from zoray._core.data.chat.turns import excerpt
 from zoray._core.data.encoders.useless_rows import counting_blank
 from zoray._core.data.prompting import VARIABLES, own_template, template_of
-from zoray._core.data.source import Cells, Row, find_column, read_rows
+from zoray._core.data.source import Cells, Row, find_column, keeps_empty_rows, read_rows
 from zoray._core.data.tokens import Example
+from zoray._core.data.unused import UnusedColumns, warn_of_class_numbers
 from zoray._core.lookup.versions import follow_rules, versioned
 from zoray._core.models.seq2seq import is_seq2seq
 from zoray._core.schema.prompt import columns, evaluate, render, sole_expression
@@ -76,7 +77,7 @@ class Encoder(Generic[_Section]):
         """
         rows = self._rows(files, warn, held_out)
         names = sorted(columns(self._prompt_template) - getattr(self.task, "given", set()))
-        return counting_blank(rows, names, warn) if names else rows
+        return counting_blank(rows, names, warn, keeps_empty_rows(self.task, self.rules)) if names else rows
 
     def _rows(self, files: list[File], warn: Callable[[str], None], held_out: bool) -> Iterator[Row]:
         needed = self.task.columns
@@ -85,13 +86,31 @@ class Encoder(Generic[_Section]):
             needed = {privacy.unit: "value", **needed}
         optional = sorted(self.task.optional_columns)
         unseen = set(optional) - {"input"}  # Alpaca's files leave it out where they have no use for it
-        for cells, place in read_rows(files, needed, self.reads_all_columns, rules=self.rules, warn=warn):
-            for wanted in optional:
-                name = wanted if wanted in cells else find_column(list(cells), wanted)
-                if name is not None:
-                    cells[wanted] = cells[name]
-                    unseen.discard(wanted)
-            yield cells, place
+        # A user's encoder that asks for all columns may use any.
+        may_use_any = self.reads_all_columns and not type(self).__module__.startswith("zoray.")
+        units = [privacy.unit] if privacy and privacy.unit else []
+        unused = UnusedColumns(self.task, [*needed, *optional, *units])
+        warn_of_class_numbers(self.task, files, warn)
+        rows = read_rows(
+            files,
+            needed,
+            self.reads_all_columns,
+            rules=self.rules,
+            warn=warn,
+            keep_empty=keeps_empty_rows(self.task, self.rules),
+            see=None if may_use_any else unused.see,
+        )
+        try:
+            for cells, place in rows:
+                for wanted in optional:
+                    name = wanted if wanted in cells else find_column(list(cells), wanted)
+                    if name is not None:
+                        cells[wanted] = cells[name]
+                        unseen.discard(wanted)
+                yield cells, place
+        finally:  # also when the caller has read enough
+            for sentence in unused.sentences(files):
+                warn(sentence)
         if unseen and not held_out:
             what = f"There is no column {min(unseen)!r} in any row."
             raise DataError(what, where=files[0].path, advice="Correct its name in task.prompt.")

@@ -98,11 +98,13 @@ def counting_empty(rows: Iterator[Row], column: str, has_prompt: bool, warn: War
     return _counting(rows, lambda cells, place: _is_empty(cells[column], has_prompt, place), what, _SAYS_NOTHING, warn)
 
 
-def counting_blank(rows: Iterator[Row], columns: Sequence[str], warn: Warn) -> Iterator[Row]:
-    """Yield the rows unchanged, and warn of those that have nothing in any of some columns."""
+def counting_blank(rows: Iterator[Row], columns: Sequence[str], warn: Warn, all_may: bool = False) -> Iterator[Row]:
+    """Yield the rows unchanged, and warn of those that have nothing in any of some columns, unless `all_may` and do."""
     what = f"no text in the column {' or '.join(columns)}"
     advice = "Fill them in or remove them, unless you mean that."
-    return _counting(rows, lambda cells, _: all(is_blank(cells.get(name)) for name in columns), what, advice, warn)
+    return _counting(
+        rows, lambda cells, _: all(is_blank(cells.get(name)) for name in columns), what, advice, warn, all_may
+    )
 
 
 def says_nothing(reply: Message) -> bool:
@@ -111,7 +113,12 @@ def says_nothing(reply: Message) -> bool:
 
 
 def _counting(
-    rows: Iterator[Row], is_faulty: Callable[[Cells, str], bool], what: str, advice: str, warn: Warn
+    rows: Iterator[Row],
+    is_faulty: Callable[[Cells, str], bool],
+    what: str,
+    advice: str,
+    warn: Warn,
+    all_may: bool = False,
 ) -> Iterator[Row]:
     """Warn when the rows end, or when the caller has read enough. A document that comes in pieces is one row."""
     read = 0
@@ -128,7 +135,7 @@ def _counting(
                 first = first or place
             yield cells, place
     finally:
-        if faulty:
+        if faulty and not (all_may and faulty == read):
             warn(f"{faulty:,} of {read:,} rows have {what}; the first is {first}. {advice}")
 
 

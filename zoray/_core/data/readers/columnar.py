@@ -50,14 +50,14 @@ def read_arrow(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]
             before += len(batch)
 
 
+def column_names(path: str) -> list[str]:
+    """Return the names of all columns."""
+    return list(_schema(path).names)
+
+
 def class_names(path: str, column: str) -> list[str] | None:
     """Return the names of a column's numbers, if `datasets` wrote it as a ClassLabel."""
-    if suffix(path) == ".parquet":
-        with stores.open_file(path) as stream:
-            metadata = pa.parquet.ParquetFile(stream).schema_arrow.metadata
-    else:
-        with _open_arrow(path) as (schema, _):
-            metadata = schema.metadata
+    metadata = _schema(path).metadata
     features = json.loads((metadata or {}).get(b"huggingface", "{}")).get("info", {}).get("features") or {}
     feature = features.get(find_column(features, column))
     if isinstance(feature, dict):
@@ -65,6 +65,14 @@ def class_names(path: str, column: str) -> list[str] | None:
     if isinstance(feature, dict) and feature.get("_type") == "ClassLabel":
         return [str(name) for name in feature["names"]]
     return None
+
+
+def _schema(path: str) -> Any:
+    if suffix(path) == ".parquet":
+        with stores.open_file(path) as stream:
+            return pa.parquet.ParquetFile(stream).schema_arrow
+    with _open_arrow(path) as (schema, _):
+        return schema
 
 
 @contextmanager

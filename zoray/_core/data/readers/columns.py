@@ -37,6 +37,10 @@ COMMON_COLUMNS = (
 """Names by which a header is recognized where no columns are asked for."""
 
 
+class EmptyRow(Cells):
+    """The row `""` of a table with one column. Unlike a blank line, somebody has written it."""
+
+
 def find_column(names: Collection[str], wanted: str) -> str | None:
     """Return the name under which a file has a column.
 
@@ -95,7 +99,7 @@ def warn_of_title(title: str, path: str, warn: Warn) -> None:
 def table_rows(
     header: Sequence[str], rows: Iterable[list[str]], columns: Sequence[str], place: Callable[[], str], warn: Warn
 ) -> Iterator[Cells]:
-    """Yield the rows under a header, without blank ones and repetitions of the header.
+    """Yield the rows under a header, without blank ones (but for an `EmptyRow`) and repetitions of the header.
 
     Args:
         columns: Columns that will be read; all if empty.
@@ -117,6 +121,8 @@ def table_rows(
     for row in rows:
         first = row[first_named].strip() if len(row) > first_named else ""
         if not first and not any(map(str.strip, row)):
+            if row == [""] and len(names) == 1:
+                yield EmptyRow({names[0]: ""})
             continue
         if row == ["```"]:
             raise DataError("The table is in a code block of Markdown.", where=place(), advice=REMOVE_FENCES)

@@ -11,7 +11,7 @@ from pydantic_core import PydanticCustomError
 from zoray._core.lookup.registry import TASKS
 from zoray._core.schema.names import find_part, meant
 from zoray._core.schema.section import invalid
-from zoray._core.schema.tasks.base import TaskSection
+from zoray._core.schema.tasks.base import EMPTY_PROMPTS, TaskSection
 from zoray._core.schema.tasks.reward import RewardTask, with_prompts_as_train
 from zoray._core.schema.tasks.supervised import (
     CausalLMTask,
@@ -69,6 +69,8 @@ def _parse(value: Any) -> TaskSection:
         raise PydanticCustomError("union_tag_not_found", "kind is missing")
     if tag not in TASKS and ":" not in tag:
         raise PydanticCustomError("union_tag_invalid", "there is no kind {tag}", {"tag": tag})
+    if tag == "reward" and value.get("environment") and value.keys().isdisjoint(("train", "prompts")):
+        raise invalid("task.train", "The key task.train is missing.", EMPTY_PROMPTS)
     section = section_of(value)
     if tag not in TASKS:  # Ray's processes find the user's module only by way of `functions_dir`
         copyreg.pickle(section, lambda task: (_parse, (task.model_dump(),)))

@@ -22,6 +22,12 @@ CellKind = Literal["text", "label", "value", "document"]
 
 CHAT_DESCRIPTION = "Put prompts that are texts into the model's chat template, if it has one. Messages always are."
 
+EMPTY_PROMPTS = (
+    'If the environment makes up each task, give a row for each: a JSONL file with 1,000 lines {"prompt": ""}, or '
+    'in Python [{"prompt": ""}] * 1000.'
+)
+"""Advice for a run with an environment and no rows."""
+
 FORM_KEYS = (
     "prompt",
     "chat",

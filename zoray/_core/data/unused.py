@@ -1,0 +1,139 @@
+"""Says what of the data a run does not use. The preview and the start of a run both print these sentences."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable, Iterator
+from functools import cached_property
+from typing import Any
+
+from zoray._core.data.cells import is_blank
+from zoray._core.data.chat.messages import SYSTEM_COLUMNS, is_chat
+from zoray._core.data.chat.turns import MEDIA_KEYS
+from zoray._core.data.readers.columns import Cells, find_column, normalized_name
+from zoray._core.data.source import CONTINUED, class_names
+from zoray._core.schema.tasks.base import TaskSection
+from zoray._core.schema.tasks.reward import RewardTask
+from zoray._core.schema.tasks.supervised import CausalLMTask, GenerationTask
+from zoray._core.system.files import File
+from zoray._core.user_code.functions import import_name
+from zoray.errors import ConfigError, shorten
+
+_TOKEN_COLUMN = re.compile(
+    r"(.*_)?((input|token|type|position|prompt|completion|label|word)_ids|offset_mapping|seq_lengths"
+    r"|(attention|completion|assistant|tokens|loss)_masks?)"
+)
+_MEDIA_FILE = re.compile(r"(?!https?:).*\.(png|jpe?g|gif|webp|bmp|tiff?|wav|mp3|flac|ogg|mp4|webm)", re.IGNORECASE)
+_OF_MESSAGES = ("tools", "functions", "documents", "chat_template_kwargs")
+
+
+def is_token_column(name: str) -> bool:
+    """Return whether a column has a name that tokenizers and trainers give to token ids and their masks."""
+    return bool(_TOKEN_COLUMN.fullmatch(normalized_name(name)))
+
+
+def is_media(name: str, cell: Any) -> bool:
+    """Return whether a cell has images, audio or video: as `datasets` stores them, or as the names of local files."""
+    if isinstance(cell, list):
+        return bool(cell) and is_media(name, cell[0])
+    if isinstance(cell, dict):
+        return cell.keys() == {"bytes", "path"} or "sampling_rate" in cell
+    is_named_so = not set(normalized_name(name).split("_")).isdisjoint((*MEDIA_KEYS, "img"))
+    return is_named_so and (isinstance(cell, bytes) or (isinstance(cell, str) and bool(_MEDIA_FILE.fullmatch(cell))))
+
+
+def taken_by_code(task: TaskSection) -> list[str] | None:
+    """Return the arguments of a task's rewards, judge and `reset`, or None if they may take any column."""
+    if not isinstance(task, RewardTask):
+        return None if task.reads_all_columns else []
+    names: set[str] = set()
+    for name in task.reward_names:
+        if ":" not in name:  # a model
+            continue
+        try:
+            if name == task.environment:
+                environment: Any = task.toolbox.environment_class()
+                function = environment.reset
+            else:
+                function = import_name(name, "task", task.functions_dir)
+            parameters = inspect.signature(function).parameters
+        except (ConfigError, TypeError, ValueError):  # the run reports it when it loads the code
+            return None
+        if any(parameter.kind is parameter.VAR_KEYWORD and parameter.name != "_" for parameter in parameters.values()):
+            return None
+        names.update(parameters)
+    return sorted(names)
+
+
+class UnusedColumns:
+    """Finds the columns that have a value in some row, and that nothing reads there.
+
+    Args:
+        named: The columns that the task's keys name.
+    """
+
+    def __init__(self, task: TaskSection, named: list[str]) -> None:
+        self._task = task
+        self._named = named
+        self._settled = {CONTINUED}
+        self._unused: list[str] = []
+        self._media: list[str] = []
+
+    def see(self, row: Cells) -> None:
+        """Look at a row as its file has it."""
+        if row.keys() <= self._settled:
+            return
+        self._settled.update(filter(None, (find_column(row, name) for name in self._named)))
+        for name, cell in row.items():
+            if name in self._settled or is_blank(cell) or cell in ([], {}) or self._is_part_of_chat(name, row):
+                continue
+            self._settled.add(name)
+            if is_media(name, cell):
+                self._media.append(name)
+            elif self._taken is not None and name not in self._taken:
+                self._unused.append(name or "one without a name")
+
+    def sentences(self, files: list[File]) -> Iterator[str]:
+        """Yield a sentence for each cause, about the rows that were seen."""
+        where = shorten([file.name for file in files])
+        if tokens := [name for name in self._unused if is_token_column(name)]:
+            yield f"{where}: the rows are tokenized already, but their texts are used, and not {', '.join(tokens)}."
+        if others := [name for name in self._unused if name not in tokens]:
+            remedy = "Name one in task.prompt if the model is to read it."
+            if "prompt" not in type(self._task).model_fields:
+                remedy = "task.text_pair_column names a second text."
+            yield f"{where}: these columns are not used: {', '.join(others)}. {remedy}"
+        if self._media:
+            yield f"{where}: the model reads text alone, and not the images or recordings in {', '.join(self._media)}."
+
+    @cached_property
+    def _taken(self) -> list[str] | None:
+        return taken_by_code(self._task)
+
+    def _is_part_of_chat(self, name: str, row: Cells) -> bool:
+        """Return whether a row goes through the chat template, and that takes the column."""
+        task = self._task
+        is_system = name.lower() in SYSTEM_COLUMNS
+        has_prompt = getattr(task, "prompt", None) is not None
+        has_history = name == "history" and (has_prompt or not isinstance(task, CausalLMTask))
+        if "chat" not in type(task).model_fields or not (is_system or has_history or name.lower() in _OF_MESSAGES):
+            return False
+        if any(is_chat(row.get(find_column(row, column) or column)) for column in self._named):
+            return True
+        return has_prompt and getattr(task, "chat", False) and (is_system or not isinstance(task, RewardTask))
+
+
+def warn_of_class_numbers(task: TaskSection, files: list[File], warn: Callable[[str], None]) -> None:
+    """Name the ClassLabels whose numbers become a part of the text."""
+    for column in task.columns if isinstance(task, CausalLMTask | GenerationTask) else ():
+        if names := class_names(files[:1], column):
+            warn(
+                f"{files[0].name}: the model gets the numbers in {column}, and the names of its ClassLabel are not "
+                f"used: {shorten(names)}. To train on the names, write them into a column."
+            )
+
+
+def cut_sentence(where: str, cut: int, total: int) -> str:
+    """Return the sentence about examples that have lost a part of their text."""
+    return f"{where}: {cut} of {total} examples were cut to task.max_length."

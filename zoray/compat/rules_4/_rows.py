@@ -1,0 +1,29 @@
+"""Rows and their forms under `data_rules: 4`. Functions take the parameters of those that they stand in for.
+
+The names of the columns decide a form, whatever speaks against it. Empty rows are skipped, also with an environment.
+"""
+
+from __future__ import annotations
+
+from zoray._core.config.column_forms import TaskKeys
+from zoray._core.config.evidence import Sample
+from zoray._core.data.readers.columns import Cells
+
+
+def all_cells(sample: Sample, rules: int) -> Cells:
+    """Return the first cells of all columns, also of those with tokens."""
+    return sample.cells
+
+
+def as_suggested(keys: TaskKeys, *_: object) -> TaskKeys:
+    """Return the keys that the names of the columns suggest."""
+    return keys
+
+
+def accept(*_: object) -> None:
+    """Take any labels for classes."""
+
+
+def never(*_: object) -> bool:
+    """Return False."""
+    return False
