@@ -234,6 +234,13 @@ def test_the_preview_and_the_run_say_the_same(configure, tmp_path, capsys, monke
     assert first["differences"] == [{"name": "name", "zoray": "Ours.", "trl": "Theirs."}]
 
 
+def test_held_out_rows_that_are_not_evaluated_are_named(configure, tmp_path, capsys):
+    keys = ["task.eval=a.jsonl", "max_eval_samples=5"]
+    (warning,) = opened(configure({"a.jsonl": rows(text="a #", label=odd)}, *keys)).warnings
+    preview(str(tmp_path / "run.yaml"), keys)
+    assert "max_eval_samples" in warning and warning in " ".join(capsys.readouterr().err.split())
+
+
 @pytest.mark.slow
 def test_what_a_file_does_not_keep_of_data_in_memory_is_named(configure, tmp_path, caplog):
     import datasets

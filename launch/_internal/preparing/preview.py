@@ -33,7 +33,7 @@ from zoray._core.data.private_rows import make_split
 from zoray._core.data.source import CONTINUED, Row
 from zoray._core.data.split import Split
 from zoray._core.data.tokens import Example, trained_mask
-from zoray._core.data.unused import cut_sentence
+from zoray._core.data.unused import cut_sentence, sample_sentence
 from zoray._core.models.source import load_tokenizer
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import Paths, named
@@ -180,6 +180,8 @@ class _Preview:
                 console.print(f"task.{key}: {_printable(name)}", style="bold")
                 inputs = [self._model_input(example) for example in examples]
                 self._warn_of_cuts(name, inputs)
+                if split.held_out and (limit := self._config.max_eval_samples) and len(examples) > limit:
+                    self.warnings.append(sample_sentence(limit))
                 read = sum(not cells.get(CONTINUED) for chunk in chunks for cells, _ in chunk)
                 counts = self._counts(examples, inputs, is_all_training=key == "train" and len(parts) == 1)
                 for line in (*_row_counts(read, rows, len(examples)), *counts):

@@ -29,7 +29,7 @@ from zoray._core.data.prompting import template_inputs
 from zoray._core.data.source import Row
 from zoray._core.data.split import Split
 from zoray._core.data.tokens import Example
-from zoray._core.data.unused import cut_sentence, taken_by_code
+from zoray._core.data.unused import cut_sentence, sample_sentence, taken_by_code
 from zoray._core.forward.batch import IGNORED, Batch, Divisible
 from zoray._core.forward.objective import Objective
 from zoray._core.forward.score import ACCURACY, F1, Score
@@ -92,6 +92,8 @@ class Task(ABC, Generic[_Section]):
         self._eval_batch_size = config.rows_read
         self.train_size = len(self._train)
         self.eval_size = len(self._eval_ids)
+        if self.eval_size < len(self._held_out or ()):
+            self._warn(sample_sentence(self.eval_size))
         self.warnings += config.size_warnings(self.train_size)
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:

@@ -157,7 +157,7 @@ def read_rows(
         prefix = f"{file.path}, row "
         with _reading(file):
             if see and wanted and suffix(file.path) in _COLUMNAR:
-                see(dict.fromkeys(columnar.column_names(file.path), True))
+                see(dict.fromkeys(columnar.schema_of(file.path).names, True))
             for number, row in _numbered_rows(file.path, wanted, warn, rules, keep_empty):
                 if see:
                     see(row)

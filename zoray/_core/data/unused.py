@@ -94,10 +94,15 @@ class UnusedColumns:
             elif self._taken is not None and name not in self._taken:
                 self._unused.append(name or "one without a name")
 
-    def sentences(self, files: list[File]) -> Iterator[str]:
-        """Yield a sentence for each cause, about the rows that were seen."""
+    def report(self, files: list[File], warn: Callable[[str], None]) -> None:
+        """Give a sentence for each cause, about the rows that were seen."""
+        for sentence in self._sentences(files):
+            warn(sentence)
+
+    def _sentences(self, files: list[File]) -> Iterator[str]:
         where = shorten([file.name for file in files])
         if tokens := [name for name in self._unused if is_token_column(name)]:
+            tokens += [name for name in self._unused if name == "labels"]
             yield f"{where}: the rows are tokenized already, but their texts are used, and not {', '.join(tokens)}."
         if others := [name for name in self._unused if name not in tokens]:
             remedy = "Name one in task.prompt if the model is to read it."
@@ -137,3 +142,8 @@ def warn_of_class_numbers(task: TaskSection, files: list[File], warn: Callable[[
 def cut_sentence(where: str, cut: int, total: int) -> str:
     """Return the sentence about examples that have lost a part of their text."""
     return f"{where}: {cut} of {total} examples were cut to task.max_length."
+
+
+def sample_sentence(count: int) -> str:
+    """Return the sentence about held-out data that have more examples than are evaluated."""
+    return f"task.eval: evaluations use only a sample of {count:,} examples. Set max_eval_samples to null for all."

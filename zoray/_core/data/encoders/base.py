@@ -108,9 +108,10 @@ class Encoder(Generic[_Section]):
                         cells[wanted] = cells[name]
                         unseen.discard(wanted)
                 yield cells, place
-        finally:  # also when the caller has read enough
-            for sentence in unused.sentences(files):
-                warn(sentence)
+        except GeneratorExit:  # the caller has read enough
+            unused.report(files, warn)
+            raise
+        unused.report(files, warn)
         if unseen and not held_out:
             what = f"There is no column {min(unseen)!r} in any row."
             raise DataError(what, where=files[0].path, advice="Correct its name in task.prompt.")

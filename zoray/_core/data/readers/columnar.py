@@ -50,14 +50,9 @@ def read_arrow(path: str, columns: Sequence[str], warn: Warn) -> Iterator[Cells]
             before += len(batch)
 
 
-def column_names(path: str) -> list[str]:
-    """Return the names of all columns."""
-    return list(_schema(path).names)
-
-
 def class_names(path: str, column: str) -> list[str] | None:
     """Return the names of a column's numbers, if `datasets` wrote it as a ClassLabel."""
-    metadata = _schema(path).metadata
+    metadata = schema_of(path).metadata
     features = json.loads((metadata or {}).get(b"huggingface", "{}")).get("info", {}).get("features") or {}
     feature = features.get(find_column(features, column))
     if isinstance(feature, dict):
@@ -67,7 +62,8 @@ def class_names(path: str, column: str) -> list[str] | None:
     return None
 
 
-def _schema(path: str) -> Any:
+def schema_of(path: str) -> Any:
+    """Return the Arrow schema of a file."""
     if suffix(path) == ".parquet":
         with stores.open_file(path) as stream:
             return pa.parquet.ParquetFile(stream).schema_arrow
