@@ -12,6 +12,7 @@ from launch._internal.preparing.init import init
 from launch.cli import app
 from tests.unit.advice import write_inputs
 from zoray._core.config.conversion import convert
+from zoray._core.config.differences import DIFFERENCES
 from zoray._core.config.load import RunFile
 from zoray._core.config.other_trainers.table import RULES
 from zoray._core.config.yaml12 import Document, dump_yaml, parse, read_document
@@ -85,6 +86,23 @@ def test_the_batch_follows_the_replicas_as_it_follows_their_devices(capsys):
         assert not convert(Path("theirs.yaml"), Path()).keys.get("grow")
 
 
+@pytest.mark.parametrize(
+    ("theirs", "names"),
+    [
+        (TRL, {"assistant_turns", "as_generated", "thinking_by_data", "packed_documents"}),
+        (TRL + "dataset_text_field: text", {"packed_documents"}),
+        (TRL + "num_generations: 4", {"summed_tokens"}),
+        (TRL + "num_generations: 4\nscale_rewards: none", {"summed_tokens", "unscaled_advantages"}),
+        (AXOLOTL, set()),
+    ],
+)
+def test_the_report_has_the_differences_from_trl_that_apply(theirs, names, capsys):
+    Path("theirs.yaml").write_text(theirs)
+    init("chat", Path("ours"), Path("theirs.yaml"))
+    report = " ".join(capsys.readouterr().out.split())
+    assert {difference.name for difference in DIFFERENCES if str(difference) in report} == names
+
+
 def test_texts_beside_labels_stay_texts():
     Path("reviews.csv").write_text("text,label\ngood,1\nbad,0\n")
     theirs = TRL.replace("texts.jsonl", "reviews.csv") + "dataset_text_field: text\nmax_steps: 2\n"
@@ -126,7 +144,7 @@ def test_axolotl(capsys):
     assert config.trainable.lora.model_dump() == {"r": 16, "lora_alpha": 32, "target_modules": "all-linear"}
     assert (config.batch_size, config.per_pass_batch_size, config.max_steps, config.eval_steps) == (8, 2, 16, 2)
     assert (config.lr_scheduler_type, config.learning_rate, config.quantization.bits) == ("cosine", 2e-4, 4)
-    assert (config.task.prompt, config.task.text_column, config.task.max_length) == ("{prompt}", "completion", 300)
+    assert (config.task.text_column, config.task.max_length) == ("completion", 300)
     to_do, changed, _, needless = listed(capsys.readouterr().out).values()
     assert "fsdp" in to_do and "sample_packing" in changed and "flash_attention" in needless
 

@@ -127,6 +127,7 @@ def _report(conversion: Conversion) -> list[str]:
             if advice.effect == effect:
                 by_note.setdefault(advice.note, []).append(name)
         lines += _section(heading, (f"{', '.join(names)}: {note}" for note, names in by_note.items()))
+    lines += _section("Otherwise than in TRL:", map(str, conversion.differences))
     defaults = [f"{name}: {in_yaml(value)}" for name, value in conversion.defaults.items()]
     lines += _section("Written out, as the other trainer would have chosen:", [", ".join(defaults)] if defaults else [])
     needless = [name for name, advice in conversion.advised if advice.effect == "same" and not advice.write]

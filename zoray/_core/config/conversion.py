@@ -10,12 +10,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from zoray._core.config.differences import Difference, differences_to_show
 from zoray._core.config.load import check_without_data, validate_keys
 from zoray._core.config.other_trainers import rules
 from zoray._core.config.other_trainers import source as theirs
 from zoray._core.config.other_trainers.data_sets import has_held_out
 from zoray._core.config.other_trainers.source import Advice, Rule, Source, is_on, items, mapping
-from zoray._core.config.other_trainers.table import VALUE_RULES, advise, follow, rule_for, write
+from zoray._core.config.other_trainers.table import RULES, VALUE_RULES, advise, follow, rule_for, write
 from zoray._core.config.validation_errors import is_ours
 from zoray._core.config.yaml12 import Document, Keys, read_document
 from zoray._core.lookup.registry import OPTIMIZERS
@@ -39,12 +40,14 @@ class Conversion:
         keys: The new file.
         advised: What became of each key that is not kept as it was, and of what the file left to the trainer.
         defaults: The other trainer's defaults that are written out, because ours differ.
+        differences: What Zoray does otherwise than TRL in this run, if the other trainer is TRL or calls it.
     """
 
     title: str
     keys: dict[str, Any]
     advised: list[tuple[str, Advice]]
     defaults: dict[str, Any]
+    differences: list[Difference]
 
 
 def convert(path: Path, folder: Path) -> Conversion:
@@ -53,7 +56,11 @@ def convert(path: Path, folder: Path) -> Conversion:
     Raises:
         ConfigError: It is no run file, is for a method that Zoray lacks, or has a value that is wrong.
     """
-    document = read_document(path)
+    return convert_document(read_document(path), path, folder)
+
+
+def convert_document(document: Document, path: Path, folder: Path) -> Conversion:
+    """Convert the keys of the file at `path`, as `convert` does."""
     source = Source(document.data, path, is_converted=True)
     asked = {keys: rule for keys in source.values if (rule := _rule(keys, source))}
     by_keys = advise(source, asked)
@@ -80,7 +87,8 @@ def convert(path: Path, folder: Path) -> Conversion:
     if source.is_foreign and "grow" not in data and _can_grow(data, source, document):
         data["grow"] = defaults["grow"] = "replicas"
     ordered = {name: data[name] for name in (*_FIRST, *RunConfig.model_fields, *data) if name in data}
-    return Conversion(f"{source.method.name} with {source.trainer.name}", ordered, advised, defaults)
+    title = f"{source.method.name} with {source.trainer.name}"
+    return Conversion(title, ordered, advised, defaults, _differences(data, source, document))
 
 
 def _rule(keys: Keys, source: Source) -> Rule | None:
@@ -141,18 +149,16 @@ def _unsaid(source: Source, data: dict[str, Any]) -> Iterator[tuple[str, Advice]
         yield "reward_funcs", rules.reward_functions(names, source)
     if source.method is theirs.SFT and data["task"].keys().isdisjoint({"kind", "text_column"}):
         what = "They decide the task. If texts have labels beside them, set task.kind to causal_lm, or it classifies."
+        if source.trainer == theirs.TRL:
+            what += " TRL reads 'prompt' and 'completion', or 'messages', or else 'text': compare `zoray preview`."
         yield "the data's columns", Advice({}, what, "to do")
     if source.trainer != theirs.TRL:
         return
     for word in sorted(source.words_of_name & _OTHER_METHODS):
         what = f"The file may be for {word.upper()}, which Zoray lacks. The run is {source.method.name}."
         yield "its name", Advice({}, what, "to do")
-    unsaid = {"lora_dropout": 0.05} if source.asks_for_lora and not source.method.has_pairs else {}
-    if source.method is theirs.SFT:
-        unsaid["assistant_only_loss"] = False
-    for name, default in unsaid.items():
-        if source.get(name) is None and (rule := rule_for(name)):
-            yield f"{name} (by default {str(default).lower()})", rule(default, source)
+    if source.asks_for_lora and not source.method.has_pairs and source.get("lora_dropout") is None:
+        yield "lora_dropout (by default 0.05)", RULES["lora_dropout"](0.05, source)
 
 
 def _defaults(source: Source, data: dict[str, Any]) -> dict[str, Any]:
@@ -240,8 +246,23 @@ def _can_grow(data: dict[str, Any], source: Source, document: Document) -> bool:
     return True
 
 
-def _check(data: dict[str, Any], source: Source, document: Document) -> None:
-    """Check the new keys, with stand-ins for what the data will tell. Errors name the lines of the old file."""
+def _differences(data: dict[str, Any], source: Source, document: Document) -> list[Difference]:
+    """Return the entries of the table that apply to the run, with any data that it may have."""
+    calls_trl = source.trainer == theirs.TRL or (source.trainer == theirs.AXOLOTL and source.method is not theirs.SFT)
+    if not calls_trl:
+        return []
+    is_open = source.method is theirs.SFT and "kind" not in data["task"]
+    tasks = [data["task"], *([data["task"] | {"text_column": "messages"}] if is_open else [])]
+    configs = [config for task in tasks if (config := _check(data | {"task": task}, source, document))]
+    return list(dict.fromkeys(difference for config in configs for difference in differences_to_show(config)))
+
+
+def _check(data: dict[str, Any], source: Source, document: Document) -> RunConfig | None:
+    """Check the new keys, with stand-ins for what the data will tell. Errors name the lines of the old file.
+
+    Returns:
+        The run with those stand-ins, unless the file is partly ours.
+    """
     draft = Document(document.source, deepcopy(data), document.lines)
     task = draft.data["task"]
     task.pop("chat_template", None)  # it may name a model, which is not fetched for this
@@ -249,6 +270,6 @@ def _check(data: dict[str, Any], source: Source, document: Document) -> None:
         pairs = {"kind": "multiple_choice", "prompt": None, "choices": ["chosen", "rejected"]}
         draft.data["task"] = (pairs if source.method.has_pairs else {"kind": "causal_lm"}) | task
         draft.data.setdefault("max_steps", 1)
-        validate_keys(draft)
-    else:
-        check_without_data(draft, [source.path.parent])
+        return validate_keys(draft)
+    check_without_data(draft, [source.path.parent])
+    return None

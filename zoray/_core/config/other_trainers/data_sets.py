@@ -1,18 +1,19 @@
-"""How other trainers name data sets and their columns, as `task.train`, `task.eval` and the task's other keys."""
+"""How other trainers name data sets, as `task.train` and `task.eval`, with the keys that read them all."""
 
 from __future__ import annotations
 
 import json
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from zoray._core.config.column_forms import identifier
-from zoray._core.config.other_trainers.source import AXOLOTL, LLAMA_FACTORY, Advice, Rule, Source, is_on, items, mapping
+from zoray._core.config.other_trainers.row_formats import RowFormat, format_in_registry, format_of_entry
+from zoray._core.config.other_trainers.source import LLAMA_FACTORY, Advice, Rule, Source, is_on, items, mapping
+from zoray._core.schema.prompt import columns, optional_columns, syntax_error
 from zoray.errors import reason
 
 _REGISTRY = "dataset_info.json"
@@ -22,28 +23,18 @@ _HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*")
 _FILE = re.compile(r".*\.(jsonl?|ndjson|csv|tsv|parquet|arrow|txt|xlsx)(\.(gz|bz2|zst))?")
 _FORMATS = ("json", "csv", "parquet", "arrow", "text")
 
-_KNOWN_FORMATS = (None, "chat_template", "chat_template.default", "completion", "pretrain", "sharegpt")
-"""Values of Axolotl's `type` with which rows are trained on as they are."""
-
-_READ = {"path", "id", "name", "config", "split", "train_on_split", "data_files", "ds_type", "type", "field"}
-_READ |= {"field_messages", "field_prompt", "field_chosen", "field_rejected", "text_column", "columns"}
-"""The keys of an entry of `datasets` that are converted, or that only say what Zoray finds by itself."""
-
-_USUAL_FIELDS = {"role", "content", "from", "value"}
-_USUAL_VALUES = {"weight": 1, "roles_to_train": ["assistant"], "train_on_eos": "turn"}
-
 
 @dataclass
 class _DataSets:
     """The data sets that one key of a file names.
 
     Attributes:
-        columns: For each data set, its columns by their part: `text`, `prompt`, `input`, `chosen`, `rejected`.
+        forms: For each data set, the keys of the task that read its rows, if the file tells them.
         changes, to_do: Sentences for the user.
     """
 
     paths: list[str] = field(default_factory=list)
-    columns: list[dict[str, str]] = field(default_factory=list)
+    forms: list[dict[str, Any]] = field(default_factory=list)
     changes: list[str] = field(default_factory=list)
     to_do: list[str] = field(default_factory=list)
 
@@ -66,51 +57,55 @@ class _DataSets:
             else:
                 self.paths.append(path if whole == "train" else f"{path}:{whole}")
 
+    def add_format(self, row_format: RowFormat) -> None:
+        """Add how the latest data set is read."""
+        self.forms.append(row_format.keys)
+        self.changes += row_format.changes
+        self.to_do += row_format.to_do
+
     def advice(self, source: Source, key: str, **others: list[str]) -> Advice:
         """Return the advice to write the data sets as this key of the task, and the paths of `others` as theirs."""
         write: dict[str, Any] = {}
         for name, paths in ({key: self.paths} | others).items():
             if distinct := list(dict.fromkeys(paths)):
                 write[f"task.{name}"] = distinct if len(distinct) > 1 else distinct[0]
-        if key == "train" and any(self.columns):
-            if all(columns == self.columns[0] for columns in self.columns):
-                write |= _column_keys(self.columns[0], source)
-            else:
-                self.changes.append("Columns are recognized by their names; name others in task.other_forms.")
+        if key == "train":
+            write |= {f"task.{name}": value for name, value in self._task_keys(source).items()}
         note = " ".join(dict.fromkeys([*self.to_do, *self.changes]))
         if self.to_do:
             return Advice(write, note, "to do")
         return Advice(write, note, "differs" if note else "same")
 
+    def _task_keys(self, source: Source) -> dict[str, Any]:
+        """Return the keys that read each data set in its own form."""
+        forms = [form for number, form in enumerate(self.forms) if form not in self.forms[:number]]
+        if not any(forms):
+            return {}
+        if len(forms) > 1 and not all(map(_columns_of, forms)):
+            named = ", ".join(map(repr, filter(None, forms)))
+            self.to_do.append(f"Columns are recognized by their names. Or give task.other_forms, with {named}.")
+            return {}
+        main, *others = sorted(forms, key=lambda form: -len(_columns_of(form)))  # a file gets the first that fits
+        if len({_columns_of(form) for form in forms}) < len(forms):
+            self.to_do.append("Data sets with the same columns all get the first of their formats. Rename a column.")
+        elif others:
+            self.changes.append("Each file gets the first form whose columns it has.")
+        keys: dict[str, Any] = {"kind": source.method.kind} if _columns_of(main) else {}
+        # A prompt of None is the default for texts, and must be written for pairs.
+        keys |= {name: value for name, value in main.items() if value or (name == "prompt" and "choices" in main)}
+        return keys | ({"other_forms": others} if others else {})
+
+
+def _columns_of(form: Mapping[str, Any]) -> frozenset[str]:
+    """Return the columns by which a file is matched with a form."""
+    text = (form.get("prompt") or "") + "".join(f"{{ {choice} }}" for choice in form.get("choices", ()))
+    needed = frozenset() if syntax_error(text) else columns(text) - optional_columns(text)
+    return needed | {form["text_column"]} if "text_column" in form else needed
+
 
 def _is_local(path: str, source: Source) -> bool:
     is_here = any(os.path.exists(folder / path) for folder in (Path(), source.path.parent))
     return is_here or bool(_FILE.fullmatch(path)) or path.startswith(("/", ".", "~")) or "://" in path
-
-
-def _column_keys(columns: Mapping[str, str], source: Source) -> dict[str, Any]:
-    """Return the keys of a task with these columns. If they tell too little, the data will tell."""
-    prompt = None
-    if "prompt" in columns:
-        prompt = f"{{{identifier(columns['prompt'])}}}"
-        if "input" in columns:
-            extra = identifier(columns["input"])
-            prompt += f"{{% if {extra} %}}\n\n{{{extra}}}{{% endif %}}"
-    keys: dict[str, Any] = {}
-    if source.method.generates:
-        keys = {"prompt": prompt} if prompt else {}
-    elif source.method.has_pairs:
-        choices = [identifier(columns.get(name, name)) for name in ("chosen", "rejected")]
-        if prompt or choices != ["chosen", "rejected"]:
-            keys = {"kind": "multiple_choice", "prompt": prompt, "choices": choices, "answer": choices[0], "chat": True}
-    elif "text" in columns:
-        keys = {"kind": "causal_lm", "text_column": columns["text"]}
-        keys |= {"prompt": prompt, "chat": True} if prompt else {}
-    return {f"task.{name}": value for name, value in keys.items()}
-
-
-def _named(**columns: object) -> dict[str, str]:
-    return {part: name for part, name in columns.items() if isinstance(name, str) and name}
 
 
 def by_name(value: Any, source: Source) -> Advice:
@@ -150,12 +145,19 @@ def by_shares(value: Any, source: Source) -> Advice:
 
 def by_entries(value: Any, source: Source, key: str = "train") -> Advice:
     """Advise on a list of data sets of Axolotl or TRL, which becomes this key of the task."""
-    data_sets = _DataSets()
-    for entry in items(mapping(value).get("datasets", value)):
-        _add_entry(data_sets, entry if isinstance(entry, dict) else {"path": entry}, source)
+    data_sets = _listed(value, source)
+    if key == "train":
+        data_sets.forms += filter(None, _listed(source.get("test_datasets"), source).forms)
     if mapping(value).get("test_split_size"):
         data_sets.changes.append("No rows are split off for evaluation: name held-out data in task.eval.")
     return data_sets.advice(source, key)
+
+
+def _listed(value: Any, source: Source) -> _DataSets:
+    data_sets = _DataSets()
+    for entry in items(mapping(value).get("datasets", value)):
+        _add_entry(data_sets, entry if isinstance(entry, dict) else {"path": entry}, source)
+    return data_sets
 
 
 def _add_entry(data_sets: _DataSets, entry: Mapping[str, Any], source: Source) -> None:
@@ -170,43 +172,18 @@ def _add_entry(data_sets: _DataSets, entry: Mapping[str, Any], source: Source) -
     elif path:
         split = entry.get("split") or entry.get("train_on_split")
         data_sets.add(source, path, entry.get("name") or entry.get("config"), split)
-    data_sets.columns.append(_columns_of_entry(entry, source))
-
-    kind = entry.get("type")
-    if kind == "alpaca" or isinstance(kind, dict):
-        data_sets.changes.append("Prompts get the model's chat template, and not the format of `type`.")
-    elif kind not in _KNOWN_FORMATS:
-        data_sets.to_do.append(f"The type {kind!r} is not applied: see with `zoray preview` how the rows are read.")
-    if unread := [name for name, value in entry.items() if name not in _READ and not _is_usual(name, value)]:
-        data_sets.changes.append(f"These keys of a data set are left out: {', '.join(map(repr, unread))}.")
-
-
-def _is_usual(name: str, value: Any) -> bool:
-    """Return whether a key of an entry asks for what Zoray does anyway."""
-    if name in ("message_property_mappings", "message_field_role", "message_field_content"):
-        fields: Iterable[object] = value.values() if isinstance(value, dict) else [value]
-        return set(map(str, fields)) <= _USUAL_FIELDS
-    if name == "roles":
-        return all(spellings == [role] for role, spellings in mapping(value).items())
-    return value in (None, _USUAL_VALUES.get(name))
-
-
-def _columns_of_entry(entry: Mapping[str, Any], source: Source) -> dict[str, str]:
-    kind = entry.get("type")
-    fields = {**entry, **mapping(kind)}
-    if source.method.has_pairs:
-        prompt = fields.get("field_prompt") or fields.get("field_messages")
-        return _named(prompt=prompt, chosen=fields.get("field_chosen"), rejected=fields.get("field_rejected"))
-    if isinstance(kind, dict):
-        prompt = kind.get("field_instruction", "instruction")
-        return _named(prompt=prompt, input=kind.get("field_input"), text=kind.get("field_output", "output"))
-    if kind in ("completion", "pretrain") and source.trainer == AXOLOTL:
-        return _named(text=entry.get("field") or entry.get("text_column") or "text")
-    return _named(text=entry.get("field_messages"))
+    data_sets.add_format(format_of_entry(entry, source))
 
 
 def by_registry(value: Any, source: Source, key: str = "train") -> Advice:
     """Advise on the names of LLaMA-Factory's data sets, which become this key of the task."""
+    data_sets = _registered(value, source)
+    if key == "train":
+        data_sets.forms += filter(None, _registered(source.get("eval_dataset"), source).forms)
+    return data_sets.advice(source, key)
+
+
+def _registered(value: Any, source: Source) -> _DataSets:
     data_sets = _DataSets()
     folder, registry = _read_registry(source, data_sets) if source.trainer == LLAMA_FACTORY else (Path(), {})
     for name in map(str, items(value)):
@@ -217,12 +194,10 @@ def by_registry(value: Any, source: Source, key: str = "train") -> Advice:
             data_sets.paths.append(str(folder / str(entry["file_name"])))
         else:
             data_sets.add(source, name)
-        data_sets.columns.append(_columns_in_registry(entry, source) if entry else {})
-        if mapping(entry.get("columns")).keys() & {"images", "videos", "audios"}:
-            data_sets.changes.append(f"Only the text of {name!r} is read.")
+        data_sets.add_format(format_in_registry(entry, source) if entry else RowFormat())
         if entry.get("num_samples") or entry.get("folder"):
             data_sets.changes.append(f"All rows of {name!r} are read.")
-    return data_sets.advice(source, key)
+    return data_sets
 
 
 def _read_registry(source: Source, data_sets: _DataSets) -> tuple[Path, Mapping[str, Any]]:
@@ -237,20 +212,6 @@ def _read_registry(source: Source, data_sets: _DataSets) -> tuple[Path, Mapping[
                 data_sets.to_do.append(f"{file} cannot be read: {reason(error)}.")
                 break
     return Path(name), {}
-
-
-def _columns_in_registry(entry: Mapping[str, Any], source: Source) -> dict[str, str]:
-    columns = mapping(entry.get("columns"))
-    pair = _named(chosen=columns.get("chosen"), rejected=columns.get("rejected"))
-    if entry.get("formatting") in ("sharegpt", "openai"):
-        chat = columns.get("messages", "conversations")
-        return _named(prompt=chat) | pair if source.method.has_pairs else _named(text=chat)
-    if source.get("stage") == "pt":
-        return _named(text=columns.get("prompt", "instruction"))
-    if not columns:
-        return _named(prompt="instruction", input="input", text="output")
-    prompt = columns.get("prompt", "instruction")
-    return _named(prompt=prompt, input=columns.get("query"), text=columns.get("response", "output")) | pair
 
 
 RULES: dict[str, Rule] = {

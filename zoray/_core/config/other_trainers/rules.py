@@ -200,6 +200,12 @@ def chat_template(value: Any, source: Source) -> Advice:
     return Advice({}, what, "differs")
 
 
+def text_field(value: Any, source: Source) -> Advice:
+    """Advise on `dataset_text_field`."""
+    what = "If the rows have 'messages', or 'prompt' and 'completion', TRL reads those instead: then name them."
+    return Advice({"task.text_column": value}, what, "differs")
+
+
 def prompt_column(value: Any, source: Source) -> Advice:
     """Advise on the column of a reward's prompts."""
     return Advice({"task.prompt": f"{{{identifier(str(value))}}}"} if source.method.generates else {})

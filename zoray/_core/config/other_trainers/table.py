@@ -70,7 +70,8 @@ _DATA: _Table = {
     "validation_file": renamed("task.eval"),
     "dataset_config dataset_config_name dataset_configs dataset_train_split dataset_test_split dataset_splits "
     "dataset_dir": needless("task.train and task.eval name a file, or OWNER/NAME:SUBSET:SPLIT."),
-    "dataset_text_field text_column": renamed("task.text_column"),
+    "dataset_text_field": rules.text_field,
+    "text_column": renamed("task.text_column"),
     "dataset_prompt_column": rules.prompt_column,
     "max_length max_seq_length cutoff_len sequence_len block_size": rules.max_length,
     "max_prompt_length max_prompt_len": rules.prompt_length,
