@@ -6,13 +6,17 @@ import json
 import os
 import re
 from collections.abc import Iterator, Mapping
+from enum import Enum
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from launch._internal.program.code import Code
 from launch._internal.program.pickling import own_folder
 from launch._internal.program.rows import write_rows
+from launch._internal.program.trainer_objects import as_our_keys
+from zoray._core.schema import RunConfig
 from zoray._core.schema.privacy import hiding_key
+from zoray._core.schema.reward_keys import GRPO_TASK_KEYS
 from zoray._core.schema.tasks.base import FUNCTION
 from zoray._core.system.files import StoreError, local_copy
 from zoray._core.user_code.functions import has_module
@@ -20,6 +24,7 @@ from zoray.errors import ConfigError
 
 _DATA_KEY = re.compile(r"task\.(train|eval|prompts)|sites\.[^.]+\.(train|eval)")
 _CODE_KEY = re.compile(r"objective|optimizer|loss|task\..+")
+_ORDERED_KEY = re.compile(r"task\.(reward|reward_weights|choices|engine_args)")
 
 _UNREADABLE = re.compile("[\x7f-\x9f\u2028\u2029\ud800-\udfff\ufeff\ufffe\uffff]")
 """Characters that JSON takes as they are, and YAML does not."""
@@ -48,10 +53,13 @@ def as_arguments(keys: Mapping[str, Any], base: Mapping[str, Any], beside: Path 
         ConfigError, DataError: A value cannot be stored.
     """
     inputs.mkdir()
+    keys = as_our_keys(keys, base)
     code = Code()
     hidden_by = hiding_key({name.partition(".")[0]: value for name, value in {**base, **keys}.items()})
 
     def plain(value: Any, key: str) -> Any:
+        if isinstance(value, Enum):
+            return plain(value.value, key)
         if isinstance(value, os.PathLike):
             return os.fspath(value)
         if value is None or isinstance(value, str):
@@ -63,11 +71,13 @@ def as_arguments(keys: Mapping[str, Any], base: Mapping[str, Any], beside: Path 
             return str(write_rows(value, inputs, key))
         if isinstance(value, Mapping):
             return {str(name): plain(inner, f"{key}.{name}") for name, inner in value.items()}
-        if isinstance(value, list | tuple):
+        if isinstance(value, list | tuple | range) or getattr(value, "ndim", None) == 1:
             return [plain(inner, key) for inner in value]
+        if isinstance(value, set | frozenset) and not _ORDERED_KEY.fullmatch(key):
+            return sorted((plain(inner, key) for inner in value), key=str)
         if callable(value) and _CODE_KEY.fullmatch(key):
             return code.add(value, key)
-        return _number(value, key)
+        return _scalar(value, key)
 
     given = dict(_flattened({name: plain(value, name) for name, value in keys.items()}, {"task": {}, **base}))
     named = _named_modules(given, base, beside, code)
@@ -83,12 +93,18 @@ def _is_list_of_sources(value: object) -> bool:
     return isinstance(value, list | tuple) and bool(value) and not isinstance(value[0], Mapping)
 
 
-def _number(value: Any, key: str) -> Any:
-    number = value.item() if getattr(value, "shape", None) == () else value
+def _scalar(value: Any, key: str) -> Any:
+    """Return a number of NumPy or torch as Python's, and a data type of torch as its name."""
+    number = value.item() if getattr(value, "shape", None) == () and not isinstance(value, type) else value
     if isinstance(number, int | float):
         return number
+    if (type(value).__module__, type(value).__name__) == ("torch", "dtype"):
+        return str(value).removeprefix("torch.")
+    if (name := key.partition(".")[0]) not in (*RunConfig.model_fields, *GRPO_TASK_KEYS):
+        advice = "See docs/configuration.md for the keys, and docs/trl.md for those of other trainers."
+        raise ConfigError(f"There is no key {name}.", where=key, advice=advice)
     advice = "Give what a run file would have: a text, a number, a list or a dict (docs/configuration.md)."
-    if key == "model":
+    if key in ("model", "teacher"):
         advice = "Every replica loads the model itself: save it with save_pretrained, and name that folder."
     raise ConfigError(f"{key} cannot be of type {type(value).__name__}.", where=key, advice=advice)
 
