@@ -28,8 +28,8 @@ _PAGE = {
         "zoray.Pace": "*",
     },
     "Single probes and commits": {
-        "zoray.Replica": "probe run_pass run_self_check adopt_self_check losses center_loss backward_runner loss_function "
-        "evaluate apply moments digest base_digest load",
+        "zoray.Replica": "probe run_pass run_self_check adopt_self_check losses center_loss backward_runner "
+        "loss_function evaluate apply moments digest base_digest load",
         "zoray.commit": "",
         "zoray.ProbeResult": "",
         "zoray.RowLosses": "*",

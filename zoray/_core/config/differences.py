@@ -206,12 +206,34 @@ DIFFERENCES: tuple[Difference, ...] = (
     ),
     Difference(
         "episode_limits",
-        "TRL's `max_completion_length` bounds all turns and replies together.",
-        "`task.max_new_tokens` bounds each turn, `max_reply_tokens` each reply, and `max_turns` their number.",
+        "TRL bounds all turns and replies together.",
+        "`task.max_new_tokens` bounds each turn, and `task.max_turns` their number.",
         _has_turns,
     ),
     Difference(
-        "malformed_calls", "TRL ends the episode.", "After a malformed call, the model reads an error.", _has_turns
+        "tool_results",
+        "TRL gives a list to the template, and puts `async` tools last.",
+        "The model reads `str()` of each result, in order, up to `task.max_reply_tokens`.",
+        _has_turns,
+    ),
+    Difference(
+        "malformed_calls",
+        "TRL ends the episode.",
+        "After a malformed call, or text that looks like a call, the model reads an error.",
+        _has_turns,
+    ),
+    Difference(
+        "call_formats",
+        "TRL reads only the template's form.",
+        "Calls are also read in their makers' other forms.",
+        _has_turns,
+        "some",
+    ),
+    Difference(
+        "group_seed",
+        "TRL seeds nothing, so each may draw another task.",
+        "A group's episodes share the seed of `reset`.",
+        lambda config: bool(getattr(config.task, "environment", None)),
     ),
     Difference(
         "sampled_distillation",
