@@ -124,7 +124,8 @@ def _lora_keys(config: Any, key: str) -> dict[str, Any]:
     if (kind := settings["peft_type"]) != "LORA":
         what = f"{key} asks for {getattr(kind, 'value', kind)}, and of peft's methods Zoray has LoRA alone."
         raise ConfigError(what, where=key, advice="Give a LoraConfig, or see the key trainable (docs/trainable.md).")
-    defaults = LoraConfig().to_dict()
+    unchanged: Any = LoraConfig()
+    defaults = unchanged.to_dict()
     keys = {name: defaults[name] for name in ("r", "lora_alpha", "target_modules")}  # ours differ
     keys |= {name: value for name, value in settings.items() if value != defaults.get(name)}
     # peft saves every adapter with inference_mode on.
