@@ -80,6 +80,12 @@ def own_template(config: DataConfig) -> str | None:
     return getattr(config.task, "chat_template", None)
 
 
+def template_text(config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> str:
+    """Return the source of a run's chat template, or of all if they are named, or an empty text."""
+    template: Any = own_template(config) or getattr(tokenizer, "chat_template", None) or ""
+    return "\n".join(template.values()) if isinstance(template, dict) else str(template)
+
+
 def for_request(trained: Mapping[str, Any], asked: Mapping[str, Any]) -> dict[str, Any]:
     """Return the template's variables for a request. Its switch for reasoning wins under either name."""
     switches = {name: asked[given] for given in _SWITCHES if given in asked for name in _SWITCHES if name in trained}

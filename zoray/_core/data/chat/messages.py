@@ -76,12 +76,12 @@ def conversation(cell: Any, cells: Mapping[str, Any], place: str) -> Chat:
     Raises:
         DataError: It is of no known form, or has something other than text.
     """
-    return _make_chat(_parse_turns(cell, "user", place), _row_columns(cell, cells), place)
+    return _make_chat(parse_turns(cell, "user", place), _row_columns(cell, cells), place)
 
 
 def prompt_chat(prompt: Any, cells: Mapping[str, Any], place: str) -> Chat:
     """Return a prompt, as messages or as the user's text. Nothing of it is trained. Raises as `conversation` does."""
-    turns = [Turn(turn.message) for turn in (*_history(cells, place), *_parse_turns(prompt, "user", place))]
+    turns = [Turn(turn.message) for turn in (*_history(cells, place), *parse_turns(prompt, "user", place))]
     return _make_chat(turns, _row_columns(prompt, cells), place)
 
 
@@ -91,9 +91,9 @@ def completed(prompt: Any, completion: Any, cells: Mapping[str, Any], place: str
     The completion may repeat the prompt's messages. If the prompt ends with the assistant's, it continues that one.
     Raises as `conversation` does.
     """
-    before = _parse_turns(prompt, "user", place)
-    after = _parse_turns(completion, "assistant", place)
-    if repeated := _end_of_repeated_prompt(before, after):
+    before = parse_turns(prompt, "user", place)
+    after = parse_turns(completion, "assistant", place)
+    if repeated := end_of_repeated_prompt(before, after):
         before = after[:repeated]
         after = after[repeated:]
     if before and after and before[-1].message["role"] == after[0].message["role"] == "assistant":
@@ -131,7 +131,7 @@ def plain_texts(chat: Chat) -> tuple[str, str] | None:
     return "\n\n".join(message["content"] for message in prompt), completion
 
 
-def _end_of_repeated_prompt(prompt: list[Turn], completion: list[Turn]) -> int:
+def end_of_repeated_prompt(prompt: list[Turn], completion: list[Turn]) -> int:
     """Return the number of a completion's turns up to the end of the prompt, if it repeats the prompt, or else 0."""
     messages = [turn.message for turn in prompt]
     for end in range(len(prompt), len(completion)):
@@ -145,7 +145,7 @@ def _row_columns(cell: Any, cells: Mapping[str, Any]) -> Mapping[str, Any]:
     return {**cells, **cell} if isinstance(cell, dict) and "messages" in cell else cells
 
 
-def _parse_turns(cell: Any, role: str, place: str) -> list[Turn]:
+def parse_turns(cell: Any, role: str, place: str) -> list[Turn]:
     """Return the turns of a cell; a text is one message of that role."""
     if isinstance(cell, str):
         is_json = is_chat(cell) and HAS_ROLE.search(cell)  # encoders parse the rest, as far as their rules do
@@ -186,7 +186,7 @@ def _history(cells: Mapping[str, Any], place: str) -> list[Turn]:
     turns = []
     for entry in as_list(cells["history"], "history", place):
         if isinstance(entry, list) and len(entry) == 2:
-            turns += [*_parse_turns(entry[0], "user", place), *_parse_turns(entry[1], "assistant", place)]
+            turns += [*parse_turns(entry[0], "user", place), *parse_turns(entry[1], "assistant", place)]
         else:
             turns.append(parse_turn(entry, f"{place}, column history"))
     return turns

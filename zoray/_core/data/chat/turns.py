@@ -12,6 +12,7 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
 
 from zoray._core.lookup.versions import versioned
@@ -65,6 +66,12 @@ _TEXT_TYPES = ("text", "input_text", "output_text")
 _MESSAGE_KEYS = ("role", "from", "content", "value", "tool_calls", "function_call", "refusal")
 _PARSED_KEYS = {*_MESSAGE_KEYS, *_TRAIN_FLAGS, *_RANGE_KEYS, "masked"}
 """Keys that are read here. All others are passed on to the template."""
+
+_SYNONYMS = (("content", "value", "refusal"), ("tool_calls", "function_call"))
+"""Keys of which only the first that a message has is read."""
+
+_ADDRESS_KEYS = ("name", "tool_call_id")
+"""Keys that tie a result to its call, as its position does too. `check_turn` requires the name of any other message."""
 
 TAGS = {
     "<think>": "</think>",
@@ -149,6 +156,24 @@ def _extra_keys(raw: Message, place: str) -> Message:
             raise chat_error(f"The message's {name} is {excerpt(value)}; it must be a text.", place, "Write it as one.")
         extra["reasoning_content" if name in REASONING_KEYS else name] = value
     return extra
+
+
+def unread_keys(raw: Message, template: str) -> list[str]:
+    """Return the keys of a data set's message whose values are lost, given the source of the chat template."""
+    given = {name: value for name, value in raw.items() if value is not None and value not in ("", [], {})}
+    known = {*_PARSED_KEYS, *REASONING_KEYS, *_ADDRESS_KEYS}
+    unread = [name for name in given if name not in known and not _is_named(str(name), template)]
+    for synonyms in _SYNONYMS:
+        names = [name for name in synonyms if raw.get(name) is not None and (name in given or name == "content")]
+        unread += [name for name in names[1:] if raw[name] != raw[names[0]]]
+    thoughts = [name for name in given if name in REASONING_KEYS]  # the last one is read
+    return unread + [name for name in thoughts[:-1] if given[name] != given[thoughts[-1]]]
+
+
+@lru_cache(maxsize=256)
+def _is_named(key: str, template: str) -> bool:
+    """Return whether a template has a key as an attribute or as a literal."""
+    return bool(re.search(rf"""[."']{re.escape(key)}\b""", template))
 
 
 def _flag(value: Any) -> Any:

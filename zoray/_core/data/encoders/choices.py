@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from os.path import commonprefix
 from string import ascii_lowercase
@@ -14,15 +14,18 @@ from typing import TYPE_CHECKING, Any, cast
 from zoray._core.data import DataConfig
 from zoray._core.data.cells import as_text, as_texts
 from zoray._core.data.chat.messages import Chat, alternatives, is_chat, parsed_chat
+from zoray._core.data.chat.repeated_prompt import Exchange, with_one_prompt
+from zoray._core.data.chat.unread import Note, notes_of_chat, noting
 from zoray._core.data.encoders import useless_rows
 from zoray._core.data.encoders.base import Encoder, Pair, Verbatim, with_end
 from zoray._core.data.labels import find_label, integer, label_key, number_of_label
-from zoray._core.data.prompting import VARIABLES
+from zoray._core.data.prompting import VARIABLES, template_text
 from zoray._core.data.source import Cells, Row, find_files
 from zoray._core.data.tokens import Example, chunks, clipped, common_tokens, cut_to, join, token_ids
 from zoray._core.lookup.versions import versioned
 from zoray._core.schema.prompt import evaluate
 from zoray._core.schema.tasks.supervised import LabelWordsTask, MultipleChoiceTask
+from zoray._core.system.files import File
 from zoray.errors import DataError
 
 if TYPE_CHECKING:
@@ -49,6 +52,7 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
         self._shares_prompt = _shares_prompt(config) and not self.seq2seq
         self._are_answers = self._shares_prompt and _has_preferences(config)
         self._eos = str(tokenizer.eos_token or "") if self._are_answers else ""
+        self._template_text = template_text(config, tokenizer)
         if isinstance(self.task, LabelWordsTask):
             prompt = prompt_with_examples(config, tokenizer)
             few_shot_prefix = prompt.removesuffix(self.task.prompt)
@@ -60,6 +64,11 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
     def reads_all_columns(self) -> bool:
         """Return whether rows keep all columns. A chat takes its system prompt and its tools from them."""
         return not self._has_words or super().reads_all_columns
+
+    def read(self, files: list[File], warn: Callable[[str], None], held_out: bool = False) -> Iterator[Row]:
+        """Yield the rows, and warn of what the model does not read of preferences."""
+        rows = super().read(files, warn, held_out)
+        return noting(rows, self._notes, warn) if self._are_answers else rows
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
         # A long prompt is cut to the same length for all label words, even if some have more tokens than others.
@@ -124,21 +133,39 @@ class ChoicesEncoder(Encoder[LabelWordsTask | MultipleChoiceTask]):
             right = {number_of_label(task, cells, place, self.rules)}
             prompt = self.text(task.prompt, cells, place)
             return [(prompt, word, place) for word in task.label_words.values()], right
-        choices, right = choices_of(task, cells, place, self.rules)
-        choices = [self._continuation(task.choice_text, choice, cells, place) for choice in choices]
-        question = None if task.prompt is None else self.prompt(cells, place)
+        (question, choices, _, is_split), right = self._exchange(task, cells, place)
         has_messages = not all(isinstance(part, str) for part in (question or "", *choices))
         is_plain = not (has_messages or task.chat)
         if question is None and not has_messages:
-            is_plain = is_plain or self._is_formatted(choices[0])
+            # Texts that have taken the place of the row's prompt have a format of their own.
+            is_plain = is_plain or task.prompt is not None or self._is_formatted(choices[0])
             question, choices = _split_off_prompt(choices)
         if is_plain:
             prompt = question or ""
-            if self._are_answers and self._is_continued(prompt):
+            if is_split or (self._are_answers and self._is_continued(prompt)):
                 return [Verbatim(prompt, choice, place) for choice in choices], right
             return [(prompt, choice, place) for choice in choices], right
         chats = alternatives(question or None, choices, self.other_cells(cells), place)
         return [self.without_template(chat, required=has_messages) or chat for chat in chats], right
+
+    def _exchange(self, task: MultipleChoiceTask, cells: Cells, place: str) -> tuple[Exchange, set[int]]:
+        """Return a row's prompt and what continues it for each choice, and the indices of the right ones."""
+        choices, right = choices_of(task, cells, place, self.rules)
+        choices = [self._continuation(task.choice_text, choice, cells, place) for choice in choices]
+        question = None if task.prompt is None else self.prompt(cells, place)
+        if question is None or not self._are_answers:
+            return Exchange(question, choices), right
+        return with_one_prompt(question, choices, not task.chat, place, self.rules), right
+
+    def _notes(self, cells: Cells, place: str) -> Iterator[Note]:
+        """Yield what the model does not read of a row, or reads otherwise than the row has it."""
+        assert isinstance(self.task, MultipleChoiceTask)
+        exchange, _ = self._exchange(self.task, cells, place)
+        if exchange.note:
+            yield exchange.note
+        yield from notes_of_chat(exchange.prompt, self._template_text, place, is_answer=False)
+        for answer in exchange.answers:
+            yield from notes_of_chat(answer, self._template_text, place, is_answer=True)
 
     def _continuation(self, choice_text: str, choice: Any, cells: Cells, place: str) -> Any:
         """Return what continues the prompt for a choice: a text, or messages."""

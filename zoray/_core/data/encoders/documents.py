@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -92,11 +92,13 @@ class Documents:
             else:
                 yield [*tokens, eos]
 
-    def pack(self, examples: Iterable[Example], length: int) -> Iterator[Example]:
+    def pack(
+        self, examples: Iterable[Example], length: int, warn: Callable[[str], None] | None = None
+    ) -> Iterator[Example]:
         """Pack the examples without a `start` into sequences of `length` tokens; pass the others on.
 
         Each sequence begins with the BOS token, if the documents do. The tokens after the last full sequence are
-        dropped, unless there are no others.
+        dropped with a warning, unless there are no others.
         """
         bos = None
         count = 0
@@ -120,6 +122,9 @@ class Documents:
                 count += 1
             del rest[:start]
         if count:
+            if warn and len(rest) > 1:  # a single one is the EOS token
+                what = f"The last {len(rest):,} tokens that were read of the column {self._column} are left out"
+                warn(f"{what}: documents are packed, and these do not fill a sequence of task.max_length.")
             return
         if len(rest) < 2:
             raise DataError(

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from zoray._core.data import DataConfig
 from zoray._core.data.cells import as_text, as_texts
 from zoray._core.data.chat.messages import Chat, completed, conversation, is_chat, parsed_chat
+from zoray._core.data.chat.repeated_prompt import Exchange, with_one_prompt
 from zoray._core.data.chat.turns import read_range_flags
+from zoray._core.data.chat.unread import Note, notes_of_chat, noting
 from zoray._core.data.class_labels.classes import Classes
 from zoray._core.data.encoders.base import Encoder, Pair, Verbatim, with_end
 from zoray._core.data.encoders.documents import Documents
 from zoray._core.data.encoders.useless_rows import counting_blank, counting_empty
+from zoray._core.data.prompting import template_text
 from zoray._core.data.source import Cells, Row
 from zoray._core.data.tokens import Example, chunks, clipped, without_frame
 from zoray._core.lookup.versions import versioned
@@ -37,6 +40,8 @@ class CausalEncoder(Encoder[CausalLMTask]):
         super().__init__(config, tokenizer)
         self._documents = Documents(tokenizer, self.task.text_column, self.rules)
         self._eos = "" if self.seq2seq else str(tokenizer.eos_token or "")
+        self._template_text = template_text(config, tokenizer)
+        self._warn: Callable[[str], None] | None = None
 
     @property
     def reads_all_columns(self) -> bool:
@@ -47,8 +52,10 @@ class CausalEncoder(Encoder[CausalLMTask]):
         """Yield the rows, and long documents in pieces."""
         rows = super().read(files, warn, held_out)
         rows = counting_empty(rows, self.task.text_column, self.task.prompt is not None, warn)
+        rows = noting(rows, self._notes, warn)
         if self.task.prompt is not None:
             return rows
+        self._warn = warn  # for `finish`
         return self._documents.split(counting_blank(rows, [self.task.text_column], warn))
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
@@ -65,7 +72,24 @@ class CausalEncoder(Encoder[CausalLMTask]):
 
     def finish(self, examples: Iterable[Example]) -> Iterator[Example]:
         """Pack documents."""
-        return self._documents.pack(examples, self.task.max_length)
+        return self._documents.pack(examples, self.task.max_length, self._warn)
+
+    def _notes(self, cells: Cells, place: str) -> Iterator[Note]:
+        """Yield what the model does not read of a row, or reads otherwise than the row has it."""
+        cell = cells[self.task.text_column]
+        yield from notes_of_chat(cell, self._template_text, place, is_answer=True)
+        if self.task.prompt is None:
+            return
+        prompt = self.prompt(cells, place)
+        yield from notes_of_chat(prompt, self._template_text, place, is_answer=False)
+        if note := self._exchange(prompt, parsed_chat(cell, place) if is_chat(cell, self.rules) else cell, place).note:
+            yield note
+
+    def _exchange(self, prompt: Any, cell: Any, place: str) -> Exchange:
+        """Return a prompt and its completion. An encoder-decoder's target may well repeat its source."""
+        if self.seq2seq or not (isinstance(cell, str) or is_chat(cell, self.rules)):
+            return Exchange(prompt, [cell])
+        return with_one_prompt(prompt, [cell], not self.task.chat, place, self.rules)
 
     def _pair_or_chat(self, cells: Cells, place: str) -> Pair | Chat:
         """Return what a row is: a prompt with its completion, or a chat."""
@@ -85,11 +109,12 @@ class CausalEncoder(Encoder[CausalLMTask]):
             what = f"The completion is {kind}; it must be a text."
             advice = "Write a text into the cell (json.dumps makes one of a list or an object), or remove the row."
             raise DataError(what, where=f"{place}, column {self.task.text_column}", advice=advice)
+        prompt, (cell,), _, is_split = self._exchange(prompt, cell, place)
         if has_messages or self.task.chat:
             chat = completed(prompt, cell, self.other_cells(cells), place)
             pair = self.without_template(chat, required=has_messages)
             return chat if pair is None else with_end(pair, self._eos)
-        if self._is_continued(prompt):
+        if is_split or self._is_continued(prompt):
             return with_end(Verbatim(prompt, cell, place), self._eos)
         return with_end((prompt, cell, place), self._eos)
 

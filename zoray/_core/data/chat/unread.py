@@ -1,0 +1,92 @@
+"""Counts the rows of which the model does not read or learn a part, and warns of each cause."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from typing import Any
+
+from zoray._core.data.chat.messages import is_chat, parse_turns, parsed_chat
+from zoray._core.data.chat.turns import ROLES, unread_keys
+from zoray._core.data.source import Cells, Row
+from zoray.errors import DataError
+
+Note = tuple[str, str]
+"""What some rows have, and what follows from it."""
+
+_UNANSWERED = (
+    "messages after the assistant's last one",
+    "Nothing is learned from those messages: answer or remove them, unless you mean that.",
+)
+
+_NULL_ARGUMENTS = (
+    "tool calls with null arguments",
+    "Those arguments are left out, as Parquet adds one for each of other rows. To keep them, write JSON text.",
+)
+
+_PLAIN_KEYS = ({"role", "content"}, {"from", "value"})
+
+_MOST_NOTES = 16
+"""Limit on the different warnings. The keys of messages may be other ones in each row."""
+
+
+def noting(
+    rows: Iterator[Row], notes_of: Callable[[Cells, str], Iterable[Note]], warn: Callable[[str], None]
+) -> Iterator[Row]:
+    """Yield the rows unchanged. Warn when they end, or when the caller has read enough."""
+    counts = Counter[Note]()
+    places: dict[Note, str] = {}
+    read = 0
+    try:
+        for cells, place in rows:
+            read += 1
+            with suppress(DataError):  # the encoder reports it
+                for note in dict.fromkeys(notes_of(cells, place)):
+                    if note in counts or len(counts) < _MOST_NOTES:
+                        counts[note] += 1
+                        places.setdefault(note, place)
+            yield cells, place
+    finally:
+        for (what, advice), count in counts.items():
+            warn(f"{count:,} of {read:,} rows have {what}; the first is {places[what, advice]}. {advice}")
+
+
+def notes_of_chat(cell: Any, template: str, place: str, is_answer: bool) -> Iterator[Note]:
+    """Yield what is lost of the messages in a cell, if it has any. It runs for every row, before rows are spread out.
+
+    Args:
+        template: Source of the chat template.
+        is_answer: Whether the cell should end with a trained turn.
+    """
+    if not is_chat(cell):
+        return
+    cell = parsed_chat(cell, place)
+    entries = (cell.get("messages") or [cell]) if isinstance(cell, dict) else cell
+    if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
+        return
+    for entry in entries:
+        if entry.keys() in _PLAIN_KEYS:
+            continue
+        for name in unread_keys(entry, template):
+            advice = "Put its value into the content if the model should read it."
+            yield f"messages with the key {name!r:.40}, which does not reach the model", advice
+        if _has_null_argument(entry.get("tool_calls") or entry.get("function_call")):
+            yield _NULL_ARGUMENTS
+    if is_answer and entries and not _is_of_assistant(entries[-1]):
+        turns = parse_turns(entries, "assistant", place)
+        if turns[-1].message["role"] != "assistant" and any(turn.trained for turn in turns):
+            yield _UNANSWERED
+
+
+def _has_null_argument(value: Any, is_argument: bool = False) -> bool:
+    if isinstance(value, list):
+        return any(_has_null_argument(inner, is_argument) for inner in value)
+    return isinstance(value, dict) and any(
+        is_argument if inner is None else _has_null_argument(inner, is_argument or name == "arguments")
+        for name, inner in value.items()
+    )
+
+
+def _is_of_assistant(entry: dict[str, Any]) -> bool:
+    return ROLES.get(str(entry.get("role") or entry.get("from"))) == "assistant"
