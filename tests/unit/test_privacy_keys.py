@@ -3,6 +3,7 @@
 import json
 import shutil
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
@@ -283,3 +284,23 @@ def test_keys_in_a_bucket_are_bound_alike(folder, s3):
         budget(folder, "north-1", privacy=privacy)
     with pytest.raises(ConfigError, match="made for site east, site west"):
         budget(folder, "north", privacy={"key": make_key(s3.uri("keys"), ["east", "west"])})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site", [None, "north"])
+def test_newer_data_rules_get_only_what_is_left_of_a_key(folder, site):
+    keygen(folder)
+    old, new = (at_site(folder, site, {site: "rows"}, data_rules=rules) for rules in (4, 5))
+    first = curator_of(old)
+    first.budget.charge("of the old run")
+    if site:
+        before = contents(folder)
+        with pytest.raises(ConfigError, match="data_rules"):
+            curator_of(new)
+        assert contents(folder) == before
+        allow_another_run(folder, site)
+    second = curator_of(new)
+    assert second.budget.terms == first.budget.terms and second.data_name != first.data_name
+    replica = SimpleNamespace(step=0, digest=lambda: 0)
+    assert second.draw(replica, 0).secret.name() != first.draw(replica, 0).secret.name()
+    assert sums_left(second.budget) == 3
