@@ -15,9 +15,9 @@ from zoray._core.data import DataConfig
 from zoray._core.data.cells import as_text, as_texts
 from zoray._core.data.chat.messages import Chat, alternatives, is_chat, parsed_chat
 from zoray._core.data.chat.repeated_prompt import Exchange, with_one_prompt
-from zoray._core.data.chat.unread import Note, notes_of_chat, noting
 from zoray._core.data.encoders import useless_rows
 from zoray._core.data.encoders.base import Encoder, Pair, Verbatim, with_end
+from zoray._core.data.encoders.unread import Note, notes_of_chat, noting
 from zoray._core.data.labels import find_label, integer, label_key, number_of_label
 from zoray._core.data.prompting import VARIABLES, template_text
 from zoray._core.data.source import Cells, Row, find_files

@@ -11,10 +11,10 @@ from zoray._core.data.cells import as_text, as_texts
 from zoray._core.data.chat.messages import Chat, completed, conversation, is_chat, parsed_chat
 from zoray._core.data.chat.repeated_prompt import Exchange, with_one_prompt
 from zoray._core.data.chat.turns import read_range_flags
-from zoray._core.data.chat.unread import Note, notes_of_chat, noting
 from zoray._core.data.class_labels.classes import Classes
 from zoray._core.data.encoders.base import Encoder, Pair, Verbatim, with_end
 from zoray._core.data.encoders.documents import Documents
+from zoray._core.data.encoders.unread import Note, notes_of_chat, noting
 from zoray._core.data.encoders.useless_rows import counting_blank, counting_empty
 from zoray._core.data.prompting import template_text
 from zoray._core.data.source import Cells, Row
