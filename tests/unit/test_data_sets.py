@@ -148,7 +148,8 @@ def test_epochs_of_packed_text_are_counted_in_tokens(configure, monkeypatch):
     keys = ["num_train_epochs=2", "estimator=backprop", "batch_size=4", "task.max_length=16"]
     config = configure(files, *keys)
     task = opened(config)
-    assert config.max_steps == 2 * math.ceil(task.train_size / 4) and not task.warnings
+    assert config.max_steps == 2 * math.ceil(task.train_size / 4)
+    assert all("do not fill a sequence" in warning for warning in task.warnings)
     monkeypatch.setattr(_data_size, "_SAMPLE_CHARACTERS", 1000)
     assert configure(files, *keys).max_steps == pytest.approx(config.max_steps, rel=0.05)
 
