@@ -154,7 +154,8 @@ def test_epochs_of_packed_text_are_counted_in_tokens(configure, monkeypatch):
     assert configure(files, *keys).max_steps == pytest.approx(config.max_steps, rel=0.05)
 
     without_tokenizer = configure(files, *keys, "model=/only/on/the/cluster")
-    (warning,) = opened(without_tokenizer.model_copy(update={"model": config.model})).warnings
+    warnings = opened(without_tokenizer.model_copy(update={"model": config.model})).warnings
+    (warning,) = set(warnings) - set(task.warnings)
     assert f"max_steps={config.max_steps}" in warning
 
 

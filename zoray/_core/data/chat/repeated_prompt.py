@@ -81,14 +81,15 @@ def _of_texts(prompt: Any, answers: list[str], is_plain: bool, place: str) -> Ex
     question = turns[-1].message["content"] if turns else prompt
     if not isinstance(question, str):
         return given
-    shared = commonprefix([answer[: 2 * len(question) + _MAX_LEAD] for answer in answers])  # noqa: RUF071 (no paths)
+    is_several = len(answers) > 1
+    beginnings = [answer[: 2 * len(question) + _MAX_LEAD] for answer in answers]
+    shared = commonprefix(beginnings) if is_several else beginnings[0]  # noqa: RUF071 (no paths)
     if (span := _find(question, shared)) is None:
         return given
     start, end = span
     lead = shared[:start].strip()
     has_cue = bool(_CUE.search(question))
     is_long = len(question.split(maxsplit=2)) > 2 or len(question.encode(errors="replace")) >= 20
-    is_several = len(answers) > 1
     if not all(answer[end:].strip() for answer in answers):
         return given  # an answer is the prompt itself, as where a text needs no correction
     if not (is_long or has_cue):  # a greeting gets its echo
