@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -24,7 +24,9 @@ from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.prompting import own_template
 from zoray._core.data.tokens import clipped, prompt_ids, token_ids
 from zoray._core.forward.batch import Batch
+from zoray._core.lookup.versions import versioned
 from zoray._core.models.generator import Completion
+from zoray._core.rollouts.reading import TurnReader
 from zoray._core.schema.tasks.reward import RewardTask
 from zoray.errors import ConfigError
 
@@ -43,11 +45,13 @@ class Replies(NamedTuple):
     Attributes:
         messages: The replies, as the model reads them.
         cut: Number of those that were too long.
+        limit: The key of the task that these were cut to.
     """
 
     tokens: list[int]
     messages: list[Message]
     cut: int
+    limit: str
 
 
 class Dialogues:
@@ -55,6 +59,7 @@ class Dialogues:
 
     Attributes:
         schemas: The tools, as the chat template takes them.
+        has_calls: Whether the chat template writes calls.
 
     Raises:
         ConfigError: A tool has no schema, or the model has no way to call it.
@@ -62,6 +67,7 @@ class Dialogues:
 
     def __init__(self, config: DataConfig, encoder: Encoder[RewardTask]) -> None:
         self.task = encoder.task
+        self.rules = encoder.rules
         self.tokenizer = encoder.tokenizer
         self.schemas = self.task.toolbox.schemas()
         self._encoder = encoder
@@ -72,6 +78,9 @@ class Dialogues:
         special = [token.content for token in added if token.special or token.content in template]
         beginnings = any_of(token for token in special if len(token.strip()) > 1).pattern
         self._special = re.compile(f"(?={beginnings}).", re.DOTALL)
+        self._names = [schema["function"]["name"] for schema in self.schemas]
+        self._needs_description = bool(self.schemas and self._source) and not self._shows_tools()
+        self.has_calls = not self._needs_description or "tool_calls" in template
         self.parse = self._parser() if self.schemas else None
         if self._source and self.task.chat and self.task.toolbox.has_step:
             between_turns(self.renderer({}), self.stops, [{"role": "user", "content": "a"}])
@@ -111,6 +120,11 @@ class Dialogues:
         kept = self.tokenizer.decode(tokens[:limit], clean_up_tokenization_spaces=False)
         return str(kept).rstrip("\ufffd") + CUT
 
+    @versioned("self.rules", rules_4="_episodes:cut_observation")
+    def observed(self, observation: str) -> str:
+        """Return what the model reads of the result of `reset`: all of it, since it may end with the question."""
+        return observation
+
     def tokens(self, text: str, after: str) -> list[int]:
         """Return the tokens of a text that follows another. At the very beginning, SentencePiece would add a space."""
         tokens = []
@@ -126,20 +140,42 @@ class Dialogues:
             raise ConfigError(what, where="task.chat", advice="leave that key out")
         if isinstance(prompt, str):
             return Dialogue(self, prompt)
-        options = prompt["options"] | ({"tools": self.schemas} if self.schemas else {})
+        if self._needs_description and not self._are_described(prompt["messages"]):
+            raise self._without_tools()
+        options = prompt["options"] | ({"tools": self.schemas} if self.schemas and not self._needs_description else {})
         return _Chat(self, Chat(tuple(map(Turn, prompt["messages"])), "task.prompt", options))
 
-    def _parser(self) -> CallParser:
+    def _shows_tools(self) -> bool:
+        """Return whether the chat template describes the tools to the model."""
         question: Message = {"role": "user", "content": "a"}
-        renderer = self.renderer({"tools": self.schemas}) if self._source else None
-        prompt = renderer.text_if_valid([question], add_generation_prompt=True) if renderer else ""
-        names = [schema["function"]["name"] for schema in self.schemas]
-        if renderer is None or prompt in ("", self.renderer({}).text_if_valid([question], add_generation_prompt=True)):
-            what = f"The model has no chat template that takes tools, and there are the tools {', '.join(names)}."
-            advice = f"use an environment with no public method but reset, step(text), get_reward; or {OTHER_TEMPLATE}"
-            raise ConfigError(what, where=self.task.toolbox.key, advice=advice)
-        between_turns(renderer, self.stops, [{"role": "tool", "name": names[0], "content": "a"}])
-        return CallParser(renderer, self.stops, self.schemas, self.task.response_template)
+        renderers = (self.renderer(options) for options in ({"tools": self.schemas}, {}))
+        prompt, without = (renderer.text_if_valid([question], add_generation_prompt=True) for renderer in renderers)
+        return prompt not in ("", without)
+
+    def _are_described(self, messages: Sequence[Message]) -> bool:
+        """Return whether a chat's system prompt describes the tools, as those for DeepSeek and SmolLM2 must."""
+        system = " ".join(message["content"] for message in messages if message["role"] == "system")
+        has_names = all(re.search(rf"\b{re.escape(name)}\b", system) for name in self._names)
+        return has_names and (self.has_calls or "<tool_call>" in system)
+
+    def _without_tools(self) -> ConfigError:
+        what = f"The model has no chat template that takes tools, and there are the tools {', '.join(self._names)}."
+        advice = (
+            "describe them and the format of their calls in each system prompt; or use an environment with no public "
+            f"method but reset, step(text), get_reward; or {OTHER_TEMPLATE}"
+        )
+        return ConfigError(what, where=self.task.toolbox.key, advice=advice)
+
+    def _parser(self) -> Callable[[str, str, str], Message]:
+        if self._source is None:
+            raise self._without_tools()
+        renderer = self.renderer({"tools": self.schemas})
+        between_turns(renderer, self.stops, [{"role": "tool", "name": self._names[0], "content": "a"}], self.has_calls)
+        return self._call_parser(renderer)
+
+    @versioned("self.rules", rules_4="_episodes:call_parser")
+    def _call_parser(self, renderer: Renderer) -> Callable[[str, str, str], Message]:
+        return CallParser(renderer, self.stops, self.schemas, self.task.response_template, self.has_calls)
 
 
 class Dialogue:
@@ -157,14 +193,14 @@ class Dialogue:
         """Return the tokens of the first prompt, and as much of the environment's observation as they hold."""
         if observation not in self._prompts:
             dialogues = self._dialogues
-            kept = dialogues.shortened(observation, dialogues.task.max_reply_tokens)
+            kept = dialogues.observed(observation)
             first, is_broken, rest = self._prompt_text(dialogues.as_text(kept)).partition(_BREAK)
             tokens = self._first_tokens(first) + (dialogues.tokens(rest, "\n") if is_broken else [])
             self._prompts[observation] = tokens, kept
         return self._prompts[observation]
 
-    def message(self, turn: Completion) -> Message:
-        """Return the message of a turn, or raise ValueError if it has a malformed call."""
+    def message(self, reader: TurnReader, turn: Completion, before: Sequence[int], opened: str) -> Message:
+        """Return the message of a turn, or raise ValueError if it has a malformed call. See `TurnReader`."""
         return {"role": "assistant", "content": turn.text}
 
     def replies(self, turn: Completion, messages: Sequence[Message], room: int) -> Replies | None:
@@ -177,7 +213,9 @@ class Dialogue:
             as_text = [{key: dialogues.as_text(text) for key, text in message.items()} for message in kept]
             tokens = self._between(turn, as_text)
             if len(tokens) <= room:
-                return Replies(tokens, kept, sum(new != old for new, old in zip(kept, messages, strict=True)))
+                cut = sum(new != old for new, old in zip(kept, messages, strict=True))
+                key = "max_reply_tokens" if limit == dialogues.task.max_reply_tokens else "max_length"
+                return Replies(tokens, kept, cut, key)
             longest = max(len(dialogues.tokens(message["content"], "\n")) for message in as_text)
             limit = min(limit, longest) - max(1, (len(tokens) - room) // len(messages))
         return None
@@ -201,11 +239,10 @@ class _Chat(Dialogue):
         self._chat = chat
         self._renderer = dialogues.renderer(chat.options)
 
-    def message(self, turn: Completion) -> Message:
-        dialogues = self._dialogues
-        if dialogues.parse is None:
-            return super().message(turn)
-        return dialogues.parse(str(dialogues.tokenizer.decode(turn.tokens, clean_up_tokenization_spaces=False)))
+    def message(self, reader: TurnReader, turn: Completion, before: Sequence[int], opened: str) -> Message:
+        if (parse := self._dialogues.parse) is None:
+            return reader.message(turn, before) or super().message(reader, turn, before, opened)
+        return parse(reader.text(turn.tokens), reader.text(before), opened)
 
     def _prompt_text(self, observation: str) -> str:
         *earlier, last = self._chat.turns
@@ -218,6 +255,6 @@ class _Chat(Dialogue):
     def _between(self, turn: Completion, messages: Sequence[Message]) -> list[int]:
         """Close the turn first, unless the model has done that."""
         stops = self._dialogues.stops
-        stop, rest = between_turns(self._renderer, stops, messages)
+        stop, rest = between_turns(self._renderer, stops, messages, self._dialogues.has_calls)
         closing = [stops[stop]] if stop and turn.tokens[-1] not in stops.values() else []
         return closing + self._dialogues.tokens(rest, stop or "\n")

@@ -230,7 +230,8 @@ def _in_halves(rows: Sequence[Row], work: Callable[[Sequence[Row]], _T]) -> Iter
 def with_samples(prompts: Batch, samples: int, run_seed: int, step: int) -> Batch:
     """Return each row `samples` times, with a seed that follows from the run, the step, the prompt and the sample.
 
-    A prompt that the step has had before goes on with the next seeds of its sequence.
+    A prompt that the step has had before goes on with the next seeds of its sequence. In `groups`, all samples of a
+    prompt have one seed, from which an environment draws their task.
     """
     import torch
 
@@ -241,7 +242,8 @@ def with_samples(prompts: Batch, samples: int, run_seed: int, step: int) -> Batc
         np.random.default_rng((run_seed, step, example)).integers(2**62, size=(repeat + 1) * samples)[-samples:]
         for example, repeat in zip(examples, repeats, strict=True)
     ]
-    return rows | {"draws": torch.from_numpy(np.concatenate(seeds))}
+    draws = torch.from_numpy(np.concatenate(seeds))
+    return rows | {"draws": draws, "groups": draws[::samples].repeat_interleave(samples)}
 
 
 def advantages(rewards: Sequence[float], floor: float | None) -> list[float]:

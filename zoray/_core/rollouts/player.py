@@ -18,6 +18,7 @@ from zoray._core.memory.base import WeightStore
 from zoray._core.models.generator import Completion, Generator, draw_tokens
 from zoray._core.replica import Replica
 from zoray._core.rollouts.episodes import Context, Episode, EpisodeBatch, Turns
+from zoray._core.rollouts.reading import TurnReader
 from zoray._core.rollouts.row_cache import RowCache
 from zoray._core.rollouts.tool_loop import ToolLoop, Tools
 from zoray._core.rollouts.turn_cache import TurnCache
@@ -43,11 +44,13 @@ class Player:
     Attributes:
         tools: What replies to the model, or None if episodes have a single turn.
         sampler: Another engine that samples for a policy gradient, or None if the replica's model does.
+        reader: What parses a single turn, or None if it is taken as it is.
     """
 
     generator: Generator
     tools: Tools | None = None
     sampler: Sampler | None = None
+    reader: TurnReader | None = None
 
     def play(
         self,
@@ -65,7 +68,7 @@ class Player:
         total: Callable[[int], int] = memory.total if memory else int
         together: Callable[[Callable[[], Any]], Any] = memory.together if memory else operator.call
         played: EpisodeBatch = together(
-            lambda: ToolLoop(batch, self.tools, occasion) if self.tools else EpisodeBatch(batch)
+            lambda: ToolLoop(batch, self.tools, occasion) if self.tools else EpisodeBatch(batch, self.reader)
         )
         with engine as turns:
             while total(len(played.contexts)):

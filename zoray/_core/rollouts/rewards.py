@@ -83,7 +83,7 @@ class Rewarded(Objective):
         """Return the negative rewards of a text for each of the batch's prompts. By default the texts are tokenized."""
         if tokens is None:
             tokens = self.generator.token_ids(as_scored(self.scoring.rules, answers))
-        played = EpisodeBatch(batch)
+        played = EpisodeBatch(batch, self.player.reader)
         pairs = zip(answers, tokens, strict=True)
         played.advance({row: Completion(text, ids, [], is_cut=False) for row, (text, ids) in enumerate(pairs)})
         return replace(self.scoring.losses(played.episodes), outputs=torch.arange(len(answers)))

@@ -12,6 +12,7 @@ import torch
 
 from zoray._core.evaluation import CompletionReport
 from zoray._core.forward.loss import RowLosses
+from zoray._core.lookup.versions import versioned
 from zoray._core.rollouts.episodes import Episode, as_scored
 from zoray._core.rollouts.scorer import Scorer
 from zoray._core.rollouts.statistics import CompletionSums
@@ -108,6 +109,9 @@ class Scoring:
             margin if isinstance(margin, str) else base.failure or (margin + 1) / 2
             for margin, base in zip(margins, of_base, strict=True)
         ]
+        for row, pair in enumerate(zip(own, of_base, strict=True)):
+            if not isinstance(rates[row], str) and len(_comparable(self.rules, pair, [0, 1])) > 1:
+                rates[row] = "task.environment gave the base model another task, so no judge compares the two"
         others = self._summed([scorer for scorer in self._rewarding if not scorer.compares], own, 1)
         losses = as_losses(self._noted(own, rates))
         scores = torch.tensor([0.0 if isinstance(other, str) else other for other in others], dtype=torch.float64)
@@ -126,11 +130,15 @@ class Scoring:
     def _results(self, scorer: Scorer, episodes: Sequence[Episode], size: int) -> list[Result]:
         """Return a scorer's result for each episode. It sees no lost episode, but those keep their places."""
         starts = range(0, len(episodes), size)
-        groups = [[episode for episode in episodes[first : first + size] if not episode.failure] for first in starts]
-        results = scorer.score(groups) if any(groups) else []
+        groups = [
+            [row for row in range(len(episodes))[first : first + size] if not episodes[row].failure] for first in starts
+        ]
+        if scorer.compares:
+            groups = [rows for group in groups for rows in _comparable(self.rules, episodes, group)]
+        results = scorer.score([[episodes[row] for row in rows] for rows in groups]) if any(groups) else []
         if scorer.name in self.columns:
             self.sums.count_rewards(self.columns.index(scorer.name), _numbers_in(results))
-        kept = [row for row, episode in enumerate(episodes) if not episode.failure]
+        kept = [row for rows in groups for row in rows]
         by_row = dict(zip(kept, results, strict=True))
         return [by_row.get(row, NO_REWARD) for row in range(len(episodes))]
 
@@ -152,6 +160,15 @@ class Scoring:
                 report.reasons.append(reason)
                 _log.info("a completion has no reward: %s", reason)
         return [math.nan if isinstance(result, str) else result for result in results]
+
+
+@versioned("rules", rules_4="_episodes:whole_group")
+def _comparable(rules: int, episodes: Sequence[Episode], rows: list[int]) -> list[list[int]]:
+    """Return the rows of a group in lists whose episodes have one task."""
+    by_task: dict[str, list[int]] = {}
+    for row in rows:
+        by_task.setdefault(episodes[row].observation, []).append(row)
+    return list(by_task.values())
 
 
 def _weighted_sum(scorers: Sequence[Scorer], results: Sequence[Result]) -> Result:

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping, Sequence
+import logging
+import pickle
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 from uuid import uuid4
 
@@ -18,15 +21,22 @@ from zoray._core.data import DataConfig
 from zoray._core.data.chat.turns import Message
 from zoray._core.data.tasks.reward import Prompt, Reward
 from zoray._core.forward.batch import Batch
+from zoray._core.lookup.versions import versioned
 from zoray._core.models.generator import Completion
 from zoray._core.rollouts.dialogue import Dialogues
 from zoray._core.rollouts.episodes import Context, Episode, EpisodeBatch
+from zoray._core.rollouts.reading import turn_reader
+from zoray._core.rollouts.resets import Resets
 from zoray._core.user_code.host import Outcome, Request
 from zoray._core.user_code.toolbox import EnvironmentCopy
 from zoray._core.user_code.tools import Call, ToolProcesses, error_reply
 from zoray.errors import ConfigError, DataError
 
+_log = logging.getLogger(__name__)
+
 _CHARACTERS_OF_ID = 32
+
+_SEE_COLUMN = "The column cut_replies counts such replies"
 
 
 class Tools:
@@ -41,10 +51,29 @@ class Tools:
         self.processes = ToolProcesses(settings.toolbox, settings.tool_timeout)
         settings.toolbox.check_columns(task.columns)
         self.dialogues = Dialogues(config, task.encoder)
+        self.reader = turn_reader(config, task)
+        self.resets = Resets()
+        self._warnings: set[str] = set()
         tokens, _ = self.dialogues(task.batch([0]))[0].prompt("")
         if (needed := len(tokens) + settings.max_new_tokens) > settings.max_length:
             what = f"With the tools, the first prompt and one turn have {needed} tokens."
             raise ConfigError(what, where="task.max_length", advice="raise it: it bounds a whole episode")
+
+    def warn_once(self, text: str) -> None:
+        """Warn, unless this replica has done so. The text has nothing of a row."""
+        if text not in self._warnings:
+            self._warnings.add(text)
+            _log.warning(text)
+
+
+@dataclass(frozen=True)
+class _ListCopy:
+    """A tool's list. It unpickles as that list in a reward's process, which knows the classes of its items."""
+
+    pickled: bytes
+
+    def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
+        return pickle.loads, (self.pickled,)
 
 
 class ToolLoop(EpisodeBatch):
@@ -57,29 +86,37 @@ class ToolLoop(EpisodeBatch):
 
     def __init__(self, batch: Batch, tools: Tools, occasion: str | None) -> None:
         super().__init__(batch)
+        self.rules = tools.dialogues.rules
+        self._tools = tools
         self._task = tools.settings
         self._processes = tools.processes
         self._dialogues = tools.dialogues(batch)
         self._has_step = self._task.toolbox.has_step
         self.contexts = {}
         occasion = occasion or uuid4().hex
-        requests: dict[int, Request] = {}
+        arguments = {}
         for row, (seed, episode) in enumerate(zip(self.seeds, self.episodes, strict=True)):
             name = hashlib.sha256(json.dumps([occasion, seed, episode.cells]).encode()).hexdigest()[:_CHARACTERS_OF_ID]
-            requests[row] = ("reset", (name, seed, episode.cells))
-        for row, observation in self._run(requests).items():
+            arguments[row] = (name, seed, episode.cells)
+        groups = batch["groups"].tolist() if "groups" in batch else self.seeds
+        for row, observation in self._reset(arguments, groups).items():
             self._begin(row, observation)
 
     def advance(self, turns: Mapping[int, Completion]) -> None:
         """Add each row's turn to its episode, and let tools or the environment reply."""
-        super().advance(turns)
+        reader = self._tools.reader
+        contexts = self.contexts
+        self.contexts = {}
         requests: dict[int, Request] = {}
         replies: dict[int, list[Message]] = {}
         for row, turn in turns.items():
             episode = self.episodes[row]
+            before = contexts[row].tokens
+            opened = reader.opened(before, "" if episode.tokens else episode.question)
+            episode.add_turn(turn, reader.parts(turn, opened))
             episode.sums.turns += 1
             try:
-                message = self._dialogues[row].message(turn)
+                message = self._dialogues[row].message(reader, turn, before, opened)
             except ValueError as error:
                 episode.messages.append({"role": "assistant", "content": turn.text})
                 replies[row] = [_tool_message("unknown", error_reply(f"The call is malformed: {error}"))]
@@ -91,22 +128,28 @@ class ToolLoop(EpisodeBatch):
                 requests[row] = ("call", (calls,))
                 episode.sums.tool_calls += len(calls)
             elif self._has_step:
-                requests[row] = ("step", (turn.text,))
-        for row, result in self._run(requests).items():
+                requests[row] = ("step", (episode.answer, episode.thought))
+        lists: dict[int, list[bytes | None]] = {}
+        for row, result in self.run(requests).items():
             episode = self.episodes[row]
             if calls := _calls(episode.messages[-1]):
-                replies[row] = [_tool_message(call.name, text) for call, (text, _) in zip(calls, result, strict=True)]
-                episode.sums.tool_errors += sum(is_error for _, is_error in result)
+                replies[row] = [
+                    _tool_message(call.name, text) for call, (text, _, _) in zip(calls, result, strict=True)
+                ]
+                episode.sums.tool_errors += sum(is_error for _, is_error, _ in result)
+                lists[row] = [pickled for _, _, pickled in result]
             elif result is not None:
                 replies[row] = [{"role": "user", "content": result}]
         for row in sorted(replies):
             self._reply(row, turns[row], replies[row])
+            if row in lists and row in self.contexts:
+                self._keep_lists(self.episodes[row], lists[row])
 
     def finish(self) -> list[Episode]:
         """Return the whole episodes, with the environment's rewards."""
         task = self._task
         scored = [row for row, episode in enumerate(self.episodes) if task.environment and not episode.failure]
-        results = self._run(dict.fromkeys(scored, ("get_reward", (bool(task.reward),))))
+        results = self.run(dict.fromkeys(scored, ("get_reward", (bool(task.reward),))))
         for row, (reward, attributes) in results.items():
             episode = self.episodes[row]
             episode.environment = EnvironmentCopy(task.toolbox, attributes)
@@ -116,6 +159,27 @@ class ToolLoop(EpisodeBatch):
                 episode.environment_reward = reward
         return self.episodes
 
+    @versioned("self.rules", rules_4="_episodes:reset_with_own_seeds")
+    def _reset(self, arguments: Mapping[int, tuple[object, ...]], groups: Sequence[int]) -> dict[int, str]:
+        """Reset each row's environment with the seed of its group, and return the observations."""
+
+        def reset(rows: Sequence[int]) -> dict[int, str]:
+            return self.run({row: ("reset", (*arguments[row], groups[row])) for row in rows})
+
+        return self._tools.resets(dict(enumerate(groups)), reset)
+
+    @versioned("self.rules", rules_4="_episodes:only_texts")
+    def _keep_lists(self, episode: Episode, pickles: Sequence[bytes | None]) -> None:
+        """Keep the lists among the results of an episode's last calls. As in TRL, rewards get them as they are."""
+        for index, pickled in enumerate(pickles, len(episode.messages) - len(pickles)):
+            if pickled:
+                episode.lists[index] = _ListCopy(pickled)
+            elif pickled is not None and self._task.reward:
+                self._tools.warn_once(
+                    f"the tool {episode.messages[index]['name']} returns a list that cannot be pickled, so rewards get "
+                    "its text. Return plain values, such as tuples"
+                )
+
     def _begin(self, row: int, observation: str) -> None:
         """Give an episode its prompt, with the tools and the environment's observation, and its first turn."""
         episode = self.episodes[row]
@@ -124,7 +188,9 @@ class ToolLoop(EpisodeBatch):
         except DataError as error:
             episode.failure = error.what
             return
-        episode.sums.cut_replies += episode.observation != observation
+        if episode.observation != observation:
+            episode.sums.cut_replies += 1
+            self._tools.warn_once("what reset returns was cut at task.max_reply_tokens. Raise it in a new run")
         if (needed := len(prompt) + self._task.max_new_tokens) > self._task.max_length:
             episode.failure = f"its prompt has {len(prompt)} tokens, which needs task.max_length {needed}"
             return
@@ -145,7 +211,12 @@ class ToolLoop(EpisodeBatch):
             return
         if replies is None:
             episode.is_cut = True
+            self._tools.warn_once("an episode ended early, since task.max_length left no room for a reply and a turn")
             return
+        if replies.cut:
+            self._tools.warn_once(
+                f"a reply was cut to fit task.{replies.limit}. Raise it, unless that is meant. {_SEE_COLUMN}"
+            )
         episode.tokens += replies.tokens
         episode.mask += [False] * len(replies.tokens)
         episode.logprobs += [0.0] * len(replies.tokens)
@@ -159,7 +230,7 @@ class ToolLoop(EpisodeBatch):
         seed = np.random.default_rng((self.seeds[row], int(episode.sums.turns), 1)).integers(2**62)
         self.contexts[row] = Context(episode.prompt + episode.tokens, int(seed))
 
-    def _run(self, requests: Mapping[int, Request]) -> dict[int, Any]:
+    def run(self, requests: Mapping[int, Request]) -> dict[int, Any]:
         """Return the results of the requests that succeed. The episodes of the others are lost."""
         outcomes: dict[int, Outcome] = self._processes(requests)
         for row, outcome in outcomes.items():
@@ -168,6 +239,8 @@ class ToolLoop(EpisodeBatch):
             if outcome.failure is not None:
                 episode.failure = f"{self._title(requests[row])}: {outcome.failure}"
                 episode.sums.tool_errors += 1
+            if outcome.is_lost:
+                self._tools.resets.forget(row)
         return {row: outcome.result for row, outcome in outcomes.items() if outcome.failure is None}
 
     def _title(self, request: Request) -> str:

@@ -29,17 +29,20 @@ class Between(NamedTuple):
     rest: str
 
 
-def between_turns(renderer: Renderer, stops: Mapping[str, int], replies: Sequence[Message]) -> Between:
+def between_turns(
+    renderer: Renderer, stops: Mapping[str, int], replies: Sequence[Message], has_calls: bool = True
+) -> Between:
     """Return the text that follows a turn with these replies: the results of its calls, or a user's message.
 
     Args:
         stops: Ids of the template's stop tokens, by their text.
+        has_calls: Whether the template writes calls. If not, results follow an ordinary turn.
 
     Raises:
         DataError: The template refuses such messages, or drops them.
     """
     turn: Message = {"role": "assistant", "content": _SAID}
-    if replies[0]["role"] == "tool":
+    if replies[0]["role"] == "tool" and has_calls:
         # Mistral's templates want ids of nine characters, and others take the name of a result from its call.
         replies = [{**reply, "tool_call_id": f"{number:09}"} for number, reply in enumerate(replies)]
         calls = [_call(reply, _SAID if reply is replies[-1] else "b") for reply in replies]

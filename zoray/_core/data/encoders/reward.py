@@ -3,17 +3,29 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property
 from typing import Any, NamedTuple
 
 from zoray._core.data.chat.messages import SYSTEM_COLUMNS, Chat, prompt_chat
+from zoray._core.data.chat.renderer import Renderer, Source
+from zoray._core.data.chat.thoughts import CHANNEL, Thoughts
 from zoray._core.data.encoders.base import Encoder
-from zoray._core.data.prompting import VARIABLES
+from zoray._core.data.prompting import VARIABLES, own_template
 from zoray._core.data.source import Cells, Row
 from zoray._core.data.tokens import Example, chunks, clipped, prompt_ids, require_unicode, token_ids
 from zoray._core.lookup.versions import versioned
+from zoray._core.schema.section import listed
 from zoray._core.schema.tasks.reward import RewardTask
+from zoray._core.system.files import File
 from zoray.errors import DataError
+
+_SWITCH = "enable_thinking"
+
+_THOUGHT_TOKENS = 512
+"""Number of tokens that few thoughts stay below."""
 
 
 class _Prompt(NamedTuple):
@@ -40,6 +52,14 @@ class RewardEncoder(Encoder[RewardTask]):
     The prompt of an episode is rendered when it begins, with the tools and with what the environment adds. Its example
     has `chats` for that: the JSON of a text, or of messages and the template's variables.
     """
+
+    def read(self, files: list[File], warn: Callable[[str], None], held_out: bool = False) -> Iterator[Row]:
+        """Yield the rows, and warn if the first one shows that thoughts will cost the reward."""
+        for number, row in enumerate(super().read(files, warn, held_out)):
+            if not (number or held_out):
+                with suppress(DataError):  # `encode` reports it
+                    self._warn_of_thoughts(row, warn)
+            yield row
 
     def encode(self, rows: Iterator[Row]) -> Iterator[Example]:
         """Yield the prompts as tokens, and what the reward function is given."""
@@ -86,9 +106,51 @@ class RewardEncoder(Encoder[RewardTask]):
             return _Prompt(given, formatted[0], "{}")  # it counts as a chat, so the template's stop tokens apply
         if is_text and not self.has_template and (pair := self.without_template(chat, required=False)):
             return _Prompt(given, pair[0])
+        if self._thinks_by_default():
+            chat = replace(chat, options={_SWITCH: True} | chat.options)
         text = self.template.prompt(chat)
         require_unicode(text, place)
         return _Prompt(given, text, self.template.variables(chat), is_rendered=True, chat=chat)
+
+    @versioned("self.rules", rules_4="_thinking:thinking_off")
+    def _thinks_by_default(self) -> bool:
+        """Return whether the switch must be on for the prompt that the template makes without it.
+
+        The switch is set, and not left out, so that the ledger has it for `zoray serve` and for exports.
+        """
+        return self._needs_switch
+
+    @cached_property
+    def _needs_switch(self) -> bool:
+        given = self.task.chat_template_kwargs or {}
+        if _SWITCH in given or not self.has_template:
+            return False
+        source = Source(self.tokenizer, own_template(self._config))
+        place = "task.chat_template_kwargs"
+        variants = (given, source.options(given, False, place))
+        question = [{"role": "user", "content": "a"}]
+        renderers = (Renderer(source, options, place) for options in variants)
+        unset, off = (renderer.text_if_valid(question, add_generation_prompt=True) for renderer in renderers)
+        return unset != off
+
+    def _warn_of_thoughts(self, row: Row, warn: Callable[[str], None]) -> None:
+        if "zoray.rewards:pattern" in listed(self.task.reward) and "think>" in str(row[0].get("pattern")):
+            warn(
+                "The column `pattern` has the tags of a thought, and new runs match it against the answer after the "
+                "thought. To reward the tags, write a function that takes `completions`."
+            )
+        tokens = self.task.max_new_tokens
+        if tokens >= _THOUGHT_TOKENS or (prompt := self._prompt(*row)).chat is None:
+            return
+        source = str(own_template(self._config) or self.tokenizer.chat_template)
+        off = replace(prompt.chat, options=prompt.chat.options | {_SWITCH: False})
+        has_switch = self.template.prompt(off) != prompt.text
+        if has_switch or CHANNEL in source or Thoughts(self.tokenizer, source).opened_by(prompt.text):
+            remedy = f", or set task.chat_template_kwargs to {{{_SWITCH}: false}}" if has_switch else ""
+            warn(
+                f"The model thinks before it answers, and few thoughts end within task.max_new_tokens, {tokens}. One "
+                f"that does not leaves no answer. Raise that key and task.max_length by 1,000 or more{remedy}."
+            )
 
     @versioned("self.rules", rules_3="_texts:chat_of_messages")
     def _chat_of_messages(self, messages: Any, cells: Cells, place: str) -> Chat:

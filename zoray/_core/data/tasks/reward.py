@@ -104,7 +104,9 @@ class Reward(Task[RewardTask]):
         """
         ids = [index for index in ids for _ in range(COMPLETIONS_PER_PROMPT)]
         batch = super().batch(ids)
-        batch = {**batch, "draws": batch["draws"] * len(ids) + torch.arange(len(ids))}
+        draws = batch["draws"] * len(ids) + torch.arange(len(ids))
+        groups = draws[::COMPLETIONS_PER_PROMPT].repeat_interleave(COMPLETIONS_PER_PROMPT)
+        batch = {**batch, "draws": draws, "groups": groups}
         device = cast("torch.device", model.device)
         parts = [
             {name: value[first : first + self._rows_per_pass].to(device) for name, value in batch.items()}
