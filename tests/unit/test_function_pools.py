@@ -76,7 +76,7 @@ def test_the_forks_of_tools_end_with_their_process_and_are_replaced(tmp_path):
 
     def fork():
         assert tools({0: ("reset", ("id", 0, {}))})[0].failure is None
-        ((pid, _),) = tools({0: ("call", ([Call("pid", {})],))})[0].result
+        ((pid, _, _),) = tools({0: ("call", ([Call("pid", {})],))})[0].result
         return psutil.Process(int(pid))
 
     first = fork()

@@ -67,7 +67,7 @@ class Resets:
             if self._counts:
                 _log.warning(_COUNTS)
         if self._counts:
-            wanted = {}
+            wanted: dict[int, int] = {}
             for rows in rows_of.values():
                 self._last = max(self._last + 1, *(self._done[row] for row in rows))
                 wanted |= dict.fromkeys(rows, self._last)

@@ -30,8 +30,8 @@ def response_templates(stop: str) -> list[dict[str, Any]]:
         stop: Pattern of the stop tokens.
     """
     content = {"close_pattern": rf"\s*{stop}", "content": "text"}
-    usual = {"reasoning_content": _THINK, "content": content}
-    formats = [
+    usual: dict[str, Any] = {"reasoning_content": _THINK, "content": content}
+    formats: list[dict[str, Any]] = [
         {  # Hermes, Qwen2.5, Qwen3; with a list, SmolLM2
             **usual,
             "content": {"close_pattern": stop, "content": "text", "content_args": {"strip": False}},
@@ -105,7 +105,7 @@ def typing_template() -> dict[str, Any]:
     return _template({"call": {"content": "json", "transform": _WHOLE}})
 
 
-def _template(fields: Any) -> dict[str, Any]:
+def _template(fields: dict[str, Any]) -> dict[str, Any]:
     return {"defaults": {"role": "assistant"}, "start_anchor": "assistant", "fields": fields}
 
 
@@ -118,7 +118,7 @@ def bare_calls(content: str) -> tuple[str, list[Message]]:
     """Return the text before the calls with which a content ends, and their functions. Meta documents these forms."""
     content = content.replace("<|python_tag|>", "")
     for first in _BARE.finditer(content):
-        functions = []
+        functions: list[Message] = []
         found: re.Match[str] | None = first
         while found:
             try:
@@ -157,7 +157,7 @@ def python_calls(text: str) -> list[Message]:
     """Return the functions of calls such as `[add(a=1, b=2)]`. It raises various errors for other texts."""
     # Some templates write the line breaks of a string as they are.
     tree = ast.parse(re.sub(r"'(?:[^'\\]|\\.)*'|\"(?:[^\"\\]|\\.)*\"", _in_one_line, text.strip()), mode="eval").body
-    functions = []
+    functions: list[Message] = []
     for call in tree.elts if isinstance(tree, ast.List) else [tree]:
         if not isinstance(call, ast.Call) or call.args or not all(keyword.arg for keyword in call.keywords):
             raise ValueError("it is no call with keyword arguments")

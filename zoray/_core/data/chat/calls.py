@@ -131,7 +131,7 @@ class CallParser:
         is_unread = not functions and CHANNEL in text and _RECIPIENT.search(text)
         if is_unread or self._like_call.search(parts.answer if parts else content):
             raise ValueError("it is not in the format of tool calls")
-        message = {"role": "assistant", **parsed, "content": content}
+        message: Message = {"role": "assistant", **parsed, "content": content}
         return message | {"tool_calls": calls} if calls else message
 
     def _typed(self, function: Message) -> Message:
