@@ -228,7 +228,7 @@ SCORED = {"reward": f"{FUNCTIONS}:messages", "tools": TOOLS[:1]}
         ({**SCORED, "chat": False}, "task.chat"),
         ({**SCORED, "max_length": 80}, "task.max_length"),
         ({**SCORED, "optimizer": None}, "spsa"),
-        ({"environment": f"{FUNCTIONS}:add"}, "class"),
+        ({"environment": f"{FUNCTIONS}:add"}, "task.environment"),
         ({"environment": f"{FUNCTIONS}:WithoutReset"}, "reset"),
         ({"environment": f"{FUNCTIONS}:WithoutReward"}, "get_reward"),
         ({"environment": f"{FUNCTIONS}:WithArguments"}, "address"),
