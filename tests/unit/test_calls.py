@@ -218,19 +218,6 @@ def test_the_programs_own_modules_are_copied_into_the_run(own_module, tmp_path, 
     assert subprocess.check_output([sys.executable, "-c", f"{script}\nprint({calls})"], text=True) == "15 1 2\n"
 
 
-def test_a_variable_that_the_program_has_changed_in_a_module_is_named(own_module):
-    module = own_module("my_limits", "LIMIT = 1\nWORDS = {'a', 'b'}\ndef score(completions): return LIMIT")
-    module.LIMIT = np.arange(2)
-    with pytest.warns(UserWarning, match=r"my_limits\.LIMIT") as caught:
-        config_of(task={"prompts": ROWS, "reward": module.score})
-    assert len(caught) == 1
-
-
-def test_a_module_whose_import_starts_the_run_is_refused(own_module):
-    with pytest.raises(ConfigError, match="my_experiment, whose import"):
-        own_module("my_experiment", "import zoray\ndef score(completions): ...\nzoray.train(task={'reward': score})")
-
-
 @pytest.mark.slow
 def test_a_reward_of_a_module_may_have_a_process_pool(own_module):
     module = own_module(
@@ -271,7 +258,7 @@ def test_a_reward_gets_the_state_of_an_environment_in_the_programs_own_classes(o
         (game,) = environments
         clients.append("of the reward")
         own = sys.modules["my_state"]
-        assert game.phase is Phase.WON and game.move.is_by_the_reward() and "inputs" in own.__file__
+        assert game.phase is Phase.WON and game.move.is_by_the_reward() and "inputs" in own.__spec__.origin
         return [(game.score == own.Score(3)) + game.visits["door"] + triangle(3)]
 
     keys = {"prompts": ROWS, "reward": score, "environment": functools.partial(Game, points=3)}

@@ -2,26 +2,26 @@
 
 from __future__ import annotations
 
-import ast
 import hashlib
+import pickle
 import re
 import shutil
 import sys
 import warnings
 from collections import defaultdict
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 from itertools import count
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from launch._internal.program.pickling import Pickled, own_folder, pickle_objects
+from launch._internal.program.pickling import Pickled, own_folder, pickle_objects, starts_run
 from zoray._core.lookup.registry import LOSSES, OPTIMIZERS, TASKS
 from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.user_code.copies import imported_files, imports_of
 from zoray._core.user_code.functions import has_module
 from zoray._core.user_code.pickles import PYTHON, STUB, Entry, file_name, stub_path, write_stub
+from zoray._core.user_code.restored import Original
 from zoray.errors import ConfigError
 
 _CLASS_KEYS = {"optimizer": OPTIMIZERS, "loss": LOSSES, "task.kind": TASKS}
@@ -67,7 +67,7 @@ class Code:
         return free
 
     def write(self, parent: Path, named: Mapping[str, Path]) -> Path:
-        """Copy the modules of the objects into a new folder of `parent`, and pickle those objects that have none.
+        """Copy the modules of the objects into a new folder of `parent`, and pickle the objects with their state.
 
         Return the folder, which is named after its content.
 
@@ -75,7 +75,7 @@ class Code:
             named: The run's other modules, each with its folder. They are copied, because a run has one such folder.
 
         Raises:
-            ConfigError: An object cannot be pickled, or a copy of its module cannot be imported.
+            ConfigError: An object cannot be pickled.
         """
         groups = defaultdict[str, dict[str, Any]](dict)
         for name, value in self.objects.items():
@@ -85,10 +85,9 @@ class Code:
         folder.mkdir()
         own = {name: source for _, pickled in pickles for name in pickled.imports if (source := own_folder(name))}
         _copy_modules({**own, **named}, folder)
-        imported = {file for name, source in own.items() for file in imported_files(source, [name])}
-        for module in list(sys.modules.values()):
-            if type(module) is ModuleType and Path(str(vars(module).get("__file__"))).absolute() in imported:
-                _check_state(module)
+        for variable in dict.fromkeys(variable for _, pickled in pickles for variable in pickled.left_out):
+            what = f"{variable} cannot be pickled, so the run has it as the import of its module makes it."
+            warnings.warn(f"{what} If this program has set or changed it, do that in the function.", stacklevel=1)
         if has_module(folder, STUB):
             what = f"The program has a module `{STUB}`, and the run needs that name for the objects that it stores."
             raise ConfigError(what, where=STUB, advice="rename the module")
@@ -96,6 +95,11 @@ class Code:
         for objects, pickled in pickles:
             (folder / file_name(pickled.content)).write_bytes(pickled.content)
             entries |= {name.removeprefix(f"{STUB}:"): _entry(pickled, value) for name, value in objects.items()}
+        if own:
+            content = pickle.dumps(_originals(folder, [pickled for _, pickled in pickles]))
+            (folder / file_name(content)).write_bytes(content)
+            for entry in entries.values():
+                entry["originals"] = file_name(content)
         write_stub(stub_path(folder, STUB), entries)
         digest = hashlib.sha256()
         for path in sorted(folder.rglob("*.py")):
@@ -106,6 +110,7 @@ class Code:
 def _copy_modules(modules: Mapping[str, Path], folder: Path) -> None:
     """Copy modules, each from its folder, with all of the program's own modules that they import."""
     pending = list(modules.items())
+    seen = set(modules)
     while pending:
         module, source = pending.pop()
         for file in imported_files(source, [module]):
@@ -114,32 +119,30 @@ def _copy_modules(modules: Mapping[str, Path], folder: Path) -> None:
                 continue
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(file, target)
-            names = imports_of(file, file.parent.relative_to(source).parts) if file.suffix == ".py" else ()
+            imports = imports_of(file, file.parent.relative_to(source).parts) if file.suffix == ".py" else ()
+            names = sorted(set(imports) - seen)
+            seen.update(names)
             pending += [(name, other) for name in names if not has_module(source, name) and (other := own_folder(name))]
 
 
-def _check_state(module: ModuleType) -> None:
-    """Refuse a module whose import starts this run, and warn of variables that an import would not reproduce."""
-    name = module.__name__
-    if getattr(module.__spec__, "_initializing", False):
-        what = f"The run has to import the module {name}, whose import starts a run."
-        raise ConfigError(what, where=module.__file__, advice="call zoray.train in a function, or from another file")
-    literals: dict[str, object] = {}
-    tree = ast.parse(Path(str(module.__file__)).read_bytes())
-    for node in tree.body:
-        if isinstance(node, ast.Assign | ast.AnnAssign) and node.value:
-            with suppress(ValueError, TypeError):
-                target = node.targets[0] if isinstance(node, ast.Assign) else node.target
-                literals[ast.unparse(target)] = ast.literal_eval(node.value)
-    for variable, literal in literals.items():
-        with suppress(ValueError, RuntimeError):  # of an array or a tensor, which no literal is
-            if vars(module).get(variable, literal) == literal:
-                continue
-        what = f"{name}.{variable} has changed since its file assigned it, and the run imports a copy of that file."
-        warnings.warn(f"{what} If this program has changed it, give the value with functools.partial.", stacklevel=1)
+def _originals(folder: Path, pickles: Sequence[Pickled]) -> dict[str, Original]:
+    """Return the original of each copy that the pickles import, by the copy's relative path."""
+    imported = imported_files(folder, [name for pickled in pickles for name in pickled.imports])
+    originals = {}
+    for path in sorted(copy.relative_to(folder) for copy in folder.rglob("*.py")):
+        name = ".".join(path.with_suffix("").parts).removesuffix(".__init__")
+        module = sys.modules.get(name)
+        if isinstance(module, ModuleType) and module.__file__ and own_folder(name) and folder / path in imported:
+            originals[str(path)] = Original(
+                file=str(Path(module.__file__).absolute()),
+                starts_run=starts_run(module),
+                early={key: value for pickled in pickles for key, value in pickled.early.get(name, {}).items()},
+                entries=[_entry(pickled) for pickled in pickles if name in pickled.restores],
+            )
+    return originals
 
 
-def _entry(pickled: Pickled, value: object) -> Entry:
+def _entry(pickled: Pickled, value: object = None) -> Entry:
     file = file_name(pickled.content)
     entry = Entry(file=file, python=PYTHON, versions=pickled.versions, imports=pickled.imports)
     if isinstance(value, type) and issubclass(value, TaskSection):

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from zoray._core.system.files import cache_root, new_files
-from zoray._core.user_code.pickles import read_stub
+from zoray._core.user_code.pickles import STUB, files_of, read_stub, stub_path
 from zoray.errors import ConfigError
 
 
@@ -41,6 +41,8 @@ def imported_files(folder: Path, modules: Sequence[str]) -> list[Path]:
     """
     files: list[Path] = []
     pending = list(modules)
+    if any("originals" in entry for entry in read_stub(stub_path(folder, STUB)).values()):
+        pending.append(STUB)  # it has the variables of the modules
     while pending:
         parts = pending.pop().split(".")
         packages = [folder.joinpath(*parts[:depth], "__init__.py") for depth in range(1, len(parts) + 1)]
@@ -49,7 +51,7 @@ def imported_files(folder: Path, modules: Sequence[str]) -> list[Path]:
                 files.append(file)
                 pending += imports_of(file, file.parent.relative_to(folder).parts)
                 for entry in read_stub(file).values():
-                    files.append(folder / entry["file"])
+                    files += [folder / name for name in files_of(entry)]
                     pending += entry["imports"]
     return list(dict.fromkeys(files))
 

@@ -18,6 +18,7 @@ from contextlib import suppress
 from importlib import import_module, invalidate_caches
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, module_from_spec
+from operator import attrgetter
 from pathlib import Path
 from pkgutil import resolve_name
 from types import ModuleType
@@ -25,7 +26,8 @@ from typing import Any
 
 from zoray._core.lookup.versions import versioned
 from zoray._core.system.files import local_copy
-from zoray._core.user_code.pickles import is_stub, load_on_use
+from zoray._core.user_code.pickles import forget_pickles, is_stub, load_on_use
+from zoray._core.user_code.restored import RestoringLoader, originals
 from zoray.errors import ConfigError
 
 SOURCE = ", source "
@@ -50,15 +52,30 @@ class _UserModuleFinder:
         self._names: set[str] = set()
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        """Find a top-level module of the folder."""
-        spec = PathFinder.find_spec(name, [self.folder]) if path is None else None
+        """Find a module of the folder. A copy that `zoray.train` has made gets the state of its original."""
+        inside = os.path.join(self.folder, "")
+        if path is None:
+            spec = self._top_level(name)
+        elif any(os.path.join(place, "").startswith(inside) for place in path):
+            spec = PathFinder.find_spec(name, path)
+        else:
+            return None
+        if spec and spec.origin and (original := originals(self.folder).get(spec.origin.removeprefix(inside))):
+            spec.loader = RestoringLoader(name, spec.origin, self.folder, original)
+            return spec
+        return spec if path is None else None
+
+    def _top_level(self, name: str) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, [self.folder])
         if spec is None:
             return None
         finders = [finder for finder in sys.meta_path if finder is not self and hasattr(finder, "find_spec")]
         if other := next(filter(None, (finder.find_spec(name, None) for finder in finders)), None):
             folder = folder_of_own(other)
             is_only_a_folder = spec.origin is None and other.origin is not None
-            if folder is None or is_only_a_folder or folder.resolve() == Path(self.folder).resolve():
+            if folder is None or is_only_a_folder:
+                return None
+            if folder.resolve() == Path(self.folder).resolve() and not originals(self.folder):
                 return None
         self._names.add(name)
         if spec.origin is None:  # the path of a namespace package would be computed again from sys.path
@@ -73,6 +90,7 @@ class _UserModuleFinder:
                 del sys.modules[name]
             self.folder = folder
             self._names.clear()
+            forget_pickles()
         if self not in sys.meta_path:
             sys.meta_path.insert(0, self)
         if _PACKAGE not in sys.modules:
@@ -94,6 +112,12 @@ _finder = _UserModuleFinder()
 def _finder_of(folder: str) -> _UserModuleFinder:
     _finder.use(folder)
     return _finder
+
+
+def copied(module: str, name: str = "") -> Any:
+    """Return the run's copy of one of the program's modules, or a class or function of it. Stored pickles call this."""
+    imported = import_module_of(module, _finder.folder)
+    return attrgetter(name)(imported) if name else imported
 
 
 def folder_of_own(spec: ModuleSpec) -> Path | None:
@@ -139,7 +163,8 @@ def import_function(name: str, where: str, folder: str | None = None) -> tuple[C
     if not callable(function):
         raise ConfigError(f"{name} is {type(function).__name__}, not a function.", where=where)
     # The function may be defined in another module than the one that is named. A stub has the digest of its pickles.
-    modules = {module} if is_stub(module) else {module, inspect.getmodule(function) or module}
+    is_stored = is_stub(module) or isinstance(module.__loader__, RestoringLoader)
+    modules = {module} if is_stored else {module, inspect.getmodule(function) or module}
     try:
         source = "".join(sorted(map(_source_of, modules)))
     except (OSError, TypeError) as error:
@@ -149,8 +174,20 @@ def import_function(name: str, where: str, folder: str | None = None) -> tuple[C
 
 
 def _source_of(module: ModuleType) -> str:
+    if isinstance(module.__loader__, RestoringLoader):  # its `__file__` may be the original
+        return module.__loader__.get_source(module.__name__) or ""
     source = inspect.getsource(module)
     return source.partition(_END_OF_DIGEST)[0] if module.__name__ == "zoray.rewards" else source
+
+
+def is_model(name: str) -> bool:
+    """Return whether a value of `task.reward` names a reward model: a folder, an address, or a model of the hub."""
+    return "://" in name or ("/" in name and ":" not in name.rpartition("/")[2])
+
+
+def short_name(name: str) -> str:
+    """Return what the ledger and the metrics call a value of `task.reward`. A model's folder may move."""
+    return name.rstrip("/").rpartition("/")[2]
 
 
 @versioned("rules", rules_2="_rewards:implementation")

@@ -3,7 +3,7 @@
 They are named `module:name`, as all code of a run is, and lie in `task.functions_dir`. The program's own modules are
 copied there. Objects without a module are pickled, and a *stub* stands for their module: it holds one literal, which
 says in which pickle each name is. So a stub can be read without running anything. A pickle is named after its SHA-256,
-and holds a mapping of `module:name` to objects.
+and holds a mapping of `module:name` to objects. Loading it also sets the variables that they use in the copied modules.
 
 Runs of release 0.4.0 have a stub in place of each of the program's modules, too.
 """
@@ -17,7 +17,8 @@ import pickle
 import pprint
 import re
 import sys
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from types import ModuleType
@@ -37,6 +38,9 @@ It also has an entry `module:name` for each given object of a copied module, so 
 STORED_CLASSES: dict[int, tuple[Path, int]] = {}
 """The arguments of `stored_class` for each class that a loaded pickle has defined, by the `id` of the class."""
 
+_waiting: list[list[tuple[str, Entry, str]]] = []
+"""For each `loading` that has not ended, the pickles to load: their folder, their entry and a name for errors."""
+
 _HEAD = '"""Stands for objects that `zoray.train` has stored with cloudpickle. Loading them runs their code."""\n\n'
 _VARIABLE = "__zoray_pickles__"
 _FILE = re.compile(r"[0-9a-f]{64}\.pickle")
@@ -52,6 +56,7 @@ class Entry(TypedDict):
         versions: Versions of cloudpickle, and of the libraries that the pickle refers to.
         imports: Modules beside the stub that the pickle refers to, or that its code imports when it runs.
         metric: For the class of a task, the name and the sign of its metric.
+        originals: Name of the pickle that `restored.originals` reads, if the run has copies of modules.
     """
 
     file: str
@@ -59,6 +64,7 @@ class Entry(TypedDict):
     versions: dict[str, str]
     imports: list[str]
     metric: NotRequired[tuple[str, int]]
+    originals: NotRequired[str]
 
 
 def file_name(content: bytes) -> str:
@@ -91,7 +97,12 @@ def read_stub(path: Path) -> dict[str, Entry]:
 
 def _is_valid(entry: Entry) -> bool:
     """Return whether an entry names only files of its own folder."""
-    return bool(_FILE.fullmatch(entry["file"])) and all(map(_MODULE.fullmatch, entry["imports"]))
+    return all(map(_FILE.fullmatch, files_of(entry))) and all(map(_MODULE.fullmatch, entry["imports"]))
+
+
+def files_of(entry: Entry) -> list[str]:
+    """Return the names of an entry's pickles."""
+    return [entry["file"], *([entry["originals"]] if "originals" in entry else [])]
 
 
 def is_stub(module: ModuleType) -> bool:
@@ -111,34 +122,62 @@ def load_on_use(stub: ModuleType, name: str, folder: str) -> None:
     def attribute(asked: str) -> Any:
         if asked not in entries:
             raise AttributeError(f"the run has stored no {asked!r} of module {name!r}")
-        entry = entries[asked]
-        path = Path(folder, entry["file"])
-        if entry["python"] != PYTHON:
-            what = f"{name}:{asked} was stored by {entry['python']}, and cannot run on {PYTHON}."
-            raise ConfigError(what, where=str(path), advice=f"use {entry['python']} on every machine of this run")
-        try:
-            return _load(path)[0][f"{name}:{asked}"]
-        except Exception as error:
-            what = f"{name}:{asked} cannot be loaded: {type(error).__name__}: {reason(error)}."
-            versions = " ".join(f"{library}=={version}" for library, version in entry["versions"].items())
-            advice = f"every machine needs this file, and the libraries that it was stored with: {versions}"
-            raise ConfigError(what, where=str(path), advice=advice) from error
+        with loading(folder, (), name):
+            return _objects(folder, entries[asked], f"{name}:{asked}")[f"{name}:{asked}"]
 
     vars(stub).setdefault("__getattr__", attribute)
 
 
+@contextmanager
+def loading(folder: str, entries: Sequence[Entry], name: str) -> Iterator[None]:
+    """Load some pickles after a block that imports or unpickles. Within another such block, they wait for its end."""
+    _waiting.append([])
+    _waiting[0] += [(folder, entry, name) for entry in entries]
+    try:
+        yield
+        for arguments in _waiting[-1]:  # only the first list has any, and it may grow meanwhile
+            _objects(*arguments)
+    finally:
+        _waiting.pop()
+
+
+def _objects(folder: str, entry: Entry, name: str) -> dict[str, Any]:
+    path = Path(folder, entry["file"])
+    if entry["python"] != PYTHON:
+        what = f"{name} was stored by {entry['python']}, and cannot run on {PYTHON}."
+        raise ConfigError(what, where=str(path), advice=f"use {entry['python']} on every machine of this run")
+    try:
+        return _load(path)[0]
+    except Exception as error:
+        what = f"{name} cannot be loaded: {type(error).__name__}: {reason(error)}."
+        versions = " ".join(f"{library}=={version}" for library, version in entry["versions"].items())
+        advice = f"every machine needs this file, and the libraries that it was stored with: {versions}"
+        raise ConfigError(what, where=str(path), advice=advice) from error
+
+
 def stored_class(path: Path, index: int) -> type:
     """Return a class that a pickle defines. Its index in the pickle's memo is the same in every process."""
-    return _load(path)[1][index]
+    with loading(str(path.parent), (), path.name):
+        return _load(path)[1][index]
+
+
+def read_pickle(path: Path) -> bytes:
+    """Return the content of a pickle, or raise a `ValueError` if that is not what its name says."""
+    content = path.read_bytes()
+    if file_name(content) != path.name:
+        raise ValueError("the file was changed or cut short")
+    return content
+
+
+def forget_pickles() -> None:
+    """Let all pickles be loaded again, for modules that are imported again."""
+    _load.cache_clear()
 
 
 @cache
 def _load(path: Path) -> tuple[dict[str, Any], dict[int, type]]:
     """Return the objects and the classes of a pickle. It is loaded once, so that they share their variables."""
-    content = path.read_bytes()
-    if file_name(content) != path.name:
-        raise ValueError("the file was changed or cut short")
-    unpickler: Any = pickle.Unpickler(io.BytesIO(content))
+    unpickler: Any = pickle.Unpickler(io.BytesIO(read_pickle(path)))
     objects = unpickler.load()
     classes = {index: value for index, value in unpickler.memo.copy().items() if _lacks_module(value)}
     STORED_CLASSES.update({id(value): (path, index) for index, value in classes.items()})
