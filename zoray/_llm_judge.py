@@ -9,8 +9,12 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import random
 import re
+import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from email.utils import parsedate_to_datetime
 from typing import Any
 
 from zoray.errors import ConfigError
@@ -33,11 +37,32 @@ _QUESTION = """Compare two responses to a prompt. {criteria}
 
 Which response is better? Reply with one word: A, B or tie."""
 
-_VERDICT = re.compile(r"\W*(?:(?:final|verdict|answer|response)[\W_]*)*(A|B|tie)(?: is (?:the )?better\b.*|\W*)", re.I)
 _VERDICTS = {"a": "first", "b": "second", "tie": "tie"}
 
+_END_OF_THOUGHT = re.compile(r"</(?:\w+:)?think(?:ing)?>|\[/THINK\]|<\|channel\|>final<\|message\|>|assistantfinal")
+_THOUGHT = re.compile(r"<(?:\w+:)?think(?:ing)?>|\[THINK\]|<\|channel\|>analysis")
+_MARKUP = re.compile(r"</?(?:answer|verdict)>|\\boxed|\\text|[*`$\"'\[\]{}()<>]")
+
+_NAME = r"(?:response[ _])?(A|B|tie)"
+_LABEL = r"(?:(?:final|verdict|answer|winner)\W*)"
+_ALONE = re.compile(rf"\W*{_LABEL}*{_NAME}[.! ]*", re.I)
+_CLAIM = re.compile(
+    rf"(?:\b{_NAME} (?:is (?:\w+ly |much |the )?(?:better|best)(?: one| response)?|wins)"
+    rf"|\b(?:better (?:one|response) is|winner is|answer is|prefer|choose):? {_NAME})"
+    r"(?= *(?:[.,;:!]|$)| (?:than|because|since|as|overall)\b)",
+    re.I | re.M,
+)
+_CONCLUSION = re.compile(rf"\W*(?:(?:therefore|thus|so|hence|overall|in conclusion)\W+)?{_LABEL}*(?:the |I )?", re.I)
+_DOUBT = re.compile(r"\?|\b(?:but|however|although|though|yet|whereas|unless|if)\b", re.I)
+_HEADING = re.compile(rf"\W*{_NAME} *(?:[:.-].*)?", re.I)
+
 _RETRY_DELAYS = (1.0, 4.0)
-"""Seconds before each retry when the server is busy or restarting."""
+"""Seconds before each retry when the server fails or restarts. Under a rate limit, the last one is repeated."""
+
+_jitter = random.SystemRandom()
+
+_without_temperature: set[tuple[str, str]] = set()
+"""The servers and models that have refused a temperature, as reasoning models do."""
 
 _models: dict[str, str] = {}
 """The only model of each server that has been asked."""
@@ -52,26 +77,101 @@ async def llm_judge(
     """Ask a server's model which completion is better by the column `criteria`, or else more correct and helpful.
 
     `ZORAY_JUDGE_URL` is the server's base address, which usually ends in /v1. It has no default. `ZORAY_JUDGE_MODEL`
-    is needed if the server has several models, and `ZORAY_JUDGE_API_KEY` if it wants a key.
+    is needed if the server has several models, and `ZORAY_JUDGE_API_KEY` if it wants a key. `ZORAY_JUDGE_OPTIONS` is a
+    JSON object with further fields of the request.
     """
+    choice = await ask_to_compare(prompt, first, second, criteria)
+    if (ending := choice.get("finish_reason")) in ("length", "content_filter"):
+        advice = "; limit its thought, or allow more tokens, in ZORAY_JUDGE_OPTIONS" if ending == "length" else ""
+        raise ValueError(f"the model's reply is cut, with the finish_reason {ending!r}{advice}")
+    reply = choice["message"].get("content") or ""
+    if isinstance(reply, list):  # parts, of which the thought is one
+        reply = "".join(part["text"] for part in reply if part.get("type") == "text")
+    if verdict := _verdict_in(reply):
+        return _VERDICTS[verdict]
+    raise ValueError(f"the model's reply is not A, B or tie: {reply!r:.80}, with the finish_reason {ending!r}")
+
+
+async def ask_to_compare(
+    prompt: str | Sequence[Mapping[str, Any]],
+    first: str | Sequence[Mapping[str, Any]],
+    second: str | Sequence[Mapping[str, Any]],
+    criteria: str | None,
+) -> Any:
+    """Return the server's choice: its `message`, and its `finish_reason`."""
     url = os.environ.get("ZORAY_JUDGE_URL", "").rstrip("/")
     if not url.startswith(("http://", "https://")):
         what = "ZORAY_JUDGE_URL does not name a server on this machine's replicas."
         raise ConfigError(what, advice="Set it to the server's base address, http://HOST:PORT/v1, before Ray starts.")
     texts = {"prompt": _as_text(prompt), "first": _as_text(first), "second": _as_text(second)}
     question = _QUESTION.format(criteria=criteria or _CRITERIA, **texts)
-    request = {"model": await _model_of(url), "messages": [{"role": "user", "content": question}], "temperature": 0}
-    reply = await _ask(f"{url}/chat/completions", request)
-    return _verdict_in(reply["choices"][0]["message"]["content"] or "")
+    options = _options()
+    model = options.get("model") or await _model_of(url)
+
+    async def ask(temperature: int | None) -> Any:
+        request = {"model": model, "messages": [{"role": "user", "content": question}], "temperature": temperature}
+        fields = {name: value for name, value in (request | options).items() if value is not None}
+        return (await _ask(f"{url}/chat/completions", fields))["choices"][0]
+
+    if (url, model) not in _without_temperature:
+        try:
+            return await ask(0)
+        except ServerError as refusal:
+            if refusal.status not in (400, 422) or "temperature" not in refusal.text or "temperature" in options:
+                raise
+        _without_temperature.add((url, model))
+    return await ask(None)
 
 
-def _verdict_in(reply: str) -> str:
-    """Return the verdict that is the last or the first line of a reply. A sentence that begins with `A` is none."""
-    lines = reply.rpartition("</think>")[2].strip().splitlines()
-    for line in lines[-1:] + lines[:1]:
-        if match := _VERDICT.fullmatch(line):
-            return _VERDICTS[match[1].lower()]
-    raise ValueError(f"the model's reply is not A, B or tie: {reply!r:.80}")
+class ServerError(RuntimeError):
+    """The server has replied with another status than 200."""
+
+    def __init__(self, status: int, text: str) -> None:
+        super().__init__(f"the server replies {status}: {text:.300}")
+        self.status = status
+        self.text = text
+
+
+def _options() -> dict[str, Any]:
+    with suppress(ValueError):
+        options = json.loads(os.environ.get("ZORAY_JUDGE_OPTIONS") or "{}")
+        if isinstance(options, dict):
+            return options
+    advice = """Write fields of the request, as in '{"reasoning_effort": "low"}'."""
+    raise ConfigError("ZORAY_JUDGE_OPTIONS is not a JSON object.", advice=advice)
+
+
+def _verdict_in(reply: str) -> str | None:
+    """Return the verdict that is the last or the first line of a reply, unless the reply leaves a doubt."""
+    answer = _END_OF_THOUGHT.split(reply)[-1]
+    lines = [line.strip() for line in _MARKUP.sub("", answer).splitlines() if any(map(str.isalnum, line))]
+    if not lines or _THOUGHT.search(answer):
+        return None
+    last = _stated(lines[-1])
+    if len(lines) == 1:
+        return last
+    headings = {match[1].lower() for match in map(_HEADING.fullmatch, lines[:-1]) if match}
+    if last:
+        # After one heading, a name alone may be the next one.
+        return None if _HEADING.fullmatch(lines[-1]) and len(headings) == 1 and last not in headings else last
+    named = {match[1].lower() for line in lines[1:] if (match := _HEADING.fullmatch(line) or _ALONE.fullmatch(line))}
+    is_heading = _HEADING.fullmatch(lines[0]) and ("response" in lines[0].lower() or lines[0].startswith("#"))
+    first = None if is_heading else _stated(lines[0])
+    return first if named | _claims("\n".join(lines)) <= {first} else None
+
+
+def _stated(line: str) -> str | None:
+    """Return the verdict that a line is, or that it begins with. A sentence that begins with `A` is none."""
+    if match := _ALONE.fullmatch(line):
+        return match[1].lower()
+    claim = _CLAIM.search(line)
+    if claim and _CONCLUSION.fullmatch(line[: claim.start()]) and not _DOUBT.search(line) and len(_claims(line)) == 1:
+        return _claims(line).pop()
+    return None
+
+
+def _claims(text: str) -> set[str]:
+    return {(match[1] or match[2]).lower() for match in _CLAIM.finditer(text)}
 
 
 def _as_text(chat: str | Sequence[Mapping[str, Any]]) -> str:
@@ -101,17 +201,39 @@ async def _ask(url: str, request: object = None) -> Any:
     key = os.environ.get("ZORAY_JUDGE_API_KEY")
     headers = {"Authorization": f"Bearer {key}"} if key else {}
     method = "GET" if request is None else "POST"
-    delays = list(_RETRY_DELAYS)
+    retries = 0
     async with aiohttp.ClientSession(headers=headers, timeout=aiohttp.ClientTimeout(), trust_env=True) as session:
         while True:
+            asked = None
+            failure: Exception
             try:
                 async with session.request(method, url, json=request, allow_redirects=False) as reply:
                     if reply.status == 200:
                         return await reply.json(content_type=None)
                     text = (await reply.text()).replace(key, "***") if key else await reply.text()
-                    if not (delays and (reply.status == 429 or reply.status >= 500)):
-                        raise RuntimeError(f"the server replies {reply.status}: {text:.300}")
-            except aiohttp.ClientConnectionError:
-                if not delays:
-                    raise
-            await asyncio.sleep(delays.pop(0))
+                    failure = ServerError(reply.status, text)
+                    if (reply.status != 429 and reply.status < 500) or "insufficient_quota" in text:
+                        raise failure
+                    asked = _retry_after(reply.headers)
+                    is_limited = reply.status == 429 or asked is not None
+            except aiohttp.ClientConnectionError as error:
+                failure = error
+                is_limited = False
+            if not is_limited and retries >= len(_RETRY_DELAYS):
+                raise failure
+            delay = _RETRY_DELAYS[min(retries, len(_RETRY_DELAYS) - 1)]
+            retries += 1
+            try:
+                await asyncio.sleep((delay if asked is None else asked) + _jitter.uniform(0, delay))
+            except asyncio.CancelledError as timeout:
+                timeout.add_note(str(failure))
+                raise
+
+
+def _retry_after(headers: Mapping[str, str]) -> float | None:
+    """Return the seconds that a server asks for, as a number or as a date."""
+    with suppress(KeyError, ValueError):
+        return max(0.0, float(headers["Retry-After"]))
+    with suppress(KeyError, ValueError):
+        return max(0.0, parsedate_to_datetime(headers["Retry-After"]).timestamp() - time.time())
+    return None

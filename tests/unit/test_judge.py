@@ -3,7 +3,9 @@
 import asyncio
 import json
 import math
+import time
 from contextlib import contextmanager, nullcontext
+from email.utils import formatdate
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
 
@@ -25,6 +27,7 @@ from zoray._core.loading.load import load_model
 from zoray._core.models.generator import Completion
 from zoray._core.rollouts.groups import with_samples
 from zoray._core.step import LocalRun
+from zoray._core.user_code.calls import call_all, describe
 from zoray.errors import ConfigError
 from zoray.rewards import llm_judge
 
@@ -195,7 +198,7 @@ def test_subspace_adapters_get_their_bases_from_a_judge(tmp_path):
 
 @contextmanager
 def mock_server(monkeypatch, replies, models=("only",)):
-    """Let a server send these texts or statuses, and yield its requests."""
+    """Let a server send these texts, statuses or arguments of `reply`, and yield its requests."""
     requests = []
 
     class Handler(BaseHTTPRequestHandler):
@@ -208,11 +211,15 @@ def mock_server(monkeypatch, replies, models=("only",)):
             reply = replies.pop(0)
             if isinstance(reply, int):
                 self.reply(reply, {"error": self.headers["Authorization"]})
+            elif isinstance(reply, tuple):
+                self.reply(*reply)
             else:
                 self.reply(200, {"choices": [{"message": {"content": reply}}]})
 
-        def reply(self, status, body):
+        def reply(self, status, body, retry_after=None):
             self.send_response(status)
+            if retry_after:
+                self.send_header("Retry-After", retry_after)
             self.end_headers()
             self.wfile.write(json.dumps(body).encode())
 
@@ -232,6 +239,7 @@ def use_server(monkeypatch, url):
     monkeypatch.delenv("ZORAY_JUDGE_MODEL", raising=False)
     monkeypatch.setattr("zoray._llm_judge._RETRY_DELAYS", (0, 0))
     monkeypatch.setattr("zoray._llm_judge._models", {})
+    monkeypatch.setattr("zoray._llm_judge._without_temperature", set())
 
 
 def ask(**columns):
@@ -249,6 +257,25 @@ def ask(**columns):
         ("A color was asked for.", None),
         ("Both A and B", None),
         ("", None),
+        ("[[A]]", "first"),
+        ("$\\boxed{\\text{B}}$", "second"),
+        ("B\n\nResponse A is wrong, and B is right.", "second"),
+        ("[THINK]A[/THINK]B", "second"),
+        ("analysisA is better.assistantfinalB", "second"),
+        ([{"type": "thinking", "thinking": "A"}, {"type": "text", "text": "B"}], "second"),
+        ("**Response A:**\nWrong.\n**Response B:**\nRight.\nTherefore, Response B is better.", "second"),
+        ("### Response A\nWrong.\n### Response B\nRight.\nThe better response is B.", "second"),
+        ("A: wrong\nB: right\nB", "second"),
+        ("### Response A\nIt is wrong, and the other is right.", None),
+        ("**A**\nWrong.\n**B**\nRight.", None),
+        ("A\nWrong.\nB", None),
+        ("Response A\nWrong.\nResponse B:", None),
+        ("A\nOn second thought, I prefer B.", None),
+        ("Response A is better formatted, but B is correct, so B.", None),
+        ("A is better, but B is correct.", None),
+        ("It is not true that A is better.", None),
+        ("A is better?", None),
+        ("<think>\nA", None),
     ],
 )
 def test_only_a_clear_reply_is_a_verdict(reply, verdict, monkeypatch):
@@ -272,6 +299,54 @@ def test_a_busy_server_is_asked_again_and_the_key_stays_secret(monkeypatch):
     question = body["messages"][0]["content"]
     places = [question.index(text) for text in ("Prefer warm ones.", "Name a color.", "red {0}", "seven")]
     assert places == sorted(places)
+
+
+def test_a_reasoning_model_gets_no_temperature_and_the_users_options(monkeypatch):
+    refusal = (400, {"error": {"message": "Unsupported value.", "param": "temperature"}})
+    cut = (200, {"choices": [{"message": {"content": "A"}, "finish_reason": "length"}]})
+    monkeypatch.setenv("ZORAY_JUDGE_OPTIONS", '{"reasoning_effort": "low"}')
+    with mock_server(monkeypatch, [refusal, "B", cut]) as requests:
+        assert ask() == "second"
+        with pytest.raises(ValueError, match="finish_reason 'length'"):
+            ask()
+        monkeypatch.setenv("ZORAY_JUDGE_OPTIONS", "low")
+        with pytest.raises(ConfigError, match="ZORAY_JUDGE_OPTIONS"):
+            ask()
+    fields = [(body.get("temperature", "none"), body["reasoning_effort"]) for *_, body in requests]
+    assert fields == [(0, "low"), ("none", "low"), ("none", "low")]
+
+
+def test_a_rate_limit_is_waited_out_for_as_long_as_the_server_asks(monkeypatch):
+    waits = []
+    sleep = asyncio.sleep
+    replies = [*[(429, {}, "20")] * 4, (503, {}, formatdate(time.time() + 100, usegmt=True)), "A"]
+    with mock_server(monkeypatch, [*replies, (429, {"code": "insufficient_quota"})]):
+        monkeypatch.setattr("zoray._llm_judge._RETRY_DELAYS", (1, 1))
+        monkeypatch.setattr(asyncio, "sleep", lambda seconds: (seconds and waits.append(seconds)) or sleep(0))
+        assert ask() == "first"
+        with pytest.raises(RuntimeError, match="quota"):
+            ask()
+    assert len(set(waits)) == 5 and all(20 <= wait <= 21 for wait in waits[:4]) and 50 < waits[4] <= 101
+
+
+def test_a_timeout_says_what_the_judge_was_waiting_for(monkeypatch):
+    limits = []
+    timeout = asyncio.timeout
+    monkeypatch.setattr(asyncio, "timeout", lambda seconds: limits.append(timeout(seconds)) or limits[-1])
+    sleep = asyncio.sleep
+    monkeypatch.setattr(asyncio, "sleep", lambda seconds: (seconds and limits[0].reschedule(0)) or sleep(seconds))
+    with mock_server(monkeypatch, [(429, {}, "100")]):
+        (error,) = call_all([lambda: llm_judge("a", "b", "c")], 60.0)
+    assert "429" in describe(error)
+
+
+@pytest.mark.slow
+def test_a_stored_run_reads_verdicts_as_it_did(tmp_path, monkeypatch):
+    with mock_server(monkeypatch, ["Response A\nis wrong."] * 2):
+        keys = TASK | {"reward": None, "judge": "zoray.rewards:llm_judge"}
+        _, task = opened(tmp_path, ROWS, keys, trainable=LORA, data_rules=4)
+        assert rewards_of(task, "ab", task.batch([0, 0]), 2) == [0, 0]
+    assert "judge zoray.rewards:llm_judge," in task.objective.identity
 
 
 def test_the_server_and_its_model_are_never_guessed(tmp_path, monkeypatch):

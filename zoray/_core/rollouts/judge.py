@@ -10,8 +10,10 @@ from itertools import accumulate, combinations, pairwise
 from typing import Self
 
 from zoray._core.data.tasks.reward import Reward
+from zoray._core.lookup.versions import versioned
 from zoray._core.rollouts.scorer import Group, Scorer
 from zoray._core.schema import RunConfig
+from zoray._core.user_code.functions import SOURCE
 from zoray._core.user_code.judges import Call, JudgeProcess, Verdict
 from zoray._core.user_code.rewards import Result
 
@@ -24,8 +26,8 @@ class Judge(Scorer):
 
     compares = True
 
-    def __init__(self, process: JudgeProcess) -> None:
-        self.name = process.name
+    def __init__(self, name: str, process: JudgeProcess) -> None:
+        self.name = name
         self._process = process
 
     @classmethod
@@ -33,13 +35,13 @@ class Judge(Scorer):
         keys = task.settings
         if keys.judge is None:
             return []
-        process = JudgeProcess(keys.judge, keys.reward_timeout, keys.functions_dir)
+        process = JudgeProcess(_implementation(keys.judge, config.data_rules), keys.reward_timeout, keys.functions_dir)
         task.warnings += process.match_arguments(task.columns)
-        return [cls(process)]
+        return [cls(keys.judge, process)]
 
     @property
     def identity(self) -> str:
-        return f"judge {self._process.identity}"
+        return f"judge {self.name}{SOURCE}{self._process.identity.partition(SOURCE)[2]}"
 
     def score(self, groups: Sequence[Group]) -> list[Result]:
         """Return each episode's wins less its losses, or the reason why none of its comparisons has a verdict.
@@ -71,6 +73,12 @@ class Judge(Scorer):
                     else:
                         sums[row] = sums.get(row, 0.0) + result
         return [sums[row] if row in sums else failures.get(row, 0.0) for row in range(len(episodes))]
+
+
+@versioned("rules", rules_4="_llm_judge:implementation")
+def _implementation(name: str, rules: int) -> str:
+    """Return the function that a judge's name stands for in a run with these `data_rules`."""
+    return name
 
 
 def _outcome(contest: _Contest, forward: Verdict, backward: Verdict) -> Sequence[Result]:

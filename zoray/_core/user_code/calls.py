@@ -46,9 +46,10 @@ async def _wait(result: Awaitable[Any] | object, seconds: float | None) -> Any:
     try:
         async with limit:
             return await result if inspect.isawaitable(result) else result
-    except Exception:
+    except Exception as error:
         if limit.expired():
-            raise _CallTimeoutError(f"it takes longer than {seconds:g} s") from None
+            notes = getattr(error.__cause__, "__notes__", ())  # what the function was waiting for
+            raise _CallTimeoutError("; ".join([f"it takes longer than {seconds:g} s", *notes])) from None
         raise
 
 
