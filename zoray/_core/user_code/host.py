@@ -7,6 +7,7 @@ Requests that must run at the same time go to forks of the process. `server` is 
 from __future__ import annotations
 
 import os
+import pickle
 import signal
 import socket
 import subprocess
@@ -20,7 +21,6 @@ from multiprocessing.reduction import send_handle
 from tempfile import TemporaryFile
 from typing import Any, NamedTuple
 
-from zoray._core.user_code.values import dumps
 from zoray.errors import ConfigError, RunError, ZorayError
 
 IMPORT_TIMEOUT = 900.0
@@ -83,11 +83,11 @@ def ask(requests: Mapping[Worker, Request], seconds: float, grace: float = 0.0) 
     try:
         for worker, request in requests.items():
             with suppress(OSError):  # its end of the pipe is closed, which the loop below finds
-                worker.pipe.send_bytes(dumps(request))
+                worker.pipe.send_bytes(pickle.dumps(request))
         while waiting and (ready := wait(list(waiting), max(0.0, deadline - time.monotonic()))):
             for worker in map(waiting.pop, ready):
                 try:
-                    outcomes[worker] = worker.pipe.recv()
+                    outcomes[worker] = Outcome(*worker.pipe.recv())
                 except (EOFError, OSError):
                     outcomes[worker] = Outcome(None, "has ended its process", time.monotonic() - started, is_lost=True)
     finally:
@@ -148,7 +148,7 @@ class Host:
             self._root.pipe.send((FORK, tuple(fork.pid for fork in ended)))
             send_handle(self._root.pipe, theirs.fileno(), 0)
             try:
-                reply: Outcome | None = self._root.pipe.recv() if self._root.pipe.poll(_FORK_TIMEOUT) else None
+                reply = Outcome(*self._root.pipe.recv()) if self._root.pipe.poll(_FORK_TIMEOUT) else None
             except EOFError:
                 reply = None
             if reply is None or reply.failure:

@@ -21,8 +21,7 @@ from multiprocessing.reduction import recv_handle
 import psutil
 
 from zoray._core.user_code.calls import describe
-from zoray._core.user_code.host import FORK, LOAD, Outcome, empty_output
-from zoray._core.user_code.values import dumps
+from zoray._core.user_code.host import FORK, LOAD, empty_output
 from zoray.errors import ConfigError
 
 _MAX_OUTPUT_BYTES = 16 << 20
@@ -38,7 +37,7 @@ class _Server:
         self._service = service
 
     def serve(self) -> None:
-        """Reply to each request with its outcome, until the pipe is closed."""
+        """Reply to each request with the fields of its `Outcome`, until the pipe is closed."""
         own: dict[str, Callable[..., object]] = {LOAD: self._load, FORK: self._fork}
         with suppress(EOFError, ConnectionError):
             while True:
@@ -51,7 +50,7 @@ class _Server:
                     result = (own.get(method) or getattr(self._service, method))(*arguments)
                 except Exception as error:
                     failure = describe(error)
-                self._pipe.send_bytes(dumps(Outcome(result, failure, time.perf_counter() - started)))
+                self._pipe.send_bytes(pickle.dumps((result, failure, time.perf_counter() - started)))
 
     def _load(self, load: Callable[[], object]) -> ConfigError | None:
         try:

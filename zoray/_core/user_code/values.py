@@ -1,4 +1,4 @@
-"""Copies values between a replica and the processes of the user's code. `pickle.loads` reads the copies."""
+"""Copies the user's values between the processes of the user's code. `pickle.loads` reads the copies."""
 
 from __future__ import annotations
 
