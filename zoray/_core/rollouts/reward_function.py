@@ -4,22 +4,29 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Self
 
 from zoray._core.data.tasks.reward import Reward
+from zoray._core.lookup.versions import versioned
 from zoray._core.rollouts.episodes import as_scored
 from zoray._core.rollouts.scorer import Group, Scorer
 from zoray._core.schema import RunConfig
 from zoray._core.schema.section import listed
-from zoray._core.user_code.functions import SOURCE, implementation_of, import_function
+from zoray._core.schema.tasks.reward import RewardTask
+from zoray._core.user_code.calls import is_async
+from zoray._core.user_code.functions import SOURCE, implementation_of, import_function, import_name, is_model
 from zoray._core.user_code.rewards import NO_REWARD, Arguments, Result, RewardProcess
+from zoray._core.user_code.variables import Variables, unshared
 from zoray.errors import ConfigError
 
 _log = logging.getLogger(__name__)
 
 ARGUMENTS = ("prompts", "answers", "completions", "completion_ids")
 """What a reward function gets besides the columns of the data."""
+
+_LOGGERS = ("log_extra", "log_metric")
+"""Functions that TRL gives to a reward."""
 
 _LOST_IN_A_ROW = 3
 """Number of successive completions that may each kill the function's process before the rest of a call is skipped."""
@@ -39,19 +46,21 @@ class RewardFunction(Scorer):
         self.from_data: set[str] = set()
         self.process = RewardProcess(implementation_of(name, rules), seconds, folder)
         self.source = self.process.identity.partition(SOURCE)[2]
-        self._folder = folder
+        self._function = import_function(implementation_of(name, rules), "task.reward", folder)[0]
         self._rules = rules
+        self.process.awaits_batch = is_async(self._function) and _awaits_batch(name, rules)
 
     @classmethod
     def of(cls, config: RunConfig, task: Reward) -> list[Self]:
         keys = task.settings
-        names = listed(keys.reward)
-        pairs = zip(names, keys.reward_weights or [1.0] * len(names), strict=True)
         scorers = [
-            cls(name, keys.reward_timeout, keys.functions_dir, weight, config.data_rules) for name, weight in pairs
+            cls(name, keys.reward_timeout, keys.functions_dir, weight, config.data_rules)
+            for name, weight in weighted_rewards(keys)
+            if not is_model(name)
         ]
         for scorer in scorers:
             task.warnings += scorer.match_arguments(task.columns, keys.environment is not None)
+        task.warnings += _warnings_of_state(keys)
         return scorers
 
     def score(self, groups: Sequence[Group]) -> list[Result]:
@@ -95,16 +104,16 @@ class RewardFunction(Scorer):
         Raises:
             ConfigError: An argument cannot be given.
         """
-        function, _ = import_function(implementation_of(self.name, self._rules), "task.reward", self._folder)
-        parameters = inspect.signature(function).parameters
+        parameters = inspect.signature(self._function).parameters
         takes_kwargs = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
         given = (*ARGUMENTS, "environments") if has_environment else ARGUMENTS
         if not takes_kwargs and parameters.keys().isdisjoint(set(given) - {"prompts"}):
             what = f"{self.name} does not take the completions; its arguments are ({', '.join(parameters)})."
             raise ConfigError(what, where="task.reward", advice="Let it take `completions` or `answers`.")
+        warnings = self._match_trainer(parameters, takes_kwargs, columns)
         for name, parameter in parameters.items():
             is_variadic = parameter.kind in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL)
-            if name not in (*columns, *given) and parameter.default is parameter.empty and not is_variadic:
+            if name not in (*columns, *given, *_LOGGERS) and parameter.default is parameter.empty and not is_variadic:
                 available = f"{', '.join(given)}, and the columns {', '.join(columns)}"
                 what = f"{self.name} needs {name!r}; there are {available}."
                 advice = f"Give the training and held-out data a column {name!r}, or rename the argument."
@@ -117,7 +126,51 @@ class RewardFunction(Scorer):
         free_names = {"answers"} if follows_trl else {"completions", "completion_ids"}
         self.from_data.update(free_names.intersection(columns))
         hidden = sorted(set(given).intersection(columns) - free_names)
-        return [f"{self.name} gets the model's {name}, and not the column {name!r} of the data." for name in hidden]
+        warnings += [
+            f"{self.name} gets the model's {name}, and not the column {name!r} of the data." for name in hidden
+        ]
+        return warnings
+
+    def _match_trainer(
+        self, parameters: Mapping[str, inspect.Parameter], takes_kwargs: bool, columns: Sequence[str]
+    ) -> list[str]:
+        """Decide which of the arguments of TRL's trainer the function gets, and return warnings."""
+        code = Variables([self._function])
+        named = (parameters.keys() | (code.texts if takes_kwargs else set())) - set(columns)
+        used = named & (code.texts | code.locals)
+        self.process.loggers = [name for name in _LOGGERS if name in named]
+        warnings = [f"What {self.name} gives to {name} is not recorded." for name in _LOGGERS if name in used]
+        if "trainer_state" in named:
+            what = f"{self.name} takes TRL's trainer_state, which a run does not have."
+            state = parameters.get("trainer_state")
+            if state.default is state.empty if state else "trainer_state" in code.keys:
+                advice = "Leave it out. To change a reward as training goes on, train in several runs."
+                raise ConfigError(what, where="task.reward", advice=advice)
+            if "trainer_state" in used:
+                warnings.append(f"{what} It is called without it.")
+        return warnings
+
+
+def weighted_rewards(keys: RewardTask) -> list[tuple[str, float]]:
+    """Return each function and model of `task.reward`, with its weight."""
+    names = listed(keys.reward)
+    return list(zip(names, keys.reward_weights or [1.0] * len(names), strict=True))
+
+
+@versioned("rules", rules_4="_user_code:awaits_batch")
+def _awaits_batch(name: str, rules: int) -> bool:
+    """Return whether an `async` function gets all completions. `tests` runs those of one call one after another."""
+    return name != "zoray.rewards:tests"
+
+
+def _warnings_of_state(keys: RewardTask) -> list[str]:
+    """Return a warning for each variable that would work only if all of the task's code ran in one process."""
+    scorers = {name: "task.reward" for name in listed(keys.reward) if not is_model(name)}
+    scorers |= dict.fromkeys(listed(keys.judge), "task.judge")
+    toolbox = keys.toolbox
+    toolbox.environment_class()  # so that the class of a factory's environments is among the code
+    functions = {name: Variables([import_name(name, key, keys.functions_dir)]) for name, key in scorers.items()}
+    return unshared(Variables(toolbox.code()), functions)
 
 
 class EnvironmentReward(Scorer):

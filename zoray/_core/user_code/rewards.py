@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Sized
 from functools import partial
 from typing import Any
 
@@ -20,6 +20,9 @@ Result = float | str
 
 _GRACE_SECONDS = 5.0
 """Seconds that a process has beyond the timeout of its function, before it is killed."""
+
+_for_one: set[int] = set()
+"""The `id` of each `async` function that has returned one number for several completions."""
 
 NO_REWARD = "it returned None"
 """The result for a completion to which a function does not apply."""
@@ -39,11 +42,16 @@ class FunctionProcess(Host):
         load = partial(_Service, name, where, folder)
         super().__init__(load, lambda: import_function(name, where, folder)[1], name, where)
 
-    def _call(self, caller: Callable[..., list[Any]], arguments: object, count: int, advice: str) -> list[Any]:
+    def _call(
+        self, caller: Callable[..., list[Any]], arguments: object, count: int, advice: str, rounds: int = 1
+    ) -> list[Any]:
         """Return the `count` results of `caller(function, arguments, seconds)`, which runs in the process.
 
         A result that is a text is the reason for a failure. It quotes the end of the function's error output, and of
         all that the function's own processes have printed.
+
+        Args:
+            rounds: Number of times that the caller may wait for the timeout.
 
         Raises:
             ConfigError: The caller raises a `TypeError`: the function returns something else than it should.
@@ -51,7 +59,8 @@ class FunctionProcess(Host):
         """
         if not self.is_alive() and (error := self._restart()):
             return [error.what] * count
-        outcome = self._ask(("call", (caller, arguments, self.seconds)), self.seconds, _GRACE_SECONDS)
+        grace = (rounds - 1) * self.seconds + _GRACE_SECONDS
+        outcome = self._ask(("call", (caller, arguments, self.seconds)), self.seconds, grace)
         output = self._quoted_output()
         if outcome.failure is not None:
             return [f"{self.name}{' ' if outcome.is_lost else ': '}{outcome.failure}{output}"] * count
@@ -75,33 +84,54 @@ class _Service:
 
 
 class RewardProcess(FunctionProcess):
-    """Scores completions with a function of `task.reward`."""
+    """Scores completions with a function of `task.reward`.
+
+    Attributes:
+        awaits_batch, loggers: The arguments of `rate`.
+    """
 
     def __init__(self, name: str, seconds: float, folder: str | None = None) -> None:
         super().__init__(name, seconds, folder, "task.reward")
+        self.awaits_batch = False
+        self.loggers: Sequence[str] = ()
 
     def __call__(self, arguments: Arguments) -> list[Result]:
         """Return a reward for each completion, or the reason why it has none."""
         advice = "return a number for each completion, in their order; None where there is none"
-        return self._call(rate, arguments, len(arguments["answers"]), advice)
+        caller = partial(rate, awaits_batch=self.awaits_batch, loggers=self.loggers)
+        return self._call(caller, arguments, len(arguments["answers"]), advice, rounds=1 + self.awaits_batch)
 
 
-def rate(function: Callable[..., Any], arguments: Arguments, seconds: float) -> list[Result]:
+def rate(
+    function: Callable[..., Any],
+    arguments: Arguments,
+    seconds: float,
+    awaits_batch: bool = False,
+    loggers: Sequence[str] = (),
+) -> list[Result]:
     """Return a reward for each completion, or the reason why it has none.
 
-    A plain function gets all completions together, and each alone if that fails. An `async` one gets each alone.
+    A function gets all completions together, and each alone if that fails.
+
+    Args:
+        awaits_batch: Whether that holds for an `async` function too. Otherwise it gets each alone, as it does if it
+            returns only one number.
+        loggers: Further arguments, which get a function that does nothing.
 
     Raises:
         TypeError: The function does not return one number for each completion.
     """
     count = len(arguments["answers"])
     arguments = accepted(function, arguments)
-    if not is_async(function):
-        (result,) = call_all([partial(function, **arguments)], seconds)
+    call = partial(function, **dict.fromkeys(loggers, lambda *_, **__: None))
+    if not is_async(function) or (awaits_batch and count > 1 and id(function) not in _for_one):
+        (result,) = call_all([partial(call, **arguments)], seconds)
         if count == 1 or not isinstance(result, BaseException):
-            return _checked(function, result, count)
+            if not is_async(function) or (isinstance(result, Sized) and len(result) != 1):
+                return _checked(function, result, count)
+            _for_one.add(id(function))
     rows = [{name: [values[row]] for name, values in arguments.items()} for row in range(count)]
-    results = call_all([partial(function, **row) for row in rows], seconds)
+    results = call_all([partial(call, **row) for row in rows], seconds)
     if is_async(function):  # it may return its one number without a list
         results = [
             result if isinstance(result, BaseException) or hasattr(result, "__len__") else [result]

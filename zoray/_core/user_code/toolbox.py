@@ -8,15 +8,21 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn, cast
 
-from zoray._core.user_code.calls import required
+from zoray._core.user_code.calls import describe, required
 from zoray._core.user_code.functions import import_function, import_name
 from zoray._core.user_code.values import dumps
 from zoray.errors import ConfigError, reason
 
 ENVIRONMENT = "task.environment"
 TOOLS = "task.tools"
+
+LOST = b""
+"""Stands for the pickle of an attribute that has none."""
+
+_made: dict[int, tuple[object, type]] = {}
+"""Each factory that this process has called, with the class of its result, by its `id`."""
 
 
 @dataclass(frozen=True)
@@ -42,11 +48,18 @@ class Toolbox:
         return ", ".join(import_function(name, key, self.folder)[1] for name, key in keys.items())
 
     def factory(self) -> Callable[[], Any] | None:
-        """Return what makes an environment, if the task has one: its class, or a `functools.partial` of that."""
+        """Return what makes an environment, if the task has one: its class, or any other callable."""
         return import_name(self.environment, ENVIRONMENT, self.folder) if self.environment else None
 
+    def make(self) -> Any:
+        """Return a new environment."""
+        factory: Any = self.factory()
+        environment = factory()
+        _made[id(factory)] = factory, type(environment)
+        return environment
+
     def environment_class(self) -> type | None:
-        """Return the class of the environment, if there is one.
+        """Return the class of the environment, if there is one. As in TRL, a factory is called once to learn it.
 
         Raises:
             ConfigError: It cannot be imported, or is not an environment.
@@ -54,17 +67,33 @@ class Toolbox:
         if self.environment is None:
             return None
         factory: Any = self.factory()
-        found = factory.func if isinstance(factory, partial) else factory
-        if not isinstance(found, type):
-            advice = "give a class or a functools.partial of one, and let its __init__ do what the factory did"
-            raise ConfigError(f"{self.environment} is not a class.", where=ENVIRONMENT, advice=advice)
+        if id(factory) in _made:
+            found: Any = _made[id(factory)][1]
+        else:
+            found = self._first_class(factory)
+            _made[id(factory)] = factory, found
         if not callable(getattr(found, "reset", None)):
-            advice = "add `def reset(self, **row)`, which begins an episode"
-            raise ConfigError(f"{self.environment} has no method reset.", where=ENVIRONMENT, advice=advice)
-        if needed := required(inspect.signature(factory).parameters.values()):
-            what = f"{self.environment} is made without arguments, and needs {needed[0]!r}."
-            raise ConfigError(what, where=ENVIRONMENT, advice="give it a default, or take it in reset, as a column")
-        return found
+            advice = "give its class `def reset(self, **row)`, which begins an episode"
+            what = f"{self.environment} makes a {found.__name__}, which has no method reset."
+            raise ConfigError(what, where=ENVIRONMENT, advice=advice)
+        return cast(type, found)
+
+    def _first_class(self, factory: Any) -> type:
+        if not callable(factory):
+            advice = "give a class, or a function that returns an instance: each episode needs its own"
+            raise ConfigError(f"{self.environment} is not a class or a function.", where=ENVIRONMENT, advice=advice)
+        with suppress(ValueError):  # a built-in class has no signature
+            if needed := required(inspect.signature(factory).parameters.values()):
+                what = f"{self.environment} is made without arguments, and needs {needed[0]!r}."
+                raise ConfigError(what, where=ENVIRONMENT, advice="give it a default, or take it in reset, as a column")
+        found = factory.func if isinstance(factory, partial) else factory
+        if isinstance(found, type):
+            return found
+        try:
+            return type(factory())
+        except Exception as error:
+            what = f"{self.environment} makes no environment: {describe(error)}."
+            raise ConfigError(what, where=ENVIRONMENT, advice="correct it") from error
 
     @property
     def has_reward(self) -> bool:
@@ -101,6 +130,12 @@ class Toolbox:
                 raise ConfigError(f"Two tools have the name {function.__name__}.", where=TOOLS, advice="rename one")
             functions[function.__name__] = function
         return functions
+
+    def code(self) -> list[object]:
+        """Return all that an episode runs. A factory is not called for this."""
+        factory = self.factory()
+        made = [_made[id(factory)][1]] if id(factory) in _made else []
+        return [*(import_name(name, TOOLS, self.folder) for name in self.tools), factory, *made]
 
     def schemas(self) -> list[dict[str, Any]]:
         """Return the JSON schema of each tool, which transformers makes of its type hints and its docstring.
@@ -141,7 +176,7 @@ class EnvironmentCopy:
     """An environment at the end of its episode. In the process of a reward function, it unpickles as an instance.
 
     Attributes:
-        attributes: Pickle of each attribute that has one. A connection has none.
+        attributes: What `pickled_attributes` returns.
     """
 
     toolbox: Toolbox
@@ -151,20 +186,41 @@ class EnvironmentCopy:
         return _instance, (self.toolbox, self.attributes)
 
 
-def pickled_attributes(environment: object) -> dict[str, bytes]:
-    """Return the pickle of each attribute of an environment that can be pickled."""
+def pickled_attributes(environment: object, of_class: Collection[str] = ()) -> dict[str, bytes]:
+    """Return the pickle of each attribute of an environment, or `LOST`, and that of its class as `__class__`.
+
+    Args:
+        of_class: Attributes of the class that are copied too, because episodes change them.
+    """
     slots = [name for name, member in inspect.getmembers(type(environment), inspect.ismemberdescriptor)]
     attributes = {}
-    for name in (*getattr(environment, "__dict__", ()), *slots):
-        with suppress(Exception):  # a function that reads it gets an AttributeError, which the run reports
-            attributes[name] = dumps(getattr(environment, name))
+    for name in ("__class__", *getattr(environment, "__dict__", ()), *slots, *of_class):
+        if hasattr(environment, name):
+            attributes[name] = LOST
+            with suppress(Exception):
+                attributes[name] = dumps(getattr(environment, name))
     return attributes
 
 
 def _instance(toolbox: Toolbox, attributes: Mapping[str, bytes]) -> object:
-    environment: Any = toolbox.environment_class()
-    instance = environment.__new__(environment)
-    for name, value in attributes.items():
+    toolbox.factory()  # so that the modules of its classes are found
+    values = {}
+    for name, content in attributes.items():
         with suppress(Exception):
-            object.__setattr__(instance, name, pickle.loads(value))
+            values[name] = pickle.loads(content)
+    environment: Any = values.pop("__class__", None) or toolbox.environment_class()
+    if lost := attributes.keys() - values.keys() - {"__class__"}:
+        # Neither the class's own value nor the default of a `getattr` may pass for the episode's.
+        members = {name: property(partial(_refuse, name)) for name in lost}
+        environment = type(environment)(environment.__name__, (environment,), {**members, "__slots__": ()})
+    instance = environment.__new__(environment)
+    for name, value in values.items():
+        with suppress(AttributeError):  # of the class, and the instance has only slots
+            object.__setattr__(instance, name, value)
     return instance
+
+
+def _refuse(name: str, environment: object) -> NoReturn:
+    raise RuntimeError(
+        f"the environment's attribute {name!r} cannot be pickled, so no reward function gets it; read it in get_reward"
+    )

@@ -9,14 +9,16 @@ import math
 import os
 import random
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
+from zoray._core.lookup.versions import versioned
 from zoray._core.user_code.calls import accepted, awaited, call_all
 from zoray._core.user_code.host import LIMITS_ADVICE, Host, Outcome, Request, Worker, ask
 from zoray._core.user_code.toolbox import Toolbox, pickled_attributes
+from zoray._core.user_code.variables import Variables, forget_own_modules
 from zoray.errors import RunError
 
 EPISODE_VARIABLE = "ZORAY_EPISODE"
@@ -43,15 +45,16 @@ class ToolProcesses(Host):
 
     Args:
         seconds: Timeout of a request.
+        rules: The run's `data_rules`. None: the newest.
     """
 
-    def __init__(self, toolbox: Toolbox, seconds: float) -> None:
+    def __init__(self, toolbox: Toolbox, seconds: float, rules: int | None = None) -> None:
         self._workers: dict[int, Worker] = {}
         self._seconds = seconds
-        super().__init__(partial(_Service, toolbox), toolbox.identity, f"The code of {toolbox.key}", toolbox.key)
+        super().__init__(partial(_service, toolbox, rules), toolbox.identity, f"The code of {toolbox.key}", toolbox.key)
 
     def __call__(self, requests: Mapping[int, Request]) -> dict[int, Outcome]:
-        """Run each row's request, all at the same time. A request names a method of `_Service`.
+        """Run each row's request, all at the same time. A request names a method of `Service`.
 
         Raises:
             RunError: The tools have to be loaded again, and their source has changed.
@@ -88,26 +91,57 @@ class ToolProcesses(Host):
                 self._workers[row] = self._fork()
 
 
-class _Service:
+@versioned("rules", rules_4="_user_code:service")
+def _service(toolbox: Toolbox, rules: int | None) -> Service:
+    return Service(toolbox)
+
+
+class Service:
     """Plays one episode after another. The environment is made once in each fork, and reset for each episode."""
 
     def __init__(self, toolbox: Toolbox) -> None:
         self._toolbox = toolbox
-        toolbox.environment_class()  # refuses what is no environment
-        self._factory = toolbox.factory()
-        self._tools = toolbox.functions()
+        # Any other factory is called only in a fork, since it may start threads.
+        if toolbox.environment is None or isinstance(toolbox.factory(), type):
+            toolbox.environment_class()  # refuses what is no environment
+            toolbox.functions()
+        self._can_be_forked = Variables(toolbox.code()).can_be_forked()
+        self._has_begun = False
+        self._tools: dict[str, Callable[..., Any]] = {}
         self._environment: Any = None
+        self._variables = Variables(())
 
     def reset(self, episode: str, seed: int, row: Mapping[str, Any]) -> str:
         """Begin an episode, and return what the environment adds to its prompt."""
         os.environ[EPISODE_VARIABLE] = episode
-        if self._environment is None and self._factory:
-            self._environment = self._factory()
-            self._tools |= {name: getattr(self._environment, name) for name in self._toolbox.methods()}
-        _seed(seed)
+        if not self._has_begun:
+            self._begin()
+        self.seed(seed)
         if self._environment is None:
             return ""
         return _message(self._environment.reset(**accepted(self._environment.reset, row))) or ""
+
+    def _begin(self) -> None:
+        toolbox = self._toolbox
+        self.leave_parent()
+        self._environment = toolbox.make() if toolbox.environment else None
+        self._variables = Variables(toolbox.code())
+        self._tools = toolbox.functions() | {name: getattr(self._environment, name) for name in toolbox.methods()}
+        self._has_begun = True
+
+    def leave_parent(self) -> None:
+        """Import the user's modules again if they keep what a fork lacks, or would share: a thread or a connection."""
+        if not self._can_be_forked:
+            forget_own_modules()
+
+    def seed(self, seed: int) -> None:
+        """Seed the generators, so that an episode draws the same numbers in whichever process it runs."""
+        seed_global_generators(seed)
+        self._variables.seed(seed)
+
+    def attributes(self) -> dict[str, bytes]:
+        """Return what reward functions get of the environment."""
+        return pickled_attributes(self._environment, self._variables.changed_in(type(self._environment)))
 
     def call(self, calls: Sequence[Call]) -> list[tuple[str, bool]]:
         """Return the reply to each of a turn's calls, and whether it is an error. Async tools run together."""
@@ -123,10 +157,10 @@ class _Service:
 
     def get_reward(self, with_attributes: bool) -> tuple[float | None, dict[str, bytes]]:
         """Return the environment's reward, if it gives one, and perhaps its attributes."""
-        reward = awaited(self._environment.get_reward()) if self._toolbox.has_reward else None
+        reward = awaited(self._environment.get_reward()) if hasattr(type(self._environment), "get_reward") else None
         if reward is not None and (isinstance(reward, str) or not math.isfinite(reward)):
             raise ValueError(f"it returned {reward!r:.60}, not a finite number")
-        attributes = pickled_attributes(self._environment) if with_attributes else {}
+        attributes = self.attributes() if with_attributes else {}
         return None if reward is None else float(reward), attributes
 
     def _call_tool(self, call: Call) -> Any:
@@ -160,8 +194,8 @@ def _text(result: Any) -> str:
     return str(result)[:_MAX_CHARACTERS].encode(errors="replace").decode()
 
 
-def _seed(seed: int) -> None:
-    """Seed the global generators, so that an episode draws the same numbers in whichever process it runs."""
+def seed_global_generators(seed: int) -> None:
+    """Seed the generators behind the functions of `random`, NumPy and torch."""
     random.seed(seed)
     if numpy := sys.modules.get("numpy"):
         numpy.random.seed(seed % 2**32)
