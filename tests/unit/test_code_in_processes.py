@@ -60,7 +60,7 @@ def test_a_tool_has_the_thread_and_the_connection_of_its_module(written, tmp_pat
         """)
     processes = ToolProcesses(Toolbox((f"{module}:ask",), None, str(tmp_path)), 20.0)
     reset(processes, 0)
-    assert processes({0: ("call", ([Call("ask", {})],))})[0].result == [("reply", False)]
+    assert processes({0: ("call", ([Call("ask", {})],))})[0].result == [("reply", False, None)]
 
 
 GAME = """

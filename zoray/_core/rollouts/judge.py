@@ -49,18 +49,21 @@ class Judge(Scorer):
         Equal episodes tie without a call. A contest counts only with the verdicts of both orders.
         """
         episodes = [episode for group in groups for episode in group]
-        shown = [episode.messages or episode.text for episode in episodes]
+        shown = [episode.transcript or episode.answer for episode in episodes]
+        thoughts = [episode.thought if self._process.takes_thoughts else "" for episode in episodes]
         contests: list[_Contest] = []
         for first, end in pairwise(accumulate(map(len, groups), initial=0)):
             equal: dict[str, list[int]] = {}
             for row in range(first, end):
-                equal.setdefault(repr(shown[row]), []).append(row)
+                equal.setdefault(repr((shown[row], thoughts[row])), []).append(row)
             different = list(equal.values())
             contests += [different] if self._process.ranks and len(different) > 1 else combinations(different, 2)
 
         def call(order: _Contest) -> Call:
             episode = episodes[min(map(min, order))]
-            return Call(episode.question, episode.cells, [shown[rows[0]] for rows in order])
+            firsts = [rows[0] for rows in order]
+            completions = [shown[row] for row in firsts]
+            return Call(episode.question, episode.cells, completions, [thoughts[row] for row in firsts])
 
         verdicts = self._process.verdicts([call(order) for contest in contests for order in (contest, contest[::-1])])
         sums: dict[int, float] = {}

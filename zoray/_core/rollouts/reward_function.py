@@ -44,6 +44,7 @@ class RewardFunction(Scorer):
         self.name = name
         self.weight = weight
         self.from_data: set[str] = set()
+        self._takes_thoughts = False
         self.process = RewardProcess(implementation_of(name, rules), seconds, folder)
         self.source = self.process.identity.partition(SOURCE)[2]
         self._function = import_function(implementation_of(name, rules), "task.reward", folder)[0]
@@ -71,14 +72,12 @@ class RewardFunction(Scorer):
         texts = as_scored(self._rules, [episode.text for episode in episodes])
         arguments: dict[str, Sequence[object]] = {
             "prompts": [episode.question for episode in episodes],
-            "answers": texts,
-            # As in TRL, the completion of a chat is a list of messages.
-            "completions": [
-                each.messages or (text if isinstance(each.question, str) else [{"role": "assistant", "content": text}])
-                for each, text in zip(episodes, texts, strict=True)
-            ],
+            "answers": as_scored(self._rules, [episode.answer for episode in episodes]),
+            "completions": [episode.completion(text) for episode, text in zip(episodes, texts, strict=True)],
             "completion_ids": [episode.tokens for episode in episodes],
         }
+        if self._takes_thoughts and "thoughts" not in columns:
+            arguments["thoughts"] = [episode.thought for episode in episodes]
         if episodes[0].environment is not None:
             arguments["environments"] = [episode.environment for episode in episodes]
         return self._call(arguments, columns)
@@ -106,7 +105,9 @@ class RewardFunction(Scorer):
         """
         parameters = inspect.signature(self._function).parameters
         takes_kwargs = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
-        given = (*ARGUMENTS, "environments") if has_environment else ARGUMENTS
+        given: tuple[str, ...] = (*ARGUMENTS, "environments") if has_environment else ARGUMENTS
+        self._takes_thoughts = "thoughts" in parameters and "thoughts" not in columns
+        given = (*given, "thoughts") if self._takes_thoughts else given
         if not takes_kwargs and parameters.keys().isdisjoint(set(given) - {"prompts"}):
             what = f"{self.name} does not take the completions; its arguments are ({', '.join(parameters)})."
             raise ConfigError(what, where="task.reward", advice="Let it take `completions` or `answers`.")

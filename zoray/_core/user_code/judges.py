@@ -39,6 +39,7 @@ class Call(NamedTuple):
     prompt: object
     cells: Mapping[str, object]
     completions: Sequence[object]
+    thoughts: Sequence[str] = ()
 
 
 class JudgeProcess(FunctionProcess):
@@ -46,6 +47,7 @@ class JudgeProcess(FunctionProcess):
 
     Attributes:
         ranks: Whether the judge takes whole groups, and not pairs.
+        takes_thoughts: Whether it names the argument `thoughts`, which has the thought of each completion.
 
     Raises:
         ConfigError: The function cannot be imported, or takes neither pairs nor groups.
@@ -56,6 +58,7 @@ class JudgeProcess(FunctionProcess):
         function, _ = import_function(name, "task.judge", folder)
         self._parameters = inspect.signature(function).parameters
         self._at_once = _AT_ONCE if is_async(function) else 1
+        self.takes_thoughts = "thoughts" in self._parameters
         self.ranks = not _takes_pairs(function)
         if self.ranks and "completions" not in self._parameters:
             what = f"{name} does not take the completions; its arguments are ({', '.join(self._parameters)})."
@@ -69,7 +72,7 @@ class JudgeProcess(FunctionProcess):
             ConfigError: An argument cannot be given.
         """
         shown = ("completions",) if self.ranks else ("first", "second")
-        given = ("prompt", *shown)
+        given = ("prompt", *shown, "thoughts")
         for name in required(self._parameters.values()):
             if name not in (*columns, *given):
                 what = (
@@ -112,7 +115,9 @@ def _judge(function: Callable[..., Any], calls: Sequence[Call], seconds: float) 
 
 
 def _arguments(function: Callable[..., Any], call: Call) -> dict[str, object]:
-    given = {**call.cells, "prompt": call.prompt}
+    takes_thoughts = "thoughts" in inspect.signature(function).parameters
+    thoughts: dict[str, object] = {"thoughts": list(call.thoughts)} if takes_thoughts else {}
+    given = {**thoughts, **call.cells, "prompt": call.prompt}
     if _takes_pairs(function):
         given["first"], given["second"] = call.completions
     else:

@@ -104,7 +104,9 @@ class Toolbox:
     def has_step(self) -> bool:
         """Return whether the environment has `step(text)`. With other arguments, `step` is a tool, as it is in TRL."""
         step = getattr(self.environment_class(), "step", None)
-        return inspect.isfunction(step) and list(inspect.signature(step).parameters)[1:] == ["text"]
+        parameters = list(inspect.signature(step).parameters.values())[1:] if inspect.isfunction(step) else []
+        names = [each.name for each in parameters if (each.name, each.kind) != ("thought", each.KEYWORD_ONLY)]
+        return names == ["text"]
 
     def methods(self) -> dict[str, Callable[..., Any]]:
         """Return the environment's methods that are tools, unbound."""

@@ -16,8 +16,10 @@ from typing import Any, NamedTuple
 
 from zoray._core.lookup.versions import versioned
 from zoray._core.user_code.calls import accepted, awaited, call_all
+from zoray._core.user_code.generators import seed_argument, seed_generators
 from zoray._core.user_code.host import LIMITS_ADVICE, Host, Outcome, Request, Worker, ask
 from zoray._core.user_code.toolbox import Toolbox, pickled_attributes
+from zoray._core.user_code.values import dumps
 from zoray._core.user_code.variables import Variables, forget_own_modules
 from zoray.errors import RunError
 
@@ -111,15 +113,26 @@ class Service:
         self._environment: Any = None
         self._variables = Variables(())
 
-    def reset(self, episode: str, seed: int, row: Mapping[str, Any]) -> str:
-        """Begin an episode, and return what the environment adds to its prompt."""
+    def reset(self, episode: str, seed: int, row: Mapping[str, Any], group: int | None = None) -> str:
+        """Begin an episode, and return what the environment adds to its prompt.
+
+        Args:
+            group: The seed from which the environment draws its task, in place of the episode's.
+        """
         os.environ[EPISODE_VARIABLE] = episode
         if not self._has_begun:
             self._begin()
         self.seed(seed)
         if self._environment is None:
             return ""
-        return _message(self._environment.reset(**accepted(self._environment.reset, row))) or ""
+        reset = self._environment.reset
+        if group is None:
+            return _message(reset(**accepted(reset, row))) or ""
+        seed_generators(self._environment, group)
+        self.seed(group)
+        observation = _message(reset(**accepted(reset, row), **seed_argument(reset, row, group)))
+        self.seed(seed)
+        return observation or ""
 
     def _begin(self) -> None:
         toolbox = self._toolbox
@@ -143,17 +156,20 @@ class Service:
         """Return what reward functions get of the environment."""
         return pickled_attributes(self._environment, self._variables.changed_in(type(self._environment)))
 
-    def call(self, calls: Sequence[Call]) -> list[tuple[str, bool]]:
-        """Return the reply to each of a turn's calls, and whether it is an error. Async tools run together."""
+    def call(self, calls: Sequence[Call]) -> list[tuple[str, bool, bytes | None]]:
+        """Return each call's reply, whether it is an error, and `_pickled_list`. Async tools run together."""
         results = call_all(partial(self._call_tool, call) for call in calls)
         return [
-            (_text(error_reply(str(result))), True) if isinstance(result, BaseException) else (_text(result), False)
+            (_text(error_reply(str(result))), True, None)
+            if isinstance(result, BaseException)
+            else (_text(result), False, _pickled_list(result))
             for result in results
         ]
 
-    def step(self, text: str) -> str | None:
+    def step(self, text: str, thought: str) -> str | None:
         """Return the user's next message, or None at the end."""
-        return _message(self._environment.step(text))
+        step = self._environment.step
+        return _message(step(text, **accepted(step, {"thought": thought})))
 
     def get_reward(self, with_attributes: bool) -> tuple[float | None, dict[str, bytes]]:
         """Return the environment's reward, if it gives one, and perhaps its attributes."""
@@ -175,6 +191,16 @@ def _message(result: Any) -> str | None:
     if not (result is None or isinstance(result, str) or _are_parts(result)):
         raise TypeError(f"it returned {result!r:.60}, not a text or None")
     return None if result is None else _text(result)
+
+
+def _pickled_list(result: Any) -> bytes | None:
+    """Return the pickle of a result that is a list, which is empty if it has none."""
+    if not isinstance(result, list):
+        return None
+    try:
+        return dumps(result)
+    except Exception:  # its items may be anything
+        return b""
 
 
 def _are_parts(result: Any) -> bool:
