@@ -25,6 +25,7 @@ from zoray._core.config.load import INPUTS, within_upload
 from zoray._core.run.folder import RunFolder, storage_error
 from zoray._core.schema import RunConfig
 from zoray._core.system.files import is_uri
+from zoray._core.user_code.functions import with_models
 from zoray.errors import ConfigError, RunError, ZorayError, reason
 
 if TYPE_CHECKING:
@@ -121,6 +122,7 @@ class _Program(runner.Host):
 
         try:
             paths = {key: moved(getattr(config.task, key)) for key in ("train", "eval", "functions_dir")}
+            paths |= with_models(config.task, moved)
             _sync(folder.path / INPUTS)
         except OSError as error:
             raise storage_error(error, folder.path) from error

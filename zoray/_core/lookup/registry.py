@@ -65,6 +65,7 @@ LOSSES = Registry(
 
 SCORERS = Registry(
     reward="zoray._core.rollouts.reward_function:RewardFunction",
+    reward_model="zoray._core.rollouts.reward_model:RewardModel",
     environment="zoray._core.rollouts.reward_function:EnvironmentReward",
     judge="zoray._core.rollouts.judge:Judge",
     teacher="zoray._core.rollouts.teacher:Teacher",

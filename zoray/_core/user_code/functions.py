@@ -185,6 +185,21 @@ def is_model(name: str) -> bool:
     return "://" in name or ("/" in name and ":" not in name.rpartition("/")[2])
 
 
+def models_of(task: Any) -> list[str]:
+    """Return the reward models of a task's section."""
+    reward = task.reward if task.kind == "reward" else None
+    return [name for name in ([reward] if isinstance(reward, str) else reward or ()) if is_model(name)]
+
+
+def with_models(task: Any, move: Callable[[str], object]) -> dict[str, Any]:
+    """Return the change to a task's section that gives each reward model another path."""
+    if not models_of(task):
+        return {}
+    if isinstance(task.reward, str):
+        return {"reward": move(task.reward)}
+    return {"reward": [move(name) if is_model(name) else name for name in task.reward]}
+
+
 def short_name(name: str) -> str:
     """Return what the ledger and the metrics call a value of `task.reward`. A model's folder may move."""
     return name.rstrip("/").rpartition("/")[2]

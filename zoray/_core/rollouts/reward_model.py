@@ -1,0 +1,125 @@
+"""A model for sequence classification in `task.reward`: its logit for a prompt and its completion is the reward."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import cached_property
+from typing import Any, Self
+
+import torch
+
+from zoray._core.data.tasks.reward import Reward
+from zoray._core.models.quiet import quiet
+from zoray._core.models.source import digest_of_weights, find, load_tokenizer, read_config
+from zoray._core.rollouts.episodes import Episode
+from zoray._core.rollouts.reward_function import weighted_rewards
+from zoray._core.rollouts.scorer import Group, Result, Scorer
+from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import SourceKeys
+from zoray._core.system.devices import best_dtype
+from zoray._core.user_code.functions import is_model, short_name
+from zoray.errors import ModelError, reason
+
+_ADVICE = "Name a model for sequence classification with one label, or write a function that asks this one."
+
+
+class RewardModel(Scorer):
+    """A frozen model, which each process of a replica loads once. It never runs code of its own.
+
+    Raises:
+        ModelError: There is no such model, or it has not one label.
+    """
+
+    def __init__(self, model: str, weight: float, config: RunConfig, task: Reward) -> None:
+        self.name = short_name(model)
+        self.weight = weight
+        self._keys = SourceKeys(model, None, trust_remote_code=False)
+        self._has_gpu = config.gpus_per_replica > 0
+        self._variables = task.settings.chat_template_kwargs or {}
+        self._model: Any = None
+        with _about_reward():
+            check_reward_model(model)
+            self._tokenizer: Any = load_tokenizer(self._keys)
+
+    @classmethod
+    def of(cls, config: RunConfig, task: Reward) -> list[Self]:
+        return [cls(name, weight, config, task) for name, weight in weighted_rewards(task.settings) if is_model(name)]
+
+    @cached_property
+    def identity(self) -> str:
+        """Return a digest of the weights, which may not change in a run."""
+        with _about_reward():
+            return f"reward model {digest_of_weights(self._keys):016x}"
+
+    def start(self, device: torch.device) -> None:
+        if self._model is not None:
+            return
+        from transformers import AutoModelForSequenceClassification
+
+        dtype = getattr(torch, best_dtype()) if device.type == "cuda" else torch.float32
+        with _about_reward(), quiet():
+            source = find(self._keys)
+            try:
+                model, loading = AutoModelForSequenceClassification.from_pretrained(
+                    **source, dtype=dtype, use_kernels=False, output_loading_info=True
+                )
+            except (OSError, ValueError, RuntimeError) as error:
+                raise ModelError(f"{self._keys.model} cannot be loaded: {reason(error)}.", advice=_ADVICE) from error
+            if missing := sorted(loading["missing_keys"]):
+                raise ModelError(f"{self._keys.model} lacks {missing[0]}, which would be random.", advice=_ADVICE)
+        # As in TRL. A decoder scores the last token that is not this one.
+        padding = self._tokenizer.pad_token_id
+        model.config.get_text_config().pad_token_id = self._tokenizer.eos_token_id if padding is None else padding
+        model.config.get_text_config().use_cache = False
+        self._model = model.requires_grad_(False).eval().to(device)
+
+    def score(self, groups: Sequence[Group]) -> list[Result]:
+        """Score each text alone, so that no result depends on the others of its pass."""
+        self.start(torch.device("cuda" if self._has_gpu else "cpu"))
+        texts = [self._text(episode) for group in groups for episode in group]
+        results = {text: self._result(text) for text in dict.fromkeys(texts)}
+        return [results[text] for text in texts]
+
+    def _text(self, episode: Episode) -> str:
+        """Return TRL's text: the two texts joined, or the messages in the reward model's own template."""
+        prompt = episode.question
+        completion = episode.completion(episode.text)
+        if isinstance(prompt, str) and isinstance(completion, str):
+            return prompt + completion
+        if not self._tokenizer.chat_template:
+            what = f"{self._keys.model} has no chat template, and is to score messages."
+            raise ModelError(what, where="task.reward", advice="Save its tokenizer with the one it was trained with.")
+        messages = [*([{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt), *completion]
+        return str(self._tokenizer.apply_chat_template(messages, tokenize=False, **self._variables))
+
+    def _result(self, text: str) -> Result:
+        inputs = self._tokenizer([text], return_tensors="pt", add_special_tokens=False)
+        length = inputs["input_ids"].shape[1]
+        positions = getattr(self._model.config.get_text_config(), "max_position_embeddings", None) or math.inf
+        if length > (limit := min(positions, self._tokenizer.model_max_length)):
+            return f"the text has more than the {limit} tokens that it reads"
+        with torch.inference_mode():
+            reward = float(self._model(**inputs.to(self._model.device)).logits[0, 0])
+        return reward if math.isfinite(reward) else f"it returned {reward}"
+
+
+def check_reward_model(model: str) -> None:
+    """Raise a `ModelError` unless a model's config.json is that of a classifier with one label."""
+    with _about_reward():
+        settings = read_config(SourceKeys(model, None, trust_remote_code=False))
+        labels = len(settings.get("id2label") or ()) or settings.get("num_labels", 2)
+        if not any(name.endswith("ForSequenceClassification") for name in settings.get("architectures") or ()):
+            raise ModelError(f"{model} is no model for sequence classification.", advice=_ADVICE)
+        if labels != 1:
+            raise ModelError(f"{model} has {labels} labels, and a reward is one number.", advice=_ADVICE)
+
+
+@contextmanager
+def _about_reward() -> Iterator[None]:
+    try:
+        yield
+    except ModelError as error:
+        error.where = "task.reward"
+        raise
