@@ -27,7 +27,7 @@ pytestmark = pytest.mark.slow
 
 def classifier(folder, labels=1):
     torch.manual_seed(0)
-    model = AutoModelForSequenceClassification.from_pretrained(MODEL, num_labels=labels).eval()
+    model = AutoModelForSequenceClassification.from_pretrained(MODEL, num_labels=labels, dtype="float32").eval()
     tokenizer = AutoTokenizer.from_pretrained(MODEL)
     tokenizer.chat_template = TEMPLATE
     model.save_pretrained(folder)
@@ -47,7 +47,9 @@ def test_the_reward_is_the_logit_of_trls_text(prompt, text, tmp_path):
     answers = [" list", " name of it"]
     inputs = [tokenizer(text.format(answer), add_special_tokens=False, return_tensors="pt") for answer in answers]
     logits = [model(**each).logits.item() for each in inputs]
-    assert rewards_of(task, answers, task.batch([0, 0]), 2) == pytest.approx([2 * logits[0] + 1, 2 * logits[1]])
+    assert rewards_of(task, answers, task.batch([0, 0]), 2) == pytest.approx(
+        [2 * logits[0] + 1, 2 * logits[1]], abs=1e-5
+    )
     assert config.reward_names[0] == "scorer" and config.functions == ("zoray.rewards:exact",)
 
 

@@ -26,9 +26,7 @@ def write_model(model: Any, parent: Path) -> Path:
 
     advice = "Save it and its tokenizer with save_pretrained, and name that folder."
     if hasattr(model, "peft_config"):
-        raise ConfigError(
-            "The reward model has an adapter.", where="task.reward", advice="Give its merge_and_unload()."
-        )
+        raise ConfigError("The reward model has an adapter.", where="task.reward", advice="Call merge_and_unload.")
     try:
         tokenizer = AutoTokenizer.from_pretrained(model.config.name_or_path)
     except Exception as error:  # transformers and the hub have many classes for it

@@ -85,7 +85,8 @@ class Toolbox:
         with suppress(ValueError):  # a built-in class has no signature
             if needed := required(inspect.signature(factory).parameters.values()):
                 what = f"{self.environment} is made without arguments, and needs {needed[0]!r}."
-                raise ConfigError(what, where=ENVIRONMENT, advice="give it a default, or take it in reset, as a column")
+                advice = "give it a default, or let the class take it in reset, as a column"
+                raise ConfigError(what, where=ENVIRONMENT, advice=advice)
         found = factory.func if isinstance(factory, partial) else factory
         if isinstance(found, type):
             return found

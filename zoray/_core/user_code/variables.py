@@ -84,8 +84,9 @@ class Variables:
         self._not_keys: set[str] = set()
         self._seen: dict[tuple[int, int], object] = {}
         self._hidden: set[tuple[int, str]] = set()  # attributes of classes that instances assign for themselves
-        for value in code:
-            self._visit(value)
+        self._pending: list[tuple[object, object]] = [(value, None) for value in code]
+        while self._pending:
+            self._inspect(*self._pending.pop())
         self.by_place = {place: each for place, each in self.by_place.items() if place not in self._hidden}
         self.keys = self.texts - self._not_keys
         self._generators = [
@@ -115,7 +116,10 @@ class Variables:
         kinds = (io.BufferedReader, *(getattr(module, name) for module, names in loaded.items() for name in names))
         return not any(issubclass(type(part), kinds) for each in self.by_place.values() for part in _within(each.value))
 
-    def _visit(self, value: Any, owner: object = None) -> None:
+    def _visit(self, value: object, owner: object = None) -> None:
+        self._pending.append((value, owner))
+
+    def _inspect(self, value: Any, owner: object) -> None:
         """Read a function, or all of a class. `owner` is the class or the instance of a method."""
         if (id(value), id(owner)) in self._seen:
             return
@@ -242,8 +246,10 @@ def unshared(episodes: Variables, scorers: Mapping[str, Variables]) -> list[str]
 def forget_own_modules() -> None:
     """Let the next import run the user's modules and pickles again. Libraries stay loaded."""
     files = {name: getattr(module, "__dict__", {}).get("__file__") for name, module in sys.modules.copy().items()}
+    # A package with compiled parts, such as a library's checkout, cannot be imported twice.
+    kept = {"__main__", *(name.partition(".")[0] for name, file in files.items() if str(file).endswith(".so"))}
     for name, file in files.items():
-        if name != "__main__" and isinstance(file, str) and os.path.isabs(file) and _is_own(file):
+        if name.partition(".")[0] not in kept and isinstance(file, str) and os.path.isabs(file) and _is_own(file):
             parent, _, child = name.rpartition(".")
             getattr(sys.modules.get(parent), "__dict__", {}).pop(child, None)
             del sys.modules[name]
