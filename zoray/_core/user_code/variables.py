@@ -287,11 +287,11 @@ def _has_variables(value: object) -> bool:
 def _is_counter(value: object) -> bool:
     """Return whether a value is a number, or holds some from the start. An empty mapping may be by episode."""
     parts = getattr(value, "__dict__", value)
-    held = parts.values() if isinstance(parts, dict) else parts if isinstance(parts, list) else [parts]
+    held: Any = parts.values() if isinstance(parts, dict) else parts if isinstance(parts, list) else [parts]
     return any(isinstance(part, int | float) for part in held)
 
 
-def _with_attributes(value: object) -> Iterator[tuple[str, object]]:
+def _with_attributes(value: object) -> Iterator[tuple[str, Any]]:
     """Yield a value, the object of a method, and the attributes of an instance of the user's."""
     yield "", value
     if isinstance(value, MethodType | BuiltinMethodType):
