@@ -10,8 +10,10 @@ from itertools import accumulate, combinations, pairwise
 from typing import Self
 
 from zoray._core.data.tasks.reward import Reward
+from zoray._core.lookup.versions import versioned
 from zoray._core.rollouts.scorer import Group, Scorer
 from zoray._core.schema import RunConfig
+from zoray._core.user_code.functions import SOURCE
 from zoray._core.user_code.judges import Call, JudgeProcess, Verdict
 from zoray._core.user_code.rewards import Result
 
@@ -24,8 +26,8 @@ class Judge(Scorer):
 
     compares = True
 
-    def __init__(self, process: JudgeProcess) -> None:
-        self.name = process.name
+    def __init__(self, name: str, process: JudgeProcess) -> None:
+        self.name = name
         self._process = process
 
     @classmethod
@@ -33,13 +35,13 @@ class Judge(Scorer):
         keys = task.settings
         if keys.judge is None:
             return []
-        process = JudgeProcess(keys.judge, keys.reward_timeout, keys.functions_dir)
+        process = JudgeProcess(_implementation(keys.judge, config.data_rules), keys.reward_timeout, keys.functions_dir)
         task.warnings += process.match_arguments(task.columns)
-        return [cls(process)]
+        return [cls(keys.judge, process)]
 
     @property
     def identity(self) -> str:
-        return f"judge {self._process.identity}"
+        return f"judge {self.name}{SOURCE}{self._process.identity.partition(SOURCE)[2]}"
 
     def score(self, groups: Sequence[Group]) -> list[Result]:
         """Return each episode's wins less its losses, or the reason why none of its comparisons has a verdict.
@@ -47,18 +49,21 @@ class Judge(Scorer):
         Equal episodes tie without a call. A contest counts only with the verdicts of both orders.
         """
         episodes = [episode for group in groups for episode in group]
-        shown = [episode.messages or episode.text for episode in episodes]
+        shown = [episode.transcript or episode.answer for episode in episodes]
+        thoughts = [episode.thought if self._process.takes_thoughts else "" for episode in episodes]
         contests: list[_Contest] = []
         for first, end in pairwise(accumulate(map(len, groups), initial=0)):
             equal: dict[str, list[int]] = {}
             for row in range(first, end):
-                equal.setdefault(repr(shown[row]), []).append(row)
+                equal.setdefault(repr((shown[row], thoughts[row])), []).append(row)
             different = list(equal.values())
             contests += [different] if self._process.ranks and len(different) > 1 else combinations(different, 2)
 
         def call(order: _Contest) -> Call:
             episode = episodes[min(map(min, order))]
-            return Call(episode.question, episode.cells, [shown[rows[0]] for rows in order])
+            firsts = [rows[0] for rows in order]
+            completions = [shown[row] for row in firsts]
+            return Call(episode.question, episode.cells, completions, [thoughts[row] for row in firsts])
 
         verdicts = self._process.verdicts([call(order) for contest in contests for order in (contest, contest[::-1])])
         sums: dict[int, float] = {}
@@ -71,6 +76,12 @@ class Judge(Scorer):
                     else:
                         sums[row] = sums.get(row, 0.0) + result
         return [sums[row] if row in sums else failures.get(row, 0.0) for row in range(len(episodes))]
+
+
+@versioned("rules", rules_4="_llm_judge:implementation")
+def _implementation(name: str, rules: int) -> str:
+    """Return the function that a judge's name stands for in a run with these `data_rules`."""
+    return name
 
 
 def _outcome(contest: _Contest, forward: Verdict, backward: Verdict) -> Sequence[Result]:
