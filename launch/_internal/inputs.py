@@ -21,7 +21,7 @@ from zoray._core.schema.section import Paths, listed
 from zoray._core.store.objects import Objects, in_parallel
 from zoray._core.system import files as stores
 from zoray._core.user_code.copies import imported_files
-from zoray._core.user_code.functions import has_module
+from zoray._core.user_code.functions import has_module, with_models
 from zoray._core.user_code.pickles import STUB
 from zoray.errors import ConfigError
 
@@ -88,7 +88,7 @@ def with_inputs_in_bucket(config: RunConfig, runs: str, upload: bool = True) -> 
             source.upload(Objects(runs))
         return f"{runs.rstrip('/')}/{source.name_of(local)}"
 
-    task: dict[str, Paths] = {}
+    task: dict[str, Paths] = with_models(config.task, lambda model: moved(model, _model_files))
     for key in policy_of(config).bucket_data:
         if paths := getattr(config.task, key):
             data_files = partial(_data_files, rules=config.data_rules, held_out=key == "eval")
@@ -140,7 +140,7 @@ def paths_relative_to(folder: Path, config: RunConfig) -> RunConfig:
         return str(Path(path).relative_to(folder)) if path and Path(path).is_relative_to(folder) else path
 
     paths = {key: moved(getattr(config.task, key)) for key in ("train", "eval", "functions_dir")}
-    task = config.task.model_copy(update=paths)
+    task = config.task.model_copy(update=paths | with_models(config.task, moved))
     if config.trainable_rule.files:
         ((name, settings),) = vars(config.trainable).items()
         section = type(config.trainable)(**{name: settings.model_copy(update={"file": moved(settings.file)})})

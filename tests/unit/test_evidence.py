@@ -4,7 +4,6 @@ import json
 
 import pytest
 
-from launch._internal.preparing import preview as previews
 from launch._internal.preparing.preview import preview
 from launch._internal.program.rows import write_rows
 from launch._internal.runtime.preflight import check_inputs
@@ -221,7 +220,7 @@ def test_the_columns_that_nothing_reads_are_named(configure, tmp_path, code, dat
 
 def test_the_preview_and_the_run_say_the_same(configure, tmp_path, capsys, monkeypatch):
     difference = Difference("name", "Theirs.", "Ours.", lambda config: True)
-    monkeypatch.setattr(previews, "differences_of", lambda config: [difference])
+    monkeypatch.setattr("zoray._core.config.differences.DIFFERENCES", (difference,))
     config = configure({"a.jsonl": rows(2, text="a long text " * 9, label=odd, rank="#")}, "task.max_length=8")
     unused, cut = opened(config).warnings
     preview(str(tmp_path / "run.yaml"), ["task.max_length=8"])

@@ -361,7 +361,7 @@ def test_a_guest_that_leads_a_deleted_run_stops_it_and_frees_its_name(keeps_ledg
             return SimpleNamespace(reason="stopped")
 
     monkeypatch.setattr(supervisor, "Supervisor", Supervisor)
-    monkeypatch.setattr(join, "_DELETION_INTERVAL", 0.05)
+    monkeypatch.setattr("actors._internal.joining.life._DELETION_INTERVAL", 0.05)
     farewells = []
     stay = as_guest(run, Offer(name="desk"))
     stay._host = SimpleNamespace(leave=farewells.append)

@@ -139,6 +139,12 @@ def test_grpo_counts_prompts_and_finds_its_rewards(folder):
     assert (config.task.reward, Path(config.task.functions_dir).resolve()) == ("mine:short", folder)
 
 
+def test_reward_models_come_before_the_functions_and_keep_their_folders(folder):
+    Path("theirs.yaml").write_text(TRL + "reward_model_name_or_path: model\nreward_funcs: [owner/rm-0.5B, a.short]\n")
+    assert convert(Path("theirs.yaml"), Path()).keys["task"]["reward"] == ["./model", "owner/rm-0.5B", "a:short"]
+    assert convert(Path("theirs.yaml"), Path("ours")).keys["task"]["reward"][0] == "../model"
+
+
 def test_axolotl(capsys):
     config = converted(AXOLOTL)
     assert config.trainable.lora.model_dump() == {"r": 16, "lora_alpha": 32, "target_modules": "all-linear"}

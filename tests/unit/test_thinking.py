@@ -9,7 +9,7 @@ import pytest
 from tokenizers import AddedToken
 from transformers.utils import get_json_schema
 
-from launch._internal.results.answers import _shown
+from launch._internal.results.evaluate import _shown
 from tests.unit.test_episodes import CHAT_TOKENIZER, TEMPLATE, call, play, replies, task_of
 from tests.unit.test_prompts import opened
 from tests.unit.thinking_functions import sample

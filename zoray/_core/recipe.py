@@ -90,6 +90,7 @@ class Recipes(RecipeRules[RunConfig]):
             ModelError: The teacher is missing, or has another vocabulary.
         """
         from zoray._core.rollouts.player import Player
+        from zoray._core.rollouts.reading import turn_reader
         from zoray._core.rollouts.rewards import Rewarded
         from zoray._core.rollouts.scoring import Scoring
         from zoray._core.rollouts.tool_loop import Tools
@@ -101,7 +102,8 @@ class Recipes(RecipeRules[RunConfig]):
             what = f"Nothing scores the episodes: {keys.environment} has no method get_reward."
             raise ConfigError(what, where="task.environment", advice="add one, or name a function in task.reward")
         scoring = Scoring(scorers, config.reward_names, config.data_rules, keys.temperature, config.has_adapter)
-        return Rewarded(Player(task.generator, tools, make_engine(config).make_sampler()), scoring)
+        player = Player(task.generator, tools, make_engine(config).make_sampler(), turn_reader(config, task))
+        return Rewarded(player, scoring)
 
     @classmethod
     def check_private(cls, config: RunConfig) -> None:

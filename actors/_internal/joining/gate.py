@@ -32,7 +32,7 @@ class Role(Enum):
         FILE: A file that replicas read. A site takes only an upload of the run.
         CODE_FOLDER: The folder of the run's modules. As FILE, if the run names any code.
         PLACE: Data, a key or snapshots. A site has its own in their place.
-        CODE: A key that can name code, which runs only if it is trusted.
+        CODE: A key that can name code, which runs only if it is trusted. Any other text of `task.reward` is a MODEL.
         TEMPLATE: A text that would be taken for the name of a file, unless it is a template.
         TRACKERS: Services that a guest logs to if it leads. A site uses none.
         LEAD: A fact of the lead's machines, which is dropped.
@@ -126,6 +126,8 @@ class Gate:
                 raise _not_as_written(document, key)
             if role in _OPENED:
                 self._check_address(document, key, role, text)
+            elif key == ("task", "reward") and not FUNCTION.fullmatch(text):
+                self._check(document, key, Role.MODEL, text)
 
     def _check_address(self, document: Document, key: Keys, role: Role, path: str) -> None:
         keys = document.data
@@ -139,7 +141,7 @@ class Gate:
                 keys["task"]["functions_dir"] = None
                 return
         elif role is Role.MODEL and _HUB_NAME.fullmatch(path) and not os.path.lexists(path):
-            if COMMIT.fullmatch(str(keys.get(REVISIONS[key[0]]))):
+            if key[0] in REVISIONS and COMMIT.fullmatch(str(keys.get(REVISIONS[key[0]]))):
                 return
             raise _refusal(document, key, path, "no commit of it, so its files could change once they are checked")
         raise _refusal(document, key, path, "a site opens only models of the hub and the run's own uploads")

@@ -51,13 +51,14 @@ class DataPolicy:
         from actors._internal.worker.redaction import redacted_unless_terminal
         from zoray._core.data.forms import files_by_form
         from zoray._core.data.labels import number_of_label
-        from zoray._core.data.source import find_files, read_rows
+        from zoray._core.data.source import find_files, keeps_empty_rows, read_rows
 
         rules = self.config.data_rules
         files = find_files(paths, rules=rules, held_out=held_out)
         with redacted_unless_terminal(self.config):
             for form, of_form in files_by_form(self.config.task, files):
-                for cells, place in islice(read_rows(of_form, form.columns, rules=rules), _ROWS):
+                rows = read_rows(of_form, form.columns, rules=rules, keep_empty=keeps_empty_rows(form, rules))
+                for cells, place in islice(rows, _ROWS):
                     if isinstance(form, LabelWordsTask):
                         number_of_label(form, cells, place, rules)
 

@@ -21,7 +21,7 @@ from rich.text import Text
 from actors._internal.reporting.status import counted
 from launch._internal.runtime.preflight import check_prompt
 from launch._internal.terminal.console import plain_console
-from zoray._core.config.differences import differences_of
+from zoray._core.config.differences import differences_of, differences_to_show
 from zoray._core.config.load import RunFile
 from zoray._core.data.class_labels.classes import Classes, read_classes
 from zoray._core.data.encoders import encoder_of_form, make_encoder
@@ -30,6 +30,7 @@ from zoray._core.data.encoders.supervised import encode_texts
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.parallel import Encode, row_chunks
 from zoray._core.data.private_rows import make_split
+from zoray._core.data.prompting import VARIABLES
 from zoray._core.data.source import CONTINUED, Row
 from zoray._core.data.split import Split
 from zoray._core.data.tokens import Example, trained_mask
@@ -166,6 +167,7 @@ class _Preview:
             for number, prompt in enumerate(self._first_prompts(max(0, count)), start=1):
                 self._print_example(console, number, prompt, [])
             count = 0
+        has_chats = False
         for key, split, path in (("train", self._training, task.train), ("eval", held_out, task.eval)):
             if path is None:
                 continue
@@ -179,6 +181,7 @@ class _Preview:
                 name = named(path if len(parts) == 1 else [file.path for file in files])
                 console.print(f"task.{key}: {_printable(name)}", style="bold")
                 inputs = [self._model_input(example) for example in examples]
+                has_chats |= any(example.get(VARIABLES) for example in examples)
                 self._warn_of_cuts(name, inputs)
                 if split.held_out and (limit := self._config.max_eval_samples) and len(examples) > limit:
                     self.warnings.append(sample_sentence(limit))
@@ -188,7 +191,7 @@ class _Preview:
                     console.print(f"  {_printable(line)}")
         for line in self._training.review():
             console.print(_printable(line))
-        if differences := differences_of(self._config):
+        if differences := differences_to_show(self._config, has_chats):
             console.print("unlike in TRL (docs/trl.md)", style="bold")
             for difference in differences:
                 console.print(f"  {difference.zoray}")

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from launch._internal.program.code import Code
+from launch._internal.program.models import is_model_object, write_model
 from launch._internal.program.pickling import own_folder
 from launch._internal.program.rows import write_rows
 from launch._internal.program.trainer_objects import as_our_keys
@@ -75,6 +76,8 @@ def as_arguments(keys: Mapping[str, Any], base: Mapping[str, Any], beside: Path 
             return [plain(inner, key) for inner in value]
         if isinstance(value, set | frozenset) and not _ORDERED_KEY.fullmatch(key):
             return sorted((plain(inner, key) for inner in value), key=str)
+        if key == "task.reward" and is_model_object(value):
+            return str(write_model(value, inputs))
         if callable(value) and _CODE_KEY.fullmatch(key):
             return code.add(value, key)
         return _scalar(value, key)

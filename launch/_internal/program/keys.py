@@ -78,8 +78,8 @@ class TaskKeys(TypedDict, total=False):
     max_new_tokens: int
     """Most tokens that are generated."""
     reward: Code | Sequence[Code]
-    """The function that scores completions, `package.module:function`, or a list; `zoray.rewards` has some. Needed
-    unless a judge, an environment or a teacher scores them.
+    """The function that scores completions, `package.module:function`, or a reward model, or a list; `zoray.rewards`
+    has some. Needed unless a judge, an environment or a teacher scores them.
     """
     reward_weights: Sequence[float] | None
     """The weight of each function in their sum. Default: 1."""
@@ -88,7 +88,7 @@ class TaskKeys(TypedDict, total=False):
     tools: Sequence[Code]
     """Functions that the model may call, each `package.module:function`."""
     environment: Code | None
-    """A class, `package.module:Class`, of which each episode gets an instance."""
+    """A class, `package.module:Class`, or another callable that makes an episode's environment."""
     max_turns: int
     """With tools or an environment: most turns of the model in an episode."""
     max_reply_tokens: int

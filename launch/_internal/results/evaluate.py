@@ -129,9 +129,9 @@ def show_answers(run: str, count: int, output_dir: str, overrides: Sequence[str]
 def _shown(text: str, episode: Episode) -> str:
     """Return what follows a completion's reward: its text, or a line for each message of an episode."""
     if not (episode.messages or episode.failure):
-        return f" {text!r}"
+        return f" {episode.answer!r}, after the thought {episode.thought!r}" if episode.thought else f" {text!r}"
     lines = [f"added to the prompt: {episode.observation!r}"] if episode.observation else []
-    for message in episode.messages:
+    for message in episode.transcript:
         calls = [call["function"] for call in message.get("tool_calls", ())]
         if thought := message.get("reasoning_content"):
             lines.append(f"assistant thinks: {thought!r}")

@@ -21,7 +21,7 @@ from zoray._core.schema.tasks.base import PromptTask
 from zoray._core.schema.tasks.reward import RewardTask
 from zoray._core.schema.tasks.supervised import CausalLMTask, GenerationTask, LabelWordsTask
 from zoray._core.system import files as stores
-from zoray._core.user_code.functions import import_function
+from zoray._core.user_code.functions import import_function, is_model
 from zoray._core.user_code.judges import JudgeProcess
 from zoray._core.user_code.rewards import RewardProcess
 from zoray._core.user_code.tools import ToolProcesses
@@ -55,7 +55,12 @@ def check_inputs(config: RunConfig) -> None:
 def _try_imports(task: RewardTask) -> None:
     """Import each of the task's functions in a process of its own, as replicas will."""
     for name in listed(task.reward):
-        RewardProcess(name, task.reward_timeout, task.functions_dir).close()
+        if is_model(name):
+            from zoray._core.rollouts.reward_model import check_reward_model
+
+            check_reward_model(name)
+        else:
+            RewardProcess(name, task.reward_timeout, task.functions_dir).close()
     if task.has_turns:
         ToolProcesses(task.toolbox, task.tool_timeout).close()
     if task.judge:

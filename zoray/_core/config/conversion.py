@@ -234,6 +234,12 @@ def _move_paths(data: dict[str, Any], old: Path, new: Path) -> None:
     if beside and beside[0].resolve() != new.resolve():
         task.setdefault("functions_dir", str(beside[0]))
     data["model"] = moved(data["model"])
+    if any("/" in name for name in functions):  # a reward model, whose name must keep a slash
+        paths = [str(moved(name)) if "/" in name else name for name in functions]
+        paths = [
+            f"./{new}" if "/" in old and "/" not in new else new for old, new in zip(functions, paths, strict=True)
+        ]
+        task["reward"] = paths if len(paths) > 1 else paths[0]
     for name in task.keys() & {"train", "prompts", "eval", "chat_template", "functions_dir"}:
         task[name] = moved(task[name])
 

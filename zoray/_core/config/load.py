@@ -38,6 +38,7 @@ _PATHS: tuple[Keys, ...] = (
     ("task", "prompts"),
     ("task", "eval"),
     ("task", "functions_dir"),
+    ("task", "reward"),
     ("privacy", "key"),
     ("task", "chat_template"),
     ("trainable", "subspace", "file"),
@@ -108,7 +109,7 @@ def stored_document(path: Path) -> Document:
     # A spelling would put the old path back, if that ends in a digit.
     document.spellings = {keys: text for keys, text in document.spellings.items() if "/" not in text}
     if isinstance(task := document.data.get("task"), dict):
-        for key in task.keys() & {"train", "eval", "functions_dir"}:
+        for key in task.keys() & {"train", "eval", "functions_dir", "reward"}:
             task[key] = _follow_run(task[key], path.absolute().parent)
     return document
 

@@ -38,6 +38,7 @@ from zoray._core.data.readers.delimited import (
     read_text,
 )
 from zoray._core.data.readers.folders import data_files, download, is_hub_name
+from zoray._core.data.readers.json_feature import with_json_values
 from zoray._core.data.readers.json_rows import read_json
 from zoray._core.data.readers.spreadsheet import open_sheets, read_workbook
 from zoray._core.data.readers.streams import open_text, suffix
@@ -191,6 +192,8 @@ def _numbered_rows(
 ) -> Iterator[tuple[int, Cells]]:
     """Return the rows that are not empty. NaN, which pandas has for an empty cell, is null."""
     rows = _below_header(path, wanted, warn)
+    if suffix(path) in _COLUMNAR:
+        rows = with_json_values(rows, path, rules)
     if READERS[suffix(path)] in (read_delimited, read_workbook, read_text):  # these leave out other empty rows
         return enumerate((row for row in rows if keep_empty or type(row) is not EmptyRow), start=1)
     return _without_empty(enumerate(rows, start=1), path, warn, keep_empty)

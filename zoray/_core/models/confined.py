@@ -12,6 +12,7 @@ from zoray._core.models.source import WEIGHTS, find, model_file
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import SourceKeys
 from zoray._core.system.files import is_uri
+from zoray._core.user_code.functions import with_models
 from zoray.errors import ModelError
 
 _REDIRECTS = frozenset({"configuration_files", "transformers_weights", "fast_tokenizer_files", "gguf_file"})
@@ -30,10 +31,14 @@ def with_confined_models(config: RunConfig) -> RunConfig:
     Raises:
         ModelError: A model cannot be found, or names a file that is not its own.
     """
-    copies = {}
+    copies: dict[str, object] = {}
     for key, model in (("model", config.model_keys), ("teacher", config.teacher_keys)):
         if model is not None and (copy := _checked_copy(model, key)):
             copies[key] = copy
+    if reward := with_models(
+        config.task, lambda name: _checked_copy(SourceKeys(name, None, False), "task.reward") or name
+    ):
+        copies["task"] = config.task.model_copy(update=reward)
     return config.model_copy(update=copies) if copies else config
 
 

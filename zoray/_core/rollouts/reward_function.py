@@ -130,6 +130,12 @@ class RewardFunction(Scorer):
         warnings += [
             f"{self.name} gets the model's {name}, and not the column {name!r} of the data." for name in hidden
         ]
+        sees_only_answers = "answers" in parameters and parameters.keys().isdisjoint({"completions", "thoughts"})
+        if sees_only_answers and any("think>" in text for text in Variables([self._function]).texts):
+            warnings.append(
+                f"{self.name} looks for the tags of a thought, and in new runs `answers` has only what follows the "
+                "thought. Take `completions` for the whole text, or `thoughts`."
+            )
         return warnings
 
     def _match_trainer(

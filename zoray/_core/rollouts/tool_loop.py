@@ -48,7 +48,7 @@ class Tools:
 
     def __init__(self, config: DataConfig, task: Reward) -> None:
         self.settings = settings = task.settings
-        self.processes = ToolProcesses(settings.toolbox, settings.tool_timeout)
+        self.processes = ToolProcesses(settings.toolbox, settings.tool_timeout, config.data_rules)
         settings.toolbox.check_columns(task.columns)
         self.dialogues = Dialogues(config, task.encoder)
         self.reader = turn_reader(config, task)
@@ -193,6 +193,9 @@ class ToolLoop(EpisodeBatch):
             self._tools.warn_once("what reset returns was cut at task.max_reply_tokens. Raise it in a new run")
         if (needed := len(prompt) + self._task.max_new_tokens) > self._task.max_length:
             episode.failure = f"its prompt has {len(prompt)} tokens, which needs task.max_length {needed}"
+            return
+        if not prompt:
+            episode.failure = "its prompt is empty, and reset has returned no text"
             return
         episode.prompt = prompt
         episode.question = _extended(episode.question, episode.observation)

@@ -10,6 +10,7 @@ from zoray._core.schema.privacy import begun_privacy
 from zoray._core.schema.run import RunConfig
 from zoray._core.schema.tasks.chat import CHAT_KEYS
 from zoray._core.schema.trainables import CORE
+from zoray._core.user_code.functions import short_name, with_models
 
 UNRECORDED = {"data_rules": 1, "model_rules": 1, "revision": None}
 """Keys that runs of release 0.2.0 do not record, with the values that they ran with."""
@@ -41,6 +42,7 @@ def fixed_keys(config: RunConfig) -> dict[str, Any]:
         flat["sites"] = {name: site.weight for name, site in config.sites.items()}
     for name, sizes in config.scheduled_keys.items():
         flat[name] = {str(step): size for step, size in sizes.items()}
+    flat |= {f"task.{name}": value for name, value in with_models(config.task, short_name).items()}
     # A later release may have another default.
     flat["learning_rate"] = config.peak_rate
     warmup_is_a_share = config.warmup and config.warmup_steps < 1

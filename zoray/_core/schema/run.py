@@ -35,6 +35,7 @@ from zoray._core.schema.rules import EngineRules, RecipeRules, StepShape, Traina
 from zoray._core.schema.section import invalid, listed
 from zoray._core.schema.sites import check_sites, with_site_files
 from zoray._core.schema.trainables import trainable_name
+from zoray._core.user_code.functions import models_of
 from zoray.errors import ConfigError
 
 MAX_DEFAULT_STEPS = 1000
@@ -136,7 +137,7 @@ class RunConfig(TopLevelKeys):
     def files(self) -> list[str]:
         """Return what all replicas read: the models, the data unless sites have them, and the trainable's files."""
         data = () if self.sites else (*listed(self.task.train), *listed(self.task.eval))
-        paths = (self.model, self.teacher, *data, *self.trainable_rule.files)
+        paths = (self.model, self.teacher, *models_of(self.task), *data, *self.trainable_rule.files)
         return [path for path in paths if path]
 
     @property

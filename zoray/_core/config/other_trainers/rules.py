@@ -212,11 +212,12 @@ def prompt_column(value: Any, source: Source) -> Advice:
 
 
 def reward_functions(value: Any, source: Source) -> Advice:
-    """Advise on `reward_funcs`: import paths, the names that TRL knows, or those of a script's own registry."""
-    functions = []
+    """Advise on `reward_funcs`: import paths, models, the names that TRL knows, or those of a script's own registry."""
+    model = source.get("reward_model_name_or_path")  # TRL's script puts it first
+    functions = [model if "/" in model else f"./{model}"] if isinstance(model, str) and model else []
     missing = []
     for name in map(str, items(value)):
-        if re.fullmatch(FUNCTION, name):
+        if re.fullmatch(FUNCTION, name) or "/" in name:
             functions.append(name)
         elif "." in name:
             functions.append(":".join(name.rsplit(".", 1)))
@@ -232,6 +233,11 @@ def reward_functions(value: Any, source: Source) -> Advice:
         return Advice(write)
     what = f"Put the functions {', '.join(missing)} into rewards.py, beside the run file (docs/reward.md)."
     return Advice(write, what, "to do")
+
+
+def reward_model(value: Any, source: Source) -> Advice:
+    """Advise on `reward_model_name_or_path`."""
+    return reward_functions(source.get("reward_funcs"), source)
 
 
 def adapter(value: Any, source: Source) -> Advice:

@@ -180,7 +180,7 @@ _PREFERENCES_AND_REWARDS: _Table = {
     ),
     "reward_funcs": rules.reward_functions,
     "reward_weights": renamed("task.reward_weights"),
-    "reward_model_name_or_path": lost("A reward is a function. Write one that asks the model (docs/reward.md)."),
+    "reward_model_name_or_path": rules.reward_model,
     "num_generations": renamed("task.samples"),
     "temperature": renamed("task.temperature"),
     "max_completion_length": rules.completion_length,

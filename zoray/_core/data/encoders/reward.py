@@ -73,6 +73,8 @@ class RewardEncoder(Encoder[RewardTask]):
             of_plain = iter(prompt_ids(self.tokenizer, plain))
             for prompt, (cells, place) in zip(prompts, chunk, strict=True):
                 ids = next(of_rendered if prompt.is_rendered else of_plain)
+                if not ids and self.task.environment:
+                    ids = [0]  # a placeholder: the episode's prompt is what `reset` returns
                 is_whole = clipped(prompt.text, length) == prompt.text
                 if not 1 <= len(ids) <= room or not is_whole:
                     count = len(ids) if is_whole else f"more than {len(ids)}"

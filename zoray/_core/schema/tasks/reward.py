@@ -20,6 +20,7 @@ from zoray._core.schema.rules import EngineName
 from zoray._core.schema.section import invalid, key, listed
 from zoray._core.schema.tasks.base import CHAT_DESCRIPTION, FUNCTION, PromptTask, RunKeys, require_room
 from zoray._core.schema.tasks.chat import Template, Variables, template_key, variables_key
+from zoray._core.user_code.functions import is_model, models_of, short_name
 from zoray._core.user_code.toolbox import Toolbox
 
 _DEFAULTS = {"method": "evolution", "directions": 32, "directions_per_pass": 8}
@@ -46,7 +47,7 @@ _ONLY_IF_SET = ("judge", "tools", "environment", *_OF_EPISODES)
 """Keys that neither config.yaml nor the ledger has at their defaults."""
 
 _NAME_ADVICE = {
-    "reward": "Write package.module:function without spaces, as in zoray.rewards:valid_json, or a list.",
+    "reward": "Write package.module:function, as in zoray.rewards:valid_json, or a model's folder, or a list.",
     "judge": "Write package.module:function without spaces, as in zoray.rewards:llm_judge.",
     "tools": "Write a list of package.module:function, without spaces.",
     "environment": "Write package.module:Class, without spaces.",
@@ -80,8 +81,8 @@ class RewardTask(PromptTask):
     )
     reward: str | list[str] | None = key(
         None,
-        "The function that scores completions, `package.module:function`, or a list; `zoray.rewards` has some. Needed "
-        "unless a judge, an environment or a teacher scores them.",
+        "The function that scores completions, `package.module:function`, or a reward model, or a list; "
+        "`zoray.rewards` has some. Needed unless a judge, an environment or a teacher scores them.",
         fixed=True,
     )
     reward_weights: list[float] | None = key(None, "The weight of each function in their sum. Default: 1.", fixed=True)
@@ -92,7 +93,7 @@ class RewardTask(PromptTask):
     )
     tools: list[str] = key([], "Functions that the model may call, each `package.module:function`.", fixed=True)
     environment: str | None = key(
-        None, "A class, `package.module:Class`, of which each episode gets an instance.", fixed=True
+        None, "A class, `package.module:Class`, or another callable that makes an episode's environment.", fixed=True
     )
     max_turns: int = key(8, "With tools or an environment: most turns of the model in an episode.", fixed=True, ge=1)
     max_reply_tokens: int = key(
@@ -153,11 +154,12 @@ class RewardTask(PromptTask):
 
     @property
     def functions(self) -> tuple[str, ...]:
-        return (*listed(self.reward), *listed(self.environment), *listed(self.judge), *self.tools)
+        rewards = [name for name in listed(self.reward) if name not in models_of(self)]
+        return (*rewards, *listed(self.environment), *listed(self.judge), *self.tools)
 
     @property
     def reward_names(self) -> tuple[str, ...]:
-        return (*listed(self.reward), *listed(self.environment), *listed(self.judge))
+        return (*map(short_name, listed(self.reward)), *listed(self.environment), *listed(self.judge))
 
     @property
     def has_turns(self) -> bool:
@@ -242,12 +244,12 @@ class RewardTask(PromptTask):
             return value
         names = value if isinstance(value, list) and value and field in ("reward", "tools") else [value]
         for name in names:
-            if not (isinstance(name, str) and re.fullmatch(FUNCTION, name)):
+            if not (isinstance(name, str) and (re.fullmatch(FUNCTION, name) or (field == "reward" and is_model(name)))):
                 kind = "class" if field == "environment" else "function"
                 raise invalid(f"task.{field}", f"{name!r} does not name a {kind}.", _NAME_ADVICE[field])
-            if names.count(name) > 1:
+            if sum(short_name(str(other)) == short_name(name) for other in names) > 1:
                 advice = "Name it once, and use task.reward_weights." if field == "reward" else "Name it once."
-                raise invalid(f"task.{field}", f"{name} is named twice.", advice)
+                raise invalid(f"task.{field}", f"{short_name(name)} is named twice.", advice)
         return value
 
     @model_validator(mode="after")
