@@ -170,6 +170,7 @@ def test_spsa_orders_the_two_sides_of_a_direction(forwards, tmp_path, monkeypatc
 def test_spsa_on_vllm_compares_with_an_adapter_of_zeros(tmp_path):
     class Server:
         folder = tmp_path
+        loaded = staticmethod(nullcontext)
 
         def completions(self, adapters, rows, *_):
             tensors = [load_file(folder / "adapter_model.safetensors").values() for folder in adapters]

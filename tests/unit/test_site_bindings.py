@@ -172,7 +172,7 @@ def test_the_header_does_not_tell_whether_two_prompts_give_the_same_tokens(folde
 
 @pytest.mark.parametrize("site", [None, SITE])
 def test_a_key_of_release_0_4_keeps_its_names_and_its_charges(folder, site, monkeypatch):
-    config = asking(folder, marks("zzzz"), site)
+    config = asking(folder, marks("zzzz"), site, data_rules=4)
     budget = curator_of(config).budget
     budget.charge("first")
     budget.release("first", b"sum")
@@ -189,6 +189,6 @@ def test_a_key_of_release_0_4_keeps_its_names_and_its_charges(folder, site, monk
     resumed.budget.charge("first")
     assert resumed.budget.released("first") == b"sum" and len(list((place / "charges").iterdir())) == 1
     if site:
-        refusal(asking(folder, marks("17 is")), monkeypatch)
+        refusal(asking(folder, marks("17 is"), data_rules=4), monkeypatch)
     else:
         assert curator_of(asking(folder, marks("17 is"), site)).budget.terms == budget.terms
