@@ -27,6 +27,9 @@ from zoray.errors import ConfigError
 _FIRST = ("model", "revision", "task", "optimizer", "loss", "trainable")
 """The keys with which a converted file begins."""
 
+_OF_FORM = ("kind", "text_column")
+"""Without these keys of the task, the columns of the data decide what a run learns."""
+
 _OTHER_METHODS = {"orpo", "cpo", "simpo", "kto", "bco", "ppo", "rloo", "gkd"}
 """Methods of TRL whose files may have no key that tells them from one for DPO or GRPO."""
 
@@ -147,7 +150,7 @@ def _unsaid(source: Source, data: dict[str, Any]) -> Iterator[tuple[str, Advice]
         count = len(items(data["task"].get("reward_weights")))
         names = [f"reward_{number + 1}" for number in range(count)] or ["reward"]
         yield "reward_funcs", rules.reward_functions(names, source)
-    if source.method is theirs.SFT and data["task"].keys().isdisjoint({"kind", "text_column"}):
+    if source.method is theirs.SFT and data["task"].keys().isdisjoint(_OF_FORM):
         what = "They decide the task. If texts have labels beside them, set task.kind to causal_lm, or it classifies."
         if source.trainer == theirs.TRL:
             what += " TRL reads 'prompt' and 'completion', or 'messages', or else 'text': compare `zoray preview`."
@@ -184,6 +187,8 @@ def _defaults(source: Source, data: dict[str, Any]) -> dict[str, Any]:
         defaults["task.kind"] = "causal_lm"
     if source.method.loss:
         defaults["loss"] = source.method.loss
+    elif source.method is theirs.SFT and source.accepts("loss") and data["task"].keys().isdisjoint(_OF_FORM):
+        defaults["loss"] = "likelihood"  # without it, rows that also have `chosen` and `rejected` would get DPO
     if source.method.generates:
         completion = source.count("max_completion_length", "max_new_tokens") or 512
         defaults["task.kind"] = "reward"
