@@ -10,7 +10,7 @@ from functools import cached_property
 from itertools import islice
 from typing import Any, NamedTuple
 
-from zoray._core.config.column_forms import COMPLETIONS, PROMPTS, TEXTS, TaskKeys, identifier
+from zoray._core.config.column_forms import COMPLETIONS, PROMPTS, TEXTS, TaskKeys, identifier, keys_for_columns
 from zoray._core.data.cells import as_text, as_texts, is_blank
 from zoray._core.data.chat.messages import is_chat
 from zoray._core.data.chat.turns import ROLES
@@ -18,7 +18,7 @@ from zoray._core.data.class_labels.label_sets import SEPARATORS
 from zoray._core.data.labels import is_score, label_key
 from zoray._core.data.readers.columns import Cells, find_column, normalized_name
 from zoray._core.data.source import CONTINUED, class_names, read_rows
-from zoray._core.data.unused import is_media, is_token_column
+from zoray._core.data.unused import is_bookkeeping, is_media, is_token_column
 from zoray._core.lookup.versions import versioned
 from zoray._core.schema.prompt import columns
 from zoray._core.system.files import File
@@ -37,9 +37,12 @@ _SHORTEST_PADDED = 16
 """Length from which zeros and ones, as many as there are tokens, are no multi-hot vector."""
 
 _LONGEST_CLASS = 100
+_LONGEST_NAME = 60
+_CLASS_NAME = re.compile(r"[^\s\d.]+( [^\s\d.]+){0,3}")
 _VERDICT = re.compile(r"label|kto_(tag|label)|(is_)?desirable|thumbs_up")
 _BAD = frozenset(("false", "0", "-1", "bad", "undesirable", "rejected", "incorrect"))
 _CHOICE = re.compile(r"((option|choice|ending|answer|sol|op)_?)?[a-e]|(option|choice|ending|sol|distractor)_?\d")
+_PREFERENCE = re.compile(r"(chosen|rejected)_(response|answer|completion|text)|(response|text)_(chosen|rejected)")
 _REFERENCE = re.compile(r"ground_truth|reference|expected(_.*)?|(final|gold|correct)_answer|answers")
 _NO_TEXT = re.compile(r"(.*_)?(id|idx|index|uuid)|unnamed.*")
 _WORD_TAGS = re.compile(r"(O|[BIELSU]-\S+)( (O|[BIELSU]-\S+))+")
@@ -117,6 +120,8 @@ def supported(keys: TaskKeys, sample: Sample, task: TaskKeys, rules: int) -> Tas
     Raises:
         ConfigError: The user has named no kind, and the rows speak against this one.
     """
+    if needless := _needless_columns(keys, sample):
+        keys = keys_for_columns({name: cell for name, cell in sample.cells.items() if name not in needless}, task)
     keys = keys | _further_columns(keys, sample, task)
     if task.get("kind") is None and keys and (doubt := next(_doubts(keys | task, sample, task), None)):
         raise ConfigError(f"The key task.kind is missing. {doubt.what}", where=sample.path, advice=doubt.advice)
@@ -151,17 +156,41 @@ def advice_for_unknown(sample: Sample) -> str | None:
         return (
             "Zoray trains no model of stepwise rewards. To learn the right solutions, join their steps to a completion."
         )
+    if sample.column("label") and sample.column("passage", "paragraph", "premise"):
+        return "For the rows of SuperGLUE, set task.template (docs/tasks.md)."
     if sample.column("label") and (sample.column(*COMPLETIONS) or any(map(is_chat, sample.cells.values()))):
         return _unpaired("label").advice
     if sample.column("tokens", "words"):
         return "Zoray labels no tokens. Write the wanted output as a text, in rows of prompt and completion."
     if sample.column("question") and sample.column("context") and sample.column("answers"):
         return "For answers as SQuAD has them, set task.template to squad."
-    if sample.column("choices", "options"):
+    if sample.column("choices", "options", "endings") or len(sample.matching(_CHOICE)) > 1:
         return "For a multiple choice, give task.prompt, task.choices and task.answer (docs/tasks.md)."
+    if len(pair := sample.matching(_PREFERENCE)) == 2:
+        return f"For preferences, rename the columns {' and '.join(pair)} to chosen and rejected."
+    if sample.column("label"):
+        return "For a classification, name the text in task.text_column, and a second one in task.text_pair_column."
     if prompt and not sample.column(*COMPLETIONS):
         return "Prompts without completions need task.reward, task.judge, task.environment or a teacher."
     return None
+
+
+def _needless_columns(keys: TaskKeys, sample: Sample) -> list[str]:
+    """Return the columns of a suggested prompt that do not belong in it.
+
+    Those are the name of the `source` of preferences, and an `input` or `context` that a finished `prompt` has already.
+    """
+    first, *others = _prompt_columns(keys, sample) or [""]
+    if normalized_name(first) == "source" and "choices" in keys:
+        sources = sample.texts(first)
+        chosen = sample.cells[sample.column(keys["answer"]) or first]
+        are_few = 4 * len(set(sources)) <= len(sources)
+        is_whole = (is_chat(chosen) and len(chosen) > 1) or str(chosen).lstrip().startswith("Human:")
+        return [first] if (are_few or is_whole) and all(is_bookkeeping(first, source) for source in sources) else []
+    if normalized_name(first) != "prompt":
+        return []
+    given = [name for name in others if sample.texts(name)]
+    return [name for name in given if all(_is_part(row.get(name), str(row.get(first))) for row in sample.rows)]
 
 
 def _further_columns(keys: TaskKeys, sample: Sample, task: TaskKeys) -> TaskKeys:
@@ -199,7 +228,10 @@ def _doubts(keys: TaskKeys, sample: Sample, task: TaskKeys) -> Iterator[Doubt]:
 
 
 def _of_all_kinds(keys: TaskKeys, sample: Sample, text: str | None) -> Iterator[Doubt]:
-    if media := [name for name in sample.cells if any(is_media(name, row.get(name)) for row in sample.rows)]:
+    media = [name for name in sample.cells if any(is_media(name, row.get(name)) for row in sample.rows)]
+    if keys["kind"] == "classification":  # a table of products or posts may name a picture; the run warns of it
+        media = [name for name in media if name == text or not isinstance(sample.cells[name], str)]
+    if media:
         what = f"The rows have images or recordings ({shorten(media)}), and Zoray trains on text alone."
         yield Doubt(what, f"Remove that column, or set task.kind to {keys['kind']} to train without it.")
     choices = sample.matching(_CHOICE)
@@ -231,7 +263,7 @@ def _of_classes(sample: Sample, text: str, label: str) -> Iterator[Doubt]:
     if normalized_name(label) in ("role", "from") and set(map(label_key, labels)) <= set(ROLES):
         what = "Each row looks like one message of a chat."
         yield Doubt(what, f"Write each chat into one row, as a list in the column messages. {as_classes}")
-    if not _are_unique(labels) or class_names(sample.files, label):
+    if not _are_unique(labels) or _look_like_classes(labels) or class_names(sample.files, label):
         return
     if _are_unique([row.get(label) for row, _ in islice(read_rows(sample.files, {}, others=True), _ROWS)]):
         what = f"Hardly a value of the column {label} occurs twice, so it looks like ids or free text, not classes."
@@ -291,6 +323,15 @@ def _are_unique(labels: list[Any]) -> bool:
     is_prose = sum(len(text) > _LONGEST_CLASS for text in texts) > len(texts) / 2
     is_unique = sum(count == 1 for count in counts.values()) > 0.8 * counts.total()
     return is_unique and (len(counts) > _FEW_CLASSES or is_prose) and not any(map(is_score, counts))
+
+
+def _look_like_classes(labels: list[str]) -> bool:
+    """Return whether labels are names or the numbers of classes, as with one row a class. The run warns of those."""
+    if all(label.isdecimal() and len(label) < 4 for label in labels):
+        return max(map(int, labels)) < 4 * len(labels)
+    return all(
+        len(label.encode(errors="replace")) <= _LONGEST_NAME and _CLASS_NAME.fullmatch(label) for label in labels
+    )
 
 
 def _items(cell: Any) -> list[Any]:

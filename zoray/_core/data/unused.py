@@ -25,6 +25,10 @@ _TOKEN_COLUMN = re.compile(
     r"|(attention|completion|assistant|tokens|loss)_masks?)"
 )
 _MEDIA_FILE = re.compile(r"(?!https?:).*\.(png|jpe?g|gif|webp|bmp|tiff?|wav|mp3|flac|ogg|mp4|webm)", re.IGNORECASE)
+_BOOKKEEPING = re.compile(
+    r"|unnamed.*|(.*_)?(q?id\d?|idx|index|uuid|hash)|_*index_level_\d_*|(data_)?source|dataset|split|url|timestamp"
+    r"|(score|rating)_(chosen|rejected)|(chosen|rejected)_(score|rating)"
+)
 _OF_MESSAGES = ("tools", "functions", "documents", "chat_template_kwargs")
 
 
@@ -41,6 +45,12 @@ def is_media(name: str, cell: Any) -> bool:
         return cell.keys() == {"bytes", "path"} or "sampling_rate" in cell
     is_named_so = not set(normalized_name(name).split("_")).isdisjoint((*MEDIA_KEYS, "img"))
     return is_named_so and (isinstance(cell, bytes) or (isinstance(cell, str) and bool(_MEDIA_FILE.fullmatch(cell))))
+
+
+def is_bookkeeping(name: str, cell: Any) -> bool:
+    """Return whether a cell is the id or the origin of its row, which no model is meant to read."""
+    is_word = isinstance(cell, str) and cell.isascii() and len(cell.split(maxsplit=1)) == 1
+    return (is_word or isinstance(cell, int | float)) and bool(_BOOKKEEPING.fullmatch(normalized_name(name)))
 
 
 def taken_by_code(task: TaskSection) -> list[str] | None:
@@ -69,6 +79,8 @@ def taken_by_code(task: TaskSection) -> list[str] | None:
 class UnusedColumns:
     """Finds the columns that have a value in some row, and that nothing reads there.
 
+    Ids and origins need no action, so they are named only beside a column that may.
+
     Args:
         named: The columns that the task's keys name.
     """
@@ -79,6 +91,7 @@ class UnusedColumns:
         self._settled = {CONTINUED}
         self._unused: list[str] = []
         self._media: list[str] = []
+        self._harmless: set[str] = set()
 
     def see(self, row: Cells) -> None:
         """Look at a row as its file has it."""
@@ -88,11 +101,15 @@ class UnusedColumns:
         for name, cell in row.items():
             if name in self._settled or is_blank(cell) or cell in ([], {}) or self._is_part_of_chat(name, row):
                 continue
+            if self._is_in_chat(cell, row):
+                continue
             self._settled.add(name)
             if is_media(name, cell):
                 self._media.append(name)
             elif self._taken is not None and name not in self._taken:
-                self._unused.append(name or "one without a name")
+                self._unused.append(name)
+                if is_bookkeeping(name, cell):
+                    self._harmless.add(name)
 
     def report(self, files: list[File], warn: Callable[[str], None]) -> None:
         """Give a sentence for each cause, about the rows that were seen."""
@@ -104,9 +121,13 @@ class UnusedColumns:
         if tokens := [name for name in self._unused if is_token_column(name)]:
             tokens += [name for name in self._unused if name == "labels"]
             yield f"{where}: the rows are tokenized already, but their texts are used, and not {', '.join(tokens)}."
-        if others := [name for name in self._unused if name not in tokens]:
+        others = [name for name in self._unused if name not in tokens]
+        if not self._harmless.issuperset(others):
+            others = [name or "one without a name" for name in others]
             remedy = "Name one in task.prompt if the model is to read it."
-            if "prompt" not in type(self._task).model_fields:
+            if isinstance(self._task, CausalLMTask):
+                remedy = "task.prompt says what the model reads, and task.text_column what it learns."
+            elif "prompt" not in type(self._task).model_fields:
                 remedy = "task.text_pair_column names a second text."
             yield f"{where}: these columns are not used: {', '.join(others)}. {remedy}"
         if self._media:
@@ -115,6 +136,14 @@ class UnusedColumns:
     @cached_property
     def _taken(self) -> list[str] | None:
         return taken_by_code(self._task)
+
+    def _is_in_chat(self, cell: Any, row: Cells) -> bool:
+        """Return whether a cell is a copy of a chat that is read, or of one of its messages."""
+        chats = (chat for name in self._named if isinstance(chat := row.get(name), list) and is_chat(chat))
+        return any(
+            cell == chat or any(isinstance(message, dict) and cell == message.get("content") for message in chat)
+            for chat in chats
+        )
 
     def _is_part_of_chat(self, name: str, row: Cells) -> bool:
         """Return whether a row goes through the chat template, and that takes the column."""

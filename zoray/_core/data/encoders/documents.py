@@ -98,7 +98,7 @@ class Documents:
         """Pack the examples without a `start` into sequences of `length` tokens; pass the others on.
 
         Each sequence begins with the BOS token, if the documents do. The tokens after the last full sequence are
-        dropped with a warning, unless there are no others.
+        dropped, unless there are no others. A warning says so if they are more than a hundredth of all.
         """
         bos = None
         count = 0
@@ -122,7 +122,7 @@ class Documents:
                 count += 1
             del rest[:start]
         if count:
-            if warn and len(rest) > 1:  # a single one is the EOS token
+            if warn and len(rest) > max(1, count * length / 100):  # a single one is the EOS token
                 what = f"The last {len(rest):,} tokens that were read of the column {self._column} are left out"
                 warn(f"{what}: documents are packed, and these do not fill a sequence of task.max_length.")
             return
