@@ -6,6 +6,7 @@ from itertools import product
 import pytest
 
 from launch._internal.preparing.init import init
+from launch._internal.program.rows import write_rows
 from tests.unit.test_data_sets import CHAT, configure, learned, opened
 from tests.unit.test_evidence import odd, rows, warnings_of
 from zoray._core.config.load import load
@@ -81,6 +82,11 @@ def test_ids_origins_and_copies_cause_no_warning(configure, caplog, data, left):
 def test_a_text_beside_a_chat_is_named(configure, other):
     said = warnings_of(configure({"a.jsonl": rows(messages=exchange("good"), id="#", **other)}, "max_steps=1"))
     assert f"id, {next(iter(other))}" in said
+
+
+def test_a_source_that_is_not_loaded_is_named(configure, tmp_path):
+    path = write_rows(rows(text="a #", label=odd, source="A text #"), tmp_path, "task.train")
+    assert "source" in warnings_of(configure({}, f"task.train={path}", "max_steps=1"))
 
 
 def test_the_end_of_a_large_corpus_causes_no_warning(configure):

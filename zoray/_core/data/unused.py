@@ -49,6 +49,8 @@ def is_media(name: str, cell: Any) -> bool:
 
 def is_bookkeeping(name: str, cell: Any) -> bool:
     """Return whether a cell is the id or the origin of its row, which no model is meant to read."""
+    if cell is True and normalized_name(name) == "source":  # it is not loaded, and may be a text to translate
+        return False
     is_word = isinstance(cell, str) and cell.isascii() and len(cell.split(maxsplit=1)) == 1
     return (is_word or isinstance(cell, int | float)) and bool(_BOOKKEEPING.fullmatch(normalized_name(name)))
 
