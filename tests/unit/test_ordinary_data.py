@@ -30,7 +30,7 @@ TEXTS = {"chosen": "\n\nHuman: Ask #\n\nAssistant: good", "rejected": "\n\nHuman
 def test_the_source_of_preferences_is_not_their_prompt(configure, pairs, count):
     files = {"a.jsonl": rows(count, source="helpful-base", **pairs)}
     config = configure(files, "max_steps=1")
-    assert config.task.prompt is None and not warnings_of(config)
+    assert config.task.prompt is None and "not used: source" in warnings_of(config)
     assert configure(files, "max_steps=1", "data_rules=4").task.prompt == "{source}"
 
 
@@ -73,9 +73,9 @@ def test_a_doubtful_classification_trains_with_a_warning(configure, data, fact):
     ],
     ids=range(5),
 )
-def test_ids_origins_and_copies_cause_no_warning(configure, caplog, data, left):
-    assert not warnings_of(configure({"a.jsonl": data}, "max_steps=1"))
-    assert left in caplog.text
+def test_ids_origins_and_copies_get_no_advice(configure, data, left):
+    said = warnings_of(configure({"a.jsonl": data}, "max_steps=1"))
+    assert said.endswith(f": {left}.") and "task." not in said
 
 
 @pytest.mark.parametrize("other", [{"source": "A text #"}, {"prompt": "Not asked #"}, {"source": "文 #"}])

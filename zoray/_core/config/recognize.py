@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import math
-import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import chain
@@ -175,9 +174,7 @@ def _from_columns(task: TaskKeys, rules: int, where: Where) -> TaskKeys:
     from zoray._core.config.evidence import advice_for_unknown
     from zoray._core.config.file_forms import forms_of, joined
     from zoray._core.data.forms import fits
-    from zoray._core.data.readers.columns import normalized_name
     from zoray._core.data.source import find_files
-    from zoray._core.data.unused import is_bookkeeping
 
     instead = f"max_steps, the columns, and task.kind: one of {KINDS}."
     try:
@@ -195,10 +192,6 @@ def _from_columns(task: TaskKeys, rules: int, where: Where) -> TaskKeys:
         if usual := advice_for_unknown(first.sample):
             advice = f"{usual} Otherwise: {advice}"
         raise ConfigError(what, where=f"{where(('task',))}, and {first.file.path}", advice=advice)
-    named = {normalized_name(name) for name in re.findall(r"\w+", str(first.keys | task))}
-    left = [name for name, cell in first.cells.items() if is_bookkeeping(name, cell)]
-    if left := [name or "a column without a name" for name in left if normalized_name(name) not in named]:
-        _log.warning("taken for ids or origins, and not read: %s", ", ".join(left))
     if task.keys() & {"prompt", "text_column", "label_column", "other_forms"}:
         return first.keys
     held_out = []

@@ -81,7 +81,7 @@ def taken_by_code(task: TaskSection) -> list[str] | None:
 class UnusedColumns:
     """Finds the columns that have a value in some row, and that nothing reads there.
 
-    Ids and origins need no action, so they are named only beside a column that may.
+    Ids and origins need no action, so they alone get no advice.
 
     Args:
         named: The columns that the task's keys name.
@@ -124,14 +124,16 @@ class UnusedColumns:
             tokens += [name for name in self._unused if name == "labels"]
             yield f"{where}: the rows are tokenized already, but their texts are used, and not {', '.join(tokens)}."
         others = [name for name in self._unused if name not in tokens]
-        if not self._harmless.issuperset(others):
-            others = [name or "one without a name" for name in others]
+        names = ", ".join(name or "one without a name" for name in others)
+        if others and self._harmless.issuperset(others):
+            yield f"{where}: taken for ids or origins, and not used: {names}."
+        elif others:
             remedy = "Name one in task.prompt if the model is to read it."
             if isinstance(self._task, CausalLMTask):
                 remedy = "task.prompt says what the model reads, and task.text_column what it learns."
             elif "prompt" not in type(self._task).model_fields:
                 remedy = "task.text_pair_column names a second text."
-            yield f"{where}: these columns are not used: {', '.join(others)}. {remedy}"
+            yield f"{where}: these columns are not used: {names}. {remedy}"
         if self._media:
             yield f"{where}: the model reads text alone, and not the images or recordings in {', '.join(self._media)}."
 
