@@ -201,6 +201,24 @@ def test_an_episode_runs_the_calls_that_a_real_template_writes(name, tmp_path, m
     assert replies(episode) == ["('7', 7, [True])"]
 
 
+def test_llamas_thought_stays_in_the_content_for_rewards_and_not_for_judges(tmp_path):
+    task = recording(tmp_path, real("llama3_1"), tools=[f"{FUNCTIONS}:sample"])
+    turns = ['<think>a</think>{"name": "sample", "parameters": {"text": "b"}}', "<think>c</think>d"]
+    (episode,), _ = play(task, turns, end="<|eot_id|>")
+    assert [message["content"] for message in episode.completion("")[::2]] == ["<think>a</think>", turns[1]]
+    assert [(each["reasoning_content"], each["content"]) for each in episode.transcript[::2]] == [("a", ""), ("c", "d")]
+
+
+def test_glms_unfinished_thought_stays_in_the_content_without_the_prompts_tag():
+    parse = parser("glm4_7")
+    assert parse("Hm", opened="<think>") == {"role": "assistant", "content": "Hm"}
+    assert parse("Hm</think>12<|user|>", opened="<think>") == {
+        "role": "assistant",
+        "reasoning_content": "Hm",
+        "content": "12",
+    }
+
+
 def test_a_system_prompt_may_describe_the_tools_if_the_template_takes_none(tmp_path):
     keys = {"tokenizer": real("smollm2"), "tools": [f"{FUNCTIONS}:sample"]}
     with pytest.raises(ConfigError, match="system prompt"):

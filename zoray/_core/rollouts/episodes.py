@@ -113,7 +113,9 @@ def _parted(message: dict[str, Any], parts: Parts | None) -> dict[str, Any]:
         return message
     kept = {key: value for key, value in message.items() if key not in REASONING_KEYS}
     thought = {"reasoning_content": parts.thought} if parts.thought else {}
-    return kept | thought | ({} if "tool_calls" in message else {"content": parts.answer})
+    # The answer of a turn with calls has their text too.
+    content = message["content"].rpartition("</think>")[2].lstrip() if "tool_calls" in message else parts.answer
+    return kept | thought | {"content": content}
 
 
 class Context(NamedTuple):

@@ -46,8 +46,9 @@ def response_templates(stop: str) -> list[dict[str, Any]]:
                 tag_pattern=r"<parameter=(?P<key>[^>\n]+)>\n?(?P<value>.*?)\n?</parameter>",
             ),
         },
-        {  # GLM, Laguna
+        {  # GLM, Laguna. As in TRL, a thought that never ends stays in the content.
             **usual,
+            "reasoning_content": {"open_pattern": r"<think>(?=[\s\S]*?</think>)", "close_pattern": r"</think>\s*"},
             "tool_calls": _calls(
                 r"\s*<tool_call>\s*(?P<name>[\w.-]+)\s*",
                 r"</tool_call>\s*",
@@ -96,8 +97,11 @@ def response_templates(stop: str) -> list[dict[str, Any]]:
 
 
 def without_calls(stop: str) -> dict[str, Any]:
-    """Return the template for Llama 3, whose calls have no tags. `bare_calls` finds them in the content."""
-    return _template({"reasoning_content": _THINK, "content": {"close_pattern": rf"\s*{stop}", "content": "text"}})
+    """Return the template for Llama 3, whose calls have no tags. `bare_calls` finds them in the content.
+
+    As in TRL, a thought stays there too: Llama has no tags of its own for one, so they are the task's format.
+    """
+    return _template({"content": {"close_pattern": rf"\s*{stop}", "content": "text"}})
 
 
 def typing_template() -> dict[str, Any]:

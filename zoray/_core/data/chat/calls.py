@@ -117,6 +117,8 @@ class CallParser:
             if template in self._known:
                 turn = text if text.lstrip().startswith(opened) else opened + text
                 parsed = self._tokenizer.parse_response(turn, template, prefix="", tools=self._schemas)
+                if turn != text:  # the template may have left the prompt's tag in the content
+                    parsed["content"] = (parsed.get("content") or "").removeprefix(opened)
             else:
                 parsed = self._tokenizer.parse_response(text, template, prefix=prompt, tools=self._schemas)
             content = (parsed.pop("content", None) or "").removesuffix(self._tokenizer.eos_token or "")
