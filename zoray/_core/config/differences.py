@@ -56,6 +56,14 @@ def _samples(config: RunConfig) -> bool:
     return config.task.kind == "reward"
 
 
+def _may_chat_or_samples(config: RunConfig) -> bool:
+    return _may_chat(config) or _samples(config)
+
+
+def _has_environment(config: RunConfig) -> bool:
+    return bool(getattr(config.task, "environment", None))
+
+
 def _is_grpo(config: RunConfig) -> bool:
     """Return whether rewards make a policy gradient, as a teacher alone does not."""
     return _samples(config) and config.estimator == "backprop" and bool(config.task.reward_names)
@@ -98,14 +106,22 @@ DIFFERENCES: tuple[Difference, ...] = (
         "message_forms",
         "TRL passes messages on as they are.",
         "Roles, reasoning and tool calls are spelled as the template takes them.",
-        _may_chat,
+        _may_chat_or_samples,
+        "some",
+    ),
+    Difference(
+        "chat_columns",
+        "TRL ignores them.",
+        "The columns `system` and `history`, and with rewards `tools`, `documents` and `chat_template_kwargs`, reach "
+        "the template.",
+        _may_chat_or_samples,
         "some",
     ),
     Difference(
         "continued_turn",
         "TRL starts a second turn.",
         "A completion continues the assistant's message that ends its prompt.",
-        _has_prompt,
+        lambda config: _has_prompt(config) or _samples(config),
         "some",
     ),
     Difference(
@@ -122,14 +138,14 @@ DIFFERENCES: tuple[Difference, ...] = (
         "special_tokens_once",
         "TRL may repeat them.",
         "A text with its BOS or EOS token gets no second one.",
-        _is_sft_or_dpo,
+        lambda config: _is_sft_or_dpo(config) or _samples(config),
         "some",
     ),
     Difference(
         "fixed_date",
         "TRL gives it today's.",
         "A chat template gets the date 26 July 2024.",
-        lambda config: _may_chat(config) or _samples(config),
+        _may_chat_or_samples,
         "some",
     ),
     Difference(
@@ -180,7 +196,7 @@ DIFFERENCES: tuple[Difference, ...] = (
         "summed_tokens",
         "TRL's default divides by the step's tokens.",
         "A completion's tokens are summed, as with `loss_type: dr_grpo`.",
-        _is_grpo,
+        lambda config: _is_grpo(config) or config.teacher is not None,
     ),
     Difference(
         "greedy_evaluation",
@@ -195,7 +211,11 @@ DIFFERENCES: tuple[Difference, ...] = (
         lambda config: _is_grpo(config) and config.task.engine_name == "vllm",
     ),
     Difference(
-        "failed_rewards", "TRL stops.", "A completion whose reward raises an error is left out.", _samples, "some"
+        "failed_rewards",
+        "TRL stops, and takes NaN for `None`.",
+        "A completion whose reward raises an error or is NaN is left out.",
+        _samples,
+        "some",
     ),
     Difference(
         "trainer_arguments",
@@ -205,6 +225,14 @@ DIFFERENCES: tuple[Difference, ...] = (
         "some",
     ),
     Difference(
+        "reward_columns",
+        "TRL keeps types, and hides `prompt` and `completion`.",
+        "A reward gets `answers` and all columns, with dates as text.",
+        _samples,
+        "some",
+    ),
+    Difference("own_template", "TRL may patch it.", "Tools leave the chat template unchanged.", _has_turns, "some"),
+    Difference(
         "episode_limits",
         "TRL bounds all turns and replies together.",
         "`task.max_new_tokens` bounds each turn, and `task.max_turns` their number.",
@@ -212,8 +240,8 @@ DIFFERENCES: tuple[Difference, ...] = (
     ),
     Difference(
         "tool_results",
-        "TRL gives a list to the template, and puts `async` tools last.",
-        "The model reads `str()` of each result, in order, up to `task.max_reply_tokens`.",
+        "TRL gives lists to the template, puts `async` tools last, and may misname results.",
+        "The model reads `str()` of each result as plain text, in order, up to `task.max_reply_tokens`.",
         _has_turns,
     ),
     Difference(
@@ -224,22 +252,29 @@ DIFFERENCES: tuple[Difference, ...] = (
     ),
     Difference(
         "call_formats",
-        "TRL reads only the template's form.",
-        "Calls are also read in their makers' other forms.",
+        "TRL reads one form, and may strip them.",
+        "Calls are read in their makers' other forms too, and arguments keep their white space.",
         _has_turns,
         "some",
     ),
+    Difference("step_text", "TRL makes it a tool.", "`step(text)` gets each turn.", _has_environment, "some"),
     Difference(
         "group_seed",
-        "TRL seeds nothing, so each may draw another task.",
+        "TRL lets each draw another task.",
         "A group's episodes share the seed of `reset`.",
-        lambda config: bool(getattr(config.task, "environment", None)),
+        _has_environment,
     ),
     Difference(
         "sampled_distillation",
         "TRL sums over the whole vocabulary.",
         "A teacher scores only the sampled tokens.",
         lambda config: config.teacher is not None,
+    ),
+    Difference(
+        "rewarded_distillation",
+        "TRL only logs it.",
+        "An environment's `get_reward` adds to a teacher's advantages.",
+        lambda config: config.teacher is not None and _has_environment(config),
     ),
 )
 
