@@ -8,13 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.oracle.models import FAMILIES, save_model
+from tests.oracle.models import ALL_FAMILIES, save_model
+from tests.oracle.stated import FixedDate
 
 
 @pytest.fixture(scope="session")
 def model_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
     """Return the folder of a family's tiny model, by the family's name. Each is made once."""
-    return cache(lambda name: save_model(FAMILIES[name], tmp_path_factory.mktemp(name)))
+    return cache(lambda name: save_model(ALL_FAMILIES[name], tmp_path_factory.mktemp(name)))
 
 
 @pytest.fixture(autouse=True)
@@ -23,6 +24,7 @@ def quiet_trl(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]
     import datasets
     from datasets.fingerprint import generate_random_fingerprint
 
+    monkeypatch.setenv("TRL_EXPERIMENTAL_SILENCE", "1")
     monkeypatch.setenv("ZORAY_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_DISABLE_TELEMETRY", True)
     for module in ("fingerprint", "arrow_dataset"):
@@ -30,3 +32,8 @@ def quiet_trl(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]
     datasets.disable_progress_bars()
     yield
     datasets.enable_progress_bars()
+
+
+@pytest.fixture(autouse=True)
+def fixed_date(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("transformers.utils.chat_template_utils.datetime", FixedDate)

@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 import torch
 from tokenizers import AddedToken
@@ -14,7 +15,7 @@ from transformers import AutoTokenizer, GenerationConfig, LlamaConfig, LlamaForC
 
 _VOCABULARY = Path(__file__).parents[1] / "model"
 
-_SPECIAL = re.compile(r"<[|\uff5c][^<> ]+[|\uff5c]>|<(?:start|end)_of_turn>|\[/?INST\]|\[gMASK\]|<sop>")
+_SPECIAL = re.compile(r"<[|\uff5c][^<> ]+[|\uff5c]>|<(?:start|end)_of_turn>|\[/?INST\]|\[gMASK\]|<sop>|<\|\w+>|<\w+\|>")
 _TAGS = re.compile(r"</?(?:think|tool_call|tool_response)>")
 
 
@@ -61,8 +62,17 @@ FAMILIES = {
     )
 }
 
+ALL_FAMILIES = FAMILIES | {
+    family.name: family
+    for family in (
+        Family("llama3_1", ("<|eot_id|>", "<|eom_id|>"), "<|begin_of_text|>", calls=True),
+        Family("gemma4", ("<eos>", "<turn|>", "<|tool_response>"), "<bos>", calls=True, reasoning="reasoning_content"),
+    )
+}
+"""With those that only the comparison of rewards needs, for the forms of their calls."""
 
-def save_model(family: Family, folder: Path) -> Path:
+
+def save_model(family: Family, folder: Path, seed: int = 0, model_class: type = LlamaForCausalLM, **keys: Any) -> Path:
     """Save a model of one layer with random weights, and a byte-level tokenizer that has the family's tokens."""
     template = family.template
     tokenizer = AutoTokenizer.from_pretrained(_VOCABULARY)
@@ -83,9 +93,10 @@ def save_model(family: Family, folder: Path) -> Path:
     config = LlamaConfig(
         vocab_size=len(tokenizer), max_position_embeddings=4096, eos_token_id=tokenizer.eos_token_id, **sizes, **ids
     )
+    config.update(keys)
     with torch.random.fork_rng():
-        torch.manual_seed(0)
-        model = LlamaForCausalLM(config)
+        torch.manual_seed(seed)
+        model = model_class(config)
     model.generation_config = GenerationConfig(eos_token_id=tokenizer.convert_tokens_to_ids(family.stops), **ids)
     model.save_pretrained(folder)
     return folder

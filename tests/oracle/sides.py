@@ -74,6 +74,8 @@ def _dataset(rows: Sequence[Row]) -> Any:
     def feature(name: str, cell: Any) -> Any:
         if name in ("tools", "chat_template_kwargs"):
             return List(Json()) if name == "tools" else Json()
+        if name in ("input_ids", "labels"):
+            return List(Value("int64"))
         return Value("string") if isinstance(cell, str) else List(Json())
 
     features = Features({name: feature(name, cell) for name, cell in rows[0].items()})

@@ -47,11 +47,6 @@ USUAL = {
 """The differences that most chats of a template have, besides those of every template."""
 
 
-@pytest.fixture(autouse=True)
-def fixed_date(monkeypatch):
-    monkeypatch.setattr("transformers.utils.chat_template_utils.datetime", FixedDate)
-
-
 class Comparison:
     """Gives rows to both sides, for one family of models."""
 

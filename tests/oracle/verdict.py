@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from os.path import commonprefix
 from typing import Any, TypeVar
 
 from hypothesis import HealthCheck, Phase, given, seed, settings
@@ -63,7 +64,9 @@ def judge(
             used.add(name)
             expected = changed
     if expected != ours:
-        raise Unexplained(f"input:    {about}\nZoray:    {ours}\nexpected: {expected}\nafter:    {sorted(used)}")
+        start = max(0, len(commonprefix([str(ours), str(expected)])) - 200)  # noqa: RUF071 (no paths)
+        both = f"Zoray:    {str(ours)[start:]}\nexpected: {str(expected)[start:]}"
+        raise Unexplained(f"input:    {about}\n{both}\nafter:    {sorted(used)}")
     if unlisted := used - {difference.name for difference in differences_of(config)}:
         raise Unexplained(f"The table does not have {sorted(unlisted)} for this run. input: {about}")
     return Verdict(frozenset(used))
@@ -77,12 +80,12 @@ def require_mostly_equal(verdicts: Sequence[Verdict], apart_from: Iterable[str] 
     assert 2 * len(others) < len(verdicts), f"{len(others)} of {len(verdicts)} results are not equal: {causes}"
 
 
-def drawn(strategy: SearchStrategy[_T], count: int) -> list[_T]:
+def drawn(strategy: SearchStrategy[_T], count: int, first_seed: int = 0) -> list[_T]:
     """Return examples of a strategy, the same in every run. A trainer takes long to start, so it gets all at once."""
     examples: list[_T] = []
     # Hypothesis begins with the simplest example, and after ten it varies earlier ones. Both would skew the shares.
     options = settings(max_examples=10, database=None, phases=[Phase.generate], suppress_health_check=list(HealthCheck))
-    for number in range(count):
+    for number in range(first_seed, first_seed + count):
         if len(examples) < count:
             examples += _sample(strategy, options, number)[1:]
     return examples[:count]
