@@ -87,7 +87,7 @@ def turn(family: Family, text: str = "", calls: list[Call] | None = None, though
 @st.composite
 def _call(draw: st.DrawFn, names: tuple[str, ...]) -> Call:
     name = "missing" if draw(one_in(12)) else draw(st.sampled_from(names))
-    arguments = {"text": draw(st.sampled_from(_KINDS) | texts)}
+    arguments = {"text": draw(st.sampled_from(_KINDS) if draw(one_in(3)) else texts if draw(one_in(6)) else words)}
     for key, values in _TYPED.items() if name == "find" else ():
         if draw(one_in(12 if key == "other" else 4)):
             arguments[key] = draw(st.sampled_from(values))
