@@ -42,6 +42,18 @@ def test_a_drawn_task_depends_on_the_row_and_the_step_alone(environment, tmp_pat
     assert not caplog.records
 
 
+def test_a_task_that_is_drawn_from_a_set_is_the_same_in_each_replica(tmp_path, monkeypatch):
+    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    (tmp_path / "letters.py").write_text(
+        "class Letters:\n"
+        "    def reset(self, **row): return ''.join(set('abcdefghijklmnop'))\n"
+        "    def get_reward(self): return 0\n"
+    )
+    keys = {"environment": "letters:Letters", "functions_dir": str(tmp_path)}
+    first, second = (played(task_of(tmp_path, **keys), 0, 1, [0])[0].observation for _ in range(2))
+    assert first == second and len(first) == 16
+
+
 def test_each_group_has_its_own_count_also_after_a_smaller_batch(tmp_path, caplog):
     task = task_with(tmp_path, "Counting")
     first = tasks_of(task, 0)

@@ -206,12 +206,15 @@ def empty_output(descriptor: int) -> None:
 
 def _launch(output: int) -> tuple[subprocess.Popen[bytes], Worker]:
     """Run `server` in a session of its own. It prints into the file with the descriptor `output`."""
+    search_path = os.pathsep.join(path or os.getcwd() for path in sys.path)
+    # With a random hash seed, a set of texts has another order in each replica, and one seed draws different tasks.
+    environment = {"PYTHONHASHSEED": "0", **os.environ, "PYTHONPATH": search_path}
     ours, theirs = socket.socketpair()
     with ours, theirs:
         # -P: the working directory is not put in front of the other modules.
         process = subprocess.Popen(
             [sys.executable, "-P", "-m", "zoray._core.user_code.server", str(theirs.fileno())],
-            env={**os.environ, "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path)},
+            env=environment,
             pass_fds=[theirs.fileno()],
             start_new_session=True,
             stdin=subprocess.DEVNULL,
