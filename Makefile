@@ -25,13 +25,13 @@ QUICK_WORKERS ?= 2
 SLOW_WORKERS ?= 3
 
 # Ray lowers the priority of its workers, and they would starve beside the other tests.
-test test-slow test-release test-vllm cluster newest: export RAY_worker_niceness = 0
+test test-slow test-release test-environments test-vllm cluster newest: export RAY_worker_niceness = 0
 
-.PHONY: help .venv install quickstart test test-slow test-release lowest newest vllm test-vllm cluster \
-	kubernetes-image kubernetes kubernetes-short soak gpu lint format bench bench-gpu docs clean
+.PHONY: help .venv install quickstart test test-slow test-release test-environments lowest newest vllm test-vllm \
+	cluster kubernetes-image kubernetes kubernetes-short soak gpu lint format bench bench-gpu docs clean
 
 help: ## this list
-	@awk -F ':.*## ' '/^[.a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^[.a-z-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' Makefile
 
 .venv: install
 
@@ -58,10 +58,19 @@ test-slow: .venv/.stamp ## the other tests of every change, also on several Ray 
 	$(PYTEST) $(IN_WORKERS) $(SLOW_WORKERS) -m "slow and not (release or gpu)"
 
 test-release: .venv/.stamp ## the longest tests, other versions of Python and the libraries, all pods: 35 minutes
-	+$(MAKE) --no-print-directory --jobs 1 --keep-going release-marked lowest newest release-pods
+	+$(MAKE) --no-print-directory --jobs 1 --keep-going release-marked test-environments lowest newest release-pods
 
 release-marked: .venv/.stamp
-	$(PYTEST) $(IN_WORKERS) $(SLOW_WORKERS) -m "release and not gpu"
+	$(PYTEST) $(IN_WORKERS) $(SLOW_WORKERS) -m "release and not gpu" --ignore tests/environments
+
+# In a folder that only these tests see. The file has all that the packages need beyond .venv.
+.venv/environments/.stamp: tests/environments/requirements.txt .venv/.stamp
+	rm -rf $(@D)
+	$(BIN)/uv pip install --quiet --no-cache --python $(BIN)/python --target $(@D) --no-deps --requirement $<
+	@touch $@
+
+test-environments: .venv/environments/.stamp ## the glue of docs/episodes.md with OpenEnv, TextArena and Reasoning Gym
+	PYTHONPATH=$(CURDIR)/.venv/environments$${PYTHONPATH:+:$$PYTHONPATH} $(PYTEST) tests/environments
 
 release-pods:
 	+@if obstacle=$$(tests/kubernetes/node.sh check); then $(MAKE) --no-print-directory kubernetes; \
