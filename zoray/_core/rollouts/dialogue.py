@@ -241,7 +241,10 @@ class _Chat(Dialogue):
 
     def message(self, reader: TurnReader, turn: Completion, before: Sequence[int], opened: str) -> Message:
         if (parse := self._dialogues.parse) is None:
-            return reader.message(turn, before) or super().message(reader, turn, before, opened)
+            message = reader.message(turn, before)
+            if message and not message.get("tool_calls"):  # without tools nothing is a call, and `step` gets the turn
+                return message
+            return super().message(reader, turn, before, opened)
         return parse(reader.text(turn.tokens), reader.text(before), opened)
 
     def _prompt_text(self, observation: str) -> str:
