@@ -1,4 +1,4 @@
-"""The tasks, trainables, estimators and engines that a run file can name. docs/extending.md shows how to add one.
+"""The tasks, trainables, scorers and other parts of a run, by name. docs/internals.md shows how to add one.
 
 The classes are named by text, as entry points are, and imported on use. So `zoray._core.schema` can ask them for their
 defaults and checks, although they are built on it. SPSA's methods need no such detour: `zoray._core.methods.METHODS`.

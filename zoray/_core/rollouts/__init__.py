@@ -2,5 +2,6 @@
 
 `source` has the interface, and the reference model's scores. In a reward task, the `player` samples `episodes`, with
 the KV caches `row_cache` and `turn_cache`. Tools reply between turns in `tool_loop`. Then `scoring` asks each `scorer`:
-a `reward_function`, a `judge` or a `teacher`. A policy gradient uses all this in `groups`, and SPSA in `rewards`.
+a `reward_function`, a `reward_model`, a `judge` or a `teacher`. A policy gradient uses all this in `groups`, and SPSA
+in `rewards`.
 """

@@ -1,7 +1,7 @@
 """Chat templates under `data_rules: 2`: the text of a chat, and the spans of it that the loss is on.
 
-Templates are programs that may drop, move or rewrite what they are given. `template_checks` finds what they drop, and
-`template_spans` where the assistant's turns end up. Both render a chat several times, so most chats take a fast path:
+Templates are programs that may drop, move or rewrite what they are given. `_template_checks` finds what they drop, and
+`_template_spans` where the assistant's turns end up. Both render a chat several times, so most chats take a fast path:
 the result for their sequence of roles is cached as a skeleton, with a slot for each content.
 """
 
