@@ -13,11 +13,12 @@ from zoray._core.data.chat.messages import SYSTEM_COLUMNS, is_chat
 from zoray._core.data.chat.turns import MEDIA_KEYS
 from zoray._core.data.readers.columns import Cells, find_column, normalized_name
 from zoray._core.data.source import CONTINUED, class_names
+from zoray._core.schema.section import listed
 from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.schema.tasks.reward import RewardTask
 from zoray._core.schema.tasks.supervised import CausalLMTask, GenerationTask
 from zoray._core.system.files import File
-from zoray._core.user_code.functions import import_name
+from zoray._core.user_code.functions import import_name, is_model
 from zoray.errors import ConfigError, shorten
 
 _TOKEN_COLUMN = re.compile(
@@ -60,8 +61,9 @@ def taken_by_code(task: TaskSection) -> list[str] | None:
     if not isinstance(task, RewardTask):
         return None if task.reads_all_columns else []
     names: set[str] = set()
-    for name in task.reward_names:
-        if ":" not in name:  # a model
+    # Not `reward_names`: the short name of a model may look like a function, and no guest has accepted that.
+    for name in (*listed(task.reward), *listed(task.environment), *listed(task.judge)):
+        if is_model(name):
             continue
         try:
             if name == task.environment:
