@@ -11,6 +11,7 @@ from typing import Any, Self
 import torch
 
 from zoray._core.data.tasks.reward import Reward
+from zoray._core.models.hub_kernels import from_pretrained
 from zoray._core.models.quiet import quiet
 from zoray._core.models.source import digest_of_weights, find, load_tokenizer, read_config
 from zoray._core.rollouts.episodes import Episode
@@ -23,6 +24,9 @@ from zoray._core.user_code.functions import is_model, short_name
 from zoray.errors import ModelError, reason
 
 _ADVICE = "Name a model for sequence classification with one label, or write a function that asks this one."
+
+_MODEL_RULES = 4
+"""The first rules that had reward models. Earlier ones let a quantized checkpoint fetch kernels."""
 
 
 class RewardModel(Scorer):
@@ -56,16 +60,21 @@ class RewardModel(Scorer):
     def start(self, device: torch.device) -> None:
         if self._model is not None:
             return
-        from transformers import AutoModelForSequenceClassification
+        from transformers import AutoConfig, AutoModelForSequenceClassification
 
         dtype = getattr(torch, best_dtype()) if device.type == "cuda" else torch.float32
         with _about_reward(), quiet():
             source = find(self._keys)
             try:
-                model, loading = AutoModelForSequenceClassification.from_pretrained(
-                    **source, dtype=dtype, use_kernels=False, output_loading_info=True
+                model, loading = from_pretrained(
+                    AutoModelForSequenceClassification,
+                    **source,
+                    config=AutoConfig.from_pretrained(**source),
+                    rules=_MODEL_RULES,
+                    dtype=dtype,
+                    output_loading_info=True,
                 )
-            except (OSError, ValueError, RuntimeError) as error:
+            except (OSError, ValueError, RuntimeError, ImportError) as error:
                 raise ModelError(f"{self._keys.model} cannot be loaded: {reason(error)}.", advice=_ADVICE) from error
             if missing := sorted(loading["missing_keys"]):
                 raise ModelError(f"{self._keys.model} lacks {missing[0]}, which would be random.", advice=_ADVICE)
