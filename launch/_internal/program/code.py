@@ -20,7 +20,7 @@ from zoray._core.lookup.registry import LOSSES, OPTIMIZERS, TASKS
 from zoray._core.schema.tasks.base import TaskSection
 from zoray._core.user_code.copies import imported_files, imports_of
 from zoray._core.user_code.functions import has_module
-from zoray._core.user_code.pickles import PYTHON, STUB, Entry, file_name, stub_path, write_stub
+from zoray._core.user_code.pickles import PYTHON, STUB, Entry, file_name, read_stub, stub_path, write_stub
 from zoray._core.user_code.restored import Original
 from zoray.errors import ConfigError
 
@@ -75,7 +75,7 @@ class Code:
             named: The run's other modules, each with its folder. They are copied, because a run has one such folder.
 
         Raises:
-            ConfigError: An object cannot be pickled.
+            ConfigError: An object cannot be pickled, or shares a module with stored code that it does not replace.
         """
         groups = defaultdict[str, dict[str, Any]](dict)
         for name, value in self.objects.items():
@@ -84,27 +84,53 @@ class Code:
         folder = parent / "code"
         folder.mkdir()
         own = {name: source for _, pickled in pickles for name in pickled.imports if (source := own_folder(name))}
-        _copy_modules({**own, **named}, folder)
+        earlier = next((source for source in named.values() if read_stub(stub_path(source, STUB))), None)
+        entries: dict[str, Entry] = {}
+        if earlier:
+            _copy_modules(own, folder)
+            entries = self._keep(earlier, named, folder)
+        else:
+            _copy_modules({**own, **named}, folder)
         for variable in dict.fromkeys(variable for _, pickled in pickles for variable in pickled.left_out):
             what = f"{variable} cannot be pickled, so the run has it as the import of its module makes it."
             warnings.warn(f"{what} If this program has set or changed it, do that in the function.", stacklevel=1)
         if has_module(folder, STUB):
             what = f"The program has a module `{STUB}`, and the run needs that name for the objects that it stores."
             raise ConfigError(what, where=STUB, advice="rename the module")
-        entries: dict[str, Entry] = {}
+        new: dict[str, Entry] = {}
         for objects, pickled in pickles:
             (folder / file_name(pickled.content)).write_bytes(pickled.content)
-            entries |= {name.removeprefix(f"{STUB}:"): _entry(pickled, value) for name, value in objects.items()}
+            new |= {name.removeprefix(f"{STUB}:"): _entry(pickled, value) for name, value in objects.items()}
         if own:
             content = pickle.dumps(_originals(folder, [pickled for _, pickled in pickles]))
             (folder / file_name(content)).write_bytes(content)
-            for entry in entries.values():
+            for entry in new.values():
                 entry["originals"] = file_name(content)
-        write_stub(stub_path(folder, STUB), entries)
+        write_stub(stub_path(folder, STUB), entries | new)
         digest = hashlib.sha256()
         for path in sorted(folder.rglob("*.py")):
             digest.update(bytes(path.relative_to(folder)) + path.read_bytes())
         return folder.replace(parent / f"code-{digest.hexdigest()[:16]}")
+
+    def _keep(self, earlier: Path, named: Mapping[str, Path], folder: Path) -> dict[str, Entry]:
+        """Add what a resumed run keeps of its stored code to a folder, and return the entries of those objects.
+
+        Raises:
+            ConfigError: They use a module that the folder has already. Their pickles would undo its correction.
+        """
+        stub = stub_path(earlier, STUB)
+        replaced = {name.removeprefix(f"{STUB}:") for name in self.objects}
+        kept = {name: entry for name, entry in read_stub(stub).items() if name not in replaced}
+        stored = [module for module in named if module != STUB and read_stub(stub_path(earlier, module))]
+        files = imported_files(earlier, [STUB, *stored] if kept else stored) if kept or stored else []
+        if shared := [file.relative_to(earlier) for file in files if (folder / file.relative_to(earlier)).exists()]:
+            what = f"The new code uses {shared[0]}, and so does stored code that the call does not replace."
+            advice = f"Give these again too: {', '.join([*kept, *stored])}."
+            raise ConfigError(what, where=next(iter(self.keys.values())), advice=advice)
+        _copy_modules(named, folder)
+        if read_stub(stub_path(folder, STUB)):
+            stub_path(folder, STUB).unlink()
+        return kept
 
 
 def _copy_modules(modules: Mapping[str, Path], folder: Path) -> None:
