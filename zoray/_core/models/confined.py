@@ -6,13 +6,15 @@ import json
 import os
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from zoray._core.models.source import WEIGHTS, find, model_file
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import SourceKeys
 from zoray._core.system.files import is_uri
-from zoray._core.user_code.functions import with_models
+from zoray._core.user_code.functions import short_name, with_models
 from zoray.errors import ModelError
 
 _REDIRECTS = frozenset({"configuration_files", "transformers_weights", "fast_tokenizer_files", "gguf_file"})
@@ -35,11 +37,21 @@ def with_confined_models(config: RunConfig) -> RunConfig:
     for key, model in (("model", config.model_keys), ("teacher", config.teacher_keys)):
         if model is not None and (copy := _checked_copy(model, key)):
             copies[key] = copy
-    if reward := with_models(
-        config.task, lambda name: _checked_copy(SourceKeys(name, None, False), "task.reward") or name
-    ):
+    if reward := with_models(config.task, _checked_reward_model):
         copies["task"] = config.task.model_copy(update=reward)
     return config.model_copy(update=copies) if copies else config
+
+
+def _checked_reward_model(model: str) -> str:
+    """Return a path of the checked copy that ends as the model's does: the ledger and the handshake have that part."""
+    copy = _checked_copy(SourceKeys(model, None, False), "task.reward")
+    if copy is None:
+        return model
+    link = Path(f"{copy}.names", short_name(model))
+    link.parent.mkdir(exist_ok=True)
+    with suppress(FileExistsError):
+        link.symlink_to(Path("..", Path(copy).name))
+    return f"{link}/"  # without the slash, a name with a colon would be a function's
 
 
 def _checked_copy(model: SourceKeys, key: str) -> str | None:
