@@ -139,8 +139,12 @@ def paths_relative_to(folder: Path, config: RunConfig) -> RunConfig:
             return [str(moved(element)) for element in path]
         return str(Path(path).relative_to(folder)) if path and Path(path).is_relative_to(folder) else path
 
+    def moved_model(model: str) -> str:
+        path = str(moved(model))
+        return path if "/" in path else f"./{path}"  # a bare name is no reward model
+
     paths = {key: moved(getattr(config.task, key)) for key in ("train", "eval", "functions_dir")}
-    task = config.task.model_copy(update=paths | with_models(config.task, moved))
+    task = config.task.model_copy(update=paths | with_models(config.task, moved_model))
     if config.trainable_rule.files:
         ((name, settings),) = vars(config.trainable).items()
         section = type(config.trainable)(**{name: settings.model_copy(update={"file": moved(settings.file)})})
