@@ -377,7 +377,7 @@ def test_a_wrong_key_raises_its_error_and_leaves_nothing():
 
 HANGING_CHILD = """
 import ctypes, os, subprocess, sys
-from launch import _called
+from launch._internal.program import called as _called
 
 def hang(mailbox):
     subprocess.Popen(["sleep", "1000"])
