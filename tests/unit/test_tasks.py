@@ -178,9 +178,7 @@ def test_documents_are_packed(tmp_path: Path, tiny_tokenizer: Any) -> None:
     batch = task.batch(range(task.train_size))
     assert batch["input_ids"].flatten().tolist() == stream[: len(stream) // 7 * 7]
     assert torch.equal(batch["labels"], batch["input_ids"]) and batch["attention_mask"].min() == 1
-    assert (task.tokens_per_example, task.eval_batches, task.num_labels) == (7, 0, None)
-    (warning,) = task.warnings
-    assert f" {len(stream) % 7} tokens" in warning
+    assert (task.tokens_per_example, task.eval_batches, task.num_labels, task.warnings) == (7, 0, None, [])
     assert task.largest_token == max(stream)
 
 

@@ -158,7 +158,7 @@ DIFFERENCES: tuple[Difference, ...] = (
     Difference(
         "packed_documents",
         "TRL cuts each one, unless `packing` is set.",
-        "Documents are joined, and split into sequences of `task.max_length`.",
+        "Documents are joined, and split into sequences of `task.max_length`. A shorter rest is left out.",
         _has_documents,
     ),
     Difference(
