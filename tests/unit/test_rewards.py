@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from contextlib import nullcontext
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import count
 from pathlib import Path
@@ -301,6 +302,7 @@ def test_vllm_gets_an_adapter_for_each_direction_and_sign(tmp_path: Path) -> Non
 
     class Server:
         folder = tmp_path
+        loaded = staticmethod(nullcontext)
 
         def completions(self, adapters: Any, rows: Any, *_: Any) -> Any:
             sizes = [
