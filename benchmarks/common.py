@@ -20,6 +20,7 @@ from typing import Any
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "benchmarks" / "RESULTS.md"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+LARGER_MODEL = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 
 _OUTPUTS = ("benchmarks/RESULTS.md", "benchmarks/learning.jsonl", "docs/*.svg", "docs/*.png")
 """What benchmarks write. A change of these does not make a commit dirty."""

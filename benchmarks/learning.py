@@ -6,7 +6,7 @@ stopped and started again, also several times at once for different tasks. The s
 of the latest line of each task, trainer and seed.
 
 A trainer is `peft at RATE` or one of Zoray's, which may be followed by ` at RATE` too. The baseline of a task is `peft`
-at its best rate. All models are in bfloat16, as on GPUs.
+at its best rate. Models are in bfloat16, as on GPUs, except the largest: that is slow on most CPUs.
 """
 
 from __future__ import annotations
@@ -55,7 +55,8 @@ def start(data: Path, task: str, trainer: str, seed: int) -> tuple[LocalRun, Ite
     """Return a run at step 0, and an iterator that takes its steps."""
     batch_size = batch_size_of(task)
     name, _, rate = trainer.partition(" at ")
-    keys = [f"seed={seed}", "dtype=bfloat16", *TRAINERS[name], f"learning_rate={rate or 'null'}"]
+    dtype = "float32" if task == "e2e-1.7b" else "bfloat16"
+    keys = [f"seed={seed}", f"dtype={dtype}", *TRAINERS[name], f"learning_rate={rate or 'null'}"]
     if name == BASELINE:
         run = LocalRun(configure(data, task, keys))
         return run, lora_steps(run.config, run.model, run.task, float(rate), batch_size, packed=True)
@@ -72,13 +73,14 @@ def train(data: Path, task: str, trainer: str, seed: int) -> Result:
     (last,) = deque(steps, maxlen=1)
     minutes = (time.process_time() - started) / 60
     evaluation = run.evaluate()
+    forgets = not run.task.num_labels and task != "e2e-1.7b"
     return {
         "task": task,
         "trainer": trainer,
         "seed": seed,
         "loss": round(evaluation.loss, 4),
         "accuracy": round(evaluation.accuracy, 4),
-        "unrelated": None if run.task.num_labels else round(unrelated_loss(data, run.model, run.task.tokenizer), 4),
+        "unrelated": round(unrelated_loss(data, run.model, run.task.tokenizer), 4) if forgets else None,
         "rate": run.config.peak_rate,
         "bytes": len(last.encode()) if last else None,
         "examples": evaluation.count,

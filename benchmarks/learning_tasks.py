@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from benchmarks.common import MODEL
+from benchmarks.common import LARGER_MODEL, MODEL
 from zoray._core.config.load import load
 from zoray._core.data.base import Task
 from zoray._core.data.examples import sample_ids
@@ -28,6 +28,7 @@ TASKS = {
     "e2e-300": [*_E2E, "max_steps=300"],
     "e2e-1000": [*_E2E, "max_steps=1000"],
     "e2e-gpt2": [*_E2E, "max_steps=150", "model=openai-community/gpt2"],
+    "e2e-1.7b": [*_E2E, "max_steps=100", f"model={LARGER_MODEL}", "max_eval_samples=64"],
     "gsm8k": [
         "task.kind=causal_lm",
         'task.prompt="Question: {question}\\nAnswer:"',
@@ -41,6 +42,8 @@ TASKS = {
 
 def batch_size_of(task: str) -> int:
     """Return the examples of a step. The long runs have few, or they would take hours on a CPU."""
+    if task == "e2e-1.7b":
+        return 2
     return 4 if task.startswith("e2e-") else 16
 
 
@@ -86,7 +89,7 @@ def lora_steps(
         examples = task.longest_first(sample_ids(config.seed, task.train_size, step, batch_size))
         targets = 0
         torch.set_flush_denormal(True)  # denormal gradients would make the baseline slower than it has to be
-        for ids in examples.reshape(-1, 4):
+        for ids in examples.reshape(-1, min(4, batch_size)):
             batch = task.batch(ids)
             losses = task.objective.by_example(model_loss(batch), batch)
             losses.sums.sum().backward()
