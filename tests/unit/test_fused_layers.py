@@ -121,9 +121,10 @@ def test_the_gradient_of_a_likely_token_is_not_lost_in_16_bits():
 
 
 @pytest.mark.parametrize("rows", [0, 1, 8, 40])
-def test_every_form_of_the_product_is_the_linear_layer(rows):
+@pytest.mark.parametrize("outputs", [300, 8200])
+def test_every_form_of_the_product_is_the_linear_layer(rows, outputs):
     torch.manual_seed(0)
-    inputs = torch.randn(rows, 256), torch.randn(300, 256), torch.randn(300)
+    inputs = torch.randn(rows, 256), torch.randn(outputs, 256), torch.randn(outputs)
     torch.testing.assert_close(linear(*inputs), functional.linear(*inputs), atol=1e-4, rtol=1e-4)
 
 

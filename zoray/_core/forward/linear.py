@@ -13,6 +13,9 @@ from torch.nn import functional
 SMALL_MATRIX = 1 << 16
 """Number of weights below which another form takes longer to set up than it saves."""
 
+_LARGE_MATRIX = 1 << 21
+"""Number of weights from which oneDNN is faster than MKL on an AMD CPU with AVX2: those of a model of 1B or more."""
+
 FEW_ROWS = 32
 """Number of rows up to which a product is bound by reading the weights, as in sampling."""
 
@@ -22,19 +25,34 @@ def linear(x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None = No
     rows = x.shape[0]
     if not (rows and x.is_cpu and x.dtype == torch.float32 and weight.numel() >= SMALL_MATRIX):
         return functional.linear(x, weight, bias)
-    if _prefers_onednn():
+    if _prefers_onednn(rows, weight):
         product: torch.Tensor = torch.ops.mkldnn._linear_pointwise(x, weight, bias, "none", [], "")
         return product
-    if 2 < rows <= FEW_ROWS and weight.is_contiguous() and torch._C.has_mkl:
+    if 2 < rows <= FEW_ROWS and weight.is_contiguous() and torch._C.has_mkl and not _is_amd():
         # With the weights on the left, MKL reads them where they are, and does not copy them into blocks first.
+        # On AMD's CPUs that takes twice as long.
         product = torch.mm(weight, x.t().contiguous()).t().contiguous()
         return product if bias is None else product.add_(bias)
     return functional.linear(x, weight, bias)
 
 
+def _prefers_onednn(rows: int, weight: torch.Tensor) -> bool:
+    """Return whether oneDNN beats MKL, torch's choice for float32. On AMD's CPUs, MKL does not use AVX-512."""
+    if not (_is_amd() and _has_onednn()):
+        return False
+    return _has_avx512() or (rows > 2 and weight.numel() >= _LARGE_MATRIX and weight.is_contiguous())
+
+
 @cache
-def _prefers_onednn() -> bool:
-    """Return whether this is an AMD CPU with AVX-512, which MKL, torch's choice for float32, leaves unused."""
-    has_onednn = hasattr(torch.ops.mkldnn, "_linear_pointwise")
-    is_amd = "AMD" in str(torch.cpu.get_capabilities().get("cpu_name"))
-    return has_onednn and is_amd and torch.backends.cpu.get_cpu_capability() == "AVX512"
+def _is_amd() -> bool:
+    return "AMD" in str(torch.cpu.get_capabilities().get("cpu_name"))
+
+
+@cache
+def _has_onednn() -> bool:
+    return hasattr(torch.ops.mkldnn, "_linear_pointwise")
+
+
+@cache
+def _has_avx512() -> bool:
+    return torch.backends.cpu.get_cpu_capability() == "AVX512"
