@@ -132,7 +132,7 @@ def test_host_memory_for_8b_weights_on_gpus(
     here: None, keys: dict[str, Any], free: int, outcome: str, monkeypatch: pytest.MonkeyPatch, caplog: Any
 ) -> None:
     shapes = {"embed.weight": (1024, 4096)} | {f"layers.{layer}.up.weight": (61440, 4096) for layer in range(32)}
-    monkeypatch.setattr("launch._internal.runtime.preflight.shapes_of", lambda config: shapes)
+    monkeypatch.setattr("launch._internal.runtime.preflight.quick_shapes", lambda config: shapes)
     monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(available=free << 30))
     run = config(**{"gpus_per_replica": 1, "replicas": 1, "metrics_port": 0, **keys})
     if outcome == "refused":

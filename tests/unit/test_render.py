@@ -36,7 +36,7 @@ def write(tmp_path: Path) -> Write:
 
     def make(**keys: Any) -> str:
         (tmp_path / "train.jsonl").write_text('{"text": "a"}\n')
-        task = {"kind": "causal_lm", "train": "train.jsonl"}
+        task = {"kind": "causal_lm", "train": "train.jsonl", "max_length": 128}
         path = tmp_path / "run.yaml"
         path.write_text(yaml.safe_dump({"model": "/zoray/models/m", "task": task, "max_steps": 6, **keys}))
         return str(path)

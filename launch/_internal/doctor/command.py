@@ -46,7 +46,7 @@ def doctor(path: str | None, overrides: Sequence[str], address: str | None = Non
 
     report = Report()
     try:
-        embedded = connect()
+        embedded = connect(config)
     except ResourceError as error:
         report.failed("Ray", "head", error)
     else:

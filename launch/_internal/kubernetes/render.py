@@ -15,12 +15,15 @@ from pathlib import Path
 from actors._internal.supervision.kubernetes_job import JOB_VARIABLE
 from launch._internal.inputs import local_files, with_cluster_paths, with_inputs_in_bucket
 from launch._internal.kubernetes import templates
-from launch._internal.kubernetes.growth import default_max_replicas, scaling_notes, size_head
+from launch._internal.kubernetes.growth import default_max_replicas, scaling_notes
 from launch._internal.kubernetes.sizing import (
     avoid_spot,
+    checked_shapes,
+    known_traffic,
     pods_for,
     prefer_spot,
     replicas_on,
+    size_stores,
     size_workers,
     worker_memory,
 )
@@ -63,6 +66,7 @@ def render_run(
 
     Raises:
         DataError: Data that go from this machine to the run's bucket do not fit the task.
+        ConfigError, ModelError: The run does not fit its model.
     """
     run_file = RunFile(config_path, overrides)
     local = run_file.complete()
@@ -79,6 +83,7 @@ def render_run(
             if is_uri(local.output_dir) and ("eval" if held_out else "train") in policy.bucket_data:
                 raise  # the objects name these very files
             print(f"warning: the job will fail unless the cluster has other data there. {error}", file=sys.stderr)
+    shapes = checked_shapes(local)
     uploaded = with_inputs_in_bucket(local, local.output_dir, upload=False)
     keys: dict[str, object] = {"run_name": name, "metrics_port": METRICS_PORT}
     if not run_file.has_rate:  # the head finds the default, or keeps the rate of a run that is lengthened
@@ -89,10 +94,11 @@ def render_run(
     job = templates.read_ray_job(name, pods.image, claim)
     labels = dict(job["metadata"]["labels"])
     per_replica = cluster.pods_per_replica
-    _fill_pods(job, config, pods.memory or worker_memory(local, per_replica), per_replica, spot)
     max_replicas = config.replicas if cluster.queue else cluster.max_replicas or default_max_replicas(config)
     limit = None if cluster.plain else max_replicas
-    size_head(head_group(job), local, limit)
+    traffic = known_traffic(local, shapes, limit)
+    _fill_pods(job, config, pods.memory or worker_memory(local, shapes, traffic, per_replica), per_replica, spot)
+    size_stores(head_group(job), worker_group(job), local, traffic, per_replica)
     for group in (head_group(job), worker_group(job)):
         pods.give_credentials(group["template"])
     objects = [_config_map(name, config)]

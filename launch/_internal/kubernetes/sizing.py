@@ -1,4 +1,4 @@
-"""How many worker pods a run has, the CPUs, GPUs and memory of each, and which pods may run on spot machines."""
+"""How many worker pods a run has, the CPUs, GPUs and memory of its pods, and which may run on spot machines."""
 
 from __future__ import annotations
 
@@ -6,6 +6,11 @@ import math
 import sys
 
 from launch._internal.kubernetes.templates import Object, container
+from launch._internal.runtime.traffic import LEAST_STORE, Traffic
+from zoray._core.loading.dry_run import dry_run
+from zoray._core.loading.memory_plan import needs
+from zoray._core.loading.shapes import Shapes, shapes_of
+from zoray._core.recipe import make_recipe
 from zoray._core.schema import RunConfig
 from zoray.errors import ModelError
 
@@ -15,6 +20,12 @@ UNKNOWN_MEMORY = "8Gi"
 
 _UNKNOWN_GIB_PER_PROCESS = 16
 """GiB in that case for each process with CUDA or vLLM, whose libraries alone take up to 10 GiB."""
+
+_SUMMING_CPUS = "8"
+"""CPU limit of a head that sums much. A step's passes end together, and the coordinator adds them in threads."""
+
+_MIB = 2**20
+_STORE = "object-store-memory"
 
 SPOT_LABELS = {
     "cloud.google.com/gke-spot": "true",
@@ -40,21 +51,63 @@ def replicas_on(pods: int, config: RunConfig, pods_per_replica: int) -> int:
     return pods * _sharing(config, pods_per_replica) // pods_per_replica
 
 
-def worker_memory(config: RunConfig, pods_per_replica: int = 1) -> str:
-    """Return a worker pod's memory, with 20 % to spare for errors of the estimate and 1 GiB for Ray's processes."""
-    from zoray._core.loading.memory_plan import host_bytes
+def checked_shapes(config: RunConfig) -> Shapes | None:
+    """Return the shapes of a dry run, or None after a note if only the pods may be able to read the model.
 
-    replicas = _sharing(config, pods_per_replica) / pods_per_replica
+    Raises:
+        ConfigError, ModelError: The run would be refused.
+    """
     try:
-        need = 1.2 * replicas * host_bytes(config)
+        for keys in filter(None, (config.model_keys, config.teacher_keys)):
+            shapes_of(keys)
     except ModelError as error:
+        if "task.kind" in (error.where or ""):  # it was read
+            raise
+        text = "the run is not checked against the model, nor sized by it, because it cannot be read here"
+        print(f"note: {text}: {error.what}", file=sys.stderr)
+        return None
+    return dry_run(config)
+
+
+def known_traffic(config: RunConfig, shapes: Shapes | None, replicas: int | None) -> Traffic:
+    """Return the run's traffic, or none if it depends on shapes that are not known."""
+    is_known = shapes is not None or make_recipe(config).codec.commit_bytes(0)
+    return Traffic.of(config, shapes, replicas) if is_known else Traffic(0, 0)
+
+
+def worker_memory(config: RunConfig, shapes: Shapes | None, traffic: Traffic, pods_per_replica: int = 1) -> str:
+    """Return a worker pod's memory, with 20 % to spare for errors of the estimate and 1 GiB for Ray's processes."""
+    replicas = _sharing(config, pods_per_replica) / pods_per_replica
+    if shapes is None:
         memory = UNKNOWN_MEMORY
         if config.gpus_per_replica or config.engine_rule.has_server:
             processes = replicas * max(config.memory.shards, config.needs["GPU"])
             memory = f"{math.ceil(processes * _UNKNOWN_GIB_PER_PROCESS)}Gi"
-        print(f"note: --memory is {memory}, because the model cannot be read here: {error.what}", file=sys.stderr)
+        print(f"note: --memory is {memory}, because the model cannot be read here", file=sys.stderr)
         return memory
-    return f"{math.ceil(need / 2**20) + 1024}Mi"
+    need = 1.2 * replicas * config.memory.shards * sum(needs(config, shapes).host.values())
+    need += _worker_store(config, traffic, pods_per_replica) - LEAST_STORE
+    if config.coordinator_node == "worker":
+        need += traffic.coordinator
+    return f"{math.ceil(need / _MIB) + 1024}Mi"
+
+
+def size_stores(head: Object, workers: Object, config: RunConfig, traffic: Traffic, pods_per_replica: int) -> None:
+    """Give both groups' object stores, and the head's memory, room for the messages of the largest step."""
+    workers["rayStartParams"][_STORE] = str(_worker_store(config, traffic, pods_per_replica))
+    if traffic.store == LEAST_STORE or config.coordinator_node == "worker":
+        return
+    head["rayStartParams"][_STORE] = str(traffic.store)
+    resources = container(head["template"])["resources"]
+    mebibytes = 1024 * int(resources["limits"]["memory"].removesuffix("Gi"))
+    mebibytes += math.ceil((traffic.store + traffic.coordinator) / _MIB)
+    resources["requests"]["memory"] = f"{mebibytes}Mi"
+    resources["limits"] = {"cpu": _SUMMING_CPUS, "memory": f"{mebibytes}Mi"}
+
+
+def _worker_store(config: RunConfig, traffic: Traffic, pods_per_replica: int) -> int:
+    processes = _sharing(config, pods_per_replica) * config.memory.shards // pods_per_replica
+    return max(traffic.store_for(processes), traffic.store if config.coordinator_node == "worker" else 0)
 
 
 def size_workers(group: Object, config: RunConfig, memory: str, pods_per_replica: int = 1) -> None:

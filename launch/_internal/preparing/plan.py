@@ -15,13 +15,16 @@ from rich.console import Console
 from rich.table import Table
 
 from launch._internal.policy import policy_of
+from launch._internal.runtime.traffic import Traffic, check_guest
 from launch._internal.terminal.console import size
 from launch._internal.watching.growth import describe_plan, planned_steps
 from zoray._core.config.load import RunFile
 from zoray._core.config.yaml12 import in_yaml
-from zoray._core.loading.memory_plan import Needs, Shapes, ledger_bytes, needs, shapes_of
+from zoray._core.loading.dry_run import dry_run
+from zoray._core.loading.memory_plan import Needs, ledger_bytes, needs
+from zoray._core.loading.shapes import ModelShapes, Shapes, is_experts, quantized_bits
 from zoray._core.schema import RunConfig
-from zoray.errors import ConfigError, ResourceError
+from zoray.errors import ConfigError, ResourceError, RunError
 
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([KMGT]?)(i?)B?", re.IGNORECASE)
 
@@ -67,16 +70,19 @@ def plan(
     `zoray plan --help` describes the arguments.
 
     Raises:
+        ConfigError, ModelError: The run would be refused once its model is loaded.
         ResourceError: Not one replica fits.
     """
     config = RunFile(path, overrides).complete()
-    shapes = shapes_of(config.model_keys)
+    shapes = dry_run(config)
     machine = _machine(config, device_memory, host_memory, devices)
     need = needs(config, shapes)
     replicas = machine.holds(config, need)
     machines = machine.needed(config, need)
     changes = [] if machines else list(_changes_that_fit(config, shapes, machine))
     data_facts, data_lines = policy_of(config).plan_report()
+    traffic = Traffic.of(config, shapes)
+    notes = list(_notes(config, shapes))
     if as_json:
         least, most = planned_steps(config)
         facts = {
@@ -85,6 +91,10 @@ def plan(
             "processes_per_replica": config.memory.shards,
             "machine": asdict(machine),
             "ledger_bytes": ledger_bytes(config, shapes),
+            "message_bytes": traffic.message,
+            "object_store_bytes": traffic.store,
+            "coordinator_bytes": traffic.coordinator,
+            "notes": notes,
             "steps": {"least": least, "most": most},
             "passes": len(config.passes),
             "grow": config.grow,
@@ -95,11 +105,30 @@ def plan(
         print(json.dumps(facts | data_facts))
     else:
         _print(config, shapes, need, machine, replicas)
-        for line in data_lines:
+        print(
+            f"A step moves {size(traffic.step)}. On the coordinator's machine, Ray's object store needs "
+            f"{size(traffic.store)}, and the sum {size(traffic.coordinator)}."
+        )
+        for line in [*data_lines, *(f"note: {note}" for note in notes)]:
             print(line)
     if not machines:
         advice = f"add one of: {'; '.join(changes)}" if changes else "use larger machines or a smaller model"
         raise ResourceError("Not one replica fits on such a machine.", where="memory", advice=advice)
+
+
+def _notes(config: RunConfig, shapes: ModelShapes) -> Iterator[str]:
+    """Yield what the numbers do not show: why they are larger than the files suggest, and what cannot join the run."""
+    quantized = quantized_bits(config.model_keys, shapes)
+    if shapes.format and not quantized:
+        yield f"the checkpoint is in {shapes.format}, and its weights are counted dequantized"
+    if quantized and any(is_experts(name, shape) and name not in quantized for name, shape in shapes.items()):
+        yield "the experts are not quantized"
+    if shapes.eager_heads and not shapes.query_block:
+        yield "the model has eager attention, whose memory grows with the square of task.max_length"
+    try:
+        check_guest(config, shapes)
+    except RunError as error:
+        yield f"no guest with this `memory` can work for the run. {error.what}"
 
 
 def _machine(config: RunConfig, device_memory: str | None, host_memory: str | None, devices: int | None) -> Machine:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import os
 import secrets
+import shutil
 import signal
 import sys
 import threading
@@ -28,9 +29,13 @@ from actors._internal.cluster.ray_private import (
     without_raylet_messages,
 )
 from actors._internal.worker.fork_server import server_for_children
-from zoray.errors import ResourceError, reason
+from launch._internal.runtime.traffic import LEAST_STORE, Traffic
+from zoray._core.schema import RunConfig
+from zoray._core.system.devices import free_host_bytes
+from zoray.errors import ModelError, ResourceError, reason
 
-_OBJECT_STORE_BYTES = 100 << 20
+_LARGEST_STORE_ON_MACOS = 2 << 30
+"""Ray refuses a larger one there."""
 
 _ATTEMPTS = 3
 """Attempts to start Ray. A busy machine can miss its fixed timeouts: 30 s for a raylet, 15 s for its agents."""
@@ -63,8 +68,11 @@ def importing_ahead() -> Iterator[None]:
         yield
 
 
-def connect() -> bool:
+def connect(config: RunConfig | None = None) -> bool:
     """Start or join Ray, and return whether Ray was started for this run alone.
+
+    Args:
+        config: The run, whose messages size the object store of a Ray that starts here.
 
     Raises:
         ResourceError: The cluster cannot be reached, or Ray does not start.
@@ -83,6 +91,7 @@ def connect() -> bool:
     if ray.is_initialized():
         return not address
     quiet: dict[str, Any] = {"logging_level": logging.ERROR, "log_to_driver": False}
+    store = LEAST_STORE if address or config is None else local_store_bytes(config)
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
     if not address:  # Ray's processes inherit it: a closed terminal must not end them before the run
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
@@ -92,7 +101,7 @@ def connect() -> bool:
                 if address:
                     ray.init(address=address, **quiet)
                 else:
-                    start_local_ray(**quiet)
+                    start_local_ray(store_bytes=store, **quiet)
         finally:
             # Ray replaces them; its own would abort this process with C++ frames.
             for number, handler in handlers.items():
@@ -103,6 +112,20 @@ def connect() -> bool:
     except Exception as error:  # Ray's timeout is a plain Exception
         raise _no_ray(address, error) from error
     return not address
+
+
+def local_store_bytes(config: RunConfig) -> int:
+    """Return the size of the object store for a whole run on this machine. Ray spills to disk what does not fit."""
+    try:
+        traffic = Traffic.of(config, replicas=config.replicas)
+    except ModelError:
+        return LEAST_STORE  # loading it says what is wrong
+    wanted = max(traffic.store, traffic.store_for(config.replicas * config.memory.shards))
+    if wanted == LEAST_STORE:
+        return wanted
+    # Ray takes a file in place of shared memory if the store needs more than 95 % of it.
+    shared = shutil.disk_usage("/dev/shm").free * 9 // 10 if os.path.isdir("/dev/shm") else _LARGEST_STORE_ON_MACOS
+    return max(LEAST_STORE, min(wanted, shared, free_host_bytes() // 4))
 
 
 def _set_environment() -> None:
@@ -132,7 +155,7 @@ def _no_ray(address: str | None, error: Exception) -> ResourceError:
     )
 
 
-def start_local_ray(**options: Any) -> None:
+def start_local_ray(store_bytes: int = LEAST_STORE, **options: Any) -> None:
     """Start Ray, with further `options` of `ray.init`. A start that fails is ended, and tried again with more time."""
     listen_on_loopback()
     # Without a token Ray writes one to ~/.ray, and a later `ray start` would demand it of every machine.
@@ -151,7 +174,7 @@ def start_local_ray(**options: Any) -> None:
                 ray.init(
                     address="local",  # or Ray would join a cluster that `ray start` has left on this machine
                     include_dashboard=False,
-                    object_store_memory=_OBJECT_STORE_BYTES,
+                    object_store_memory=store_bytes,
                     # Or Ray may take a device in /dev/vfio for a TPU, and ask Google's metadata address.
                     resources={"TPU": 0},
                     **options,

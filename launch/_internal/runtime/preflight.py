@@ -6,13 +6,16 @@ import logging
 import os
 import re
 import socket
+from contextlib import suppress
 from importlib.util import find_spec
-from pathlib import Path
 
 import psutil
 
 from launch._internal.policy import policy_of
-from zoray._core.loading.memory_plan import least_host_bytes, needs, shapes_of, stored_shapes
+from launch._internal.runtime.traffic import check_guest
+from zoray._core.loading.dry_run import dry_run
+from zoray._core.loading.memory_plan import least_host_bytes, needs
+from zoray._core.loading.shapes import Shapes, quick_shapes, small_shapes
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.schema.prompt import columns
@@ -30,6 +33,8 @@ from zoray.errors import ConfigError, ModelError, ResourceError, RunError
 
 def check_inputs(config: RunConfig) -> None:
     """Look for the model and the data, read the first rows, and import the user's functions.
+
+    A model that takes long to download or to load also gets a dry run.
 
     Raises:
         ModelError, DataError, ConfigError: One of them is missing or does not fit the task.
@@ -50,6 +55,8 @@ def check_inputs(config: RunConfig) -> None:
         _try_imports(config.task)
     if ":" in config.objective:
         import_function(config.objective, "objective", config.task.functions_dir)
+    if not small_shapes(config.model_keys):
+        dry_run(config)
 
 
 def _try_imports(task: RewardTask) -> None:
@@ -109,10 +116,27 @@ def check_machine(config: RunConfig) -> None:
         advice = "Install it: pip install deepspeed."
         raise ConfigError("Sharded replicas need deepspeed, which is not installed.", where="memory", advice=advice)
     check_port(config.metrics_port)
+    try:
+        shapes = quick_shapes(config.model_keys)  # of a model on the hub, this fetches no weights
+    except ModelError:
+        return  # loading it says what is wrong
     if config.gpus_per_replica:
-        _check_memory_beside_gpus(config)
+        _check_memory_beside_gpus(config, shapes)
     else:
-        _check_memory(config)
+        _check_memory(config, shapes)
+
+
+def check_joining(config: RunConfig) -> RunConfig | None:
+    """Refuse a run whose passes a guest cannot send. Return its configuration, if the guest may read its model yet.
+
+    Raises:
+        RunError: The passes are too large.
+    """
+    if config.sites and not os.path.isdir(config.model):
+        return None  # a site opens another's model only after `with_confined_models`
+    with suppress(ModelError):  # loading it says what is wrong
+        check_guest(config)
+    return config
 
 
 def check_port(port: int, where: str = "metrics_port") -> None:
@@ -126,11 +150,8 @@ def check_port(port: int, where: str = "metrics_port") -> None:
             raise ResourceError(f"Port {port} is already in use.", where=where, advice=advice) from error
 
 
-def _check_memory(config: RunConfig) -> None:
-    """Refuse more replicas than free memory holds even without activations, if the model is a local folder."""
-    shapes = stored_shapes(Path(config.model)) if config.layers is None else None
-    if not shapes:
-        return
+def _check_memory(config: RunConfig, shapes: Shapes) -> None:
+    """Refuse more replicas than free memory holds even without activations."""
     sizes = needs(config, shapes).host
     per_replica = config.memory.shards * (sum(sizes.values()) - sizes["activations"])
     per_replica *= policy_of(config).replica_groups()  # this machine runs them all
@@ -142,12 +163,8 @@ def _check_memory(config: RunConfig) -> None:
         raise ResourceError(what, where="replicas", advice=f"{fewer}see `zoray plan`")
 
 
-def _check_memory_beside_gpus(config: RunConfig) -> None:
+def _check_memory_beside_gpus(config: RunConfig, shapes: Shapes) -> None:
     """Refuse a run that host memory cannot hold, and warn of one that it may not: much of the estimate is generous."""
-    try:
-        shapes = shapes_of(config.model_keys)  # of a model on the hub, this fetches no weights
-    except ModelError:
-        return  # loading it says what is wrong
     sizes = needs(config, shapes).host
     processes = config.replicas * config.memory.shards * policy_of(config).replica_groups()
     estimate = processes * sum(sizes.values())

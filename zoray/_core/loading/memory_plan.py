@@ -7,31 +7,35 @@ are assumptions. They are generous, because a pod that exceeds its limit is kill
 
 from __future__ import annotations
 
-import json
 import re
-from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
-from math import ceil, prod
-from pathlib import Path
-from typing import Any, NamedTuple
+from math import ceil
+from typing import Any
 
 import psutil
 
 from zoray._core.engines.vllm_command import gpu_share_of, server_options
+from zoray._core.loading.activations import first_logits_bytes, pass_bytes, scoring_bytes
+from zoray._core.loading.shapes import (
+    BYTES_PER_NUMBER,
+    by_block,
+    grouped,
+    module_of,
+    parameter_bytes,
+    quick_shapes,
+    trained_weights,
+)
+from zoray._core.loading.shapes import Shapes as Shapes
+from zoray._core.loading.shapes import shapes_of as shapes_of
+from zoray._core.loading.shapes import stored_shapes as stored_shapes
 from zoray._core.models.source import about_teacher
 from zoray._core.recipe import make_recipe
-from zoray._core.rollouts.groups import backward_tokens
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import EngineKeys, ModelKeys, PlacementKeys
-from zoray._core.schema.trainables import BIAS_AND_NORM, TrainableLora
-from zoray._core.system.devices import merges
 from zoray.errors import ResourceError, reason
-
-Shapes = Mapping[str, tuple[int, ...]]
-"""Shape of each parameter, by its name; tied parameters once."""
 
 _MIB = 1 << 20
 _GIB = 1 << 30
@@ -72,8 +76,6 @@ _GPU_WITHOUT_BFLOAT16 = 16 * _GIB
 _PACE_BYTES = 40
 """Bytes that a commit has more once the batch has changed."""
 
-_BYTES_PER_NUMBER = {"float32": 4, "bfloat16": 2, "float16": 2, "auto": 2}
-
 
 @dataclass(frozen=True, slots=True)
 class Needs:
@@ -105,7 +107,7 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
 
     keys = EngineKeys.of(config)
     memory = config.memory
-    width = _BYTES_PER_NUMBER[config.dtype]
+    width = BYTES_PER_NUMBER[config.dtype]
     weights = _weight_bytes(keys, shapes, width, memory.shards)
     offloaded = memory.kind == "streamed" or memory.offload == "cpu"
     if config.engine_rule.is_external:
@@ -124,18 +126,19 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         if offloaded or in_float32 < _GPU_WITHOUT_BFLOAT16:
             need.host["room for float32, if a GPU has no bfloat16"] = in_float32 - weights
 
-    activations = _pass_bytes(config, shapes)
-    logits = _first_logits_bytes(config, shapes)
+    activations = pass_bytes(config, shapes)
+    logits = first_logits_bytes(config, shapes)
+    sizes = parameter_bytes(keys, shapes, width)
     if memory.kind == "zero3":
         # The gathered weights, and the buffer that they arrive in.
-        gathered = 2 * width * max(_group_sizes(shapes, _module_of))
+        gathered = 2 * max(grouped(sizes, module_of))
         computing["gathered layer"] = gathered
         logits -= gathered  # all copies of the logits exist only while no weights are gathered
     elif memory.kind == "streamed":
-        blocks = _block_sizes(shapes)
-        computing["two layers"] = 2 * width * max(blocks, default=0)
+        blocks = by_block(sizes)
+        computing["two layers"] = 2 * max(blocks, default=0)
         if on_gpu:
-            computing["embeddings and head"] = weights - width * sum(blocks)
+            computing["embeddings and head"] = weights - sum(blocks)
     if teacher := config.teacher_keys:
         in_teacher, scoring = _teacher_bytes(config, teacher)
         computing["teacher"] = in_teacher
@@ -143,7 +146,7 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         if on_gpu:
             need.host["teacher while loading"] = in_teacher
     computing["activations"] = max(activations, logits)
-    if optimizer := make_recipe(config).optimizer.memory_bytes(_trained_weights(config, shapes)):
+    if optimizer := make_recipe(config).optimizer.memory_bytes(trained_weights(config, shapes)):
         computing["optimizer"] = optimizer
     if _has_vllm_beside_torch(keys):
         in_server = _vllm_weight_bytes(keys, shapes)
@@ -165,9 +168,7 @@ def _teacher_bytes(config: RunConfig, teacher: ModelKeys) -> tuple[int, int]:
     """Return the bytes of the teacher's weights, which each process has whole, and of its activations."""
     with about_teacher():
         shapes = shapes_of(teacher)
-    width = _BYTES_PER_NUMBER[config.dtype]
-    tokens = min(_tokens_of_batch(config), backward_tokens(config.task.max_length))
-    return _weight_bytes(teacher, shapes, width), tokens * 6 * _widths(shapes).widest * width
+    return _weight_bytes(teacher, shapes, BYTES_PER_NUMBER[config.dtype]), scoring_bytes(config, shapes)
 
 
 def check_vllm_share(config: EngineKeys) -> None:
@@ -179,7 +180,7 @@ def check_vllm_share(config: EngineKeys) -> None:
     # Only weights count: all other sizes are estimates.
     gpu_bytes = torch.cuda.mem_get_info()[1]
     shapes = shapes_of(config)
-    in_torch = _weight_bytes(config, shapes, _BYTES_PER_NUMBER[config.dtype])
+    in_torch = _weight_bytes(config, shapes, BYTES_PER_NUMBER[config.dtype])
     in_server = _vllm_weight_bytes(config, shapes)
     share = _vllm_share(config)
     if in_server < share * gpu_bytes < gpu_bytes - in_torch:
@@ -205,7 +206,7 @@ def _vllm_share(config: EngineKeys) -> float:
 def _vllm_weight_bytes(config: EngineKeys, shapes: Shapes) -> int:
     """Return the bytes of the weights in each of vLLM's workers. If it shrinks them, they count as 4 bits each."""
     task: Any = config.task
-    weights = _weight_bytes(config, shapes, _BYTES_PER_NUMBER[config.dtype]) // _vllm_workers(config)
+    weights = _weight_bytes(config, shapes, BYTES_PER_NUMBER[config.dtype]) // _vllm_workers(config)
     return weights if server_options(task.engine_args).keys().isdisjoint(_VLLM_SAVINGS) else weights // 4
 
 
@@ -224,60 +225,22 @@ def _vllm_on_gpu(config: EngineKeys, weights: int, in_torch: int) -> dict[str, i
     }
 
 
+def commit_bytes(config: RunConfig, shapes: Shapes | None = None) -> int:
+    """Return about the size of the first commit. The model's shapes are read if they are needed and not given."""
+    codec = make_recipe(config).codec
+    if fixed := codec.commit_bytes(0):
+        return fixed
+    return codec.commit_bytes(trained_weights(config, shapes or quick_shapes(config.model_keys)))
+
+
 def ledger_bytes(config: RunConfig, shapes: Shapes | None = None) -> int:
-    """Return about how large the run's ledger will be, at most. The model's shapes are read if needed and not given."""
-    weights = 0
-    if not make_recipe(config).codec.commit_bytes(weights):
-        weights = _trained_weights(config, shapes or shapes_of(config.model_keys))
+    """Return about how large all commits of the run are, at most. `shapes` are as for `commit_bytes`."""
 
     @cache
-    def commit_bytes(size: int) -> int:
-        return make_recipe(config.with_fixed_batch(size) if config.later_sizes else config).codec.commit_bytes(weights)
+    def of_batch(size: int) -> int:
+        return commit_bytes(config.with_fixed_batch(size) if config.later_sizes else config, shapes)
 
-    return sum(span.steps * (commit_bytes(span.size) + (_PACE_BYTES if span.first else 0)) for span in config.spans())
-
-
-def _trained_weights(config: RunConfig, shapes: Shapes) -> int:
-    """Return about how many weights LoRA adapters have, or a pattern selects."""
-    trainable = config.trainable
-    if not isinstance(trainable, TrainableLora):
-        pattern = "bias|norm|ln_" if trainable == BIAS_AND_NORM else trainable if isinstance(trainable, str) else ""
-        return sum(prod(shape) for name, shape in shapes.items() if re.search(pattern, name))
-    matrices = {_module_of(name): shape for name, shape in shapes.items() if len(shape) == 2}
-    targets = trainable.lora.target_modules
-    if isinstance(targets, list):
-        adapted = [name for name in matrices if name.endswith(tuple(targets))]
-    elif targets is None or targets == "all-linear":
-        adapted = [name for name in matrices if re.search(r"\.\d+\.", name) and ".experts." not in name]
-    else:
-        try:
-            adapted = [name for name in matrices if re.fullmatch(targets, name)]
-        except re.error:  # adding the adapters reports it
-            return 0
-    return trainable.lora.r * sum(sum(matrices[name]) for name in adapted)
-
-
-def shapes_of(config: ModelKeys) -> Shapes:
-    """Read the parameters' shapes from the safetensors files, or else from `meta_model`, which takes seconds."""
-    shapes = stored_shapes(Path(config.model)) if config.layers is None else {}
-    if shapes:
-        return shapes
-    from zoray._core.models.checkpoint import meta_model
-
-    return {name: tuple(parameter.shape) for name, parameter in meta_model(config).named_parameters()}
-
-
-def stored_shapes(folder: Path) -> Shapes:
-    """Return the shapes in the headers of a folder's safetensors files, or empty if there is none, or a damaged one."""
-    shapes: dict[str, tuple[int, ...]] = {}
-    try:
-        for path in folder.glob("model*.safetensors"):  # some have the same weights again, in consolidated.safetensors
-            with path.open("rb") as file:
-                header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
-            shapes |= {name: tuple(entry["shape"]) for name, entry in header.items() if name != "__metadata__"}
-    except (OSError, ValueError):
-        return {}
-    return shapes
+    return sum(span.steps * (of_batch(span.size) + (_PACE_BYTES if span.first else 0)) for span in config.spans())
 
 
 def _libraries(config: RunConfig) -> dict[str, int]:
@@ -300,115 +263,7 @@ def _vllm_workers(config: EngineKeys) -> int:
 
 def _weight_bytes(config: ModelKeys, shapes: Shapes, width: int, shards: int = 1) -> int:
     """Return the bytes of one shard of the weights, with `width` bytes for each that is not quantized."""
-    total = 0.0
-    for name, shape in shapes.items():
-        is_linear = len(shape) == 2 and not re.search("embed|head|wte|wpe", name)
-        total += prod(shape) * (config.quantization.bits / 8 if config.quantization and is_linear else width)
-    return ceil(total / shards)
-
-
-class _Widths(NamedTuple):
-    """The sizes of a transformer's vocabulary, of its widest layer, and of its hidden states."""
-
-    vocabulary: int
-    widest: int
-    hidden: int
-
-
-def _widths(shapes: Shapes) -> _Widths:
-    matrices = [shape for shape in shapes.values() if len(shape) > 1]
-    *others, vocabulary = sorted({max(shape) for shape in matrices})
-    embedding = next(shape for shape in matrices if max(shape) == vocabulary)
-    return _Widths(vocabulary, widest=max(others, default=vocabulary), hidden=min(embedding))
-
-
-def _tokens_of_batch(config: RunConfig) -> int:
-    return config.plan.rows * config.task.rows_per_example * config.task.max_length
-
-
-def _backward_tokens(config: RunConfig) -> int:
-    """Return the most tokens of one backward pass. Sampled rows are split by a limit, down to one."""
-    longest = config.task.max_length
-    if not config.task.sampled_tokens:
-        return _tokens_of_batch(config)
-    return min(_tokens_of_batch(config), max(longest, config.memory.max_tokens or backward_tokens(longest)))
-
-
-def _sampling_bytes(config: RunConfig, shapes: Shapes, widths: _Widths) -> int:
-    """Return the bytes of a pass's KV cache, with those of reading its prompts or else of merged weights."""
-    task = config.task
-    if not task.sampled_tokens or config.engine_rule.has_server:
-        return 0
-    number_bytes = _BYTES_PER_NUMBER[config.dtype]
-    blocks = _block_sizes(shapes)
-    projections = [min(shape) for name, shape in shapes.items() if name.endswith(("k_proj.weight", "v_proj.weight"))]
-    cached = sum(projections) or 2 * len(blocks) * widths.hidden
-    prompts = config.plan.rows * (task.max_length - task.sampled_tokens)
-    completions = config.plan.rows * task.rows_per_example * task.sampled_tokens
-    cache = (prompts + completions) * cached * (number_bytes if config.gpus_per_replica else 4)
-    can_merge = config.has_adapter and config.memory.kind == "resident" and config.quantization is None
-    merged = 4 * sum(blocks) if can_merge and merges(sum(blocks), number_bytes == 4) else 0
-    return cache + max(merged, prompts * 6 * widths.widest * number_bytes)
-
-
-def _pass_bytes(config: RunConfig, shapes: Shapes) -> int:
-    """Return the bytes of the activations of a pass with all its rows."""
-    widths = _widths(shapes)
-    number_bytes = _BYTES_PER_NUMBER[config.dtype]
-    points = config.plan.perturbed_forwards
-    if not points:
-        backward = _backward_tokens(config) * _kept_for_backward(config, shapes, widths) * number_bytes
-        return max(backward, _sampling_bytes(config, shapes, widths))
-    token_bytes = 6 * widths.widest * number_bytes
-    if config.trainable_rule.is_linear_probe:
-        # The frozen model reads a few examples at a time. A pass has one vector of each, at every point.
-        reading = config.rows_read * config.task.max_length * token_bytes
-        return max(reading, points * config.per_direction_batch_size * 3 * widths.hidden * 4)
-    return points * _tokens_of_batch(config) * token_bytes
-
-
-def _first_logits_bytes(config: RunConfig, shapes: Shapes) -> int:
-    """Return the bytes of the self-check's three float32 copies of the first batch's logits."""
-    if config.task.architecture == "classifier" or config.trainable_rule.is_linear_probe:
-        return 0
-    plan = config.plan
-    task = config.task
-    has_prompts_alone = task.sampled_tokens and not plan.perturbed_forwards
-    rows = plan.first_rows * (1 if has_prompts_alone else task.rows_per_example)
-    width = plan.first_width if plan.first_width and task.architecture == "causal" else task.max_length
-    return 3 * rows * min(width, task.max_length) * _widths(shapes).vocabulary * 4
-
-
-def _kept_for_backward(config: RunConfig, shapes: Shapes, widths: _Widths) -> int:
-    """Count the numbers that a backward pass holds for a token: each block's input, and all of one block twice."""
-    blocks = len(_block_sizes(shapes))
-    blocks = min(blocks, config.backprop_blocks or blocks)
-    whole_block = 8 * widths.hidden + 3 * widths.widest
-    return blocks * (widths.hidden if config.gradient_checkpointing else whole_block) + 2 * whole_block
-
-
-def _block_sizes(shapes: Shapes) -> Collection[int]:
-    """Return the number of weights in each transformer block."""
-    in_blocks = {name: shape for name, shape in shapes.items() if _block_of(name) != _module_of(name)}
-    return _group_sizes(in_blocks, _block_of)
-
-
-def _group_sizes(shapes: Shapes, group_of: Callable[[str], str]) -> Collection[int]:
-    """Return the number of weights in each group of parameters."""
-    sizes: Counter[str] = Counter()
-    for name, shape in shapes.items():
-        sizes[group_of(name)] += prod(shape)
-    return sizes.values()
-
-
-def _module_of(name: str) -> str:
-    return name.rpartition(".")[0]
-
-
-def _block_of(name: str) -> str:
-    """Return the transformer block that a parameter belongs to, or else its module."""
-    block = re.match(r".*?\.\d+\.", name)
-    return block[0] if block else _module_of(name)
+    return ceil(sum(parameter_bytes(config, shapes, width).values()) / shards)
 
 
 def shortage_error(error: BaseException, config: PlacementKeys, who: str, loading: bool = False) -> ResourceError:

@@ -1,0 +1,83 @@
+"""The bytes that a step moves, and what they ask of Ray's object store, of the coordinator and of a guest."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from launch._internal.policy import policy_of
+from zoray._core.loading.memory_plan import commit_bytes
+from zoray._core.loading.shapes import Shapes
+from zoray._core.pacing.pace import Pacing
+from zoray._core.recipe import make_recipe
+from zoray._core.schema import RunConfig
+from zoray._core.transport.mail import check_answer_size
+
+LEAST_STORE = 100 << 20
+"""Bytes of Ray's object store on a node, unless the messages need more."""
+
+MANY_REPLICAS = 64
+"""The replicas that a run is prepared for if nothing limits its batch."""
+
+_MESSAGES_IN_SUM = 16
+"""Size of a running sum, in messages."""
+
+
+@dataclass(frozen=True, slots=True)
+class Traffic:
+    """Each process is sent a copy of the last commit, and each pass replies with about as many bytes.
+
+    Attributes:
+        message: Bytes of a commit.
+        messages: Passes of the largest step, or the processes of all replicas if those are more.
+        has_running_sum: Whether the coordinator adds passes as they arrive.
+    """
+
+    message: int
+    messages: int
+    has_running_sum: bool = False
+
+    @classmethod
+    def of(cls, config: RunConfig, shapes: Shapes | None = None, replicas: int | None = None) -> Traffic:
+        """Return the traffic of a run. The model's shapes are read if they are needed and not given.
+
+        Args:
+            replicas: Most replicas that the run can have, or None if nothing but its batch limits them.
+        """
+        replicas = replicas or max(config.replicas, MANY_REPLICAS if config.grow else 0)
+        messages = policy_of(config).replica_groups() * max(most_passes(config) or 0, replicas * config.memory.shards)
+        return cls(commit_bytes(config, shapes), messages, make_recipe(config).codec.adds_early)
+
+    @property
+    def step(self) -> int:
+        """Return the bytes of a step, in both directions."""
+        return 2 * self.messages * self.message
+
+    @property
+    def store(self) -> int:
+        """Return the bytes of the object store on the coordinator's node."""
+        return max(LEAST_STORE, self.step)
+
+    @property
+    def coordinator(self) -> int:
+        """Return the bytes that the coordinator holds besides its libraries and the object store."""
+        return self.step + self.has_running_sum * _MESSAGES_IN_SUM * self.message
+
+    def store_for(self, processes: int) -> int:
+        """Return the bytes of another node's object store: two commits and two replies for each of its processes."""
+        return max(LEAST_STORE, 4 * processes * self.message)
+
+
+def check_guest(config: RunConfig, shapes: Shapes | None = None) -> None:
+    """Raise RunError if a guest's replica cannot send its passes. Its shards send theirs together."""
+    check_answer_size(min(config.memory.shards, len(config.passes)) * commit_bytes(config, shapes))
+
+
+def most_passes(config: RunConfig) -> int | None:
+    """Return the passes of the largest step that the run file allows, or None if its growth has no limit."""
+    plans = [config.plan, *(config.plan.resized(size) for _, size in config.later_sizes)]
+    scheduled = max(sum(map(bool, plan.passes)) for plan in plans)  # a pass without examples only waits for the others
+    if not config.grow:
+        return scheduled
+    if config.max_batch_size is None:
+        return None
+    return max(scheduled, Pacing.of(config).largest_size // config.plan.pass_width)

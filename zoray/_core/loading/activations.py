@@ -1,0 +1,123 @@
+"""How much memory the activations of a pass take, from the model's shapes and the longest rows of the task."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from zoray._core.loading.shapes import BYTES_PER_NUMBER, ModelShapes, Shapes, by_block, is_experts, weight_counts
+from zoray._core.rollouts.groups import backward_tokens
+from zoray._core.schema import RunConfig
+from zoray._core.system.devices import merges
+
+_FORWARD_COPIES = 6
+"""Tensors of the widest layer that a forward holds at its peak."""
+
+
+class _Widths(NamedTuple):
+    """The sizes of a transformer's vocabulary, of its widest layer, and of its hidden states.
+
+    Attributes:
+        routed: Inputs and outputs of one matrix of each kind, in all experts that a token goes through.
+    """
+
+    vocabulary: int
+    widest: int
+    hidden: int
+    routed: int
+
+
+def pass_bytes(config: RunConfig, shapes: Shapes) -> int:
+    """Return the bytes of the activations of a pass with all its rows."""
+    widths = _widths(shapes)
+    points = config.plan.perturbed_forwards
+    if not points:
+        return max(_backward_tokens(config) * _backward_bytes(config, shapes), _sampling_bytes(config, shapes))
+    token_bytes = _forward_bytes(config, shapes)
+    if config.trainable_rule.is_linear_probe:
+        # The frozen model reads a few examples at a time. A pass has one vector of each, at every point.
+        reading = config.rows_read * config.task.max_length * token_bytes
+        return max(reading, points * config.per_direction_batch_size * 3 * widths.hidden * 4)
+    return points * _tokens_of_batch(config) * token_bytes
+
+
+def scoring_bytes(config: RunConfig, teacher: Shapes) -> int:
+    """Return the bytes of a teacher's activations."""
+    return min(_tokens_of_batch(config), backward_tokens(config.task.max_length)) * _forward_bytes(config, teacher)
+
+
+def first_logits_bytes(config: RunConfig, shapes: Shapes) -> int:
+    """Return the bytes of the self-check's three float32 copies of the first batch's logits."""
+    if config.task.architecture == "classifier" or config.trainable_rule.is_linear_probe:
+        return 0
+    plan = config.plan
+    task = config.task
+    has_prompts_alone = task.sampled_tokens and not plan.perturbed_forwards
+    rows = plan.first_rows * (1 if has_prompts_alone else task.rows_per_example)
+    width = plan.first_width if plan.first_width and task.architecture == "causal" else task.max_length
+    return 3 * rows * min(width, task.max_length) * _widths(shapes).vocabulary * 4
+
+
+def _widths(shapes: Shapes) -> _Widths:
+    model = ModelShapes.of(shapes)
+    experts = {name.rpartition(".")[2]: shape for name, shape in shapes.items() if is_experts(name, shape)}
+    matrices = [shape for name, shape in shapes.items() if len(shape) > 1 and "experts." not in name]
+    vocabulary = model.vocabulary or max(map(max, matrices))
+    hidden = model.hidden or next(min(shape) for shape in matrices if max(shape) == vocabulary)
+    widest = max((side for shape in matrices for side in shape if side != vocabulary), default=vocabulary)
+    routed = model.experts_per_token * sum(sum(shape[1:]) for shape in experts.values())
+    return _Widths(vocabulary, widest, hidden, routed)
+
+
+def _tokens_of_batch(config: RunConfig) -> int:
+    return config.plan.rows * config.task.rows_per_example * config.task.max_length
+
+
+def _backward_tokens(config: RunConfig) -> int:
+    """Return the most tokens of one backward pass. Sampled rows are split by a limit, down to one."""
+    longest = config.task.max_length
+    if not config.task.sampled_tokens:
+        return _tokens_of_batch(config)
+    return min(_tokens_of_batch(config), max(longest, config.memory.max_tokens or backward_tokens(longest)))
+
+
+def _scores(config: RunConfig, shapes: Shapes) -> int:
+    """Return the attention scores that a layer holds for a token. A fused kernel holds none."""
+    model = ModelShapes.of(shapes)
+    return model.eager_heads * (model.query_block or config.task.max_length)
+
+
+def _forward_bytes(config: RunConfig, shapes: Shapes) -> int:
+    """Return the bytes that a forward holds for a token. Its attention and its MLP do not run at once."""
+    widths = _widths(shapes)
+    number_bytes = BYTES_PER_NUMBER[config.dtype]
+    in_mlp = max(_FORWARD_COPIES * widths.widest, 2 * widths.routed) * number_bytes
+    return max(in_mlp, _scores(config, shapes) * (2 * number_bytes + 4))  # the softmax is in float32
+
+
+def _backward_bytes(config: RunConfig, shapes: Shapes) -> int:
+    """Return the bytes that a backward pass holds for a token: each block's input, and all of one block twice."""
+    widths = _widths(shapes)
+    number_bytes = BYTES_PER_NUMBER[config.dtype]
+    blocks = len(by_block(weight_counts(shapes)))
+    blocks = min(blocks, config.backprop_blocks or blocks)
+    whole_block = (8 * widths.hidden + 3 * widths.widest + widths.routed) * number_bytes
+    whole_block += _scores(config, shapes) * 6
+    kept = widths.hidden * number_bytes if config.gradient_checkpointing else whole_block
+    return blocks * kept + 2 * whole_block
+
+
+def _sampling_bytes(config: RunConfig, shapes: Shapes) -> int:
+    """Return the bytes of a pass's KV cache, with those of reading its prompts or else of merged weights."""
+    task = config.task
+    if not task.sampled_tokens or config.engine_rule.has_server:
+        return 0
+    number_bytes = BYTES_PER_NUMBER[config.dtype]
+    blocks = by_block(weight_counts(shapes))
+    projections = [min(shape) for name, shape in shapes.items() if name.endswith(("k_proj.weight", "v_proj.weight"))]
+    cached = sum(projections) or 2 * len(blocks) * _widths(shapes).hidden
+    prompts = config.plan.rows * (task.max_length - task.sampled_tokens)
+    completions = config.plan.rows * task.rows_per_example * task.sampled_tokens
+    cache = (prompts + completions) * cached * (number_bytes if config.gpus_per_replica else 4)
+    can_merge = config.has_adapter and config.memory.kind == "resident" and config.quantization is None
+    merged = 4 * sum(blocks) if can_merge and merges(sum(blocks), number_bytes == 4) else 0
+    return cache + max(merged, prompts * _forward_bytes(config, shapes))

@@ -1,0 +1,72 @@
+"""Prepares a replica on a meta-device model, so that a run is refused before its weights are downloaded or loaded.
+
+The checks are the replica's own. Those that need the weights, the data or the replica's machine stay there.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from zoray._core.loading.shapes import ModelShapes, described
+from zoray._core.models.source import about_teacher, find
+from zoray._core.recipe import make_recipe
+from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import ModelKeys
+
+if TYPE_CHECKING:
+    from torch import nn
+
+
+def dry_run(config: RunConfig) -> ModelShapes:
+    """Return the model's shapes, with the number of trained weights.
+
+    Raises:
+        ModelError, ConfigError: What a replica would raise for this configuration and these shapes.
+    """
+    keys = config.model_keys
+    find(keys, weights=False)  # a missing model is reported without importing torch
+    import torch
+
+    from zoray._core.directions import make_layout, trainable_parameters
+    from zoray._core.memory.zero3 import require_dimensions
+    from zoray._core.models.quiet import quiet
+    from zoray._core.trainables import make_trainable
+    from zoray._core.trainables.linear_probe import head_of
+
+    if teacher := config.teacher_keys:
+        with about_teacher():
+            _checked_model(teacher, is_loaded=True)
+    model = _checked_model(keys, is_loaded=not config.engine_rule.is_external)
+    shapes = described(keys, model)
+    if config.memory.kind == "zero3":
+        require_dimensions(model)
+    if config.trainable_rule.is_linear_probe:
+        head_of(model)
+    trainable = make_trainable(config)
+    if not type(trainable).__module__.startswith("zoray."):
+        return shapes  # a user's own may read the weights
+    recipe = make_recipe(config)
+    with torch.device("meta"), quiet():
+        model = trainable.select(model, [])
+        recipe.estimator.narrow(model, [])
+    trained = trainable_parameters(model)
+    if not trained:
+        return shapes  # they come with the data, as a probe's do
+    layout = make_layout(trained)
+    recipe.optimizer.check_layout(layout)
+    recipe.codec.check_layout(layout)
+    return replace(shapes, trained=layout.numel)
+
+
+def _checked_model(keys: ModelKeys, is_loaded: bool) -> nn.Module:
+    """Return the meta-device model. `is_loaded` is whether transformers will load its weights, and not vLLM."""
+    from zoray._core.models.checkpoint import meta_model
+    from zoray._core.models.checks import check_lengths
+    from zoray._core.models.hub_kernels import own_layers
+
+    model = meta_model(keys)
+    check_lengths(keys, model)
+    if is_loaded:
+        own_layers(model.config, keys.model_rules)
+    return model

@@ -1,0 +1,247 @@
+"""What is known of a model before its weights are read: their shapes, and the bytes that they take once loaded."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from math import ceil, prod
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from zoray._core.models.source import cached_commit, find
+from zoray._core.schema import RunConfig
+from zoray._core.schema.replica_keys import ModelKeys
+from zoray._core.schema.trainables import BIAS_AND_NORM, TrainableLora
+
+Shapes = Mapping[str, tuple[int, ...]]
+"""Shape of each parameter, by its name; tied parameters once."""
+
+BYTES_PER_NUMBER = {"float32": 4, "bfloat16": 2, "float16": 2, "auto": 2}
+
+_SMALL_WEIGHTS = 1 << 29
+"""Number of weights up to which a model is loaded about as fast as torch is imported."""
+
+_BNB_BITS = {4: 4 + 32 / 64, 8: 8.0}
+"""Bits of a weight in bitsandbytes. In 4 bits, each block of 64 has a float32 scale."""
+
+
+class Packing(NamedTuple):
+    """How a checkpoint that comes quantized stays in memory.
+
+    Attributes:
+        bits: Bits of a weight, with its share of scales and zero points.
+        skipped: Names of the modules that are not quantized.
+        has_experts: Whether experts are quantized too.
+    """
+
+    bits: float
+    skipped: tuple[str, ...] = ()
+    has_experts: bool = False
+
+
+@dataclass(frozen=True, eq=False)
+class ModelShapes(Shapes):
+    """The shapes of a model's parameters, unpacked, and what else its memory depends on.
+
+    Attributes:
+        vocabulary, hidden: Sizes of the language model, or 0 if only the shapes tell them.
+        eager_heads: Number of attention heads, if each makes a matrix of the scores of queries and keys.
+        query_block: Number of queries in that matrix, or 0 for all of a row.
+        experts_per_token: Number of the experts that a token goes through.
+        quantizes_experts: Whether the run's `quantization` applies to them.
+        format: Format of a checkpoint that comes quantized.
+        packing: How it stays in memory, or None if it is dequantized.
+        trained: Number of trained weights, if a dry run has counted them.
+    """
+
+    shapes: Shapes
+    vocabulary: int = 0
+    hidden: int = 0
+    eager_heads: int = 0
+    query_block: int = 0
+    experts_per_token: int = 1
+    quantizes_experts: bool = False
+    format: str | None = None
+    packing: Packing | None = None
+    trained: int | None = None
+
+    @classmethod
+    def of(cls, shapes: Shapes) -> ModelShapes:
+        return shapes if isinstance(shapes, ModelShapes) else cls(shapes)
+
+    def __getitem__(self, name: str) -> tuple[int, ...]:
+        return self.shapes[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.shapes)
+
+    def __len__(self) -> int:
+        return len(self.shapes)
+
+
+def shapes_of(config: ModelKeys) -> ModelShapes:
+    """Return the shapes of the model that config.json describes. It takes seconds, and raises as `meta_model` does."""
+    find(config, weights=False)  # a missing model is reported without importing torch
+    from zoray._core.models.checkpoint import meta_model
+
+    return described(config, meta_model(config))
+
+
+def described(config: ModelKeys, model: Any) -> ModelShapes:
+    """Return the shapes of the `meta_model` of a run."""
+    from zoray._core.forward.query_blocks import QUERY_BLOCK, WHOLE_ROW, attends_in_blocks
+    from zoray._core.models.experts import experts_to_quantize
+
+    text = model.config.get_text_config()
+    scheme = getattr(model.config, "quantization_config", None) or getattr(text, "quantization_config", None) or {}
+    is_eager = text._attn_implementation == "eager"
+    in_blocks = attends_in_blocks(model.config, config.model_rules) and config.task.max_length > WHOLE_ROW
+    return ModelShapes(
+        {name: tuple(parameter.shape) for name, parameter in model.named_parameters()},
+        vocabulary=_size(text, "vocab_size"),
+        hidden=_size(text, "hidden_size"),
+        eager_heads=_size(text, "num_attention_heads") if is_eager else 0,
+        query_block=QUERY_BLOCK if in_blocks else 0,
+        experts_per_token=_size(text, "num_experts_per_tok", "top_k_experts", "moe_topk", "moe_k") or 1,
+        quantizes_experts=bool(experts_to_quantize(config, model)),
+        format=scheme.get("quant_method"),
+        packing=_packing(scheme),
+    )
+
+
+def _size(settings: Any, *names: str) -> int:
+    """Return the first of some settings that is a number, or 0."""
+    return next((size for name in names if isinstance(size := getattr(settings, name, None), int)), 0)
+
+
+def _packing(scheme: Mapping[str, Any]) -> Packing | None:
+    """Return None for FP8, MXFP4 and compressed-tensors, which are dequantized, and for formats of unknown size."""
+    if scheme.get("load_in_4bit") or scheme.get("load_in_8bit"):
+        bits = 4 + 8 / 64 if scheme.get("bnb_4bit_use_double_quant") else _BNB_BITS[4]
+        skipped = tuple(scheme.get("llm_int8_skip_modules") or ())
+        return Packing(bits if scheme.get("load_in_4bit") else _BNB_BITS[8], skipped)
+    if scheme.get("quant_method") in ("gptq", "awq"):
+        bits = scheme.get("bits", 4)
+        group = scheme.get("group_size", 128)  # it has a 16-bit scale and a zero point; -1 is a whole row
+        skipped = tuple(scheme.get("modules_to_not_convert") or ())
+        return Packing(bits + ((16 + bits) / group if group > 0 else 0), skipped, has_experts=True)
+    return None
+
+
+def quick_shapes(config: ModelKeys) -> Shapes:
+    """Return the shapes as `shapes_of` does, or those in the files if that would delay the start of a small model."""
+    return small_shapes(config) or shapes_of(config)
+
+
+def small_shapes(config: ModelKeys) -> Shapes:
+    """Return the shapes in the files of a small model on this machine, or empty for another. It needs no torch."""
+    folder = Path(config.model).expanduser()
+    if commit := cached_commit(config.model, config.revision):
+        from huggingface_hub import try_to_load_from_cache
+
+        folder = Path(str(try_to_load_from_cache(config.model, "config.json", revision=commit))).parent
+    shapes = stored_shapes(folder)
+    if sum(map(prod, shapes.values())) > _SMALL_WEIGHTS:
+        return {}
+    return {name: shape for name, shape in shapes.items() if not config.layers or _depth(name) < config.layers}
+
+
+def stored_shapes(folder: Path) -> Shapes:
+    """Return the shapes in the headers of a folder's safetensors files, or empty if there is none, or a damaged one."""
+    shapes: dict[str, tuple[int, ...]] = {}
+    try:
+        for path in folder.glob("model*.safetensors"):  # some have the same weights again, in consolidated.safetensors
+            with path.open("rb") as file:
+                header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
+            shapes |= {name: tuple(entry["shape"]) for name, entry in header.items() if name != "__metadata__"}
+    except (OSError, ValueError):
+        return {}
+    return shapes
+
+
+def quantized_bits(config: ModelKeys, shapes: Shapes) -> dict[str, float]:
+    """Return the bits of a weight, for each parameter that is quantized in a replica."""
+    model = ModelShapes.of(shapes)
+    packing = model.packing
+    if packing is None and config.quantization:
+        packing = Packing(_BNB_BITS[config.quantization.bits], has_experts=model.quantizes_experts)
+    if packing is None:
+        return {}
+    return {
+        name: packing.bits
+        for name, shape in shapes.items()
+        if (packing.has_experts if is_experts(name, shape) else _is_linear(name, shape))
+        and not any(f".{module}." in f".{name}" for module in packing.skipped)
+    }
+
+
+def parameter_bytes(config: ModelKeys, shapes: Shapes, width: int) -> dict[str, int]:
+    """Return the bytes of each loaded parameter, with `width` bytes for a weight that is not quantized."""
+    bits = quantized_bits(config, shapes)
+    return {name: ceil(prod(shape) * bits.get(name, 8 * width) / 8) for name, shape in shapes.items()}
+
+
+def is_experts(name: str, shape: tuple[int, ...]) -> bool:
+    """Return whether a parameter has a matrix for each expert."""
+    return len(shape) == 3 and "experts." in name
+
+
+def _is_linear(name: str, shape: tuple[int, ...]) -> bool:
+    return len(shape) == 2 and not re.search("embed|head|wte|wpe|bias$", name)
+
+
+def trained_weights(config: RunConfig, shapes: Shapes) -> int:
+    """Return how many weights LoRA adapters have, or a pattern selects. Without a dry run it is an estimate."""
+    if (counted := ModelShapes.of(shapes).trained) is not None:
+        return counted
+    trainable = config.trainable
+    if not isinstance(trainable, TrainableLora):
+        pattern = "bias|norm|ln_" if trainable == BIAS_AND_NORM else trainable if isinstance(trainable, str) else ""
+        return sum(prod(shape) for name, shape in shapes.items() if re.search(pattern, name))
+    matrices = {module_of(name): shape for name, shape in shapes.items() if len(shape) == 2}
+    targets = trainable.lora.target_modules
+    if isinstance(targets, list):
+        adapted = [name for name in matrices if name.endswith(tuple(targets))]
+    elif targets is None or targets == "all-linear":
+        adapted = [name for name in matrices if re.search(r"\.\d+\.", name) and ".experts" not in name]
+    else:
+        try:
+            adapted = [name for name in matrices if re.fullmatch(targets, name)]
+        except re.error:  # adding the adapters reports it
+            return 0
+    return trainable.lora.r * sum(sum(matrices[name]) for name in adapted)
+
+
+def weight_counts(shapes: Shapes) -> dict[str, int]:
+    return {name: prod(shape) for name, shape in shapes.items()}
+
+
+def by_block(sizes: Mapping[str, int]) -> list[int]:
+    """Add up a size of each parameter for each transformer block."""
+    return grouped({name: size for name, size in sizes.items() if _depth(name) >= 0}, _block_of)
+
+
+def grouped(sizes: Mapping[str, int], group_of: Callable[[str], str]) -> list[int]:
+    """Add up a size of each parameter for each group."""
+    sums: Counter[str] = Counter()
+    for name, size in sizes.items():
+        sums[group_of(name)] += size
+    return list(sums.values())
+
+
+def module_of(name: str) -> str:
+    return name.rpartition(".")[0]
+
+
+def _block_of(name: str) -> str:
+    block = re.match(r".*?\.\d+\.", name)
+    return block[0] if block else ""
+
+
+def _depth(name: str) -> int:
+    """Return the number of the block that a parameter belongs to, or -1."""
+    block = _block_of(name)
+    return int(block.split(".")[-2]) if block else -1
