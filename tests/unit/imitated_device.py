@@ -1,7 +1,8 @@
 """A device that computes on the CPU, and reports what CUDA refuses: an operation on its tensors and the CPU's.
 
 torch cannot forget a backend, so this runs as a program: `python -m tests.unit.imitated_device RUN_FILE...` trains each
-run on the device, and saves what came out beside its file. The runs `tokens` and `turns` only sample.
+run on the device, and saves what came out beside its file. The runs `tokens` and `turns` only sample, and
+`loading` only loads.
 """
 
 import sys
@@ -11,6 +12,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import torch
+from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.utils._python_dispatch import TorchDispatchMode, return_and_correct_aliasing
 from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
@@ -18,9 +20,12 @@ from torch.utils.checkpoint import set_checkpoint_early_stop
 
 from tests.local_run import LocalRun
 from zoray._core.config.load import load
-from zoray._core.loading.load import load_model
+from zoray._core.loading.check import Reference
+from zoray._core.loading.load import load_model, load_placed, make_replica
+from zoray._core.models.source import load_tokenizer
 from zoray._core.rollouts.groups import with_samples
 from zoray._core.rollouts.turn_cache import TurnCache
+from zoray._core.schema.replica_keys import LoadCheckKeys
 
 NAME = "imitated"
 aten = torch.ops.aten
@@ -170,6 +175,26 @@ def of_turns(config):
     return errors
 
 
+def of_loading(config):
+    """Return the most weights that the host holds while a model loads to the device, and what the device then has."""
+    read = []
+    most = 0
+
+    def note(module, name, parameter):
+        nonlocal most
+        read.append((module, name))
+        on_host = {owner._parameters.get(key) for owner, key in read} - {None}
+        most = max(most, sum(weight.is_cpu and hasattr(weight, "_is_hf_initialized") for weight in on_host))
+
+    reference = Reference(LoadCheckKeys.of(config), load_tokenizer(config), NAME)
+    with register_module_parameter_registration_hook(note), patch.object(type(config), "device", NAME):
+        model, memory = load_placed(config, num_labels=2, reference=reference)
+    replica = make_replica(config, model, b"", memory=memory)
+    reference.check(replica)
+    devices = {tensor.device.type for tensor in (*model.parameters(), *model.buffers())}
+    return {"on host": most, "devices": devices, "digest": replica.base_digest()}
+
+
 def trained(run):
     return torch.cat([shard.values.detach().flatten().cpu().float() for shard in run.replica.memory.shards()])
 
@@ -208,7 +233,7 @@ def main(run_files):
         print(sorted(name for name, refused in refusals().items() if refused))
         for path in map(Path, run_files):
             config = load(path)
-            only = {"tokens": of_tokens, "turns": of_turns}.get(config.run_name)
+            only = {"tokens": of_tokens, "turns": of_turns, "loading": of_loading}.get(config.run_name)
             result = {config.run_name: only(config)} if only else train(config, NAME)
             torch.save({**result, "mixed": mixed[:1]}, path.with_suffix(".pt"))
             mixed.clear()

@@ -19,17 +19,20 @@ from unittest.mock import patch
 
 import torch
 from torch import distributed, nn
+from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from tests.local_run import LocalRun
 from tests.unit.helpers import commit_of
 from tests.unit.run_builder import write_config
 from tests.unit.test_memory import batch_of, load
+from tests.unit.test_quantized_stores import quantized_config, trained
 from zoray._core.config.load import load as load_config
 from zoray._core.forward.loss import RowLosses
 from zoray._core.gradients.spsa import Spsa
-from zoray._core.loading.load import load_model, make_replica
+from zoray._core.loading.load import load_model, load_placed, make_replica
 from zoray._core.memory.process_group import join_process_group, peer_failed
 from zoray._core.memory.zero3 import Zero3, partitioned_loading
+from zoray._core.models.bnb import quantized_layers
 from zoray._core.optimizers.muon import Muon
 from zoray._core.recipe import Recipe, make_recipe, plain_recipe
 from zoray._core.records import Step
@@ -198,6 +201,24 @@ def check_policy_gradient(folder: Path) -> None:
             assert sketches == resident.worker.run_pass(0, RANK).sketches and bool(sketches.slopes) == has_gradient
 
 
+def check_quantized(folder: Path, bits: int, optimizer: str) -> None:
+    """Each process holds a part of the quantized weights from the start, and computes what a resident replica does."""
+    keys = {"bits": bits, "optimizer": optimizer, "base": folder, "gpus_per_replica": int(DEVICE == "cuda")}
+    place = folder.parent / f"quantized-{RANK}"
+    config = quantized_config(place, memory={"kind": "zero3", "shards": SIZE}, **keys)
+    whole = []
+
+    def note(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
+        whole.append(parameter)
+        assert sum(not other.is_floating_point() and not other.is_meta and other.numel() > 0 for other in whole) <= 1
+
+    with register_module_parameter_registration_hook(note):
+        model, memory = load_placed(config)
+    assert {layer.weight.numel() + layer.weight_scales.numel() for layer in quantized_layers(model).values()} == {0}
+    resident = quantized_config(place, **keys)
+    assert trained(config, model, memory) == trained(resident, *load_placed(resident))
+
+
 def check_fault_of_one_process(folder: Path) -> None:
     """If one process fails at something, all raise, and none waits for another."""
     replica = Replica(load(folder), 7, memory=Zero3)
@@ -281,6 +302,9 @@ def main() -> None:
     check_token_rows(folder / "gpt2")
     check_token_rows(folder / "llama")
     check_policy_gradient(folder / "llama")
+    check_quantized(folder / "llama", 4, "adamw")
+    check_quantized(folder / "gpt2", 4, "spsa")
+    check_quantized(folder / "llama", 8, "adamw")
     check_fault_of_one_process(folder / "gpt2")
     check_order_of_modules()
     if DEVICE == "cpu":

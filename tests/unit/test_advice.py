@@ -137,7 +137,6 @@ def test_each_advice_of_the_table_gives_a_run(run, folder):
         (ADAMW, {"trainable": "subspace"}),
         (ADAMW, {"loss": "policy_gradient"}),
         (ADAMW, {"gradient_checkpointing": False, "memory": {"kind": "streamed"}}),
-        (ADAMW, {"quantization": {"bits": 4}, "memory": {"kind": "streamed"}}),
         (ADAMW, {"task": PAIRS, "objective": "accuracy"}),
         (ADAMW, {"task": PAIRS, "loss": "dpo", "beta": 0}),
         (SPSA, {"task": PAIRS, "loss": "dpo"}),

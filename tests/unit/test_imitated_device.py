@@ -12,7 +12,9 @@ from tests.commands import PYTHON
 from tests.conftest import SENTENCES
 from tests.unit.imitated_device import NAME, train
 from zoray._core.config.load import load
+from zoray._core.loading.load import load_model
 from zoray._core.privacy.key import make_key
+from zoray._core.replica import base_digest
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # each operation goes through Python
 
@@ -41,6 +43,7 @@ TOKENS = {"task": {**REWARD, "max_new_tokens": 24, "stop": ["."]}, "run_name": "
 QWEN = {"model": "qwen", "dtype": "bfloat16"}
 RUNS["dpo on large activations"] = {"task": {}, "loss": "dpo", "max_steps": 1, **QWEN}
 TURNS = {"task": REWARD, "run_name": "turns", **QWEN}
+LOADING = {"task": LABELS, "run_name": "loading", **QWEN, **LORA}
 
 
 def length(completions, **_):
@@ -98,11 +101,19 @@ def write(folder, keys):
 def on_device(tmp_path_factory):
     """The operations that the device refused in its own trial, and what each run gave there."""
     folder = tmp_path_factory.mktemp("device")
-    files = {name: write(folder / name, keys) for name, keys in (RUNS | {"tokens": TOKENS, "turns": TURNS}).items()}
+    runs = RUNS | {"tokens": TOKENS, "turns": TURNS, "loading": LOADING}
+    files = {name: write(folder / name, keys) for name, keys in runs.items()}
     command = [*PYTHON, "-m", "tests.unit.imitated_device", *files.values()]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     return done.stdout.splitlines()[0], {name: torch.load(path.with_suffix(".pt")) for name, path in files.items()}
+
+
+def test_a_model_reaches_the_device_tensor_by_tensor_with_the_bits_of_the_cpu(on_device, tmp_path):
+    on_cpu = load_model(load(write(tmp_path / "run", LOADING)), num_labels=2)
+    result = on_device[1]["loading"]
+    assert result["loading"] == {"on host": 0, "devices": {NAME}, "digest": base_digest(on_cpu) % 2**64}
+    assert not result["mixed"]
 
 
 def test_the_device_refuses_what_cuda_refuses(on_device):

@@ -47,7 +47,7 @@ class Reference:
         self._logits: torch.Tensor | None = None
 
     def record(self, model: Any) -> None:
-        """Sample the weights, and run the model. A sharded one is not run: no process has all of it."""
+        """Sample the weights, and run the model where it is. A sharded one is not run: no process has all of it."""
         self._weights = [
             _RecordedWeight(name, parameter, is_partitioned(parameter), _sample_digest(parameter))
             for name, parameter in model.named_parameters()
@@ -56,14 +56,8 @@ class Reference:
             return
         with first_forward(model, "two short texts"):  # it may have no embeddings of tokens
             self._batch = sample_batch(self._config, self._tokenizer, model)
-        # Some models have kernels for GPUs alone. A streamed one may not fit there.
-        visits_gpu = self._config.memory.kind == "resident" and model.device.type != self._device
-        if visits_gpu:
-            model.to(self._device)
         with unrounded_activations(model), first_forward(model, "two short texts"):
             self._logits = logits_of(model, moved(self._batch, model.device))
-        if visits_gpu:
-            model.to("cpu")
 
     def check(self, replica: Replica) -> None:
         """Compare a replica at step 0 with the record, after its self-check and its digests.

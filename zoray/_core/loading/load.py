@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import gc
 import logging
-from collections.abc import Callable, Mapping
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from typing import Any
 
@@ -22,9 +22,11 @@ from zoray._core.directions import Directions
 from zoray._core.engines import make_engine
 from zoray._core.forward.objective import Objective
 from zoray._core.loading.check import Reference
+from zoray._core.memory.arrival import loading_to_device, loading_to_host, noting_progress, reserving_nothing
 from zoray._core.memory.base import Resident, WeightStore
 from zoray._core.memory.disk import loading_to_disk
 from zoray._core.memory.streamed import Streamed
+from zoray._core.models.bnb_layers import is_quantized_part, scales_as_parameters
 from zoray._core.models.checkpoint import Checkpoint, align
 from zoray._core.models.quiet import quiet
 from zoray._core.recipe import make_recipe
@@ -63,7 +65,10 @@ def load_model(
         ModelError: The model is missing, damaged, or not of the kind the task needs.
         ConfigError: `trainable` matches nothing.
     """
-    return _load(_with_own_dtype(config), {"num_labels": num_labels, "id2label": id2label}, lambda _: None)
+    config = _with_own_dtype(config)
+    if config.quantization and config.memory.kind != "resident":
+        config = config.model_copy(update={"gpus_per_replica": 0})  # a GPU would quantize, and keep, the whole model
+    return _load(config, {"num_labels": num_labels, "id2label": id2label}, lambda _: None)
 
 
 def load_placed(
@@ -90,33 +95,65 @@ def load_placed(
         ModelError: See `load_model`.
         ResourceError: torch cannot use the GPU.
     """
-
-    def on_loaded(checkpoint: Checkpoint) -> None:
-        for note in checkpoint.notes:
-            _log.warning("%s", note)
-        if reference is not None and not config.engine_rule.is_external:
-            reference.record(checkpoint.model)
-
     config = _with_own_dtype(config)
     labels = {"num_labels": num_labels, "id2label": id2label}
     keys = PlacementKeys.of(config)
     memory = keys.memory
+
+    def on_loaded(checkpoint: Checkpoint) -> None:
+        for note in checkpoint.notes:
+            _log.warning("%s", note)
+        if config.engine_rule.is_external:
+            return
+        if memory.kind != "zero3":
+            # Buffers and new weights follow the others. transformers' own `to` refuses some quantized models.
+            nn.Module.to(checkpoint.model, keys.device if memory.kind == "resident" else "cpu")
+        if reference is not None:
+            reference.record(checkpoint.model)
+
     if keys.device == "cuda":
         prepare_gpu(keys.dtype)
     if keys.device == "cuda" and keys.gpus_per_replica > 1:
         text = "gpus_per_replica is %g, but a replica computes on one GPU; memory.kind zero3 splits it over several"
         _log.warning(text, keys.gpus_per_replica)
-    if memory.kind == "zero3":
-        from zoray._core.memory.zero3 import Zero3, partitioned_loading
-
-        offload = memory.offload == "cpu"
-        with partitioned_loading(getattr(torch, keys.dtype), offload):
-            return _load(config, labels, on_loaded), partial(Zero3, offload=offload)
-    with loading_to_disk(memory.nvme_path) if memory.nvme_path else nullcontext():
+    with ExitStack() as stack:
+        for placing in _placings(keys, is_quantized=config.quantization is not None):
+            stack.enter_context(placing)
         model = _load(config, labels, on_loaded)
+    if memory.kind == "zero3":
+        from zoray._core.memory.zero3 import Zero3
+
+        return model, partial(Zero3, offload=memory.offload == "cpu")
     if memory.kind == "streamed":
         return model, partial(Streamed, device=keys.device)
     return model if keys.device == "cpu" else model.to(keys.device), Resident
+
+
+def _placings(keys: PlacementKeys, is_quantized: bool) -> Iterator[AbstractContextManager[None]]:
+    """Yield the contexts that take each weight to its place when it is read, in the order in which they act on it.
+
+    The replica's device quantizes, wherever the weights then wait. So all stores hold the same bits.
+    """
+    memory = keys.memory
+    yield noting_progress()
+    if is_quantized and memory.kind != "resident":
+        yield reserving_nothing()
+        yield scales_as_parameters()
+    if memory.kind == "zero3":
+        from zoray._core.memory.zero3 import partitioned_loading, partitioning_on_arrival
+
+        dtype = getattr(torch, keys.dtype)
+        offload = memory.offload == "cpu"
+        if is_quantized:
+            yield partitioning_on_arrival(is_quantized_part, dtype, offload)
+        else:
+            yield partitioned_loading(dtype, offload)
+    elif memory.kind == "streamed":
+        yield loading_to_host()
+        if memory.nvme_path:
+            yield loading_to_disk(memory.nvme_path)
+    elif not is_quantized:
+        yield loading_to_device(keys.device)
 
 
 def make_trainable_file(config: RunConfig, model: nn.Module, task: Task) -> bytes:

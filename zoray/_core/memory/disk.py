@@ -14,8 +14,8 @@ from pathlib import Path
 
 import torch
 from torch import nn
-from torch.nn.modules.module import register_module_parameter_registration_hook
 
+from zoray._core.memory.arrival import on_arrival
 from zoray.errors import ConfigError, ResourceError
 
 _OPEN_MAX = 10240
@@ -51,9 +51,7 @@ def loading_to_disk(folder: str) -> Iterator[None]:
     soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     limit = max(soft_limit, _OPEN_MAX) if hard_limit == resource.RLIM_INFINITY else hard_limit
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard_limit))
-    # Otherwise transformers reads ahead in threads, faster than a disk is written.
-    os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"
-    with file, register_module_parameter_registration_hook(partial(_move_to_disk, file.fileno())):
+    with file, on_arrival(partial(_move_to_disk, file.fileno())):
         yield
 
 

@@ -14,7 +14,7 @@ import gc
 import logging
 import math
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -22,6 +22,7 @@ import torch
 from torch import distributed, nn
 
 from zoray._core.directions import Directions, shape_of
+from zoray._core.memory.arrival import on_arrival
 from zoray._core.memory.base import WeightStore, gathered
 from zoray._core.system.devices import free_bytes
 from zoray.errors import ConfigError, ModelError, ResourceError
@@ -70,6 +71,30 @@ def partitioned_loading(dtype: torch.dtype, offload: bool = False) -> Iterator[N
         del settings
         # Free parameters that tying has replaced. Partitioned parameters refer to themselves, so only gc finds them.
         gc.collect()
+
+
+@contextmanager
+def partitioning_on_arrival(
+    chosen: Callable[[str, nn.Parameter], bool], dtype: torch.dtype, offload: bool = False
+) -> Iterator[None]:
+    """Partition the chosen parameters during the block, each as soon as a module has it. `Zero3` does the others.
+
+    It is for models that are quantized as they load, which transformers would load whole under `partitioned_loading`.
+
+    Raises:
+        ResourceError, ConfigError: See `Zero3`, which also describes `offload`.
+    """
+    _import_deepspeed()
+    from deepspeed.runtime.zero import Init
+
+    partitioner: Any = Init(config_dict_or_path=_settings(dtype, offload))
+
+    def partition(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
+        if chosen(name, parameter):
+            partitioner._convert_to_zero_parameters([parameter])
+
+    with on_arrival(partition):
+        yield
 
 
 class Zero3(WeightStore):

@@ -20,6 +20,9 @@ PLAIN_HEADS = ["classifier", "pre_classifier", "score"]
 _HEADS = [*PLAIN_HEADS, "head", r"(.*\.)?(classification_head|pooler|sequence_summary)", "logits_proj"]
 """The modules of classifiers that may be new, or trained. They are not quantized."""
 
+SCALES = "weight_scales"
+"""The parameter for a layer's scales, if its weights are not resident. `state_dict` has them under another name too."""
+
 _CHECKPOINT_DIGEST = "zoray_checkpoint_digest"
 """Name of the model's attribute that `identify_by_checkpoint` sets, and of its entry in `portable_state`."""
 
@@ -74,6 +77,8 @@ def identify_by_checkpoint(model: nn.Module, config: ModelKeys) -> None:
 def portable_state(model: nn.Module) -> dict[str, torch.Tensor]:
     """Return the model's `state_dict`. The digest of `identify_by_checkpoint` replaces quantized weights."""
     state: dict[str, torch.Tensor] = model.state_dict(keep_vars=True)
+    for layer in quantized_layers(model):
+        state.pop(f"{layer}.{SCALES}", None)
     # The model that has the digest may be wrapped, for example by peft.
     digests = [vars(module)[_CHECKPOINT_DIGEST] for module in model.modules() if _CHECKPOINT_DIGEST in vars(module)]
     if not digests:

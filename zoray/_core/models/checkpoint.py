@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -16,6 +16,8 @@ from zoray._core.lookup.versions import versioned
 from zoray._core.memory.base import ALIGNMENT
 from zoray._core.memory.disk import is_on_disk
 from zoray._core.models.bnb import identify_by_checkpoint, quantization_arguments
+from zoray._core.models.bnb_cpu import quantizing_in_pieces
+from zoray._core.models.bnb_layers import replace_forwards
 from zoray._core.models.bucket import restore_name
 from zoray._core.models.checks import describe_loading, loading_error, require_kind, require_weights
 from zoray._core.models.heads import HeadChoice, choose_head, default_names, output_parameters
@@ -64,7 +66,7 @@ def load_checkpoint(
     labels: dict[str, Any] = {} if num_labels is None else {"num_labels": num_labels}
     if id2label is not None:
         labels |= {"id2label": dict(id2label), "label2id": {name: i for i, name in id2label.items()}}
-    with _explained(config):
+    with _explained(config), quantizing_in_pieces() if config.quantization else nullcontext():
         settings = _settings(config, source, labels)
         auto = _auto_class(config, settings)
         require_kind(config, settings, auto)
@@ -84,6 +86,8 @@ def load_checkpoint(
         new.update(output_parameters(model))
     _make_portable(model, new, config)
     _keep_4_bit_weights_as_loaded(model)
+    if config.quantization:
+        replace_forwards(model, config)
     _configure(model, config)
     notes = [head.note] if head is not None and head.note else []
     return Checkpoint(model, sorted(new), notes + describe_loading(new, report["unexpected_keys"]))

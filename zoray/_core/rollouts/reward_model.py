@@ -11,6 +11,7 @@ from typing import Any, Self
 import torch
 
 from zoray._core.data.tasks.reward import Reward
+from zoray._core.memory.arrival import loading_to_device
 from zoray._core.models.hub_kernels import from_pretrained
 from zoray._core.models.quiet import quiet
 from zoray._core.models.source import digest_of_weights, find, load_tokenizer, read_config
@@ -63,7 +64,7 @@ class RewardModel(Scorer):
         from transformers import AutoConfig, AutoModelForSequenceClassification
 
         dtype = getattr(torch, best_dtype()) if device.type == "cuda" else torch.float32
-        with _about_reward(), quiet():
+        with _about_reward(), quiet(), loading_to_device(device):
             source = find(self._keys)
             try:
                 model, loading = from_pretrained(

@@ -17,6 +17,7 @@ from zoray._core.data.tasks.reward import Reward
 from zoray._core.forward.model_loss import ModelLoss
 from zoray._core.forward.prefix_tree import TreeLoss
 from zoray._core.forward.self_check.loss import find_loss
+from zoray._core.memory.arrival import loading_to_device
 from zoray._core.models.checkpoint import align, load_checkpoint
 from zoray._core.models.checks import check_lengths
 from zoray._core.models.quiet import quiet
@@ -105,7 +106,7 @@ class Teacher(Scorer):
         keys = self._keys
         if keys.dtype == "auto":
             keys = replace(keys, dtype=best_dtype(needs_16_bits=keys.task.engine_name != "transformers"))
-        with quiet():
+        with quiet(), loading_to_device(device):
             model = load_checkpoint(keys).model.requires_grad_(False).eval()
         check_lengths(keys, model)
         align(model)

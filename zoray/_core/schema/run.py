@@ -402,8 +402,6 @@ class RunConfig(TopLevelKeys):
         if self.quantization and not self.has_adapter:
             what = "Quantized weights cannot be trained."
             raise invalid("quantization", what, "Set trainable to {lora: {r: 8}}, or leave quantization out.")
-        if self.quantization and self.memory.kind != "resident":
-            raise invalid("memory.kind", "Quantized weights must be resident.", "Leave memory out.")
         if self.memory.shards > 1 and self.gpus_per_replica not in (0, 1):
             what = f"Each process of a sharded replica uses one GPU, and gpus_per_replica is {self.gpus_per_replica:g}."
             raise invalid("gpus_per_replica", what, "Set it to 1, or to 0 to compute on CPUs.")

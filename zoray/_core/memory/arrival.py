@@ -1,0 +1,95 @@
+"""Moves each weight to its place as soon as `from_pretrained` has read it, so that no other place holds the model."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.modules.module import register_module_parameter_registration_hook
+
+_progress = logging.getLogger("zoray.progress")
+_progress.setLevel(logging.INFO)
+
+_NOTE_SECONDS = 60.0
+"""Seconds between two notes of progress."""
+
+
+@contextmanager
+def on_arrival(hook: Callable[[nn.Module, str, nn.Parameter], nn.Parameter | None]) -> Iterator[None]:
+    """Call a function with each parameter that a module gets during the block. It may return one to take its place."""
+    # Otherwise transformers reads ahead in threads, faster than weights are moved.
+    os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"
+    with register_module_parameter_registration_hook(hook):
+        yield
+
+
+@contextmanager
+def loading_to_device(device: str | torch.device) -> Iterator[None]:
+    """Move the weights of a checkpoint to a device during the block. The caller moves the rest of the model after it.
+
+    With a `device_map`, the device would convert the weights, compute the buffers and draw new weights. The CPU does it
+    here, so the model has the same bits on every device.
+    """
+
+    def move(module: nn.Module, name: str, parameter: nn.Parameter) -> nn.Parameter | None:
+        was_read = getattr(parameter, "_is_hf_initialized", False)
+        if not (was_read and parameter.is_cpu and type(parameter) is nn.Parameter):
+            return None
+        moved = nn.Parameter(parameter.detach().to(device), parameter.requires_grad)
+        vars(moved).update(vars(parameter))
+        return moved
+
+    if torch.device(device).type == "cpu":
+        yield
+        return
+    with on_arrival(move):
+        yield
+
+
+@contextmanager
+def loading_to_host() -> Iterator[None]:
+    """Move the weights that a GPU quantizes back to the host during the block."""
+
+    def move(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
+        if not parameter.is_meta and not parameter.is_cpu:
+            parameter.data = parameter.data.cpu()
+
+    with on_arrival(move):
+        yield
+
+
+@contextmanager
+def reserving_nothing() -> Iterator[None]:
+    """Keep `from_pretrained` from reserving a GPU's memory for the whole model during the block."""
+    from transformers import modeling_utils
+
+    library: Any = modeling_utils
+    reserve = library.caching_allocator_warmup
+    library.caching_allocator_warmup = lambda *_, **__: None
+    try:
+        yield
+    finally:
+        library.caching_allocator_warmup = reserve
+
+
+@contextmanager
+def noting_progress() -> Iterator[None]:
+    """Say now and then during the block how much has been loaded, which shows that the process does not hang."""
+    count = 0
+    noted = time.monotonic()
+
+    def note(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
+        nonlocal count, noted
+        count += not parameter.is_meta
+        if time.monotonic() - noted >= _NOTE_SECONDS:
+            noted = time.monotonic()
+            _progress.info("has loaded %d tensors of the model", count)
+
+    with register_module_parameter_registration_hook(note):
+        yield

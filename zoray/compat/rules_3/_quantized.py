@@ -1,0 +1,10 @@
+"""Quantized layers under `model_rules: 3`."""
+
+from __future__ import annotations
+
+from zoray._core.schema.replica_keys import ModelKeys
+
+
+def multiplies_in_pieces(config: ModelKeys) -> bool:
+    """Leave the products to bitsandbytes, which rounds the dequantized weights to the run's dtype."""
+    return False
