@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -73,9 +73,11 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
         rms = float32(math.sqrt(float(gradient.dot(gradient)) / len(gradient)))
         if not math.isfinite(rms):
             return NOT_FINITE
-        blocks = replica.optimizer.normalized(gradient).clamp_(-LARGEST, LARGEST)
         of_passes, _ = rotations(self.seed, step)
-        scales, slopes = Rounding(self.bits).pack(blocks, of_passes)
+        rounding = Rounding(self.bits)
+        chunks = replica.optimizer.normalized_chunks(gradient)
+        packed = [rounding.pack(blocks.clamp_(-LARGEST, LARGEST), of_passes) for blocks in chunks]
+        scales, slopes = (b"".join(parts) for parts in zip(*packed, strict=True))
         return PassResult((), 0.0, loss, sketches=PassSketches(targets, scales, slopes), gradient_rms=rms)
 
     def size_defect(self, sketches: PassSketches) -> str | None:
@@ -170,14 +172,21 @@ class SlopeCodec(GradientCodec[MeanSlopes]):
         return sum(math.ceil(rows * cols / SLOPE_BLOCK) for rows, cols in self.shapes.ranks)
 
 
-def committed_gradient(slopes: RoundedSlopes, seed: int, step: int, device: torch.device) -> torch.Tensor:
-    """Undo both projections of a commit's slopes. The result is in units of each weight's usual size, (blocks, 128)."""
-    levels, factors = Rounding(slopes.bits).unpack(slopes.scales, slopes.packed, device)
+def committed_gradient(
+    slopes: RoundedSlopes, seed: int, step: int, device: torch.device, chunks: Iterable[slice]
+) -> Iterator[torch.Tensor]:
+    """Undo both projections of a commit's slopes. Yield chunks (blocks, 128), in units of the usual sizes."""
+    import torch
+
+    rounding = Rounding(slopes.bits)
     of_passes, of_commit = rotations(seed, step)
     both = of_passes.then(of_commit)
     # float32 holds these integers too, but a global setting of torch can lower the precision of its products.
-    gradient = (levels.double() @ levels.new_tensor(both.matrix.T.copy()).double()).float()
-    return gradient.mul_(factors * (1 / both.length))
+    matrix = torch.tensor(both.matrix.T.copy(), device=device).double()
+    for chunk in chunks:
+        packed = slopes.packed[chunk.start * rounding.block_bytes : chunk.stop * rounding.block_bytes]
+        levels, factors = rounding.unpack(slopes.scales[chunk], packed, device)
+        yield (levels.double() @ matrix).float().mul_(factors * (1 / both.length))
 
 
 def commit_integers(commit: Commit) -> npt.NDArray[np.integer[Any]]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from zoray._core.ledger.commits import Commit
@@ -32,6 +32,10 @@ class OptimizerState:
     def normalized(self, gradient: torch.Tensor) -> torch.Tensor:
         """Return a flat gradient in the units and the shape in which this optimizer wants it rounded."""
         return gradient
+
+    def normalized_chunks(self, gradient: torch.Tensor) -> Iterator[torch.Tensor]:
+        """Yield `normalized` in consecutive parts. A subclass may save memory by making them one at a time."""
+        yield self.normalized(gradient)
 
     def check(self, commits: Sequence[Commit]) -> None:
         """Raise `NumericsError` if commits belong to another kind of optimizer."""

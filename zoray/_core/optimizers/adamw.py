@@ -12,11 +12,11 @@ from __future__ import annotations
 import logging
 import math
 from abc import abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, ClassVar, Self
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self
 
 import numpy as np
 
@@ -57,8 +57,20 @@ _STEPS_AT_FULL_RATE = 300
 
 _LARGEST_COMMIT = 2**28
 
-_WORKING_COPIES = 7
-"""Float32 values for each weight that a step holds at its peak, besides the moments."""
+BYTES_PER_WEIGHT = 14
+"""Memory of AdamW for each trained weight: two moments and a gradient in float32, and a few messages."""
+
+_WORKING_BYTES = 36
+"""Temporary tensors of a step, for each weight of a chunk."""
+
+_CPU_CHUNK = 1 << 18
+"""Weights that a step works on at a time. So few stay in a CPU's cache."""
+
+_GPU_CHUNK = 1 << 23
+"""The same on a GPU, where fewer would take less time than the launches of their kernels."""
+
+_KEPT_SIZES = 1 << 23
+"""Most weights whose usual sizes are kept for all passes of a step, which takes 4 bytes each."""
 
 _SMALLEST_MOMENT = 1e-28
 """Floor of the moments. Denormal numbers are slow, and some processes flush them to zero."""
@@ -143,7 +155,9 @@ class SlopeOptimizer(GradientOptimizer[MeanSlopes]):
 
     def memory_bytes(self, weights: int) -> int:
         """Return the bytes of the moments, the gradient and a step's temporary tensors."""
-        return 4 * (len(self.moments) + _WORKING_COPIES) * weights
+        at_once = min(weights, _CPU_CHUNK) if _steps_in_chunks(self) else weights
+        per_weight = BYTES_PER_WEIGHT + 4 * (len(self.moments) - len(AdamW.moments))
+        return per_weight * weights + _WORKING_BYTES * at_once + (4 * weights if weights <= _KEPT_SIZES else 0)
 
     def make_codec(self, budget: int, aggregation: Aggregation, loss: StepScale) -> GradientCodec[MeanSlopes]:
         return SlopeCodec(loss=loss, aggregation=aggregation, bits=self.bits, seed=self.seed)
@@ -171,10 +185,7 @@ class SlopeOptimizer(GradientOptimizer[MeanSlopes]):
     def make_state(self, memory: WeightStore) -> OptimizerState:
         """Return moments of zero, on the device that computes. It is the `optimizer` of a `Replica`."""
         layout = memory.directions.layout
-        size = Rounding(self.bits).total_bytes(layout.numel)
-        if size > _LARGEST_COMMIT:
-            what = f"{layout.numel:,} trained weights take {size:,} bytes a step, and the limit is {_LARGEST_COMMIT:,}."
-            raise ConfigError(what, where="trainable", advice="Train fewer weights, or set optimizer to muon.")
+        check_commit_size(layout.numel, self.bits)
         return Moments(self, layout, checked_device(self, str(next(iter(memory.parameters.values())).device)))
 
 
@@ -221,12 +232,36 @@ class AdamW(SlopeOptimizer):
         return exact.sqrt(second + floor)
 
 
+def check_commit_size(weights: int, bits: int) -> None:
+    """Raise ConfigError if a commit cannot hold slopes of `bits` bits for this number of trained weights."""
+    size = Rounding(bits).total_bytes(weights)
+    if size > _LARGEST_COMMIT:
+        what = f"{weights:,} trained weights take {size:,} bytes a step, and the limit is {_LARGEST_COMMIT:,}."
+        raise ConfigError(what, where="trainable", advice="Train fewer weights, or set optimizer to muon.")
+
+
+def _steps_in_chunks(rule: SlopeOptimizer) -> bool:
+    """Return whether each block's step is known to be its own. A user's methods are promised all weights at once."""
+    return type(rule).direction is AdamW.direction and type(rule).usual_size is AdamW.usual_size
+
+
+class _Window(NamedTuple):
+    """A chunk and the buffer for its blocks. `parts` of other tensors belong in these `views` of the buffer."""
+
+    chunk: slice
+    blocks: torch.Tensor
+    views: list[torch.Tensor]
+    parts: list[torch.Tensor]
+
+
 class Moments(OptimizerState):
     """The moments of one process, as float32 matrices (blocks, 128), and the steps that they make.
 
     All trained weights form one such matrix, so a step takes a few kernels whatever their number. A parameter begins a
     new block, and its last one is filled with zeros: rounding noise spreads over a block, and the gradients of two
     parameters can differ by many orders of magnitude.
+
+    A step works on a chunk of blocks at a time, which bounds its temporary tensors and changes no bit.
     """
 
     def __init__(self, rule: SlopeOptimizer, layout: Layout, device: str) -> None:
@@ -236,10 +271,13 @@ class Moments(OptimizerState):
         self._counts = [math.ceil(spec.numel / SLOPE_BLOCK) for spec in layout.specs]
         firsts = accumulate(self._counts, initial=0)
         self._starts = {spec.name: first * SLOPE_BLOCK for spec, first in zip(layout.specs, firsts, strict=False)}
-        self.moments = {name: self._zeros() for name in rule.moments}
+        blocks = sum(self._counts)
+        size = (_CPU_CHUNK if device == "cpu" else _GPU_CHUNK) // SLOPE_BLOCK if _steps_in_chunks(rule) else blocks
+        self._chunks = [slice(first, min(first + size, blocks)) for first in range(0, blocks, size)]
+        self.moments = {name: self._zeros(blocks) for name in rule.moments}
         # As in transformers' Trainer, biases and norms have no weight decay.
         self._decays = self._mask(lambda spec: len(spec.shape) > 1)
-        self._sizes = self._usual_sizes()
+        self._sizes: dict[int, torch.Tensor | float] = {}
         self._in_16_bits = {
             name: self._mask(lambda spec: spec.dtype == name)  # noqa: B023 (called at once)
             for name in {spec.dtype for spec in layout.specs} - {"float32"}
@@ -251,15 +289,24 @@ class Moments(OptimizerState):
         return f"{trial_digest(self._rule, 'cpu'):016x}"
 
     def normalized(self, gradient: torch.Tensor) -> torch.Tensor:
-        """Return a flat gradient in blocks, divided by each weight's usual size."""
         import torch
 
-        if len(gradient) == sum(self._counts) * SLOPE_BLOCK:
-            return gradient.view(-1, SLOPE_BLOCK).to(self._device) / self._sizes
-        blocks = self._zeros()
-        views = [blocks.view(-1).narrow(0, self._starts[spec.name], spec.numel) for spec in self._specs]
-        torch._foreach_copy_(views, torch.split(gradient, [spec.numel for spec in self._specs]))
-        return blocks / self._sizes
+        return torch.cat(list(self.normalized_chunks(gradient)))
+
+    def normalized_chunks(self, gradient: torch.Tensor) -> Iterator[torch.Tensor]:
+        """Yield a flat gradient in chunks of blocks, divided by each weight's usual size."""
+        import torch
+
+        if len(gradient) == len(self._decays) * SLOPE_BLOCK:
+            for chunk in self._chunks:
+                yield gradient.view(-1, SLOPE_BLOCK)[chunk].to(self._device) / self._usual_sizes(chunk)
+            return
+        parts = torch.split(gradient, [spec.numel for spec in self._specs])
+        buffer = self._zeros(self._chunks[0].stop)
+        for window in self._windows(buffer, zip(self._starts.values(), parts, strict=True)):
+            buffer.zero_()
+            torch._foreach_copy_(window.views, window.parts)
+            yield window.blocks / self._usual_sizes(window.chunk)
 
     def check(self, commits: Sequence[Commit]) -> None:
         """Accept commits with gradients. Each is checked when it is applied."""
@@ -273,30 +320,30 @@ class Moments(OptimizerState):
         Raises:
             LedgerError: A commit is of another optimizer or model.
         """
-        import torch
-
-        weights = self._zeros()
-        flat = weights.view(-1)
-        views = [flat.narrow(0, self._starts[shard.spec.name] + shard.start, shard.values.numel()) for shard in shards]
-        stored = [shard.values for shard in shards]
-        torch._foreach_copy_(views, stored)
+        places = ((self._starts[shard.spec.name] + shard.start, shard.values) for shard in shards)
+        windows = self._windows(self._zeros(self._chunks[0].stop), places)
         for commit in commits:
             if commit.applied:
-                self._step(weights, commit)
-        torch._foreach_copy_(stored, views)
+                self._step(windows, commit)
 
     def load(self, moments: Mapping[str, torch.Tensor]) -> None:
         super().load(moments)
-        self._sizes = self._usual_sizes()
+        self._sizes.clear()
 
     def gradient(self, commit: Commit) -> torch.Tensor:
         """Return the gradient in the next commit, (blocks, 128)."""
+        import torch
+
         slopes = commit.slopes
         if slopes is None or slopes.bits != self._rule.bits or len(slopes.scales) != len(self._decays):
             raise LedgerError(f"the commit of step {commit.step} belongs to another optimizer or another adapter")
-        return committed_gradient(slopes, self._rule.seed, commit.step, self._decays.device).mul_(self._sizes)
+        gradient = torch.empty(len(self._decays), SLOPE_BLOCK, device=self._device)
+        parts = committed_gradient(slopes, self._rule.seed, commit.step, gradient.device, self._chunks)
+        for chunk, part in zip(self._chunks, parts, strict=True):
+            torch.mul(part, self._usual_sizes(chunk), out=gradient[chunk])
+        return gradient
 
-    def _step(self, weights: torch.Tensor, commit: Commit) -> None:
+    def _step(self, windows: Sequence[_Window], commit: Commit) -> None:
         import torch
 
         from zoray._core.update.rounding import rounding_key, stochastic_round
@@ -308,24 +355,63 @@ class Moments(OptimizerState):
             gradient *= float32(math.sqrt(commit.pace.gain))
         if rule.max_grad_norm:
             gradient *= min(1.0, rule.max_grad_norm / (exact.norm(gradient) + 1e-6))
-        direction = rule.direction(gradient, self.moments, int(commit.method_state[0]))
-        self._sizes = self._usual_sizes()
-        if commit.decay != 1:
-            weights *= torch.where(self._decays, commit.decay, 1.0)
-        weights -= direction * commit.eta
-        for dtype, mask in self._in_16_bits.items():
-            rounded = stochastic_round(weights, getattr(torch, dtype), rounding_key(rule.seed, commit.step, ""), 0)
-            torch.where(mask, rounded.float(), weights, out=weights)
+        self._sizes.clear()
+        key = rounding_key(rule.seed, commit.step, "")
+        for chunk, weights, views, parts in windows:
+            direction = self._direction(chunk, gradient[chunk], int(commit.method_state[0]))
+            if not parts:  # other processes hold these weights
+                continue
+            torch._foreach_copy_(views, parts)
+            if commit.decay != 1:
+                weights.mul_(torch.where(self._decays[chunk], commit.decay, 1.0))
+            weights.sub_(direction * commit.eta)
+            for dtype, mask in self._in_16_bits.items():
+                rounded = stochastic_round(weights, getattr(torch, dtype), key, chunk.start * SLOPE_BLOCK)
+                torch.where(mask[chunk], rounded.float(), weights, out=weights)
+            torch._foreach_copy_(parts, views)
 
-    def _usual_sizes(self) -> torch.Tensor | float:
-        sizes = self._rule.usual_size(self.moments)
+    def _direction(self, chunk: slice, gradient: torch.Tensor, count: int) -> torch.Tensor:
+        """Update the moments of a chunk, and return its direction. The rule may replace the tensors that it gets."""
+        if len(self._chunks) == 1:
+            return self._rule.direction(gradient, self.moments, count)
+        moments = self._moments_of(chunk)
+        direction = self._rule.direction(gradient, moments, count)
+        for name, values in moments.items():
+            self.moments[name][chunk] = values
+        return direction
+
+    def _moments_of(self, chunk: slice) -> dict[str, torch.Tensor]:
+        return self.moments if len(self._chunks) == 1 else {name: whole[chunk] for name, whole in self.moments.items()}
+
+    def _usual_sizes(self, chunk: slice) -> torch.Tensor | float:
+        if chunk.start in self._sizes:
+            return self._sizes[chunk.start]
+        given = self._rule.usual_size(self._moments_of(chunk))
         # The constant brings usual gradients to the middle of the range of the scales.
-        return 2.0**-24 if sizes is None else sizes
+        sizes = 2.0**-24 if given is None else given
+        if len(self._chunks) == 1 or len(self._decays) * SLOPE_BLOCK <= _KEPT_SIZES:
+            self._sizes[chunk.start] = sizes
+        return sizes
 
-    def _zeros(self) -> torch.Tensor:
+    def _windows(self, buffer: torch.Tensor, places: Iterable[tuple[int, torch.Tensor]]) -> list[_Window]:
+        """Divide flat tensors among the chunks, which share a buffer. Each comes with the index of its first weight."""
+        flat = buffer.view(-1)
+        size = len(flat)
+        windows = [_Window(chunk, buffer[: chunk.stop - chunk.start], [], []) for chunk in self._chunks]
+        for start, values in places:
+            done = 0
+            while done < values.numel():
+                index, offset = divmod(start + done, size)
+                count = min(values.numel() - done, size - offset)
+                windows[index].views.append(flat.narrow(0, offset, count))
+                windows[index].parts.append(values if count == values.numel() else values.narrow(0, done, count))
+                done += count
+        return windows
+
+    def _zeros(self, blocks: int) -> torch.Tensor:
         import torch
 
-        return torch.zeros(sum(self._counts), SLOPE_BLOCK, device=self._device)
+        return torch.zeros(blocks, SLOPE_BLOCK, device=self._device)
 
     def _mask(self, chosen: Callable[[ParamSpec], bool]) -> torch.Tensor:
         """Return which blocks belong to the chosen parameters, shape (blocks, 1)."""
