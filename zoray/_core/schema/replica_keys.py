@@ -46,6 +46,7 @@ class ModelKeys(SourceKeys):
     quantization: QuantizationConfig | None
     seed: int
     task: TaskSection
+    trainable: TrainableConfig
     trainable_name: str
     trainable_rule: TrainableRules[object]
 
@@ -65,7 +66,6 @@ class PlacementKeys(Keys):
 class TrainableKeys(ModelKeys):
     """What decides which of the model's parameters are trained, and which are added."""
 
-    trainable: TrainableConfig
     trainable_tokens: list[str] | None
     backprop_blocks: int | None
     data_rules: int

@@ -3,23 +3,17 @@
 from __future__ import annotations
 
 import logging
-import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from typing import Any
 
 from torch import nn
 
-from zoray._core.directions import shape_of
 from zoray._core.forward.modules import linear_shape
 from zoray._core.memory.blocks import routers, text_blocks, text_modules
 from zoray._core.models.bnb import quantized_layers
-from zoray._core.models.peft import FUSED_EXPERTS, misread_names
+from zoray._core.models.peft import misread_names
+from zoray._core.models.target_names import KEY, default_of_peft, fused_experts, matches
 from zoray.errors import ConfigError
-
-_KEY = "trainable.lora.target_modules"
-
-_Spellings = Mapping[str, list[str]]
-"""The names by which a user may ask for each layer or tensor."""
 
 
 def resolve_targets(model: Any, settings: Any) -> None:
@@ -32,22 +26,22 @@ def resolve_targets(model: Any, settings: Any) -> None:
     layers = adaptable_layers(model)
     in_blocks = {module for block in text_blocks(model) for module in block.modules()}
     linear = [name for name, layer in layers.items() if linear_shape(layer) and layer in in_blocks]
-    experts = _fused_experts(model)
+    experts = fused_experts(model)
     spellings = {name: [name] for name in layers} | experts
     if wanted is None:
-        chosen = _matches(_default_of_peft(model), spellings) or linear
+        chosen = matches(default_of_peft(model), spellings) or linear
     elif isinstance(wanted, str) and wanted.lower() == "all-linear":
         chosen = linear
     else:
-        chosen = _matches(wanted, spellings)
+        chosen = matches(wanted, spellings)
     own = ", ".join(_last_parts([*linear, *experts] if linear else layers))
     if not chosen:
         what = f"{wanted or 'all-linear'!r} matches no layer of the language model that can have a LoRA adapter."
         advice = f"Use all-linear, or a list out of [{own}]. A single text is a regular expression for whole names."
-        raise ConfigError(what, where=_KEY, advice=advice)
-    if isinstance(wanted, list) and (unmatched := [name for name in wanted if not _matches([name], spellings)]):
+        raise ConfigError(what, where=KEY, advice=advice)
+    if isinstance(wanted, list) and (unmatched := [name for name in wanted if not matches([name], spellings)]):
         text = "%s: no adapters for %s. The language model's layers that can have one are %s"
-        logging.getLogger(__name__).warning(text, _KEY, ", ".join(unmatched), own)
+        logging.getLogger(__name__).warning(text, KEY, ", ".join(unmatched), own)
     settings.target_modules = _shortened([name for name in chosen if name in layers], model)
     settings.target_parameters = [name for name in chosen if name in experts] or None
 
@@ -70,33 +64,6 @@ def _is_layer(module: nn.Module) -> bool:
     if hasattr(module, "n_groups"):  # several matrices in one weight, as in DeepSeek-V4
         return False
     return linear_shape(module) is not None or isinstance(module, nn.Embedding | nn.Conv1d)
-
-
-def _fused_experts(model: nn.Module) -> dict[str, list[str]]:
-    """Return the spellings of each tensor that holds a matrix for every expert."""
-    return {
-        f"{path}.{name}": [f"{path}.{spelling}" for spelling in (name, *FUSED_EXPERTS.get(name, ()))]
-        for path, module in text_modules(model).items()
-        for name, parameter in module.named_parameters(recurse=False)
-        if path.endswith("experts") and len(shape_of(parameter)) == 3 and parameter.is_floating_point()
-    }
-
-
-def _default_of_peft(model: Any) -> str | list[str]:
-    from peft.utils import TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING
-
-    defaults: Mapping[str, Any] = TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING
-    return defaults.get(model.config.model_type) or []
-
-
-def _matches(wanted: str | list[str], spellings: _Spellings) -> list[str]:
-    """Match as `peft` does: a text is a regular expression for the whole name, and a list has endings."""
-    try:
-        pattern = re.compile(wanted if isinstance(wanted, str) else rf"(.*\.)?({'|'.join(map(re.escape, wanted))})")
-    except re.error as error:
-        what = f"{wanted!r} is not a regular expression: {error}."
-        raise ConfigError(what, where=_KEY, advice="Use all-linear, or a list such as [q_proj, v_proj].") from error
-    return [name for name, spelled in spellings.items() if any(map(pattern.fullmatch, spelled))]
 
 
 def _last_parts(names: Iterable[str]) -> list[str]:

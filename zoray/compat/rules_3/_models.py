@@ -17,3 +17,13 @@ def default_4_bit_type(config: ModelKeys) -> str:
 def own_layers(config: Any, rules: int) -> AbstractContextManager[None]:
     """Leave a quantized checkpoint to transformers, with its format's kernels: the ledger has those tensors' digest."""
     return nullcontext() if format_of(config) in (*DEQUANTIZED, *ONLY_WITH_KERNELS) else no_downloads()
+
+
+def quantizes_no_experts(config: ModelKeys) -> bool:
+    """Leave the experts that transformers fuses unquantized."""
+    return False
+
+
+def never_in_blocks(settings: Any, rules: int) -> bool:
+    """Keep eager attention whole: blocks change the last bits of a long row."""
+    return False

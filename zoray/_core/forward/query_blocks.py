@@ -1,0 +1,130 @@
+"""Attention in blocks of queries, for families that no fused kernel serves: they have sinks, or cap their scores.
+
+Their eager attention makes a matrix of all pairs of tokens for each head. Here the same function gets a few queries at
+a time, with the keys that they see and their part of the mask. A backward pass computes each block again.
+"""
+
+from __future__ import annotations
+
+import copy
+import sys
+from collections.abc import Callable
+from functools import cache, cached_property, partial
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+from zoray._core.lookup.versions import versioned
+
+IN_BLOCKS = "zoray_query_blocks"
+"""Name of this implementation of attention, in transformers."""
+
+WHOLE_ROW = 512
+"""Most queries that attend at once, with the bits of eager attention."""
+
+QUERY_BLOCK = 64
+"""Queries in a block of a longer row."""
+
+_FAMILIES = ("gpt_oss", "gemma2", "vaultgemma", "granite_swa", "granitemoe_swa", "mimo_v2_flash")
+"""Model types whose code hands the mask to `eager_attention_forward`, and does nothing else with it."""
+
+
+@versioned("rules", rules_3="_models:never_in_blocks")
+def attends_in_blocks(settings: Any, rules: int) -> bool:
+    """Return whether a model with this `config` does so, in a run with these `model_rules`."""
+    return settings.model_type in _FAMILIES and settings._attn_implementation in ("eager", IN_BLOCKS)
+
+
+def attend_in_blocks(model: Any, rules: int) -> None:
+    """Let a model attend in blocks if it is of such a family. `save_pretrained` does not record it."""
+    if attends_in_blocks(model.config, rules):
+        _register()
+        model.config._attn_implementation = IN_BLOCKS
+
+
+@cache
+def _register() -> None:
+    import transformers
+
+    library: Any = transformers
+    library.AttentionInterface.register(IN_BLOCKS, _attention)
+    library.AttentionMaskInterface.register(IN_BLOCKS, partial(_mask, library.AttentionMaskInterface()["eager"]))
+
+
+class _LongMask:
+    """The mask of eager attention, which is made a block of queries at a time, from the arguments of transformers."""
+
+    def __init__(self, make: Callable[..., torch.Tensor], arguments: dict[str, Any]) -> None:
+        self._make = make
+        self._arguments = arguments | {"allow_is_bidirectional_skip": False}
+
+    def part(self, queries: slice, keys: slice) -> torch.Tensor:
+        """Return what is added to these scores, (rows, 1, queries, keys)."""
+        arguments = dict(self._arguments)
+        for name, span in (("q", queries), ("kv", keys)):
+            arguments[f"{name}_length"] = span.stop - span.start
+            arguments[f"{name}_offset"] = arguments.get(f"{name}_offset", 0) + span.start
+        return self._make(**arguments)
+
+    @cached_property
+    def blocks(self) -> list[tuple[slice, slice]]:
+        """Return the queries of each block, and the range of the keys that any of them sees."""
+        length = self._arguments["q_length"]
+        all_keys = slice(0, self._arguments["kv_length"])
+        blocks = []
+        for first in range(0, length, QUERY_BLOCK):
+            queries = slice(first, min(first + QUERY_BLOCK, length))
+            seen = (self.part(queries, all_keys).amax((0, 1, 2)) == 0).nonzero()
+            blocks.append((queries, slice(int(seen[0]), int(seen[-1]) + 1) if len(seen) else slice(0, 1)))
+        return blocks
+
+
+def _mask(make: Callable[..., torch.Tensor], /, **arguments: Any) -> torch.Tensor | _LongMask:
+    # Early versions of transformers 5 describe the queries in another way, and get the whole mask.
+    return _LongMask(make, arguments) if arguments.get("q_length", 0) > WHOLE_ROW else make(**arguments)
+
+
+def _attention(
+    module: nn.Module, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, mask: Any, **kwargs: Any
+) -> Any:
+    """Attend as `eager_attention_forward` does. Its inputs have the shape (rows, heads, tokens, features)."""
+    eager = sys.modules[type(module).__module__].eager_attention_forward
+    if not isinstance(mask, _LongMask):
+        return eager(module, query, key, value, mask, **kwargs)
+    in_blocks: Any = torch.compiler.disable(_in_blocks) if torch.compiler.is_compiling() else _in_blocks
+    return in_blocks(partial(eager, **kwargs), module, query, key, value, mask), None
+
+
+def _in_blocks(
+    eager: Callable[..., Any],
+    module: nn.Module,
+    query: torch.Tensor,
+    key: torch.Tensor,
+    value: torch.Tensor,
+    mask: _LongMask,
+) -> torch.Tensor:
+    # Sinks are arguments of a block: by the time of its backward pass, a weight store has emptied the module's.
+    own = {name: getattr(module, name) for name, parameter in module._parameters.items() if parameter is not None}
+    names = list(own)
+    dtype = query.dtype
+
+    def block(queries: slice, keys: slice, *tensors: torch.Tensor) -> Any:
+        its_query, its_key, its_value, *parameters = tensors
+        twin = copy.copy(module)
+        vars(twin).update(zip(names, parameters, strict=True))
+        return eager(twin, its_query, its_key.to(dtype), its_value.to(dtype), mask.part(queries, keys))[0]
+
+    run: Any = block
+    if torch.is_grad_enabled():
+        run = partial(checkpoint, block, use_reentrant=False, preserve_rng_state=False)
+        key = key.float()  # so that the gradients of many blocks are added in float32
+        value = value.float()
+    parts = zip(mask.blocks, torch.split(query, QUERY_BLOCK, 2), strict=True)
+    # The largest block comes first, so that an allocator can use its memory for all others.
+    outputs = [
+        run(queries, keys, part, key[:, :, keys], value[:, :, keys], *own.values())
+        for (queries, keys), part in reversed(list(parts))
+    ]
+    return torch.cat(outputs[::-1], 1)
