@@ -1,4 +1,4 @@
-"""Compare `zoray plan` with what a replica takes: python -m benchmarks.plan [MODEL...] [--experts]
+"""Compare `zoray plan` with what a replica takes: python -m benchmarks.plan [--experts] MODEL...
 
 MODEL is the folder of a causal language model, which is trained with SPSA in several ways. `--experts` measures narrow
 mixtures of experts with random weights, each with AdamW on a row of 8,192 tokens. Rows of other figures are kept.

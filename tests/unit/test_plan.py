@@ -77,9 +77,10 @@ def test_the_description_of_a_model_is_enough(tiny_model: Any, tmp_path: Path) -
 
 @pytest.mark.slow
 def test_the_command_offers_what_would_fit(tiny_model: Any, tmp_path: Path) -> None:
-    task = {"kind": "causal_lm", "train": "t", "max_length": 64}
-    keys = {"model": str(tiny_model("llama", tmp_path)), "max_steps": 9, "task": task, "gpus_per_replica": 1}
-    keys |= {"per_direction_batch_size": 4096, "dtype": "float32"}
+    task = {"kind": "causal_lm", "train": "t"}
+    model = tiny_model("llama", tmp_path, max_position_embeddings=512)
+    keys = {"model": str(model), "max_steps": 9, "task": task, "gpus_per_replica": 1}
+    keys |= {"per_direction_batch_size": 512, "dtype": "float32"}
     (tmp_path / "run.yaml").write_text(yaml.safe_dump(keys))
     command = ["plan", str(tmp_path / "run.yaml"), "--host-memory", "8GiB", "--device-memory"]
     fits = CliRunner().invoke(app, [*command, "80GiB"])

@@ -119,13 +119,12 @@ def test_more_replicas_than_memory(
 @pytest.mark.parametrize(
     ("keys", "free", "outcome"),
     [
-        ({}, 14, "refused"),
-        ({}, 17, "warned"),
-        ({}, 24, "accepted"),
-        ({"replicas": 2}, 24, "warned"),  # they may load one after the other
+        ({}, 3, "warned"),
+        ({}, 6, "accepted"),  # the weights go to the GPU one by one
+        ({"dtype": "float32"}, 40, "accepted"),
+        ({"memory": {"kind": "streamed"}}, 14, "refused"),
         ({"replicas": 2, "memory": {"kind": "streamed"}}, 24, "refused"),
-        ({"dtype": "float32"}, 24, "refused"),
-        ({"trainable": "lora", "quantization": {"bits": 4}}, 14, "accepted"),
+        ({"memory": {"kind": "streamed"}, "quantization": {"bits": 4}, "dtype": "bfloat16"}, 9, "accepted"),
     ],
 )
 def test_host_memory_for_8b_weights_on_gpus(
@@ -134,7 +133,7 @@ def test_host_memory_for_8b_weights_on_gpus(
     shapes = {"embed.weight": (1024, 4096)} | {f"layers.{layer}.up.weight": (61440, 4096) for layer in range(32)}
     monkeypatch.setattr("launch._internal.runtime.preflight.quick_shapes", lambda config: shapes)
     monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(available=free << 30))
-    run = config(**{"gpus_per_replica": 1, "replicas": 1, "metrics_port": 0, **keys})
+    run = config(**{"gpus_per_replica": 1, "replicas": 1, "metrics_port": 0, "trainable": "lora", **keys})
     if outcome == "refused":
         with pytest.raises(ResourceError, match="host memory"):
             check_machine(run)

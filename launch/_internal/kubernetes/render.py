@@ -38,6 +38,7 @@ from launch._internal.kubernetes.templates import (
     worker_group,
 )
 from launch._internal.policy import policy_of
+from launch._internal.runtime.volume import volume_notes
 from zoray._core.config.load import RunFile, dump
 from zoray._core.config.yaml12 import dump_manifests
 from zoray._core.run.folder import new_name
@@ -118,6 +119,8 @@ def render_run(
         described["metadata"].setdefault("labels", labels)
     print(dump_manifests(objects), end="")
     notes = scaling_notes(local, limit, autoscales=not (cluster.plain or cluster.queue)) + policy.cluster_notes()
+    if shapes is not None:
+        notes += volume_notes(local, shapes)
     if not config.gpus_per_replica:
         notes.append("the replicas use CPUs; add gpus_per_replica=1 for GPUs")
     for note in notes + _upload_notes(local, config_path, overrides):

@@ -16,6 +16,7 @@ from rich.table import Table
 
 from launch._internal.policy import policy_of
 from launch._internal.runtime.traffic import Traffic, check_guest
+from launch._internal.runtime.volume import Storage, volume_notes
 from launch._internal.terminal.console import size
 from launch._internal.watching.growth import describe_plan, planned_steps
 from zoray._core.config.load import RunFile
@@ -82,7 +83,8 @@ def plan(
     changes = [] if machines else list(_changes_that_fit(config, shapes, machine))
     data_facts, data_lines = policy_of(config).plan_report()
     traffic = Traffic.of(config, shapes)
-    notes = list(_notes(config, shapes))
+    storage = Storage.of(config, shapes)
+    notes = [*_notes(config, shapes), *volume_notes(config, shapes)]
     if as_json:
         least, most = planned_steps(config)
         facts = {
@@ -91,6 +93,7 @@ def plan(
             "processes_per_replica": config.memory.shards,
             "machine": asdict(machine),
             "ledger_bytes": ledger_bytes(config, shapes),
+            "stored_bytes": storage._asdict(),
             "message_bytes": traffic.message,
             "object_store_bytes": traffic.store,
             "coordinator_bytes": traffic.coordinator,
@@ -106,6 +109,10 @@ def plan(
     else:
         _print(config, shapes, need, machine, replicas)
         print(
+            f"The run stores up to {size(sum(storage))}: {size(storage.ledger)} of commits, "
+            f"{size(storage.snapshots)} of snapshots, and about {size(storage.tokens)} of tokens."
+        )
+        print(
             f"A step moves {size(traffic.step)}. On the coordinator's machine, Ray's object store needs "
             f"{size(traffic.store)}, and the sum {size(traffic.coordinator)}."
         )
@@ -119,7 +126,7 @@ def plan(
 def _notes(config: RunConfig, shapes: ModelShapes) -> Iterator[str]:
     """Yield what the numbers do not show: why they are larger than the files suggest, and what cannot join the run."""
     quantized = quantized_bits(config.model_keys, shapes)
-    if shapes.format and not quantized:
+    if shapes.format and not quantized and not config.engine_rule.is_external:
         yield f"the checkpoint is in {shapes.format}, and its weights are counted dequantized"
     if quantized and any(is_experts(name, shape) and name not in quantized for name, shape in shapes.items()):
         yield "the experts are not quantized"
@@ -205,4 +212,5 @@ def _print(config: RunConfig, shapes: Shapes, need: Needs, machine: Machine, rep
     ledger = ledger_bytes(config, shapes)
     least, most = planned_steps(config)
     when = "at the end" if least == most else "at most"
-    console.print(f"The ledger grows by {size(ledger // most)} a step, to {size(ledger)} {when}.", markup=False)
+    end = "and is compacted" if config.compact else f"to {size(ledger)} {when}"
+    console.print(f"The ledger grows by {size(ledger // most)} a step, {end}.", markup=False)

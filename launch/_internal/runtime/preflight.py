@@ -13,6 +13,7 @@ import psutil
 
 from launch._internal.policy import policy_of
 from launch._internal.runtime.traffic import check_guest
+from launch._internal.runtime.volume import Storage
 from zoray._core.loading.dry_run import dry_run
 from zoray._core.loading.memory_plan import least_host_bytes, needs
 from zoray._core.loading.shapes import Shapes, quick_shapes, small_shapes
@@ -55,8 +56,7 @@ def check_inputs(config: RunConfig) -> None:
         _try_imports(config.task)
     if ":" in config.objective:
         import_function(config.objective, "objective", config.task.functions_dir)
-    if not small_shapes(config.model_keys):
-        dry_run(config)
+    _check_disk(config, small_shapes(config.model_keys) or dry_run(config))
 
 
 def _try_imports(task: RewardTask) -> None:
@@ -150,6 +150,15 @@ def check_port(port: int, where: str = "metrics_port") -> None:
             raise ResourceError(f"Port {port} is already in use.", where=where, advice=advice) from error
 
 
+def _check_disk(config: RunConfig, shapes: Shapes) -> None:
+    """Warn if the whole run is larger than the free space of its disk."""
+    storage = Storage.of(config, shapes)
+    free = stores.free_bytes(stores.expanded(config.output_dir))
+    if sum(storage) > free:
+        text = "The run stores up to %.1f GiB, and its disk has %.1f GiB free: %s"
+        logging.getLogger(__name__).warning(text, sum(storage) / 2**30, free / 2**30, storage.advice(config))
+
+
 def _check_memory(config: RunConfig, shapes: Shapes) -> None:
     """Refuse more replicas than free memory holds even without activations."""
     sizes = needs(config, shapes).host
@@ -170,8 +179,8 @@ def _check_memory_beside_gpus(config: RunConfig, shapes: Shapes) -> None:
     estimate = processes * sum(sizes.values())
     free = psutil.virtual_memory().available
     what = f"The run needs up to {estimate / 2**30:.1f} GiB of host memory, and {free / 2**30:.1f} GiB are free"
-    advice = "use fewer replicas, quantization (which loads straight to the GPU) or more memory; see `zoray plan`"
-    if least_host_bytes(config, sizes, processes) > free:
+    advice = "use fewer replicas, quantization, memory.nvme_path or more memory; see `zoray plan`"
+    if least_host_bytes(sizes, processes) > free:
         raise ResourceError(f"{what}. The weights alone do not fit.", where="memory", advice=advice)
     if estimate > free:
         logging.getLogger(__name__).warning("%s. If a replica is killed, %s", what, advice)

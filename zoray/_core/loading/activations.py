@@ -65,6 +65,8 @@ def _widths(shapes: Shapes) -> _Widths:
     hidden = model.hidden or next(min(shape) for shape in matrices if max(shape) == vocabulary)
     widest = max((side for shape in matrices for side in shape if side != vocabulary), default=vocabulary)
     routed = model.experts_per_token * sum(sum(shape[1:]) for shape in experts.values())
+    if any(name.endswith("experts.down_proj_bias") for name in shapes):
+        routed *= 2  # gpt-oss gathers a bias for each token, and its activation function makes six tensors
     return _Widths(vocabulary, widest, hidden, routed)
 
 
@@ -101,7 +103,7 @@ def _backward_bytes(config: RunConfig, shapes: Shapes) -> int:
     blocks = len(by_block(weight_counts(shapes)))
     blocks = min(blocks, config.backprop_blocks or blocks)
     whole_block = (8 * widths.hidden + 3 * widths.widest + widths.routed) * number_bytes
-    whole_block += _scores(config, shapes) * 6
+    whole_block += 2 * _scores(config, shapes) * number_bytes
     kept = widths.hidden * number_bytes if config.gradient_checkpointing else whole_block
     return blocks * kept + 2 * whole_block
 

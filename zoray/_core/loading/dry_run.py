@@ -6,7 +6,7 @@ The checks are the replica's own. Those that need the weights, the data or the r
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from zoray._core.loading.shapes import ModelShapes, described
 from zoray._core.models.source import about_teacher, find
@@ -39,6 +39,8 @@ def dry_run(config: RunConfig) -> ModelShapes:
             _checked_model(teacher, is_loaded=True)
     model = _checked_model(keys, is_loaded=not config.engine_rule.is_external)
     shapes = described(keys, model)
+    if config.quantization and shapes.packing and shapes.packing.has_linear:
+        _require_quantizable(keys, model)
     if config.memory.kind == "zero3":
         require_dimensions(model)
     if config.trainable_rule.is_linear_probe:
@@ -70,3 +72,22 @@ def _checked_model(keys: ModelKeys, is_loaded: bool) -> nn.Module:
     if is_loaded:
         own_layers(model.config, keys.model_rules)
     return model
+
+
+def _require_quantizable(keys: ModelKeys, model: Any) -> None:
+    """Raise what transformers does if it is to quantize a checkpoint that comes in another format."""
+    from transformers.quantizers import AutoHfQuantizer
+
+    from zoray._core.models.bnb import quantization_arguments
+    from zoray._core.models.checks import loading_error
+    from zoray._core.models.hub_kernels import format_of
+
+    library: Any = AutoHfQuantizer
+    scheme = getattr(model.config, "quantization_config", None)
+    if format_of(model.config) in (None, "bitsandbytes") or not library.supports_quant_method(scheme):
+        return
+    asked = quantization_arguments(replace(keys, dtype="float32"), "cpu")["quantization_config"]
+    try:
+        library.merge_quantization_configs(scheme, asked)
+    except (ImportError, ValueError) as error:
+        raise loading_error(keys, error) from error

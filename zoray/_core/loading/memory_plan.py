@@ -21,12 +21,16 @@ from zoray._core.engines.vllm_command import gpu_share_of, server_options
 from zoray._core.loading.activations import first_logits_bytes, pass_bytes, scoring_bytes
 from zoray._core.loading.shapes import (
     BYTES_PER_NUMBER,
+    ModelShapes,
     by_block,
     grouped,
+    is_experts,
     module_of,
     parameter_bytes,
+    quantized_bits,
     quick_shapes,
     trained_weights,
+    weight_counts,
 )
 from zoray._core.loading.shapes import Shapes as Shapes
 from zoray._core.loading.shapes import shapes_of as shapes_of
@@ -106,6 +110,8 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         need.device["CUDA context"] = CUDA
 
     keys = EngineKeys.of(config)
+    if config.engine_rule.is_external:
+        shapes = ModelShapes.of(shapes).in_vllm()
     memory = config.memory
     width = BYTES_PER_NUMBER[config.dtype]
     weights = _weight_bytes(keys, shapes, width, memory.shards)
@@ -118,13 +124,15 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         need.host["weights"] = weights
     else:
         computing["weights"] = weights
-    if on_gpu and not offloaded:
-        need.host["weights while loading or saving"] = weights
+    loading = weights if config.engine_rule.is_external else _loading_bytes(shapes, width)
+    if on_gpu:
+        need.host["weights while loading or saving"] = max(loading, snapshot_bytes(config, shapes) // memory.shards)
     if config.dtype == "auto" and not config.engine_rule.has_server and not memory.nvme_path:
         # A GPU without bfloat16 takes float32, for a model that fits on it or is offloaded.
         in_float32 = _weight_bytes(keys, shapes, 4, memory.shards)
         if offloaded or in_float32 < _GPU_WITHOUT_BFLOAT16:
-            need.host["room for float32, if a GPU has no bfloat16"] = in_float32 - weights
+            room = in_float32 - weights if offloaded else need.host.get("weights while loading or saving", 0)
+            need.host["room for float32, if a GPU has no bfloat16"] = room
 
     activations = pass_bytes(config, shapes)
     logits = first_logits_bytes(config, shapes)
@@ -143,11 +151,15 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         in_teacher, scoring = _teacher_bytes(config, teacher)
         computing["teacher"] = in_teacher
         activations = max(activations, scoring)
-        if on_gpu:
-            need.host["teacher while loading"] = in_teacher
+    if dequantized := _dequantized_bytes(keys, shapes, width, on_gpu):
+        computing["dequantized weights"] = dequantized
     computing["activations"] = max(activations, logits)
     if optimizer := make_recipe(config).optimizer.memory_bytes(trained_weights(config, shapes)):
         computing["optimizer"] = optimizer
+    if not on_gpu and (memory.nvme_path or config.quantization):
+        later = (size for what, size in computing.items() if what not in ("libraries", "weights"))
+        if (beyond := loading - sum(later)) > 0:
+            computing["more while loading"] = beyond
     if _has_vllm_beside_torch(keys):
         in_server = _vllm_weight_bytes(keys, shapes)
         if on_gpu:
@@ -157,11 +169,27 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
     return need
 
 
-def least_host_bytes(config: RunConfig, host: Mapping[str, int], processes: int) -> int:
+def least_host_bytes(host: Mapping[str, int], processes: int) -> int:
     """Return the part of `Needs.host` that processes with GPUs surely take, even if they load one after the other."""
-    loads_on_host = config.memory.kind == "resident" and not (config.quantization or config.engine_rule.is_external)
-    loading = host["weights while loading or saving"] if loads_on_host else 0
-    return processes * (PROCESS + host.get("weights", 0)) + max(loading, host.get("teacher while loading", 0))
+    return processes * (PROCESS + host.get("weights", 0))
+
+
+def snapshot_bytes(config: RunConfig, shapes: Shapes) -> int:
+    """Return the bytes of the trained weights and the optimizer's moments."""
+    moments = getattr(make_recipe(config).optimizer, "moments", ())
+    return trained_weights(config, shapes) * (BYTES_PER_NUMBER[config.dtype] + 4 * len(moments))
+
+
+def _loading_bytes(shapes: Shapes, width: int) -> int:
+    """Return the bytes of the largest tensor on its way from the checkpoint to its place."""
+    return width * max(weight_counts(shapes).values())
+
+
+def _dequantized_bytes(config: ModelKeys, shapes: Shapes, width: int, on_gpu: bool) -> int:
+    """Return the bytes of one block's experts, or on a GPU of one matrix. A CPU dequantizes a few rows at a time."""
+    counts = weight_counts({name: shapes[name] for name in quantized_bits(config, shapes)})
+    of_experts = by_block({name: count for name, count in counts.items() if is_experts(name, shapes[name])})
+    return width * max([*of_experts, *(counts.values() if on_gpu else ())], default=0)
 
 
 def _teacher_bytes(config: RunConfig, teacher: ModelKeys) -> tuple[int, int]:
@@ -206,6 +234,7 @@ def _vllm_share(config: EngineKeys) -> float:
 def _vllm_weight_bytes(config: EngineKeys, shapes: Shapes) -> int:
     """Return the bytes of the weights in each of vLLM's workers. If it shrinks them, they count as 4 bits each."""
     task: Any = config.task
+    shapes = ModelShapes.of(shapes).in_vllm()
     weights = _weight_bytes(config, shapes, BYTES_PER_NUMBER[config.dtype]) // _vllm_workers(config)
     return weights if server_options(task.engine_args).keys().isdisjoint(_VLLM_SAVINGS) else weights // 4
 

@@ -6,7 +6,7 @@ import json
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import ceil, prod
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -27,19 +27,23 @@ _SMALL_WEIGHTS = 1 << 29
 _BNB_BITS = {4: 4 + 32 / 64, 8: 8.0}
 """Bits of a weight in bitsandbytes. In 4 bits, each block of 64 has a float32 scale."""
 
+_DEQUANTIZED = ("fp8", "mxfp4", "compressed-tensors")
+"""Formats that torch computes with in `dtype`. The last is unpacked by its first forward."""
+
 
 class Packing(NamedTuple):
-    """How a checkpoint that comes quantized stays in memory.
+    """How quantized weights are kept in memory.
 
     Attributes:
         bits: Bits of a weight, with its share of scales and zero points.
         skipped: Names of the modules that are not quantized.
-        has_experts: Whether experts are quantized too.
+        has_experts, has_linear: Whether the experts are quantized, and the other linear layers.
     """
 
     bits: float
     skipped: tuple[str, ...] = ()
     has_experts: bool = False
+    has_linear: bool = True
 
 
 @dataclass(frozen=True, eq=False)
@@ -51,9 +55,9 @@ class ModelShapes(Shapes):
         eager_heads: Number of attention heads, if each makes a matrix of the scores of queries and keys.
         query_block: Number of queries in that matrix, or 0 for all of a row.
         experts_per_token: Number of the experts that a token goes through.
-        quantizes_experts: Whether the run's `quantization` applies to them.
         format: Format of a checkpoint that comes quantized.
-        packing: How it stays in memory, or None if it is dequantized.
+        stored: How that checkpoint is quantized.
+        packing: How it stays quantized in torch, or else how the run quantizes it.
         trained: Number of trained weights, if a dry run has counted them.
     """
 
@@ -63,14 +67,18 @@ class ModelShapes(Shapes):
     eager_heads: int = 0
     query_block: int = 0
     experts_per_token: int = 1
-    quantizes_experts: bool = False
     format: str | None = None
+    stored: Packing | None = None
     packing: Packing | None = None
     trained: int | None = None
 
     @classmethod
     def of(cls, shapes: Shapes) -> ModelShapes:
         return shapes if isinstance(shapes, ModelShapes) else cls(shapes)
+
+    def in_vllm(self) -> ModelShapes:
+        """Return the shapes for vLLM, which keeps any checkpoint as it is stored."""
+        return replace(self, packing=self.stored or self.packing)
 
     def __getitem__(self, name: str) -> tuple[int, ...]:
         return self.shapes[name]
@@ -93,12 +101,19 @@ def shapes_of(config: ModelKeys) -> ModelShapes:
 def described(config: ModelKeys, model: Any) -> ModelShapes:
     """Return the shapes of the `meta_model` of a run."""
     from zoray._core.forward.query_blocks import QUERY_BLOCK, WHOLE_ROW, attends_in_blocks
-    from zoray._core.models.experts import experts_to_quantize
+    from zoray._core.models.experts import experts_to_quantize, has_only_experts_quantized
 
+    config = replace(ModelKeys.of(config), dtype="float32")  # it may be `auto`
     text = model.config.get_text_config()
     scheme = getattr(model.config, "quantization_config", None) or getattr(text, "quantization_config", None) or {}
     is_eager = text._attn_implementation == "eager"
     in_blocks = attends_in_blocks(model.config, config.model_rules) and config.task.max_length > WHOLE_ROW
+    has_experts = bool(experts_to_quantize(config, model))
+    stored = _stored_packing(scheme)
+    packing = None if scheme.get("quant_method") in _DEQUANTIZED else stored
+    if config.quantization and not packing:
+        has_linear = not (has_experts and has_only_experts_quantized(model))
+        packing = Packing(_BNB_BITS[config.quantization.bits], (), has_experts, has_linear)
     return ModelShapes(
         {name: tuple(parameter.shape) for name, parameter in model.named_parameters()},
         vocabulary=_size(text, "vocab_size"),
@@ -106,9 +121,9 @@ def described(config: ModelKeys, model: Any) -> ModelShapes:
         eager_heads=_size(text, "num_attention_heads") if is_eager else 0,
         query_block=QUERY_BLOCK if in_blocks else 0,
         experts_per_token=_size(text, "num_experts_per_tok", "top_k_experts", "moe_topk", "moe_k") or 1,
-        quantizes_experts=bool(experts_to_quantize(config, model)),
         format=scheme.get("quant_method"),
-        packing=_packing(scheme),
+        stored=stored,
+        packing=packing,
     )
 
 
@@ -117,13 +132,23 @@ def _size(settings: Any, *names: str) -> int:
     return next((size for name in names if isinstance(size := getattr(settings, name, None), int)), 0)
 
 
-def _packing(scheme: Mapping[str, Any]) -> Packing | None:
-    """Return None for FP8, MXFP4 and compressed-tensors, which are dequantized, and for formats of unknown size."""
+def _stored_packing(scheme: Mapping[str, Any]) -> Packing | None:
+    """Return what a `quantization_config` describes, or None for a format of unknown size."""
+    kind = scheme.get("quant_method")
+    if kind == "mxfp4":
+        return Packing(4 + 8 / 32, has_experts=True, has_linear=False)
+    if kind == "fp8":
+        return Packing(8, has_experts=True)
+    if kind == "compressed-tensors":
+        entries = (scheme.get("config_groups") or {}).values()
+        groups = [entry.get("weights") or {} for entry in entries if isinstance(entry, dict)]
+        sizes = [group.get("num_bits", 16) + max(0, 16 / (group.get("group_size") or -1)) for group in groups]
+        return Packing(max(sizes), has_experts=True) if sizes else None
     if scheme.get("load_in_4bit") or scheme.get("load_in_8bit"):
         bits = 4 + 8 / 64 if scheme.get("bnb_4bit_use_double_quant") else _BNB_BITS[4]
         skipped = tuple(scheme.get("llm_int8_skip_modules") or ())
         return Packing(bits if scheme.get("load_in_4bit") else _BNB_BITS[8], skipped)
-    if scheme.get("quant_method") in ("gptq", "awq"):
+    if kind in ("gptq", "awq"):
         bits = scheme.get("bits", 4)
         group = scheme.get("group_size", 128)  # it has a 16-bit scale and a zero point; -1 is a whole row
         skipped = tuple(scheme.get("modules_to_not_convert") or ())
@@ -164,16 +189,15 @@ def stored_shapes(folder: Path) -> Shapes:
 
 def quantized_bits(config: ModelKeys, shapes: Shapes) -> dict[str, float]:
     """Return the bits of a weight, for each parameter that is quantized in a replica."""
-    model = ModelShapes.of(shapes)
-    packing = model.packing
+    packing = ModelShapes.of(shapes).packing
     if packing is None and config.quantization:
-        packing = Packing(_BNB_BITS[config.quantization.bits], has_experts=model.quantizes_experts)
+        packing = Packing(_BNB_BITS[config.quantization.bits], has_experts=True)
     if packing is None:
         return {}
     return {
         name: packing.bits
         for name, shape in shapes.items()
-        if (packing.has_experts if is_experts(name, shape) else _is_linear(name, shape))
+        if (packing.has_experts if is_experts(name, shape) else packing.has_linear and _is_linear(name, shape))
         and not any(f".{module}." in f".{name}" for module in packing.skipped)
     }
 
