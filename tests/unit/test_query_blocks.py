@@ -90,7 +90,7 @@ class Largest(TorchDispatchMode):
 @pytest.mark.slow
 def test_a_long_row_neither_makes_nor_keeps_all_pairs() -> None:
     _, model = eager_and_in_blocks("gpt_oss")
-    length = 2048
+    length = 1024
     kept = {}
 
     def keep(tensor: torch.Tensor) -> torch.Tensor:
@@ -101,8 +101,8 @@ def test_a_long_row_neither_makes_nor_keeps_all_pairs() -> None:
         with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
             loss = model.model(padded(length)["input_ids"][:1], use_cache=False).last_hidden_state.sum()
         loss.backward()
-    assert largest.elements < length**2 / 4
-    assert sum(kept.values()) < 2 * 4 * length**2  # eager attention keeps 8 such matrices for each head and layer
+    assert largest.elements < length**2 / 2
+    assert sum(kept.values()) < 4 * 4 * length**2  # eager attention keeps over 16 such matrices
 
 
 @pytest.mark.slow

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import copy
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache, cached_property, partial
 from typing import Any
 
 import torch
 from torch import nn
-from torch.utils.checkpoint import checkpoint
 
 from zoray._core.lookup.versions import versioned
 
@@ -108,23 +107,51 @@ def _in_blocks(
     # Sinks are arguments of a block: by the time of its backward pass, a weight store has emptied the module's.
     own = {name: getattr(module, name) for name, parameter in module._parameters.items() if parameter is not None}
     names = list(own)
-    dtype = query.dtype
 
-    def block(queries: slice, keys: slice, *tensors: torch.Tensor) -> Any:
-        its_query, its_key, its_value, *parameters = tensors
+    def block(queries: slice, keys: slice, tensors: Sequence[torch.Tensor]) -> Any:
         twin = copy.copy(module)
-        vars(twin).update(zip(names, parameters, strict=True))
-        return eager(twin, its_query, its_key.to(dtype), its_value.to(dtype), mask.part(queries, keys))[0]
+        vars(twin).update(zip(names, tensors[3:], strict=True))
+        return eager(twin, *tensors[:3], mask.part(queries, keys))[0]
 
-    run: Any = block
-    if torch.is_grad_enabled():
-        run = partial(checkpoint, block, use_reentrant=False, preserve_rng_state=False)
-        key = key.float()  # so that the gradients of many blocks are added in float32
-        value = value.float()
-    parts = zip(mask.blocks, torch.split(query, QUERY_BLOCK, 2), strict=True)
-    # The largest block comes first, so that an allocator can use its memory for all others.
-    outputs = [
-        run(queries, keys, part, key[:, :, keys], value[:, :, keys], *own.values())
-        for (queries, keys), part in reversed(list(parts))
-    ]
-    return torch.cat(outputs[::-1], 1)
+    return _InBlocks.apply(block, mask.blocks, query, key, value, *own.values())  # type: ignore[no-untyped-call,no-any-return]
+
+
+class _InBlocks(torch.autograd.Function):
+    """Attention from queries, keys, values and a module's parameters, to (rows, tokens, heads, features).
+
+    Nothing that a block allocates outlives it. With a checkpoint for each, the little that stays would split a CPU's
+    heap into gaps that no later block fits.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, block: Callable[..., Any], spans: list[tuple[slice, slice]], *inputs: torch.Tensor) -> Any:
+        ctx.block = block
+        ctx.spans = spans[::-1]  # the largest first, so that its memory serves all others
+        ctx.save_for_backward(*inputs)
+        query, _, value = inputs[:3]
+        output = value.new_empty(len(query), query.shape[2], query.shape[1], value.shape[3])
+        for queries, keys in ctx.spans:
+            output[:, queries] = block(queries, keys, _parts(inputs, queries, keys))
+        return output
+
+    @staticmethod
+    def backward(ctx: Any, delta: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
+        inputs = [tensor.detach() for tensor in ctx.saved_tensors]
+        wanted = [index for index, is_wanted in enumerate(ctx.needs_input_grad[2:]) if is_wanted]
+        sums = [torch.zeros_like(tensor, dtype=torch.float32) for tensor in inputs]
+        for queries, keys in ctx.spans:
+            parts = [part.detach() for part in _parts(inputs, queries, keys)]
+            leaves = [parts[index].requires_grad_() for index in wanted]
+            with torch.enable_grad():
+                output = ctx.block(queries, keys, parts)
+            gradients = torch.autograd.grad(output, leaves, delta[:, queries], materialize_grads=True)
+            for index, gradient in zip(wanted, gradients, strict=True):
+                _parts(sums, queries, keys)[index].add_(gradient)
+        results = {index: sums[index].to(inputs[index].dtype) for index in wanted}
+        return None, None, *map(results.get, range(len(inputs)))
+
+
+def _parts(inputs: Sequence[torch.Tensor], queries: slice, keys: slice) -> list[torch.Tensor]:
+    """Return the views of the inputs that a block reads."""
+    query, key, value, *parameters = inputs
+    return [query[:, :, queries], key[:, :, keys], value[:, :, keys], *parameters]
