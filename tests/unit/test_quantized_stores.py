@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import logging
 import weakref
 from pathlib import Path
@@ -25,6 +24,7 @@ from zoray._core.memory.disk import is_on_disk
 from zoray._core.memory.streamed import Streamed
 from zoray._core.models import bnb_cpu
 from zoray._core.models.bnb import quantized_layers
+from zoray._core.models.bnb_layers import count_weights
 from zoray._core.models.source import load_tokenizer
 from zoray._core.pacing.pace import Pacing
 from zoray._core.recipe import make_recipe
@@ -79,6 +79,7 @@ def checked_and_trained(config: RunConfig) -> list[Any]:
         ("llama", False, {"optimizer": "spsa"}),
         ("llama", False, {"model_rules": 3}),
         ("gpt2", True, {"optimizer": "spsa", "model_rules": 1}),
+        ("mixtral", True, {}),
         ("gpt2", False, {"bits": 8}),
         ("llama", True, {"bits": 8, "optimizer": "spsa", "dtype": "bfloat16"}),
     ],
@@ -105,6 +106,8 @@ def test_each_weight_and_its_scales_are_on_disk_before_the_next_is_read(tmp_path
 
     with register_module_parameter_registration_hook(note):
         model, _ = load_placed(config)
+    plain = load_model(config.model_copy(update={"quantization": None}))
+    assert count_weights(model) == sum(parameter.numel() for parameter in plain.parameters())
     for layer in quantized_layers(model).values():
         assert layer.weight.element_size() == 1 and is_on_disk(layer.weight)
         assert is_on_disk(layer.weight.quant_state.absmax if bits == 4 else layer.state.SCB)
@@ -128,7 +131,6 @@ def test_a_backward_pass_keeps_no_streamed_layer(tmp_path: Path, bits: int, monk
 
     monkeypatch.setattr(Streamed, "_fetch", counted)
     monkeypatch.setattr(Streamed, "_release", lambda store, values: None)  # so that each copy has new memory
-    gc.collect()
     trained(config, *load_placed(config))
     assert max(counts) <= 3
 

@@ -7,6 +7,7 @@ torch's own do.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import copy
@@ -17,6 +18,7 @@ import torch
 from torch import nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
+from zoray._core.directions import shape_of
 from zoray._core.lookup.versions import versioned
 from zoray._core.models import bnb_cpu
 from zoray._core.models.bnb import SCALES, quantized_layers
@@ -47,6 +49,17 @@ def _register_scales(layer: Any, name: str, weight: Any) -> None:
 def is_quantized_part(name: str, parameter: torch.Tensor) -> bool:
     """Return whether a parameter holds quantized weights or their scales."""
     return not parameter.is_meta and (name == SCALES or not parameter.is_floating_point())
+
+
+def count_weights(model: nn.Module) -> int:
+    """Return the number of a model's weights. A quantized layer counts as the plain one would."""
+    sizes = {parameter: math.prod(shape_of(parameter)) for parameter in model.parameters()}
+    layers: dict[str, Any] = quantized_layers(model)
+    for layer in layers.values():
+        sizes[layer.weight] = layer.in_features * layer.out_features
+        if hasattr(layer, SCALES):
+            del sizes[getattr(layer, SCALES)]
+    return sum(sizes.values())
 
 
 def replace_forwards(model: nn.Module, config: ModelKeys) -> None:
