@@ -180,13 +180,17 @@ def commits(run: Path) -> int:
     return rows.read_text().count("\n") if rows.exists() else 0
 
 
-def replica_rows(folder: Path, kind: str, usage: Usage, limit: int, *overrides: str) -> list[Row]:
-    """Return a replica's memory, and the share of it that `zoray plan` has foreseen."""
+def planned_bytes(folder: Path, *overrides: str) -> float:
+    """Return the memory that `zoray plan` gives a replica."""
     plan = zoray("plan", "run.yaml", *overrides, folder=folder)
     total = re.search(r"^\s*total\s+([\d.]+) ([MG])iB", plan.stdout, re.MULTILINE)
     if total is None:
         raise RuntimeError(f"zoray plan has printed no total: {plan.stdout}{plan.stderr}")
-    planned = float(total[1]) * (GIB if total[2] == "G" else 2**20)
+    return float(total[1]) * (GIB if total[2] == "G" else 2**20)
+
+
+def replica_rows(kind: str, usage: Usage, planned: float, limit: int) -> list[Row]:
+    """Return a replica's memory with its limit in GiB, and the share of it that was planned."""
     ratio = planned / usage.memory
     return [
         Row(f"{kind}: private memory of the replica", str(usage), f"≤ {limit} GiB", usage.memory <= limit * GIB),
@@ -204,9 +208,10 @@ def resident(folder: Path) -> list[Row]:
     run = folder / "runs" / "real"
     for old in (run, folder / "killed"):
         shutil.rmtree(old, ignore_errors=True)
+    planned = planned_bytes(folder)
     usage = measure(folder, "train", "run.yaml", kill_when=lambda: commits(run) >= STEPS - 1)
     shutil.copytree(run, folder / "killed")
-    return replica_rows(folder, "resident, two steps and a kill", usage, 8)
+    return replica_rows("resident, two steps and a kill", usage, planned, 8)
 
 
 def streamed(folder: Path) -> list[Row]:
@@ -216,9 +221,10 @@ def streamed(folder: Path) -> list[Row]:
     shutil.copytree(folder / "killed", run)
     memory = f"memory={json.dumps({'kind': 'streamed', 'nvme_path': str(folder / 'weights')})}"
     assert commits(run) < STEPS, "the kill came too late"
+    planned = planned_bytes(folder, memory)
     usage = measure(folder, "resume", "real", memory)
     assert commits(run) == STEPS
-    return replica_rows(folder, "streamed from disk, the resume", usage, 3, memory)
+    return replica_rows("streamed from disk, the resume", usage, planned, 3)
 
 
 def verify(folder: Path) -> list[Row]:
