@@ -12,6 +12,9 @@ from zoray._core.system.devices import merges
 _FORWARD_COPIES = 6
 """Tensors of the widest layer that a forward holds at its peak."""
 
+_WIDEST_SLICE = 1 << 14
+"""Tokens of the vocabulary whose logits `zoray._core.forward.model_loss` computes at a time."""
+
 
 class _Widths(NamedTuple):
     """The sizes of a transformer's vocabulary, of its widest layer, and of its hidden states.
@@ -55,6 +58,14 @@ def first_logits_bytes(config: RunConfig, shapes: Shapes) -> int:
     rows = plan.first_rows * (1 if has_prompts_alone else task.rows_per_example)
     width = plan.first_width if plan.first_width and task.architecture == "causal" else task.max_length
     return 3 * rows * min(width, task.max_length) * _widths(shapes).vocabulary * 4
+
+
+def head_slices_bytes(config: RunConfig, shapes: Shapes) -> int:
+    """Return the bytes of two slices of a 16-bit head in float32, in which the logits of short answers are computed."""
+    if config.task.architecture == "classifier" or BYTES_PER_NUMBER[config.dtype] == 4:
+        return 0
+    widths = _widths(shapes)
+    return min(widths.vocabulary, 2 * _WIDEST_SLICE) * widths.hidden * 4
 
 
 def _widths(shapes: Shapes) -> _Widths:

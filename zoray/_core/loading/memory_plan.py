@@ -18,7 +18,7 @@ from typing import Any
 import psutil
 
 from zoray._core.engines.vllm_command import gpu_share_of, server_options
-from zoray._core.loading.activations import first_logits_bytes, pass_bytes, scoring_bytes
+from zoray._core.loading.activations import first_logits_bytes, head_slices_bytes, pass_bytes, scoring_bytes
 from zoray._core.loading.shapes import (
     BYTES_PER_NUMBER,
     ModelShapes,
@@ -39,6 +39,7 @@ from zoray._core.models.source import about_teacher
 from zoray._core.recipe import make_recipe
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import EngineKeys, ModelKeys, PlacementKeys
+from zoray._core.schema.trainables import TrainableLora
 from zoray.errors import ResourceError, reason
 
 _MIB = 1 << 20
@@ -124,8 +125,8 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         need.host["weights"] = weights
     else:
         computing["weights"] = weights
-    loading = weights if config.engine_rule.is_external else _loading_bytes(shapes, width)
     if on_gpu:
+        loading = weights if config.engine_rule.is_external else _loading_bytes(shapes, width)
         need.host["weights while loading or saving"] = max(loading, snapshot_bytes(config, shapes) // memory.shards)
     if config.dtype == "auto" and not config.engine_rule.has_server and not memory.nvme_path:
         # A GPU without bfloat16 takes float32, for a model that fits on it or is offloaded.
@@ -153,12 +154,16 @@ def needs(config: RunConfig, shapes: Shapes) -> Needs:
         activations = max(activations, scoring)
     if dequantized := _dequantized_bytes(keys, shapes, width, on_gpu):
         computing["dequantized weights"] = dequantized
-    computing["activations"] = max(activations, logits)
+    computing["activations"] = max(activations, logits, head_slices_bytes(config, shapes))
+    if isinstance(config.trainable, TrainableLora):
+        computing["adapters"] = width * trained_weights(config, shapes) // memory.shards
     if optimizer := make_recipe(config).optimizer.memory_bytes(trained_weights(config, shapes)):
         computing["optimizer"] = optimizer
     if not on_gpu and (memory.nvme_path or config.quantization):
         later = (size for what, size in computing.items() if what not in ("libraries", "weights"))
-        if (beyond := loading - sum(later)) > 0:
+        # Only a tensor that is converted is copied: the others stay pages of the checkpoint's file.
+        converted = shapes if memory.nvme_path and width == 4 else quantized_bits(keys, shapes)
+        if (beyond := _loading_bytes({name: shapes[name] for name in converted}, width) - sum(later)) > 0:
             computing["more while loading"] = beyond
     if _has_vllm_beside_torch(keys):
         in_server = _vllm_weight_bytes(keys, shapes)
@@ -182,7 +187,7 @@ def snapshot_bytes(config: RunConfig, shapes: Shapes) -> int:
 
 def _loading_bytes(shapes: Shapes, width: int) -> int:
     """Return the bytes of the largest tensor on its way from the checkpoint to its place."""
-    return width * max(weight_counts(shapes).values())
+    return width * max(weight_counts(shapes).values(), default=0)
 
 
 def _dequantized_bytes(config: ModelKeys, shapes: Shapes, width: int, on_gpu: bool) -> int:
