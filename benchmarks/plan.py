@@ -54,8 +54,8 @@ EXPERTS: dict[str, tuple[str, dict[str, Any]]] = {
     "gpt_oss": (
         "float32, a row of 8,192 tokens",
         {
-            "hidden_size": 256,
-            "intermediate_size": 256,
+            "hidden_size": 192,
+            "intermediate_size": 192,
             "num_local_experts": 32,
             "num_experts_per_tok": 4,
             "num_attention_heads": 8,

@@ -76,8 +76,6 @@ def _widths(shapes: Shapes) -> _Widths:
     hidden = model.hidden or next(min(shape) for shape in matrices if max(shape) == vocabulary)
     widest = max((side for shape in matrices for side in shape if side != vocabulary), default=vocabulary)
     routed = model.experts_per_token * sum(sum(shape[1:]) for shape in experts.values())
-    if any(name.endswith("experts.down_proj_bias") for name in shapes):
-        routed *= 2  # gpt-oss gathers a bias for each token, and its activation function makes six tensors
     return _Widths(vocabulary, widest, hidden, routed)
 
 
