@@ -182,7 +182,7 @@ def committed_gradient(
     of_passes, of_commit = rotations(seed, step)
     both = of_passes.then(of_commit)
     # float32 holds these integers too, but a global setting of torch can lower the precision of its products.
-    matrix = torch.tensor(both.matrix.T.copy(), device=device).double()
+    matrix = torch.from_numpy(both.matrix.T.copy()).to(device).double()
     for chunk in chunks:
         packed = slopes.packed[chunk.start * rounding.block_bytes : chunk.stop * rounding.block_bytes]
         levels, factors = rounding.unpack(slopes.scales[chunk], packed, device)
