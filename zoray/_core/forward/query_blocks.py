@@ -92,7 +92,8 @@ def _attention(
     eager = sys.modules[type(module).__module__].eager_attention_forward
     if not isinstance(mask, _LongMask):
         return eager(module, query, key, value, mask, **kwargs)
-    in_blocks: Any = torch.compiler.disable(_in_blocks) if torch.compiler.is_compiling() else _in_blocks
+    compiler: Any = torch.compiler
+    in_blocks = compiler.disable(_in_blocks) if compiler.is_compiling() else _in_blocks
     return in_blocks(partial(eager, **kwargs), module, query, key, value, mask), None
 
 
