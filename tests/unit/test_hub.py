@@ -63,7 +63,7 @@ def test_a_run_keeps_its_commit(repository: Path, tmp_path: Path) -> None:
     export("tiny", str(tmp_path / "out"), None, True, run.output_dir)
     assert json.loads((tmp_path / "out" / "adapter_config.json").read_text())["revision"] == OLD
     with pytest.raises(LedgerError, match="another base model"):
-        verify("tiny", run.output_dir, ["revision=main"])
+        verify("tiny", run.output_dir, ["revision=main"], check_base=True)
 
 
 def test_a_busy_hub_is_asked_again(repository: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -64,6 +64,9 @@ class Replica:
         >>> replica.apply(zoray.commit(0, probes, learning_rate=1e-4))
     """
 
+    has_base = True
+    """Whether the model has its frozen weights too. Without them, the replica can only apply commits."""
+
     def __init__(
         self,
         model: nn.Module,

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from contextlib import nullcontext
+from pathlib import Path
 from typing import Any
 
 from safetensors import SafetensorError
@@ -15,16 +17,20 @@ from launch._internal.terminal.console import plain_console
 from launch._internal.terminal.outcome import step_to_load
 from zoray._core.data.encoders.choices import prompt_with_examples
 from zoray._core.data.prompting import save_prompting
+from zoray._core.forward.token_rows import TokenRows
 from zoray._core.ledger.log import Ledger
 from zoray._core.models.base_settings import save_tokenizer
+from zoray._core.models.mapped import weights_in_files
 from zoray._core.models.source import load_tokenizer
+from zoray._core.replica import Replica
 from zoray._core.run.export import Comparison, Export
+from zoray._core.run.folder import RunFolder
 from zoray._core.run.snapshot import replay
 from zoray._core.schema import RunConfig
 from zoray._core.schema.tasks.supervised import LabelWordsTask
 from zoray._core.system import files
 from zoray._core.trainables import make_trainable
-from zoray.errors import RunError, shorten
+from zoray.errors import NumericsError, RunError, shorten
 
 
 def export(
@@ -35,6 +41,7 @@ def export(
     output_dir: str,
     overrides: Sequence[str] = (),
     trust: bool = False,
+    check_base: bool = False,
 ) -> None:
     """Write the model, its configuration and its tokenizer to a new folder, config.json last.
 
@@ -45,10 +52,12 @@ def export(
         RunError: The folder is not empty or cannot be written, or `adapter` is asked of a run without one.
     """
     with replaying(run, output_dir, trust):
-        _export(run, to, step, adapter, output_dir, overrides)
+        _export(run, to, step, adapter, output_dir, overrides, check_base)
 
 
-def _export(run: str, to: str, step: int | None, adapter: bool, output_dir: str, overrides: Sequence[str]) -> None:
+def _export(
+    run: str, to: str, step: int | None, adapter: bool, output_dir: str, overrides: Sequence[str], check_base: bool
+) -> None:
     # Transformers imports DeepSpeed if it is there, which otherwise warns of a machine without a GPU.
     os.environ.setdefault("DS_ACCELERATOR", "cpu")
     to = files.expanded(to)
@@ -61,14 +70,20 @@ def _export(run: str, to: str, step: int | None, adapter: bool, output_dir: str,
         stored.require_model(config)
         tokenizer = load_tokenizer(config.model_keys)
         prompt = _prompt_of(config, ledger, tokenizer)
-        replica = stored.base_replica(folder, config, ledger)
-        exporter = Export(config, tokenizer, replica.model, adapter, stored.labels_of(ledger))
-        replay(replica, ledger, folder.snapshots_of(config), folder.agreed_digests(ledger), step)
-        described = f"{'adapter' if adapter else 'model'} of step {replica.step}, digest {replica.digest():016x}"
+        goal = ledger.next_step if step is None else step
+        proven = _adapter_alone(folder, config, ledger, goal) if adapter and not check_base else None
+        has_base = proven is None
         with files.new_files(to, last="adapter_config.json" if adapter else "config.json") as staging:
-            exporter.write(replica.model, staging)
-            del replica  # the trained model and the reloaded one may not both fit into memory
-            with stored.on_disk(config):
+            scratch = _scratch_folder(config, staging)
+            with weights_in_files(scratch) if has_base else nullcontext():
+                replica = proven or stored.base_replica(folder, config, ledger)
+                exporter = Export(config, tokenizer, replica.model, adapter, stored.labels_of(ledger), has_base)
+                if has_base:
+                    stored.advance(replica, folder, config, ledger, goal)
+                described = f"{'adapter' if adapter else 'model'} of step {goal}, digest {replica.digest():016x}"
+                exporter.write(replica.model, staging)
+            del replica, proven  # the trained model and the reloaded one may not both fit
+            with weights_in_files(scratch, read_only=True) if has_base else nullcontext():
                 comparison = exporter.check(staging)
             changes = save_prompting(config, ledger.header.get("prompting"), tokenizer, staging)
             tokenizer_notes = save_tokenizer(config.model_keys, tokenizer, staging)
@@ -82,8 +97,54 @@ def _export(run: str, to: str, step: int | None, adapter: bool, output_dir: str,
         plain_console().print(change)
     for note in (*exporter.notes, *tokenizer_notes):
         plain_console(stderr=True).print(f"note: {note}")
-    _report(comparison, merged=config.has_adapter and not adapter)
+    if has_base:
+        _report(comparison, merged=config.has_adapter and not adapter)
+    else:
+        plain_console().print("the replay gives the run's recorded digest, and peft loads every tensor of the adapter")
+        plain_console().print("not checked: the base model's weights, and the export's logits (--check-base)")
     plain_console().print(f"{described}: {to}")
+
+
+def _adapter_alone(folder: RunFolder, config: RunConfig, ledger: Ledger, step: int) -> Replica | None:
+    """Return a replica at the step without base weights, or None if the adapter or its proof needs them.
+
+    The proof is the last recorded digest up to the step, or else the first one after it.
+
+    Raises:
+        NumericsError: The replay does not give that digest.
+    """
+    recorded = {number: digest for number, (digest, _) in folder.agreed_digests(ledger).items()}
+    replica = stored.replica_without_base(folder, config, ledger)
+    if replica is None:
+        why = "the adapter's first weights depend on it"
+    elif any(isinstance(module, TokenRows) for module in replica.model.modules()):
+        why = "the adapter has whole rows of its embeddings"
+    elif not recorded:
+        why = "the run has recorded no digest yet"
+    else:
+        proof = max((number for number in recorded if number <= step), default=min(recorded))
+        if proof <= step:
+            stored.advance(replica, folder, config, ledger, proof)
+        else:
+            replay(replica, ledger, step=proof)  # a snapshot would prove nothing of the first weights
+        if (digest := f"{replica.digest():016x}") != recorded[proof]:
+            what = f"Replay gives the digest {digest} at step {proof}, and the replicas had {recorded[proof]}."
+            advice = "run `zoray verify --check-base`; with --check-base, export does not need this digest"
+            raise NumericsError(what, where=folder.address, advice=advice)
+        if proof > step:
+            replica = stored.replica_without_base(folder, config, ledger)
+            assert replica is not None
+        for commits in ledger.chunks(replica.step, step):
+            replica.apply(commits)
+        return replica
+    plain_console(stderr=True).print(f"note: the base model is loaded, because {why}")
+    return None
+
+
+def _scratch_folder(config: RunConfig, staging: Path) -> Path:
+    """Return where weights wait: on the run's fast disk if this machine has it, else beside the export."""
+    fast = Path(config.memory.nvme_path).expanduser() if config.memory.nvme_path else None
+    return fast if fast and fast.is_dir() else staging.parent
 
 
 def _require_exportable(config: RunConfig, name: str, adapter: bool) -> None:

@@ -16,12 +16,14 @@ from zoray._core.config.file_forms import with_held_out_forms
 from zoray._core.data.base import Task
 from zoray._core.data.load import load_task
 from zoray._core.ledger.log import Ledger
+from zoray._core.loading.adapter import adapter_replica
 from zoray._core.loading.load import load_model, make_replica
 from zoray._core.lookup.versions import versioned
 from zoray._core.memory.disk import loading_to_disk
 from zoray._core.models.source import find
 from zoray._core.replica import Replica
 from zoray._core.run.folder import RunFolder
+from zoray._core.run.identity import check_base
 from zoray._core.run.snapshot import replay
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed, fixed_keys
@@ -76,11 +78,7 @@ def require_model(config: RunConfig) -> None:
 
 def base_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replica:
     """Load a replica of the run's base model, at step 0. Raise ModelError if it cannot be loaded any more."""
-    from transformers.utils import logging
-
-    require_model(config)
-    logging.set_verbosity_error()  # type: ignore[no-untyped-call]
-    logging.disable_progress_bar()  # type: ignore[no-untyped-call]
+    _prepare_loading(config)
 
     def load() -> Replica:
         with on_disk(config):
@@ -90,6 +88,22 @@ def base_replica(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replic
         return make_replica(config, model, folder.read_trainable_file(ledger))
 
     return _as_recorded(load, config, ledger)
+
+
+def replica_without_base(folder: RunFolder, config: RunConfig, ledger: Ledger) -> Replica | None:
+    """Return a replica at step 0 that has only the run's adapter, or None if that depends on the base weights."""
+    _prepare_loading(config)
+    replica = adapter_replica(config, labels_of(ledger), folder.read_trainable_file(ledger))
+    # Only the checkpoint tells whether a pooler is new, or which dtypes its own quantization gives.
+    return replica if replica and replica.layout.identity == ledger.header["identity"]["layout"] else None
+
+
+def _prepare_loading(config: RunConfig) -> None:
+    from transformers.utils import logging
+
+    require_model(config)
+    logging.set_verbosity_error()  # type: ignore[no-untyped-call]
+    logging.disable_progress_bar()  # type: ignore[no-untyped-call]
 
 
 @versioned("config.model_rules", rules_1="_adapters:as_recorded")
@@ -171,5 +185,23 @@ def restore(folder: RunFolder, config: RunConfig, ledger: Ledger, step: int | No
     """Return a replica with a run's weights at a step (by default the last one), replayed from the nearest snapshot."""
     require_step(ledger, step)
     replica = base_replica(folder, config, ledger)
-    replay(replica, ledger, folder.snapshots_of(config), folder.agreed_digests(ledger), step)
+    advance(replica, folder, config, ledger, step)
     return replica
+
+
+def advance(replica: Replica, folder: RunFolder, config: RunConfig, ledger: Ledger, step: int | None) -> None:
+    """Bring a replica from step 0 to a step. An adapter is replayed on a GPU, also if its base model is not there."""
+    adapter = None
+    if replica.has_base and place_of(replica) == "cpu" and _has_gpu():
+        adapter = replica_without_base(folder, config, ledger)
+    if adapter is None or adapter.digest() != replica.digest():
+        replay(replica, ledger, folder.snapshots_of(config), folder.agreed_digests(ledger), step)
+        return
+    check_base(ledger.header, replica, str(ledger.path))
+    advance(adapter, folder, config, ledger, step)
+    trained = adapter.memory.parameters
+    replica.load(lambda spec, start, stop: trained[spec.name].data.view(-1)[start:stop], adapter.step, adapter.moments)
+
+
+def _has_gpu() -> bool:
+    return torch.cuda.is_available()

@@ -4,24 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from launch._internal.results.stored import base_replica, open_run
+from launch._internal.results.stored import base_replica, open_run, replica_without_base
 from launch._internal.stored.code import replaying
 from launch._internal.terminal.console import plain_console
 from zoray._core.ledger.commits import Commit
 from zoray._core.pacing.history import PaceCheck
 from zoray._core.pacing.pace import Pacing
+from zoray._core.run import identity
 from zoray._core.run.folder import RunFolder
-from zoray._core.run.identity import check_base
 from zoray.errors import LedgerError, NumericsError
 
 
-def verify(run: str, output_dir: str, overrides: Sequence[str] = (), trust: bool = False) -> None:
+def verify(
+    run: str, output_dir: str, overrides: Sequence[str] = (), trust: bool = False, check_base: bool = False
+) -> None:
     """Check all hashes, then replay from the base model, without snapshots, to every recorded digest.
 
     If the batch has changed, each step's size, examples and progress must also follow from the step before.
 
     Args:
         trust: Whether to load an optimizer or a task's class that the run has stored as a pickle.
+        check_base: Whether to load the base weights and check their digest, also if an adapter's replay needs none.
 
     Raises:
         LedgerError: The ledger is damaged, belongs to another model, has a wrong pace, or has lost its last commits.
@@ -34,8 +37,13 @@ def verify(run: str, output_dir: str, overrides: Sequence[str] = (), trust: bool
         folder, config, ledger = open_run(run, output_dir, quick=False, overrides=overrides)
         end = ledger.next_step
         console.print(f"all hashes of {end} commits are right; replaying them")
-        replica = base_replica(folder, config, ledger)
-        check_base(ledger.header, replica, str(ledger.path))
+        replica = None if check_base else replica_without_base(folder, config, ledger)
+        replica = replica or base_replica(folder, config, ledger)
+        if not replica.has_base:
+            console.print(
+                "not checked: the base model's weights, which an adapter's replay does not need (--check-base)"
+            )
+        identity.check_base(ledger.header, replica, str(ledger.path))
         may_be_lengthened = "max_steps" not in ledger.header["mathematics"]
         paces = PaceCheck(Pacing.of(config), len(config.sites or ()) or 1, may_be_lengthened)
         wrong_steps = []

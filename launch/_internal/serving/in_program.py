@@ -74,7 +74,7 @@ def export_to_load(run: str, to: str, step: int | None, overrides: Sequence[str]
         make_trainable(config).check_adapter_export(folder.name)
     except RunError:
         is_adapter = False
-    export(run, to, step, is_adapter, "runs", overrides, trust=True)  # its caller runs the model
+    export(run, to, step, is_adapter, "runs", overrides, trust=True, check_base=True)  # its caller runs the model
     return Exported(Path(to), config, is_adapter, labels_of(ledger), ledger.header.get("prompting"))
 
 

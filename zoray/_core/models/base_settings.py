@@ -20,6 +20,7 @@ from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
 from zoray._core.models.quiet import quiet
+from zoray._core.models.shards import save_in_shards
 from zoray._core.models.source import find, model_file, read_config, weight_files
 from zoray._core.schema.replica_keys import ModelKeys
 from zoray.errors import shorten
@@ -57,14 +58,17 @@ _PROCESSOR_FILES = [
 
 
 def save_model(config: ModelKeys, model: PreTrainedModel, folder: Path, shard_size: str) -> list[str]:
-    """Save a model with its base model's config.json and generation_config.json. Return notes for the user."""
+    """Save a model with its base model's config.json and generation_config.json. Return notes for the user.
+
+    The model may lose its weights.
+    """
     from transformers import GenerationConfig
 
     generation = model_file(find(config, weights=False), "generation_config.json") if model.can_generate() else None
     if generation is not None:
         # transformers refuses to save some that it loads.
         model.generation_config = GenerationConfig()  # type: ignore[no-untyped-call]
-    model.save_pretrained(folder, max_shard_size=shard_size)
+    save_in_shards(model, folder, shard_size)
     if generation is not None:
         shutil.copyfile(generation, folder / "generation_config.json")
     return _respell_config(config, folder)

@@ -4,25 +4,29 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
+import xxhash
 from safetensors.torch import load_file
 from torch import nn
 
+from zoray._core.loading.adapter import move_trained
 from zoray._core.models.base_settings import copy_processor, copy_tensors, save_model, unloaded_names
-from zoray._core.models.bnb import eight_bit_layers, four_bit_type, unrounded_activations
+from zoray._core.models.bnb import eight_bit_layers, four_bit_type, quantized_layers, unrounded_activations
 from zoray._core.models.checkpoint import load_checkpoint, load_export
 from zoray._core.models.checks import describe_loading
+from zoray._core.models.mapped import bytes_of, move_to_cpu
 from zoray._core.models.outputs import difference, moved, sample_batch, tolerance
+from zoray._core.models.placeholders import load_placeholders
 from zoray._core.models.quiet import quiet
 from zoray._core.models.source import find, read_config
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import ModelKeys
 from zoray._core.system.devices import out_of_memory
 from zoray._core.trainables import make_trainable
-from zoray._core.update.digest import tensor_digest
 from zoray.errors import ModelError, NumericsError, ZorayError, reason, shorten
 
 if TYPE_CHECKING:
@@ -31,8 +35,8 @@ if TYPE_CHECKING:
 _LARGE_MODEL_BYTES = 1 << 26
 """Size above which freeing a model is worth a garbage collection, which takes half a second."""
 
-_SHARD_SIZE = "5GB"
-"""Largest weight file. The last may be written twice, to add the tensors that transformers does not load."""
+_SHARD_SIZE = "2GB"
+"""Size of a weight file, unless one block is larger. Converting its tensors may take as much memory."""
 
 
 class Comparison(NamedTuple):
@@ -55,6 +59,7 @@ class Export:
     Args:
         base: The run's model before the first commit.
         labels: The arguments `num_labels` and `id2label` of `load_model`.
+        has_base: Whether the model has its frozen weights. An adapter needs none, but its logits do.
 
     Attributes:
         notes: Sentences for the user, after `write`, on how the export differs from the base model or must be loaded.
@@ -67,6 +72,7 @@ class Export:
         base: nn.Module,
         adapter: bool,
         labels: Mapping[str, Any],
+        has_base: bool = True,
     ) -> None:
         self.notes: list[str] = []
         self._keys = config.model_keys
@@ -74,7 +80,8 @@ class Export:
         self._labels = labels
         self._trainable = make_trainable(config)
         self._is_large = sum(parameter.nbytes for parameter in base.parameters()) > _LARGE_MODEL_BYTES
-        self._can_run = not config.engine_rule.is_external
+        self._has_base = has_base
+        self._can_run = has_base and not config.engine_rule.is_external
         self._compared_logits = self._trainable.compared_logits(base)
         self._batch = sample_batch(self._keys, tokenizer, self._trainable.inner_model(base))
         self._base_logits = self._logits(base) if self._can_run else None
@@ -88,6 +95,8 @@ class Export:
         self._trained_logits = self._logits(model) if self._can_run else None
         with quiet():
             if self._adapter:
+                if not self._has_base:
+                    move_trained(model, "cpu")
                 self._note_class(self._trainable.inner_model(model))
                 self._note_4_bits()
                 revision = find(self._keys, weights=False).get("revision")
@@ -95,16 +104,16 @@ class Export:
             else:
                 model = self._merged(model)
                 _restore_settings(model, self._keys)
+                self._weights = _digests(dict(model.named_parameters(remove_duplicate=False)))
                 self.notes += save_model(self._keys, model, folder, _SHARD_SIZE)
                 self._add_unloaded(model, folder)
-                self._weights = _digests(dict(model.named_parameters(remove_duplicate=False)))
         copy_processor(self._keys, folder)
 
     def check(self, folder: Path) -> Comparison | None:
         """Load what was written, and compare it. Drop the trained model first: both may not fit into memory.
 
         Returns:
-            How close the logits are; None with an external engine, where only the adapter's weights can be compared.
+            How close the logits are; None without the base weights, where only the adapter's can be compared.
 
         Raises:
             NumericsError: The export cannot be loaded, or is not the trained model.
@@ -164,10 +173,22 @@ class Export:
             return model, dict(model.named_parameters(remove_duplicate=False))
         weights = load_file(folder / "adapter_model.safetensors")
         if not self._can_run:
-            return None, weights
+            return None, self._as_peft_loads(folder, weights)
         with quiet():
             base = load_checkpoint(self._keys, **self._labels).model
             return peft.PeftModel.from_pretrained(base, folder).eval(), weights
+
+    def _as_peft_loads(self, folder: Path, written: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        """Return the adapter's tensors after `peft` has loaded them onto the base model's modules."""
+        import peft
+
+        with quiet():
+            base = load_placeholders(replace(self._keys, quantization=None), **self._labels).model
+            model = peft.PeftModel.from_pretrained(base, folder, torch_device="cpu")
+            loaded = peft.get_peft_model_state_dict(model, save_embedding_layers=False)
+        if lacking := sorted(loaded.keys() - written.keys()):
+            raise self._refusal(f"peft finds no weights for {shorten(lacking)}")
+        return {name: tensor.to(written[name].dtype) for name, tensor in loaded.items()}  # peft widens 16 bits
 
     def _logits(self, model: nn.Module) -> _Logits:
         batch = moved(self._batch, next(model.parameters()).device)
@@ -178,6 +199,8 @@ class Export:
             return _Logits(actual, self._compared_logits(model, batch))
 
     def _merged(self, model: Any) -> Any:
+        if not quantized_layers(model):  # those are dequantized on their device
+            move_to_cpu(model)
         try:
             return self._trainable.merged(model)
         except (NotImplementedError, ValueError) as error:  # peft, for formats such as GPTQ
@@ -195,7 +218,7 @@ class Export:
 
 
 def _digests(weights: Mapping[str, torch.Tensor]) -> dict[str, int]:
-    return {name: tensor_digest(name, tensor.detach()) for name, tensor in weights.items()}
+    return {name: xxhash.xxh3_128_intdigest(bytes_of(tensor)) for name, tensor in weights.items()}
 
 
 def _restore_settings(model: Any, config: ModelKeys) -> None:

@@ -155,8 +155,10 @@ def _recorded(identity: Identity) -> RecordedIdentity:
 
 
 def check_base(header: Header, replica: Replica, where: str) -> None:
-    """Refuse to replay a ledger onto another base model."""
-    _check_recorded(header, {"base": f"{replica.base_digest():016x}", "layout": replica.layout.identity}, where)
+    """Refuse to replay a ledger onto another base model, as far as the replica has one."""
+    if replica.has_base:
+        _check_recorded(header, {"base": f"{replica.base_digest():016x}"}, where)
+    _check_recorded(header, {"layout": replica.layout.identity}, where)
     check_optimizer(header, replica, where)
 
 

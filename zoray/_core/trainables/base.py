@@ -66,6 +66,11 @@ class Trainable(TrainableRules[RunConfig]):
 
     # Export
 
+    @property
+    def starts_from_seed(self) -> bool:
+        """Return whether `select` and `attach` read no base weight, so that a replay needs none."""
+        return False
+
     def merged(self, model: Any) -> Any:
         """Return the trained model as a plain Hugging Face model on the CPU. The argument may be changed."""
         return model.cpu()

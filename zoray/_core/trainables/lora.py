@@ -33,6 +33,11 @@ class Lora(WithTokenRows):
     def lora_rank(self) -> int:
         return self.settings.r
 
+    @property
+    def starts_from_seed(self) -> bool:
+        """Return True, except for a subclass: it may initialize from the base weights, as PiSSA does."""
+        return type(self) is Lora
+
     def check(self) -> None:
         """Refuse a frozen factor with vLLM, where a replica holds only the trained weights."""
         engine = self.config.engine_rule

@@ -63,6 +63,11 @@ class Subspace(Trainable):
         """Return the bases of another run."""
         return [self.settings.file] if self.settings.file else []
 
+    @property
+    def starts_from_seed(self) -> bool:
+        """Return True, except for a subclass: the bases are in the run's file."""
+        return type(self) is Subspace
+
     def check(self) -> None:
         """Refuse backpropagation, weights that are not resident, and a classification head."""
         self._require_spsa_and_resident_weights()

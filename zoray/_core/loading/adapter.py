@@ -1,0 +1,68 @@
+"""A replica that has a run's adapter, and no base weights. It replays commits, and cannot run the model."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import nn
+
+from zoray._core.lookup.versions import versioned
+from zoray._core.memory.base import WeightStore
+from zoray._core.models.placeholders import has_new_head, load_placeholders
+from zoray._core.models.quiet import quiet
+from zoray._core.recipe import make_recipe
+from zoray._core.replica import Replica
+from zoray._core.schema import RunConfig
+from zoray._core.trainables import make_trainable
+
+_BYTES_PER_WEIGHT = 64
+"""Memory of a GPU for each trained weight, with its moments and the temporaries of an update."""
+
+_SPARE_BYTES = 1 << 30
+
+
+class _AdapterReplica(Replica):
+    has_base = False
+
+
+@versioned("config.model_rules", rules_1="_models:leave_to_library")
+def adapter_replica(config: RunConfig, labels: Mapping[str, Any], file: bytes) -> Replica | None:
+    """Return the replica at step 0, on a GPU if there is one; or None if its first weights come from the checkpoint.
+
+    It is made from config.json alone, so compare its layout and its digests with those that the run has recorded.
+
+    Args:
+        labels: The arguments `num_labels` and `id2label` of `load_model`.
+        file: The run's core.safetensors.
+    """
+    keys = config.model_keys
+    trainable = make_trainable(config)
+    if not trainable.starts_from_seed or config.dtype == "auto":
+        return None
+    if keys.task.architecture == "classifier" and not has_new_head(keys):
+        return None
+    recipe = make_recipe(config)
+    with torch.random.fork_rng(devices=[]), quiet():
+        checkpoint = load_placeholders(keys, **labels)
+        model = trainable.select(checkpoint.model, checkpoint.new)
+        recipe.estimator.narrow(model, checkpoint.new)
+    model = trainable.attach(model, file)
+    move_trained(model, _device(model))
+    # The default store would give each placeholder memory of its own.
+    return _AdapterReplica(model, config.seed, memory=WeightStore, optimizer=recipe.optimizer.make_state)
+
+
+def move_trained(model: nn.Module, device: str) -> None:
+    """Move the trained parameters to a device, and no others."""
+    for parameter in model.parameters():
+        if parameter.requires_grad:
+            parameter.data = parameter.data.to(device)
+
+
+def _device(model: nn.Module) -> str:
+    if not torch.cuda.is_available():
+        return "cpu"
+    trained = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
+    return "cuda" if torch.cuda.mem_get_info()[0] > _SPARE_BYTES + _BYTES_PER_WEIGHT * trained else "cpu"

@@ -1,0 +1,79 @@
+"""Keeps a model's weights in files while it is exported, so that only the tensor at hand takes private memory.
+
+Each tensor has a file of its own, without a name. So its space is free as soon as the tensor is replaced or dropped.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.modules.module import register_module_parameter_registration_hook
+
+from zoray._core.memory.disk import is_on_disk
+from zoray.errors import ResourceError
+
+
+@contextmanager
+def weights_in_files(folder: Path, read_only: bool = False) -> Iterator[None]:
+    """Move each parameter that a module gets in this block to a file in the folder.
+
+    Args:
+        read_only: Whether no weight will be changed. Those that are mapped from a checkpoint then stay there.
+
+    Raises:
+        ResourceError: The disk is full.
+    """
+    # Otherwise transformers reads ahead in threads, faster than a disk is written.
+    os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"
+    with register_module_parameter_registration_hook(partial(_move, folder, read_only)):
+        yield
+
+
+def move_to_cpu(model: nn.Module) -> None:
+    """Move a model to the CPU tensor by tensor, so that `weights_in_files` sees each."""
+    for module in model.modules():
+        for name, parameter in list(module.named_parameters(recurse=False)):
+            if not parameter.is_cpu:
+                parameter.data = parameter.data.cpu()
+                module.register_parameter(name, parameter)
+    model.cpu()
+
+
+def _move(folder: Path, read_only: bool, module: nn.Module, name: str, parameter: Any) -> None:
+    if not parameter.is_cpu or not parameter.numel() or 0 in parameter.stride():
+        return
+    is_mapped = not parameter.untyped_storage().resizable()
+    if is_mapped and (read_only or is_on_disk(parameter)):
+        return
+    parameter.data = _in_file(parameter.data, folder)
+    parameter.zoray_on_disk = True
+    if getattr(parameter, "CB", None) is not None:  # the other name of 8-bit weights
+        parameter.CB = parameter.data
+    if getattr(parameter, "quant_state", None) is not None:
+        parameter.quant_state.absmax = _in_file(parameter.quant_state.absmax, folder)
+
+
+def _in_file(values: torch.Tensor, folder: Path) -> torch.Tensor:
+    """Return a copy that is mapped from a new file. A full disk would kill a process that wrote to the mapping."""
+    try:
+        with tempfile.NamedTemporaryFile(dir=folder, prefix=".weights-") as file:
+            file.write(bytes_of(values))
+            file.flush()
+            return torch.from_file(file.name, shared=True, size=values.numel(), dtype=values.dtype).view(values.shape)
+    except (OSError, RuntimeError) as error:
+        what = f"The model's weights cannot be kept there while it is exported: {error}."
+        advice = "use a disk that has room for the whole model; `--adapter` needs none"
+        raise ResourceError(what, where=str(folder), advice=advice) from error
+
+
+def bytes_of(values: torch.Tensor) -> memoryview:
+    """Return a tensor's bytes in row-major order, without a copy if it is contiguous and on the CPU."""
+    return values.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data
