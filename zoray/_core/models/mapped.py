@@ -5,6 +5,7 @@ Each tensor has a file of its own, without a name. So its space is free as soon 
 
 from __future__ import annotations
 
+import ctypes
 import os
 import tempfile
 from collections.abc import Iterator
@@ -15,10 +16,15 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.nn.modules.module import register_module_parameter_registration_hook
+from torch.nn.modules.module import (
+    register_module_module_registration_hook,
+    register_module_parameter_registration_hook,
+)
 
 from zoray._core.memory.disk import is_on_disk
 from zoray.errors import ResourceError
+
+_LIBC = ctypes.CDLL(None)
 
 
 @contextmanager
@@ -33,7 +39,10 @@ def weights_in_files(folder: Path, read_only: bool = False) -> Iterator[None]:
     """
     # Otherwise transformers reads ahead in threads, faster than a disk is written.
     os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"
-    with register_module_parameter_registration_hook(partial(_move, folder, read_only)):
+    with (
+        register_module_parameter_registration_hook(partial(_move, folder, read_only)),
+        register_module_module_registration_hook(_trim_heap),  # `peft` replaces each layer that it has merged
+    ):
         yield
 
 
@@ -59,6 +68,13 @@ def _move(folder: Path, read_only: bool, module: nn.Module, name: str, parameter
         parameter.CB = parameter.data
     if getattr(parameter, "quant_state", None) is not None:
         parameter.quant_state.absmax = _in_file(parameter.quant_state.absmax, folder)
+    _trim_heap()
+
+
+def _trim_heap(*_: object) -> None:
+    """Return freed memory to the system. glibc would keep the temporaries of every layer, and not use them again."""
+    if hasattr(_LIBC, "malloc_trim"):
+        _LIBC.malloc_trim(0)
 
 
 def _in_file(values: torch.Tensor, folder: Path) -> torch.Tensor:
