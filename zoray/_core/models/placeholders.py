@@ -31,9 +31,10 @@ def load_placeholders(
 ) -> Checkpoint:
     """Return the modules that `load_checkpoint` would. Only a classifier's head has values, those of a new one."""
     model: Any = meta_model(config)
-    new = []
+    new: list[str] = []
     if config.task.architecture == "classifier":
-        model.config.id2label = dict(id2label or enumerate(default_names(num_labels or model.config.num_labels)))
+        numbered = dict(enumerate(default_names(num_labels or model.config.num_labels)))
+        model.config.id2label = dict(id2label) if id2label else numbered
         with no_downloads(), torch.device("meta"):
             model = type(model)(model.config)
         new = [name for name, _ in model.named_parameters() if not name.startswith(f"{model.base_model_prefix}.")]

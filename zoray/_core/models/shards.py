@@ -27,7 +27,7 @@ def save_in_shards(model: Any, folder: Path, shard_size: str) -> None:
         model.save_pretrained(folder, max_shard_size=shard_size)
         return
     folder.mkdir(parents=True, exist_ok=True)
-    weight_map = {}
+    weight_map: dict[str, str] = {}
     size = 0
     for number, part in enumerate(parts, 1):
         shard = folder / f"model-{number:05d}-of-{len(parts):05d}.safetensors"
