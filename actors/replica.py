@@ -8,7 +8,6 @@ from __future__ import annotations
 import functools
 import gc
 import logging
-import math
 import os
 import resource
 import sys
@@ -209,8 +208,8 @@ class ReplicaActor:
         Raises:
             ZorayError: The model cannot run, or there is too little memory.
         """
-        from zoray._core.directions import shape_of
         from zoray._core.loading.load import make_batches, make_replica
+        from zoray._core.models.bnb_layers import count_weights
         from zoray._core.replica import base_checksum
 
         with self._explained("loading the model", loading=True), self._reading_model():
@@ -228,7 +227,7 @@ class ReplicaActor:
         identity = identify(self.replica, facts.digest, self.config, (base_digests or {}).get(checksum))
         with self._explained("its first forwards"):
             self._reference.check(self.replica)  # last, so that it covers all that has touched the weights
-        weights = sum(math.prod(shape_of(parameter)) for parameter in self.replica.model.parameters())
+        weights = count_weights(self.replica.model)
         of_run = [*self.config.recipe_rules.warnings(self.config), *facts.warnings, *self._redaction.caveats()]
         of_data = self._redaction.data_warnings([*self.task.warnings, *reasons])
         return HandshakeReply(

@@ -169,6 +169,7 @@ class Run:
         step: int | None = None,
         adapter: bool = False,
         trust: bool = False,
+        check_base: bool = False,
         **keys: Unpack[RunKeys],
     ) -> None:
         """Write the model as a Hugging Face folder, as `zoray export` does.
@@ -178,8 +179,10 @@ class Run:
             step, keys: As in `evaluate`.
             adapter: Whether to write the LoRA adapter alone, and not the merged model.
             trust: Whether to load an optimizer or a task's class that the run has stored as a pickle.
+            check_base: Whether an adapter's export also loads the base weights, checks them, and compares logits.
         """
-        calls.call("export", self.folder, keys, to=os.fspath(to), step=step, adapter=adapter, trust=trust)
+        options = {"step": step, "adapter": adapter, "trust": trust, "check_base": check_base}
+        calls.call("export", self.folder, keys, to=os.fspath(to), **options)
 
     def model(self, step: int | None = None, **keys: Unpack[RunKeys]) -> Any:
         """Load the trained model: a `PeftModel` if the run has an adapter, and otherwise a model of transformers.

@@ -191,7 +191,7 @@ def test_a_copy_serves_every_command_and_comes_back_the_same(runs, tmp_path, mon
 
 
 def test_a_start_that_was_killed_or_has_failed_leaves_its_name_free(runs, tmp_path, monkeypatch):
-    def fail():
+    def fail(config):
         raise RunError("no Ray")
 
     path = write_config(tmp_path, output_dir=runs)
@@ -224,6 +224,6 @@ def test_folders_patterns_and_lists_are_uploaded_once_and_read_the_same(runs, pr
 def test_denied_access_is_reported_before_anything_starts(runs, proxy, tmp_path, monkeypatch, user):
     for name, value in seaweed.environment(proxy.server_port, user).items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr("launch._internal.training.train.connect", lambda: pytest.fail("Ray is started"))
+    monkeypatch.setattr("launch._internal.training.train.connect", lambda _: pytest.fail("Ray is started"))
     with pytest.raises(StorageError, match=f"(?s)denied.*{runs}.*credentials"):
         command("train", write_config(tmp_path), f"output_dir={runs}")

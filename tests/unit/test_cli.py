@@ -170,7 +170,7 @@ def test_a_damaged_ledger_is_noticed_by_every_command(
     zoray: Zoray, copied: RunFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "launch._internal.training.train.connect", lambda: pytest.fail("Ray was started for a ledger that is damaged")
+        "launch._internal.training.train.connect", lambda _: pytest.fail("Ray was started for a ledger that is damaged")
     )
     offset = damage(copied, 3)
     before = (copied.ledger / "commits.bin").read_bytes()
@@ -193,7 +193,7 @@ def test_an_incomplete_last_record_is_a_warning(zoray: Zoray, copied: RunFolder)
 
 def test_a_finished_run_is_not_started_again(zoray: Zoray, copied: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "launch._internal.training.train.connect", lambda: pytest.fail("Ray was started for a run that is finished")
+        "launch._internal.training.train.connect", lambda _: pytest.fail("Ray was started for a run that is finished")
     )
     copied.write_state({"state": "done", "step": 6, "text": "all 6 steps are committed"})
     said = zoray("resume", str(copied.path))

@@ -62,7 +62,7 @@ def start(monkeypatch):
         return Mock(__enter__=lambda _: running, __exit__=lambda *_: None)
 
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
-    monkeypatch.setattr(train, "connect", lambda: True)
+    monkeypatch.setattr(train, "connect", lambda config: True)
     monkeypatch.setattr(train, "check_machine", lambda config: None)
     monkeypatch.setattr(train, "with_inputs_in_bucket", lambda config, _: config)
     monkeypatch.setattr(train, "_describe_run", lambda *_: "")

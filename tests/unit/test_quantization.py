@@ -88,7 +88,7 @@ def test_an_older_run_keeps_fp4(tmp_path: Path, capsys: pytest.CaptureFixture[st
     stored = run.folder.path / "config.yaml"
     stored.write_text(stored.read_text().replace("  bits: 4\n", "  bits: 4\n  type: nf4\n"))
     with pytest.raises(LedgerError, match="base model"):
-        export("tiny", str(tmp_path / "other"), None, True, run.output_dir)
+        export("tiny", str(tmp_path / "other"), None, True, run.output_dir, check_base=True)
 
 
 def test_4_bit_weights_stay_as_loaded_on_a_cpu_with_bfloat16_instructions(

@@ -234,9 +234,10 @@ class Host:
             del self._running[task]
         if answer is None:
             return
-        if answer.size > mail.MAX_SIZE // 2:
-            what = f"A reply has {answer.size >> 20} MiB, and a guest can send {mail.MAX_SIZE >> 21} MiB."
-            self._fail(RunError(what, advice="in a new run, lower the adapter's rank, slope_bits or bytes_per_step"))
+        try:
+            mail.check_answer_size(answer.size)
+        except RunError as error:
+            self._fail(error)
             return
         self._answers[order.number] = answer
         if _is_work(order):

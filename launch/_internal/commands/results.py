@@ -8,6 +8,8 @@ import typer
 
 from launch._internal.commands.options import Json, Places, Run, Runs, Step, Trust
 
+CheckBase = Annotated[bool, typer.Option("--check-base", help="Load and check the base weights, also for an adapter.")]
+
 
 def evaluate(
     run: Run, step: Step = None, as_json: Json = False, output_dir: Runs = "runs", overrides: Places = None
@@ -38,11 +40,12 @@ def export(
     output_dir: Runs = "runs",
     overrides: Places = None,
     trust: Trust = False,
+    check_base: CheckBase = False,
 ) -> None:
     """Write a run's model as a Hugging Face folder for `from_pretrained`."""
     from launch._internal.results import export
 
-    export.export(run, to, step, adapter, output_dir, overrides or [], trust)
+    export.export(run, to, step, adapter, output_dir, overrides or [], trust, check_base)
 
 
 def serve(
@@ -58,11 +61,13 @@ def serve(
     serve.serve(run, host, port, output_dir, overrides or [])
 
 
-def verify(run: Run, output_dir: Runs = "runs", overrides: Places = None, trust: Trust = False) -> None:
+def verify(
+    run: Run, output_dir: Runs = "runs", overrides: Places = None, trust: Trust = False, check_base: CheckBase = False
+) -> None:
     """Check the ledger's hashes, then replay it from the base model to every recorded digest."""
     from launch._internal.results import verify
 
-    verify.verify(run, output_dir, overrides or [], trust)
+    verify.verify(run, output_dir, overrides or [], trust, check_base)
 
 
 def copy(

@@ -54,6 +54,7 @@ _WORDS = {
     "the command line": "the call",
     "--adapter": "adapter=True",
     "--trust": "trust=True",
+    "--check-base": "check_base=True",
     "--to": "the argument `to`",
 }
 """What the errors of commands call their arguments, and what a call does."""

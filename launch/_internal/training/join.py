@@ -14,6 +14,7 @@ from actors._internal.joining.succession import has_ended
 from actors._internal.joining.terms import Accepted, Offer, accept, for_takeover, guest_name, of_own_run
 from actors._internal.reporting.status import Progress
 from launch._internal.runtime.cluster import connect, importing_ahead
+from launch._internal.runtime.preflight import check_joining
 from launch._internal.runtime.signals import STOPPED, on_signal
 from launch._internal.stored.code import Outline
 from launch._internal.stored.summary import stored_status
@@ -153,7 +154,7 @@ def _stay(folder: RunFolder, accepted: Accepted, offer: Offer, lead_config: Call
     with display:
         with on_signal(exit_now):
             display.say("starting Ray")
-            embedded = connect()
+            embedded = connect(check_joining(accepted.terms.config))
         guest.start(embedded)
         with on_signal(interrupt):
             exists = guest.work()

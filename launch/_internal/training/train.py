@@ -209,7 +209,7 @@ def _run(folder: RunFolder, config: RunConfig, lock: Lock, resume: bool = False,
     with host.display(folder) as display, ExitStack() as job:
         with on_signal(exit_now):
             display.say("starting Ray")
-            embedded = connect()
+            embedded = connect(current)
             gpus = ray.cluster_resources().get("GPU")  # type: ignore[no-untyped-call]
             if gpus and not config.gpus_per_replica:
                 display.console.print(f"{gpus:g} GPUs are there, and this run uses none; add gpus_per_replica=1")

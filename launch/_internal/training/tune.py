@@ -71,7 +71,7 @@ def tune(
     console = Console(highlight=False, soft_wrap=True, stderr=as_json)
     output_dir = local_or(config.output_dir, "runs")  # trials are short, and stay here
     folder = Path(output_dir).expanduser().absolute() / f"{config.run_name or Path(path).stem}-tune"
-    with ReplicaPool(embedded=connect()) as pool:
+    with ReplicaPool(embedded=connect(config)) as pool:
         search = Search(config, folder, pool, console)
         config = search.settle_dtype()
         if not rates:

@@ -8,6 +8,7 @@ and only then are its weights needed. So streamed and sharded weights come one b
 from __future__ import annotations
 
 import logging
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
@@ -23,12 +24,14 @@ from zoray._core.backward.fused import FusedLayers
 from zoray._core.backward.taps import TappedLinear, Taps, is_linear, tapped_parameters, unpack_on_device
 from zoray._core.directions import SketchLayout, shape_of
 from zoray._core.forward.batch import Batch, batch_device
+from zoray._core.forward.experts import formats_of
 from zoray._core.forward.loss import RowLosses
 from zoray._core.forward.model_loss import ModelLoss
 from zoray._core.forward.modules import replaced_forwards
 from zoray._core.forward.objective import Objective
 from zoray._core.forward.packing import PackedLoss, keeps_rows_apart
 from zoray._core.forward.prefix_tree import TreeLoss
+from zoray._core.forward.query_blocks import IN_BLOCKS, WHOLE_ROW
 from zoray._core.ledger.commits import Ranks
 from zoray._core.memory.base import Resident, WeightStore
 from zoray._core.memory.blocks import listed_modules
@@ -313,7 +316,9 @@ class Headroom:
         kept = 1 if is_lean else _KEPT_PER_FEATURE
         self._token_bytes = kept * features * number_bytes + 8 * getattr(head, "out_features", 0)
         settings = getattr(model, "config", None)
-        has_attention_weights = getattr(settings, "_attn_implementation", "eager") == "eager"
+        attention = getattr(settings, "_attn_implementation", "eager")
+        has_attention_weights = attention in ("eager", IN_BLOCKS)
+        self._longest_whole = WHOLE_ROW if attention == IN_BLOCKS else sys.maxsize
         heads = getattr(settings, "num_attention_heads", 32) if has_attention_weights else 1
         self._pair_bytes = 8 * len(blocks) * heads
         self._too_large = float("inf")
@@ -329,7 +334,7 @@ class Headroom:
 
     def _bytes(self, batch: Batch) -> int:
         rows, width = max((tensor.shape[:2] for tensor in batch.values() if tensor.dim() > 1), default=(1, 1))
-        return rows * width * (self._token_bytes + width * self._pair_bytes)
+        return rows * width * (self._token_bytes + min(width, self._longest_whole) * self._pair_bytes)
 
 
 def _features(module: Any) -> int:
@@ -337,5 +342,6 @@ def _features(module: Any) -> int:
     shapes = [shape_of(parameter) for parameter in module.parameters(recurse=False)]
     if shapes and hasattr(module, "in_features"):  # a quantized weight has another shape
         shapes = [(module.out_features, module.in_features)]
+    shapes += [packing.shape for packing in formats_of(module).values()]
     matrices = [shape for shape in shapes if len(shape) > 1 and 64 * min(shape[-2:]) >= max(shape[-2:])]
     return sum(sum(shape[-2:]) * (shape[0] if len(shape) > 2 else 1) for shape in matrices)

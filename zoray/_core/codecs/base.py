@@ -25,6 +25,7 @@ from zoray._core.records import NOT_FINITE, Decoder, Gradient, PassResult, PassS
 if TYPE_CHECKING:
     import torch
 
+    from zoray._core.directions import Layout
     from zoray._core.replica import Replica
 
 _Measured = TypeVar("_Measured")
@@ -57,6 +58,9 @@ class Codec(ABC, Generic[_Measured, Combined]):
             ConfigError: The trained parameters do not fit into a commit.
         """
         return {}
+
+    def check_layout(self, layout: Layout) -> None:
+        """Raise what `prepare` would for trained parameters of these shapes."""
 
     def for_ledger(self, header: Prepared) -> Self:
         """Return the codec with what was recorded when the run began."""

@@ -54,15 +54,20 @@ def plan_sketches(
     """
     specs = replica.layout.specs
     sketched = [spec for spec in specs if spec.name not in without_sketch]
-    overhead = _RECORD_BYTES + BYTES_PER_SKETCH * len(specs)
-    if bytes_per_step < overhead + len(sketched):
-        what = f"{bytes_per_step} bytes are too few for the {len(specs)} parameters that are trained."
-        raise ConfigError(what, where="bytes_per_step", advice=f"Give at least {overhead + len(sketched)}.")
-    ranks = share_slopes(sketched, bytes_per_step - overhead)
+    ranks = share_slopes(sketched, slopes_in(bytes_per_step, len(specs), len(sketched)))
     magnitudes = _magnitudes(replica)
     units = {spec.name: magnitudes[spec.name] / _gain(spec, ranks[spec.name]) for spec in sketched}
     rounded_units = [float(f"{units.get(spec.name, 0.0):.3g}") for spec in specs]
     return [ranks.get(spec.name, (0, 0)) for spec in specs], rounded_units
+
+
+def slopes_in(bytes_per_step: int, trained: int, sketched: int) -> int:
+    """Return the slopes that a commit has room for. Raise ConfigError unless each sketched parameter gets one."""
+    overhead = _RECORD_BYTES + BYTES_PER_SKETCH * trained
+    if bytes_per_step < overhead + sketched:
+        what = f"{bytes_per_step} bytes are too few for the {trained} parameters that are trained."
+        raise ConfigError(what, where="bytes_per_step", advice=f"Give at least {overhead + sketched}.")
+    return bytes_per_step - overhead
 
 
 def share_slopes(specs: Collection[ParamSpec], slopes: int) -> dict[str, Ranks]:

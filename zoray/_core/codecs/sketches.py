@@ -25,6 +25,7 @@ from zoray._core.records import NOT_FINITE, PassResult, PassSketches
 if TYPE_CHECKING:
     import torch
 
+    from zoray._core.directions import Layout
     from zoray._core.replica import Replica
 
 Floats = npt.NDArray[np.float64]
@@ -66,6 +67,11 @@ class SketchCodec(GradientCodec[SummedSketches]):
         from zoray._core.codecs.sketch_shapes import plan_sketches
 
         return Shapes(*plan_sketches(replica, self.budget, unreached))
+
+    def check_layout(self, layout: Layout) -> None:
+        from zoray._core.codecs.sketch_shapes import slopes_in
+
+        slopes_in(self.budget, len(layout.specs), len(layout.specs))
 
     def rounded(self, replica: Replica, step: int, values: torch.Tensor, loss: float, targets: int) -> PassResult:
         sketches = rounded_sketches(values, self.shapes.ranks, targets)

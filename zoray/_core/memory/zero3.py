@@ -115,10 +115,7 @@ class Zero3(WeightStore):
 
     def __init__(self, model: nn.Module, directions: Directions, offload: bool = False) -> None:
         _import_deepspeed()
-        scalars = [name for name, parameter in model.named_parameters() if not shape_of(parameter)]
-        if scalars:
-            what = f"Parameter {scalars[0]!r} is a single number, which ZeRO-3 cannot partition."
-            raise ModelError(what, where="memory", advice="use resident replicas for this model")
+        require_dimensions(model)
         from deepspeed.accelerator import get_accelerator
         from deepspeed.runtime.zero.config import DeepSpeedZeroConfig
         from deepspeed.runtime.zero.parameter_offload import FWD_MODULE_STACK, DeepSpeedZeRoOffload
@@ -304,6 +301,14 @@ def _initialized_on_the_cpu() -> Iterator[None]:
     finally:
         model_class._initialize_weights = initialize
         parameters.DEFAULT_TENSOR_OVERRIDES.extend(overrides)
+
+
+def require_dimensions(model: nn.Module) -> None:
+    """Raise ModelError if a parameter has no dimension."""
+    scalars = [name for name, parameter in model.named_parameters() if not shape_of(parameter)]
+    if scalars:
+        what = f"Parameter {scalars[0]!r} is a single number, which ZeRO-3 cannot partition."
+        raise ModelError(what, where="memory", advice="use resident replicas for this model")
 
 
 def _import_deepspeed() -> None:

@@ -11,6 +11,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from zoray._core.forward.experts import quantized_experts
 from zoray._core.forward.modules import replaced_forwards
 from zoray._core.lookup.versions import versioned
 from zoray._core.models.source import digest_of, weight_files
@@ -85,6 +86,8 @@ def portable_state(model: nn.Module) -> dict[str, torch.Tensor]:
         return state
     quantized = tuple(f"{layer}.{part}" for layer in quantized_layers(model) for part in ("weight", "SCB"))
     unquantized = {name: tensor for name, tensor in state.items() if not name.startswith(quantized)}
+    for name in quantized_experts(model):
+        del unquantized[name]
     return {**unquantized, _CHECKPOINT_DIGEST: torch.tensor(digests[0])}
 
 
@@ -113,20 +116,25 @@ def unrounded_activations(model: nn.Module) -> AbstractContextManager[object]:
 
 
 def dequantize(model: Any) -> None:
-    """Replace the quantized layers in place by the architecture's own, with the dequantized weights."""
+    """Replace the quantized layers one by one by the architecture's own, with the dequantized weights on the CPU."""
+    names = list(quantized_layers(model))
+    if not names:
+        return
+    for name in names:
+        model.set_submodule(name, _dequantized(model.get_submodule(name), model.config.dtype))
+    model.hf_quantizer.remove_quantization_config(model)
+    model.is_loaded_in_4bit = model.is_loaded_in_8bit = False
+
+
+def _dequantized(layer: Any, dtype: torch.dtype) -> nn.Module:
+    from transformers.integrations.bitsandbytes import dequantize_bnb_weight
     from transformers.pytorch_utils import Conv1D
 
-    layers = quantized_layers(model)
-    if not layers:
-        return
-    # transformers turns every quantized layer into an nn.Linear, also the transposed Conv1D of GPT-2.
-    transposed = [name for name, layer in layers.items() if getattr(layer, "source_cls", None) is Conv1D]
-    model.dequantize()
-    model.is_loaded_in_4bit = model.is_loaded_in_8bit = False
-    for name in transposed:
-        linear = model.get_submodule(name)
-        with torch.device("meta"):
-            layer = Conv1D(linear.out_features, linear.in_features)  # type: ignore[no-untyped-call]
-        layer.weight = nn.Parameter(linear.weight.detach().t().contiguous())
-        layer.bias = linear.bias
-        model.set_submodule(name, layer)
+    weight = dequantize_bnb_weight(layer.weight, getattr(layer, "state", None)).to("cpu", dtype)
+    is_transposed = getattr(layer, "source_cls", None) is Conv1D  # as in GPT-2
+    kind: Any = Conv1D if is_transposed else nn.Linear
+    with torch.device("meta"):
+        plain: nn.Module = kind(*(weight.shape if is_transposed else reversed(weight.shape)))
+    plain.weight = nn.Parameter(weight.t().contiguous() if is_transposed else weight)
+    plain.bias = layer.bias
+    return plain

@@ -12,14 +12,16 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
+from zoray._core.forward.query_blocks import attend_in_blocks
 from zoray._core.lookup.versions import versioned
 from zoray._core.memory.base import ALIGNMENT
 from zoray._core.memory.disk import is_on_disk
-from zoray._core.models.bnb import identify_by_checkpoint, quantization_arguments
+from zoray._core.models.bnb import identify_by_checkpoint
 from zoray._core.models.bnb_cpu import quantizing_in_pieces
 from zoray._core.models.bnb_layers import replace_forwards
 from zoray._core.models.bucket import restore_name
 from zoray._core.models.checks import describe_loading, loading_error, require_kind, require_weights
+from zoray._core.models.experts import quantizing
 from zoray._core.models.heads import HeadChoice, choose_head, default_names, output_parameters
 from zoray._core.models.hub_kernels import from_pretrained, no_downloads
 from zoray._core.models.initial import initialize_head
@@ -70,16 +72,17 @@ def load_checkpoint(
         settings = _settings(config, source, labels)
         auto = _auto_class(config, settings)
         require_kind(config, settings, auto)
-        model, report = from_pretrained(
-            auto,
-            **source,
-            **quantization_arguments(config, config.device),
-            rules=config.model_rules,
-            config=settings,
-            dtype=getattr(torch, config.dtype),
-            ignore_mismatched_sizes=replaces_head,
-            output_loading_info=True,
-        )
+        with quantizing(config, lambda: meta_model(config)) as (quantization, of_experts):
+            model, report = from_pretrained(
+                auto,
+                **source,
+                **quantization,
+                rules=config.model_rules,
+                config=settings,
+                dtype=getattr(torch, config.dtype),
+                ignore_mismatched_sizes=replaces_head,
+                output_loading_info=True,
+            )
     new = {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}
     require_weights(config, model, sorted(new))
     if replaces_head:
@@ -90,7 +93,7 @@ def load_checkpoint(
         replace_forwards(model, config)
     _configure(model, config)
     notes = [head.note] if head is not None and head.note else []
-    return Checkpoint(model, sorted(new), notes + describe_loading(new, report["unexpected_keys"]))
+    return Checkpoint(model, sorted(new), notes + of_experts + describe_loading(new, report["unexpected_keys"]))
 
 
 @versioned("config.model_rules", rules_1="_models:leave_to_library")
@@ -170,6 +173,7 @@ def _explained(config: ModelKeys) -> Iterator[None]:
 def _configure(model: Any, config: ModelKeys) -> None:
     """Set what training needs in the model's own configuration."""
     restore_name(model, config.model)
+    attend_in_blocks(model, config.model_rules)
     for settings in (model.config, model.config.get_text_config()):
         settings.use_cache = False
         if getattr(settings, "output_router_logits", False):

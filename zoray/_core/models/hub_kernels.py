@@ -35,7 +35,7 @@ def from_pretrained(model_class: Any, *arguments: Any, config: Any, rules: int, 
     for settings in (config, config.get_text_config()):
         if str(getattr(settings, "_experts_implementation", None)).startswith(_EXPERTS_OF_THE_HUB):
             settings._experts_implementation = None
-    with _own_layers(config, rules):
+    with own_layers(config, rules):
         return model_class.from_pretrained(*arguments, config=config, use_kernels=False, **keywords)
 
 
@@ -46,7 +46,7 @@ def format_of(config: Any) -> str | None:
 
 
 @versioned("rules", rules_3="_models:own_layers")
-def _own_layers(config: Any, rules: int) -> AbstractContextManager[None]:
+def own_layers(config: Any, rules: int) -> AbstractContextManager[None]:
     """Have a checkpoint dequantized if its format would take kernels, and return the context in which to load it."""
     kind = format_of(config)
     if kind in ONLY_WITH_KERNELS:

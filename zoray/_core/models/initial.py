@@ -49,6 +49,8 @@ def initialize_adapters(model: nn.Module, seed: int) -> None:
 
 def _fill_uniform(parameter: nn.Parameter, name: str, seed: int, bound: float) -> None:
     """Fill a parameter with values from (-bound, bound). Each operation is exact, or one IEEE rounding."""
+    if parameter.is_meta:
+        return
     shape = shape_of(parameter)
     name_hash = int.from_bytes(hashlib.sha256(name.encode()).digest()[:8], "little")
     generator = np.random.Philox(key=np.array([seed, name_hash], dtype=np.uint64))

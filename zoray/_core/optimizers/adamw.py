@@ -182,10 +182,13 @@ class SlopeOptimizer(GradientOptimizer[MeanSlopes]):
             directions=len(slopes.scales) * SLOPE_BLOCK,
         )
 
+    def check_layout(self, layout: Layout) -> None:
+        check_commit_size(layout.numel, self.bits)
+
     def make_state(self, memory: WeightStore) -> OptimizerState:
         """Return moments of zero, on the device that computes. It is the `optimizer` of a `Replica`."""
         layout = memory.directions.layout
-        check_commit_size(layout.numel, self.bits)
+        self.check_layout(layout)
         return Moments(self, layout, checked_device(self, str(next(iter(memory.parameters.values())).device)))
 
 

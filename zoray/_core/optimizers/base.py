@@ -16,6 +16,7 @@ from zoray._core.records import Step, StepGradient, Values
 from zoray._core.schema import RunConfig
 
 if TYPE_CHECKING:
+    from zoray._core.directions import Layout
     from zoray._core.memory.base import WeightStore
 
 
@@ -36,6 +37,9 @@ class Optimizer(ABC, Generic[Combined]):
         The root suits an optimizer that normalizes its gradient, as Adam and Muon do (Malladi et al. 2022).
         """
         return math.sqrt(gain)
+
+    def check_layout(self, layout: Layout) -> None:
+        """Raise ConfigError if it cannot train parameters of these shapes."""
 
     def make_state(self, memory: WeightStore) -> OptimizerState:
         """Return the object that applies commits on a replica, at step 0. It is the `optimizer` of a `Replica`."""

@@ -13,11 +13,14 @@ import xxhash
 from safetensors.torch import load_file
 from torch import nn
 
+from zoray._core.forward.experts import dequantize_experts
 from zoray._core.loading.adapter import move_trained
 from zoray._core.models.base_settings import copy_processor, copy_tensors, save_model, unloaded_names
 from zoray._core.models.bnb import eight_bit_layers, four_bit_type, quantized_layers, unrounded_activations
-from zoray._core.models.checkpoint import load_checkpoint, load_export
+from zoray._core.models.checkpoint import load_checkpoint, load_export, meta_model
 from zoray._core.models.checks import describe_loading
+from zoray._core.models.experts import experts_to_quantize, has_only_experts_quantized
+from zoray._core.models.hub_kernels import format_of
 from zoray._core.models.mapped import bytes_of, move_to_cpu
 from zoray._core.models.outputs import difference, moved, sample_batch, tolerance
 from zoray._core.models.placeholders import load_placeholders
@@ -98,10 +101,12 @@ class Export:
                 if not self._has_base:
                     move_trained(model, "cpu")
                 self._note_class(self._trainable.inner_model(model))
-                self._note_4_bits()
+                if self._note_experts():
+                    self._note_4_bits()
                 revision = find(self._keys, weights=False).get("revision")
                 self._weights = _digests(self._trainable.save_adapter(model, folder, revision))
             else:
+                dequantize_experts(model)
                 model = self._merged(model)
                 _restore_settings(model, self._keys)
                 self._weights = _digests(dict(model.named_parameters(remove_duplicate=False)))
@@ -146,6 +151,17 @@ class Export:
         if "text_config" in read_config(self._keys):
             base = model.get_base_model() if hasattr(model, "get_base_model") else model
             self.notes.append(f"load the base model as {type(base).__name__}: the adapter may not act on another class")
+
+    def _note_experts(self) -> bool:
+        """Say that transformers loads other experts than were trained with. Return whether it quantizes the rest."""
+        model = meta_model(self._keys) if self._keys.quantization else None
+        if model is None or not experts_to_quantize(self._keys, model):
+            return True
+        self.notes.append(
+            "the adapter was trained on quantized experts, and transformers loads them unquantized, so its outputs "
+            "differ a little; an export without --adapter has the experts that were trained with"
+        )
+        return not has_only_experts_quantized(model)
 
     def _note_4_bits(self) -> None:
         """Name the type of 4 bits, which an adapter's files do not. `BitsAndBytesConfig` would take FP4."""
@@ -226,6 +242,8 @@ def _restore_settings(model: Any, config: ModelKeys) -> None:
     from transformers import AutoConfig
 
     base = AutoConfig.from_pretrained(**find(config))
+    if format_of(base) == "mxfp4" and not getattr(model, "is_quantized", False):
+        model._weight_conversions = []  # or transformers saves the dequantized experts under the names of packed ones
     for settings, original in ((model.config, base), (model.config.get_text_config(), base.get_text_config())):
         for name in ("use_cache", "output_router_logits"):
             if hasattr(original, name):

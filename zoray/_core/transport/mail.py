@@ -17,6 +17,7 @@ from pydantic import Field
 
 from zoray._core.store.mail import GUESTS, ORDERS
 from zoray._core.transport import records
+from zoray.errors import RunError
 
 CURRENT = f"{ORDERS}/current"
 
@@ -144,6 +145,13 @@ GUEST_REQUESTS = (AskDtype, AwaitLoad, records.MakeTrainableFile, records.Identi
 def is_outbox(name: str) -> bool:
     """Return whether a name below `guests/` is NAME/SESSION."""
     return _OUTBOX.fullmatch(name) is not None
+
+
+def check_answer_size(size: int) -> None:
+    """Raise RunError if an answer of this many bytes is too large for an outbox."""
+    if size > MAX_SIZE // 2:
+        what = f"A reply has {size >> 20} MiB, and a guest can send {MAX_SIZE >> 21} MiB."
+        raise RunError(what, advice="in a new run, lower the adapter's rank, slope_bits or bytes_per_step")
 
 
 def outbox_of(guest: str) -> str:

@@ -18,6 +18,9 @@ if TYPE_CHECKING:  # the coordinator has no torch, and needs `row_sums`
 
 _Array = TypeVar("_Array", "torch.Tensor", npt.NDArray[np.float32])
 
+_NORM_BLOCKS = 1 << 15
+"""Blocks that `norm` squares at a time, which bounds its memory."""
+
 
 def row_sums(values: _Array) -> _Array:
     """Return the sum of each row, (rows, 2^k) -> (rows, 1). Unlike `sum`, it adds in one order on every device."""
@@ -40,9 +43,11 @@ def block_means(blocks: torch.Tensor) -> torch.Tensor:
 
 def norm(blocks: torch.Tensor) -> float:
     """Return the Euclidean norm of all values of a tensor (blocks, 128)."""
+    import torch
     from torch.nn import functional
 
-    squares = row_sums(blocks * blocks).double().view(1, -1)
+    parts = torch.split(blocks, _NORM_BLOCKS)
+    squares = torch.cat([row_sums(part * part) for part in parts]).double().view(1, -1)
     to_power_of_two = (1 << len(blocks).bit_length()) - len(blocks)
     return math.sqrt(float(row_sums(functional.pad(squares, (0, to_power_of_two)))))
 
