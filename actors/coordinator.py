@@ -35,6 +35,7 @@ from actors._internal.reporting.journal import Journal
 from actors._internal.reporting.status import Progress, RunStatus
 from actors._internal.reporting.trackers import Trackers, require
 from actors._internal.storage.handover import HandoverFile, remove_handover
+from actors._internal.storage.keeper import Keeper
 from actors._internal.storage.scaling import record_scaling, was_scaled, with_growth
 from zoray._core.config.load import with_memory
 from zoray._core.ledger.commits import Pace
@@ -45,6 +46,7 @@ from zoray._core.protocol.decide import MAX_SKIPPED_STEPS
 from zoray._core.protocol.handover import Handover
 from zoray._core.protocol.membership import check_target
 from zoray._core.protocol.messages import Finish
+from zoray._core.protocol.settled import settled_step
 from zoray._core.protocol.state import State, initial_state
 from zoray._core.protocol.state_machine import transition
 from zoray._core.run.coordination import protocol_settings
@@ -98,6 +100,7 @@ class Coordinator:
         self.finish: Finish | None = None
         self._frontend = Frontend(self)
         self._reception = Reception(self.folder.store.mailboxes(), self.fleet, self.journal, self.status)
+        self._keeper = Keeper(self.folder, config, lambda: self.term.check(), self.journal.warn)
         self._handover_file: HandoverFile | None = None
         self._was_scaled = False
         self._waits_for_store = False
@@ -111,7 +114,10 @@ class Coordinator:
         thresholds = gc.get_threshold()
         gc.set_threshold(_GC_THRESHOLD)
         try:
-            return await self._loop(time.monotonic)
+            finish = await self._loop(time.monotonic)
+            if finish.reason == "done" and self.ledger is not None:
+                await self._keeper.finish(self.ledger)
+            return finish
         finally:
             gc.set_threshold(*thresholds)
             ticking.cancel()
@@ -135,6 +141,8 @@ class Coordinator:
                 self.state, actions = transition(self.state, event, clock())  # decide
                 for action in actions:
                     await self._carry_out(action)
+                if (floor := self._keeper.ready) is not None:
+                    await self._compact(floor, clock())
                 self.exporter.update(self.fleet.members, self.state)
         except (OSError, ZorayError) as error:
             self.finish = self._failure(error)
@@ -164,6 +172,21 @@ class Coordinator:
                 self.journal.warn(text)
             case Finish():
                 self.finish = action
+
+    async def _compact(self, floor: int, now: float) -> None:
+        """Drop the commits before a snapshot, unless a check may still remove them or a replica needs them."""
+        assert self.state is not None and self.ledger is not None
+        expects_more = len(self.fleet.members.everyone) > len(self.state.members)
+        if floor > settled_step(self.state, expects_more) or self.fleet.handshake.replaying:
+            return
+        self._waits_for_store = True
+        try:
+            await self._keeper.drop(self.ledger)
+        finally:
+            self._waits_for_store = False
+        self.state, actions = transition(self.state, messages.Compacted(self.ledger.floor_step), now)
+        for action in actions:
+            await self._carry_out(action)
 
     async def _commits(self, first: int, stop: int) -> bytes:
         """Return records of the ledger. Most replicas lack the same, and get their work together if none is read."""
@@ -232,6 +255,7 @@ class Coordinator:
                 self.ledger = await self._in_store(partial(self.folder.store.open_ledger, writable=True, quick=True))
                 handshake.trainable_file = await self._in_store(self.folder.read_trainable_file, self.ledger)
                 handshake.dtype = self.ledger.header["mathematics"]["dtype"]  # a takeover may be given `auto`
+                self._keeper.claim()
                 self.fleet.expect(self.ledger.header)
                 self._was_scaled |= await self._in_store(was_scaled, self.folder)
             self._frontend.start_relay()
@@ -241,6 +265,7 @@ class Coordinator:
             await self._in_store(self._record_dtype)
             if self.ledger is None:
                 self.ledger = await self._in_store(create_ledger, self.folder, first, handshake.trainable_file)
+                self._keeper.claim()
             else:
                 is_takeover = self.term.is_takeover or bool(self.term.guest)
                 await self._in_store(continue_ledger, self.ledger, self.folder, self.config, first, is_takeover)
@@ -312,6 +337,8 @@ class Coordinator:
         self.term.check()
         self.journal.report(record)
         self.fleet.step_committed()
+        if self.ledger is not None:
+            self._keeper.note(record, self.ledger)
         if self.grow == "noise" and not self._was_scaled:
             self._follow_noise()
         self.folder.store.note_status(self.status)
@@ -384,6 +411,7 @@ class Coordinator:
             workers=workers,
             reached=end.reached,
         )
+        state.floor = ledger.floor_step
         return state if handover is None else handover.continued(state)
 
     def _record_dtype(self) -> None:
@@ -406,6 +434,7 @@ class Coordinator:
         self.term.check()
         await self._in_store(self.ledger.cut, step)
         await self._in_store(self.journal.rewind, step)
+        self._keeper.rewind()
         self.fleet.restart_joining()
         end = await self._in_store(read_end, self.ledger)
         rewound = messages.Rewound(step, self.ledger.head, end.skipped, end.method_state, end.pace, end.reached)
@@ -484,4 +513,4 @@ def continue_ledger(
     check_header(ledger.header, first.identity, config, folder.store.locate("config.yaml"))
     # A user who resumes has fixed the task's function, so the steps that it gave no value for are made again.
     if config.task.functions and not takeover:
-        ledger.cut(ledger.next_step - read_end(ledger).skipped)
+        ledger.cut(max(ledger.floor_step, ledger.next_step - read_end(ledger).skipped))

@@ -8,7 +8,7 @@ import pytest
 
 from tests.conftest import S3
 from tests.integration.conftest import Inputs, Launch
-from zoray._core.system import files as stores
+from zoray._core.run.retention import snapshot_steps
 
 
 @pytest.mark.slow
@@ -21,5 +21,5 @@ def test_the_ledger_is_that_of_a_local_run(s3: S3, inputs: Inputs, launch: Launc
     remote = launch(stored)
     local = launch(inputs.config(max_steps=4))
     assert remote.ledger == local.ledger
-    assert stores.list_names(remote.folder.snapshots_of(stored)) == ["step-2", "step-4"]
+    assert snapshot_steps(remote.folder.snapshots_of(stored)) == [2, 4]
     assert not any(remote.folder.snapshots.iterdir())

@@ -12,6 +12,7 @@ from actors._internal.reporting.frontend import Frontend
 from actors.coordinator import Coordinator
 from tests.simulation.disk import FOLDER
 from zoray._core.ledger.commits import Commit
+from zoray._core.ledger.floor import first_kept
 from zoray._core.protocol import messages as m
 from zoray._core.protocol.state import State
 from zoray._core.run.folder import RunFolder
@@ -39,6 +40,7 @@ class SteppedCoordinator(Coordinator):
         self.journal = Journal(process)
         self.folder = RunFolder(FOLDER)
         self._frontend = Frontend(self)
+        self._keeper = Keeper(process)
         self._last_read = {}
         self.request: m.Compute | None = None
         self.unreported: int | None = None
@@ -114,6 +116,15 @@ class CheckedLedger:
     def __getattr__(self, name: str) -> Any:
         return getattr(self.process.ledger, name)
 
+    @property
+    def floor_step(self) -> int:
+        return self.world.floor
+
+    def records(self, start: int, stop: int) -> bytes:
+        if start < first_kept(self.world.floor) and self.process.is_current:
+            raise InvariantError(f"the commit of step {start} is read after it was dropped")
+        return self.process.ledger.records(start, stop)
+
     def append(self, commit: Commit) -> None:
         self.process.assert_current()
         self.world.before_append(commit)
@@ -125,8 +136,33 @@ class CheckedLedger:
         self.world.happened["rewinds"] += 1
         if not self.world.wrong:
             raise InvariantError("steps are computed again though no replica has wrong weights")
+        if step < self.world.floor:
+            raise InvariantError(f"the ledger is cut at step {step}, below its floor")
         self.world.acknowledged = min(self.world.acknowledged, step)
         self.process.ledger.cut(step)
+
+
+class Keeper:
+    """Offers the newest agreed snapshot as a floor. The commits stay on the disk, and `CheckedLedger` hides them."""
+
+    def __init__(self, process: Process) -> None:
+        self.process = process
+        self.world = process.world
+        self.ready: int | None = None
+
+    def note(self, record: m.StepRecord, ledger: CheckedLedger) -> None:
+        if self.world.compacts and self.ready is None:
+            steps = [step for step, *_ in self.world.usable_snapshots() if step > self.world.floor]
+            self.ready = max(steps, default=None)
+
+    def rewind(self) -> None:
+        self.ready = None
+
+    async def drop(self, ledger: CheckedLedger) -> None:
+        if self.process.term.holds() and self.ready is not None:
+            self.world.happened["compactions"] += 1
+            self.world.floor = self.ready
+        self.ready = None
 
 
 class Journal:
@@ -146,8 +182,8 @@ class Journal:
     def rewind(self, step: int) -> None:
         """Forget what was made of the commits that are cut away."""
         world = self.world
-        world.snapshots = [snapshot for snapshot in world.snapshots if snapshot[0] < max(step, 1)]
-        world.agreed = {at: digest for at, digest in world.agreed.items() if at < max(step, 1)}
+        world.snapshots = [snapshot for snapshot in world.snapshots if snapshot[0] < max(step, world.floor + 1)]
+        world.agreed = {at: digest for at, digest in world.agreed.items() if at < max(step, world.floor + 1)}
 
     def warn(self, text: str) -> None:
         """Drop the warning: no invariant depends on the log."""

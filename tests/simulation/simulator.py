@@ -152,6 +152,7 @@ class Simulation:
         tick: seconds between two ticks.
         spread: share by which the time of a pass varies.
         before_action: called before a coordinator carries out an action.
+        compacts, floor: whether coordinators drop old commits, and up to which step they have.
     """
 
     fsync_works = True
@@ -181,6 +182,8 @@ class Simulation:
         self.finished = False
         self.wrong = False
         self.acknowledged = 0
+        self.compacts = False
+        self.floor = 0
         self.happened: Counter[str] = Counter()
         self.ends: list[m.Finish] = []
         self.speeds: dict[str, float] = {}
@@ -205,6 +208,10 @@ class Simulation:
 
     def expect(self) -> Undisturbed:
         return undisturbed(self.problem)
+
+    def usable_snapshots(self) -> list[tuple[int, float, bytes]]:
+        within_reach = (each for each in self.snapshots if each[0] >= self.floor)
+        return [each for each in within_reach if self.agreed.get(each[0]) == digest(each[1])]
 
     def before_append(self, commit: Commit) -> None:
         """Do nothing: what is expected does not depend on the commits."""
@@ -362,6 +369,8 @@ class Process:
             workers=workers,
             reached=end.reached,
         )
+        state.floor = world.floor
+        self.handshake = SimpleNamespace(replaying=0)
         self.term = FolderTerm(world.lock, world.lock.read_bytes(), "job", world.epoch)
         self.frozen_until = 0.0
         if world.handover is not None:
@@ -624,8 +633,7 @@ class Replica:
             return
         world = self.world
         ledger = self.coordinator.ledger
-        usable = [each for each in world.snapshots if world.agreed.get(each[0]) == digest(each[1])]
-        self.step, self.weight, self.head = world.rng.choice(usable)
+        self.step, self.weight, self.head = world.rng.choice(world.usable_snapshots())
         self._apply(ledger.commits(self.step, max(self.step, ledger.next_step - world.rng.randint(0, 2))))
         self._be_ready(proven=False)
 

@@ -59,10 +59,24 @@ def serve(
 
 
 def verify(run: Run, output_dir: Runs = "runs", overrides: Places = None, trust: Trust = False) -> None:
-    """Check the ledger's hashes, then replay it from the base model to every recorded digest."""
+    """Check the ledger's hashes, then replay it to every recorded digest."""
     from launch._internal.results import verify
 
     verify.verify(run, output_dir, overrides or [], trust)
+
+
+def compact(
+    run: Run,
+    before: Annotated[int | None, typer.Option(help="Step of a kept snapshot; by default the last one.")] = None,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    output_dir: Runs = "runs",
+    overrides: Places = None,
+    trust: Trust = False,
+) -> None:
+    """Free disk space: drop the commits before a snapshot. It first says which steps will be out of reach."""
+    from launch._internal.results import compact
+
+    compact.compact(run, before, yes, output_dir, overrides or [], trust)
 
 
 def copy(

@@ -11,7 +11,9 @@ from typing import get_args
 from launch._internal.inputs import with_inputs_in_bucket
 from launch._internal.results.stored import open_run
 from launch._internal.terminal.console import plain_console
+from zoray._core.ledger.floor import FOLDER
 from zoray._core.ledger.log import Ledger
+from zoray._core.run.compaction import check_floor
 from zoray._core.run.folder import RunFolder, Table, table_name
 from zoray._core.store.base import LOG, StorageError
 from zoray._core.system import files as stores
@@ -41,11 +43,14 @@ def copy(run: str, to: str, output_dir: str, overrides: Sequence[str] = ()) -> N
             target.write_config(with_inputs_in_bucket(config, target.output_dir))
             _copy_files(source.address, target.address, source.store.own_names)
             _copy_files(snapshots, target.snapshots_of(config))
+            for step in ledger.floor.digests if ledger.floor else ():
+                _copy_files(f"{ledger.floor_folder}/step-{step}", target.store.locate(f"{FOLDER}/step-{step}"))
             _copy_texts(source, target, ledger)
             # Not `create_ledger`: the numbers of classes have become text in the header, and would be sorted otherwise.
             target.store.write(target.store.ledger_file, ledger.stored_header)
             with target.store.open_ledger(writable=True) as copied:
                 copied.fill_from(ledger)
+                check_floor(copied)
             target.write_state(source.read_state())
             target.store.flush()
         except BaseException as error:
@@ -72,7 +77,7 @@ def _copy_texts(source: RunFolder, target: RunFolder, ledger: Ledger) -> None:
     def lines_of(table: Table) -> Iterator[str]:
         for row in source.scan(table):
             row.pop("head", None)
-            if table == "digests" and row["step"] <= ledger.next_step:
+            if table == "digests" and ledger.floor_step <= row["step"] <= ledger.next_step:
                 row |= target.store.head_column(ledger, row["step"])
             yield json.dumps(row) + "\n"
 

@@ -45,7 +45,11 @@ def log(
     if schedule:
         show_schedule(folder, ledger, as_json)
         return
-    rows = _rows(ledger, max(0, ledger.next_step - last) if last else 0, folder)
+    start = max(0, ledger.next_step - last) if last else 0
+    if start < ledger.first_step:
+        start = ledger.first_step
+        plain_console(stderr=True).print(f"note: the run is compacted, and has no commits before step {start}")
+    rows = _rows(ledger, start, folder)
     if parquet is not None:
         console.print(f"{_write_parquet(rows, parquet)} commits: {parquet}")
     elif as_json:

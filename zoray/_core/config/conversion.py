@@ -104,7 +104,7 @@ def _rule(keys: Keys, source: Source) -> Rule | None:
         return None
     if name not in RunConfig.model_fields:  # a name of TRL that a run on rewards takes too
         return rule_for(name)
-    if value is None or (name in ("max_steps", "eval_steps", "save_steps") and value in (-1, 0)):
+    if value is None or (name in ("max_steps", "eval_steps", "save_steps", "save_total_limit") and value in (-1, 0)):
         return None if name == "max_eval_samples" and not source.is_foreign else rules.needless()
     if name == "optimizer" and not source.is_foreign and (str(value) in OPTIMIZERS or ":" in str(value)):
         return None

@@ -41,7 +41,6 @@ REMOVED_KEYS = {
     "max_skipped_steps": "Leave it out: five steps in a row without a finite loss end a run.",
     "microbatches": "Raise per_direction_batch_size.",
     "per_device_eval_batch_size": "Leave it out: the batches of an evaluation follow from those of training.",
-    "save_total_limit": "Leave it out: `zoray export --step` gives the weights of any step.",
     "signs": "Leave it out: the faster way that is right for the model is found at the start.",
     "split_signs": "Give a step as many passes as there are replicas: directions / directions_per_pass.",
     "start_timeout": "Leave it out: a run waits for machines as long as the cluster may still grow.",

@@ -6,6 +6,9 @@ The file `commits.bin` has a header, then the records of steps 0, 1, 2, ... (`zo
 
 Each hash covers the one before it, so a changed, moved or missing record is noticed. One process writes, and others may
 read at the same time.
+
+A compacted ledger lacks its first records. It begins with its `Floor`, framed as a header with another magic, which
+earlier releases refuse. Compacting writes a new file and renames it, so a reader keeps the old one until it reopens it.
 """
 
 from __future__ import annotations
@@ -14,17 +17,20 @@ import errno
 import hashlib
 import json
 import os
+import secrets
 import shutil
 import struct
+import threading
 from array import array
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from zoray._core.ledger.commits import HASH_SIZE, HEADER_SIZE, Commit, check_hash, has_pace, read_header
+from zoray._core.ledger.floor import Floor
 from zoray._core.ledger.header import Header
 from zoray._core.system.files import flush_to_disk, new_files
 from zoray.errors import LedgerError
@@ -32,6 +38,12 @@ from zoray.errors import LedgerError
 MAGIC = b"ZORAYLG2"
 OLD_MAGIC = b"ZORAYLG1"
 """Start of a ledger from before release 0.2.0."""
+
+COMPACTED_MAGIC = b"ZORAYLG3"
+
+FULL_DISK = "make room on its volume; `zoray compact RUN` drops old commits, and compact=true does as the run goes on"
+
+_DRAFT = ".compacting-"
 
 _START = struct.Struct("<8sI")
 
@@ -58,6 +70,8 @@ class Files:
     truncate: Callable[[int, int], None] = os.ftruncate
     fsync: Callable[[int], None] = flush_to_disk
     close: Callable[[int], None] = os.close
+    create: Callable[[Path], int] = lambda path: os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
+    rename: Callable[[Path, Path], None] = os.replace
 
 
 _OS = Files()
@@ -74,24 +88,30 @@ class Ledger(AbstractContextManager["Ledger"]):
         genesis: Hash of the header (32 bytes). It stands in for the commit before step 0.
         head: Hash of the last commit, or `genesis` (32 bytes).
         warnings: One sentence for each incomplete or damaged record that was left out.
+        floor: What stands in for the dropped commits, or None if the ledger was never compacted.
+        floor_folder: Path or URI of the floor's snapshots.
     """
 
     def __init__(self, folder: Path, writable: bool, repair: bool, files: Files, quick: bool = False) -> None:
         self.path = folder / "commits.bin"
+        self.floor_folder = str(folder / "floor")
+        self.floor: Floor | None = None
         self._files = files
         self._writable = writable
+        self._guard = threading.RLock()  # other threads read while `drop` replaces the file
         self.warnings: list[str] = []
         with _disk_errors("cannot open the ledger", self.path):
+            if writable:
+                # First, so that a replaced writer which wakes up cannot rename its draft over this one's file.
+                for draft in folder.glob(f"{_DRAFT}*"):
+                    draft.unlink(missing_ok=True)
             self._fd = files.open(self.path, os.O_RDWR if writable else os.O_RDONLY)
             try:
-                self.stored_header = self._read_header()
-                self.header, self.genesis = decode_header(self.stored_header, f"{self.path}, byte 0")
-                start = len(self.stored_header)
-                self.head = self.genesis
-                self._offsets = array("Q", [start])  # where each record starts, and where the last one ends
+                self._read_start(*self._read_floor())
                 if quick and not repair:
                     self._skip_old_records()
                 self._check_records(repair)
+                self._require_floor()
                 if writable:
                     self._truncate_and_sync()
             except BaseException:
@@ -132,8 +152,19 @@ class Ledger(AbstractContextManager["Ledger"]):
 
     @property
     def next_step(self) -> int:
-        """Return the first step without a commit, which is also the number of commits."""
-        return len(self._offsets) - 1
+        """Return the first step without a commit, which is also the number of commits, with the dropped ones."""
+        with self._guard:
+            return self.first_step + len(self._offsets) - 1
+
+    @property
+    def first_step(self) -> int:
+        """Return the step of the first commit that is not dropped."""
+        return self.floor.first if self.floor else 0
+
+    @property
+    def floor_step(self) -> int:
+        """Return the step from which replay begins: 0, unless the ledger is compacted."""
+        return self.floor.step if self.floor else 0
 
     def append(self, commit: Commit) -> None:
         """Write `commit` to disk. Once this returns, the commit survives a crash."""
@@ -143,9 +174,7 @@ class Ledger(AbstractContextManager["Ledger"]):
             raise LedgerError(f"the commit of step {commit.step} does not follow the ledger", where=str(self.path))
         with self._writing(f"step {commit.step} is not committed"):
             try:
-                written = 0
-                while written < len(record):  # on a nearly full disk, a call writes only a part
-                    written += self._files.write(self._fd, record[written : written + _MOST_AT_ONCE], end + written)
+                self._write_at(self._fd, record, end)
                 self._files.fsync(self._fd)
             except OSError:
                 # If this fails too, `_writing` refuses the next append, and the next `open` removes the rest.
@@ -157,8 +186,10 @@ class Ledger(AbstractContextManager["Ledger"]):
 
     def fill_from(self, source: Ledger) -> None:
         """Copy all commits of a ledger with the same header into this empty one, and check them on the way."""
+        if source.floor:
+            self._rewrite(source.floor, self._offsets[-1:], lambda: None)
         with self._writing("the ledger is not copied"), self.path.open("ab") as file:
-            for commit in source.commits():
+            for commit in source.commits(source.first_step):
                 self._offsets.append(self._offsets[-1] + file.write(commit.encode()))
             file.flush()
             flush_to_disk(file.fileno())
@@ -166,13 +197,31 @@ class Ledger(AbstractContextManager["Ledger"]):
 
     def cut(self, step: int) -> None:
         """Remove the commits of `step` and later for good."""
+        self._require_above_floor(step)
         end, _ = self._span(step, self.next_step)
         with self._writing(f"the commits from step {step} on are not removed"):
             head = self.hash_before(step)
             self._files.truncate(self._fd, end)
             self._files.fsync(self._fd)
         self.head = head
-        del self._offsets[step + 1 :]
+        del self._offsets[step - self.first_step + 1 :]
+
+    def drop(self, floor: Floor, confirm: Callable[[], None] = lambda: None) -> None:
+        """Drop the commits below a floor for good. Its snapshots must be in `floor_folder`. A crash changes nothing.
+
+        Args:
+            confirm: Function that raises unless this process still has the run.
+        """
+        self._require_fit(floor)
+        self._rewrite(floor, self._offsets[floor.first - self.first_step :], confirm)
+
+    def sweep(self) -> None:
+        """Free the space of dropped commits, if `drop` has not."""
+
+    def bytes_before(self, step: int) -> int:
+        """Return the bytes that the commits before a step take."""
+        start, stop = self._span(self.first_step, step)
+        return stop - start
 
     def follows(self, step: int, head: bytes) -> bool:
         """Take in what the writer has appended. Return whether the commit before `step` is known to have this hash.
@@ -209,23 +258,29 @@ class Ledger(AbstractContextManager["Ledger"]):
 
     def end_of_chunk(self, start: int) -> int:
         """Return the step after the commits from `start` on that have 16 MiB together; there is at least one."""
-        first, _ = self._span(start, start + 1)
-        return max(start + 1, bisect_right(self._offsets, first + READ_CHUNK) - 1)
+        with self._guard:
+            first, _ = self._span(start, start + 1)
+            return max(start + 1, self.first_step + bisect_right(self._offsets, first + READ_CHUNK) - 1)
 
     def records(self, start: int, stop: int) -> bytes:
         """Return the encoded records of steps `start` to `stop - 1`, unchecked: the receiver checks them."""
-        return self._read(*self._span(start, stop))
+        with self._guard, _disk_errors("the ledger cannot be read", self.path):
+            return self._read(*self._span(start, stop))
 
     def hash_before(self, step: int) -> bytes:
         """Return the hash of the last commit before `step`, or that of the header for step 0."""
-        end, _ = self._span(step, step)
-        return self._read(end - HASH_SIZE, end)
+        with self._guard, _disk_errors("the ledger cannot be read", self.path):
+            if self.floor and step in (0, self.first_step):
+                return self.floor.previous if step else self.genesis
+            end, _ = self._span(step, step)
+            return self._read(end - HASH_SIZE, end)
 
     def close(self) -> None:
         """Close the file. Closing twice does nothing."""
-        if self._fd >= 0:
-            self._files.close(self._fd)
-        self._fd = -1
+        with self._guard:
+            if self._fd >= 0:
+                self._files.close(self._fd)
+            self._fd = -1
 
     def __exit__(self, *raised: object) -> None:
         self.close()
@@ -241,24 +296,87 @@ class Ledger(AbstractContextManager["Ledger"]):
                 raise LedgerError(what, where=str(self.path), advice="open the ledger again")
             yield
 
+    def _write_at(self, fd: int, data: bytes, offset: int) -> None:
+        written = 0
+        while written < len(data):  # on a nearly full disk, a call writes only a part
+            written += self._files.write(fd, data[written : written + _MOST_AT_ONCE], offset + written)
+
+    def _rewrite(self, floor: Floor, offsets: Sequence[int], confirm: Callable[[], None]) -> None:
+        """Replace the file by one with this floor, and the records between these offsets."""
+        start = _framed(COMPACTED_MAGIC, floor.as_json()) + self.stored_header
+        shift = len(start) - offsets[0]
+        draft = self.path.with_name(f"{_DRAFT}{secrets.token_hex(8)}")
+        with self._writing(f"no commit is dropped, which needs {offsets[-1] + shift:,} free bytes for a moment"):
+            fd = self._files.create(draft)
+            try:
+                self._write_at(fd, start, 0)
+                for at in range(offsets[0], offsets[-1], READ_CHUNK):
+                    self._write_at(fd, self._read(at, min(at + READ_CHUNK, offsets[-1])), at + shift)
+                self._files.fsync(fd)
+                confirm()
+                self._files.rename(draft, self.path)
+            except Exception:
+                with suppress(OSError):
+                    self._files.close(fd)
+                draft.unlink(missing_ok=True)
+                raise
+        with _disk_errors("the compacted ledger may not be on disk", self.path):
+            with self._guard:
+                old = self._fd
+                self._fd = fd
+                self._offsets = array("Q", (offset + shift for offset in offsets))
+                self.floor = floor
+            self._writable = False  # until the new name is durable: a power failure would take later commits with it
+            self._files.close(old)
+            self._sync_folders()
+            self._writable = True
+
     def _read_appended(self, step: int) -> None:
         self.close()
         self._fd = self._files.open(self.path, os.O_RDONLY)  # NFS shows changes when a file is opened
         self.warnings = []
+        floor, start = self._read_floor()
+        if floor != self.floor:
+            self._read_start(floor, start)
         self._check_records(repair=False)
 
     def _records(self, start: int, stop: int) -> Iterator[bytes]:
         return (self.records(step, step + 1) for step in range(start, stop))
 
     def _damage(self, what: str, step: int) -> LedgerError:
-        return LedgerError(what, where=f"{self.path}, byte {self._offsets[step]}", advice=_REPAIR)
+        return LedgerError(
+            what, where=f"{self.path}, byte {self._span(step, step)[0]}", advice=self._repair_advice(step)
+        )
+
+    def _repair_advice(self, step: int, advice: str = _REPAIR) -> str:
+        return advice if step >= self.floor_step else "restore the run from a copy: it cannot go back below its floor"
 
     def _span(self, start: int, stop: int) -> tuple[int, int]:
         """Return the byte range of the records of steps `start` to `stop - 1`."""
         self._require_steps(start, stop)
-        return self._offsets[start], self._offsets[stop]
+        return self._offsets[start - self.first_step], self._offsets[stop - self.first_step]
+
+    def _require_above_floor(self, step: int) -> None:
+        if step < self.floor_step:
+            what = f"the run cannot go back to step {step}: it is compacted up to step {self.floor_step}"
+            raise LedgerError(what, where=str(self.path))
+
+    def _require_fit(self, floor: Floor) -> None:
+        """Refuse a floor that is lower than the present one, or that was made for commits which are cut away."""
+        self._require_above_floor(floor.step)
+        if (self.hash_before(floor.step), self.hash_before(floor.first)) != (floor.head, floor.previous):
+            raise LedgerError(f"the snapshot of step {floor.step} is of other commits", where=str(self.path))
+
+    def _require_floor(self) -> None:
+        """Refuse a ledger that ends below its floor, where there are no weights to go on from."""
+        if self.next_step < self.floor_step:
+            what = f"the record of step {self.next_step} is missing or damaged"
+            raise LedgerError(what, where=str(self.path), advice=self._repair_advice(self.next_step))
 
     def _require_steps(self, start: int, stop: int) -> None:
+        if 0 <= start < self.first_step:
+            what = f"the commit of step {start} is dropped: the run is compacted up to step {self.floor_step}"
+            raise LedgerError(what, where=str(self.path), advice="start again, from that step or a later one")
         if not 0 <= start <= stop <= self.next_step:
             raise LedgerError(f"no commits {start} to {stop}: there are {self.next_step}", where=str(self.path))
 
@@ -275,13 +393,30 @@ class Ledger(AbstractContextManager["Ledger"]):
         chunks = (self._read(at, min(at + READ_CHUNK, stop)) for at in range(start, stop, READ_CHUNK))
         return not any(chunk.strip(b"\0") for chunk in chunks)
 
-    def _read_header(self) -> bytes:
+    def _read_floor(self) -> tuple[Floor | None, int]:
+        """Return the floor, if the file begins with one, and the offset of the header."""
+        if self._read(0, min(len(COMPACTED_MAGIC), self._files.size(self._fd))) != COMPACTED_MAGIC:
+            return None, 0
+        data = self._read_frame(0)
+        where = f"{self.path}, byte 0"
+        return Floor.from_json(_unframed(COMPACTED_MAGIC, data, where), where), len(data)
+
+    def _read_start(self, floor: Floor | None, offset: int) -> None:
+        """Read the header at an offset, and forget all records."""
+        self.floor = floor
+        self.stored_header = self._read_frame(offset)
+        self.header, self.genesis = decode_header(self.stored_header, f"{self.path}, byte {offset}")
+        self.head = floor.previous if floor else self.genesis
+        # Where each record starts, and where the last one ends.
+        self._offsets = array("Q", [offset + len(self.stored_header)])
+
+    def _read_frame(self, start: int) -> bytes:
         size = self._files.size(self._fd)
-        magic, length = _START.unpack(self._read(0, min(_START.size, size)).ljust(_START.size))
+        magic, length = _START.unpack(self._read(start, min(start + _START.size, size)).ljust(_START.size))
         if magic == OLD_MAGIC:
             what = "this ledger is of a version of Zoray before 0.2.0"
             raise LedgerError(what, where=str(self.path), advice="convert the run with `zoray migrate RUN`")
-        return self._read(0, min(_START.size + length + HASH_SIZE, size))
+        return self._read(start, min(start + _START.size + length + HASH_SIZE, size))
 
     def _skip_old_records(self) -> None:
         """Find the offsets of the records before the tail, without reading more than their headers."""
@@ -306,7 +441,7 @@ class Ledger(AbstractContextManager["Ledger"]):
         count = (tail - start) // length
         end = start + count * length
         header = self._read(end, end + HEADER_SIZE)
-        if read_header(header) == (length, count) and not has_pace(header):
+        if read_header(header) == (length, self.first_step + count) and not has_pace(header):
             self._offsets = array("Q", range(start, end + 1, length))
 
     def _check_records(self, repair: bool) -> None:
@@ -324,7 +459,7 @@ class Ledger(AbstractContextManager["Ledger"]):
                 # After an interrupted append the file ends, or has only zeros, which the file system has filled in.
                 if self._has_only_zeros(end, size):
                     self.warnings.append(f"the record of step {self.next_step} is incomplete and ignored: {error.what}")
-                elif repair:
+                elif repair and self.next_step >= self.floor_step:
                     copy = shutil.copyfile(self.path, self.path.with_name(f"damaged-at-{offset}.bin"))
                     self.warnings.append(f"{error.what}: only the commits before it are kept; all are still in {copy}")
                 else:
@@ -337,6 +472,9 @@ class Ledger(AbstractContextManager["Ledger"]):
         if self._files.size(self._fd) > self._offsets[-1]:
             self._files.truncate(self._fd, self._offsets[-1])
         self._files.fsync(self._fd)
+        self._sync_folders()
+
+    def _sync_folders(self) -> None:
         for directory in (self.path.parent, self.path.parent.parent):
             fd = self._files.open(directory, os.O_RDONLY)
             self._files.fsync(fd)
@@ -345,16 +483,24 @@ class Ledger(AbstractContextManager["Ledger"]):
 
 def encode_header(header: Mapping[str, Any]) -> bytes:
     """Return the bytes that a ledger begins with."""
-    text = json.dumps(header, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
-    data = _START.pack(MAGIC, len(text)) + text
-    return data + hashlib.sha256(data).digest()
+    return _framed(MAGIC, header)
 
 
 def decode_header(data: bytes, where: str) -> tuple[Header, bytes]:
     """Return the header that `encode_header` was given, and its hash."""
-    if not data.startswith(MAGIC) or hashlib.sha256(data[:-HASH_SIZE]).digest() != data[-HASH_SIZE:]:
+    return _unframed(MAGIC, data, where), data[-HASH_SIZE:]
+
+
+def _framed(magic: bytes, value: Mapping[str, Any]) -> bytes:
+    text = json.dumps(value, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
+    data = _START.pack(magic, len(text)) + text
+    return data + hashlib.sha256(data).digest()
+
+
+def _unframed(magic: bytes, data: bytes, where: str) -> Any:
+    if not data.startswith(magic) or hashlib.sha256(data[:-HASH_SIZE]).digest() != data[-HASH_SIZE:]:
         raise LedgerError("the header is damaged", where=where, advice="restore the file from a copy")
-    return json.loads(data[_START.size : -HASH_SIZE]), data[-HASH_SIZE:]
+    return json.loads(data[_START.size : -HASH_SIZE])
 
 
 @contextmanager
@@ -364,4 +510,8 @@ def _disk_errors(failure: str, path: Path) -> Iterator[None]:
         yield
     except OSError as error:
         advice = "check the path, its permissions and the free space; earlier commits are intact"
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            advice = f"{FULL_DISK}. Earlier commits are intact, so resume once there is free space"
+        elif error.errno == errno.ESTALE:
+            advice = "another machine has compacted or replaced the run meanwhile: try again"
         raise LedgerError(f"{failure}: {error.strerror or error}", where=str(path), advice=advice) from error

@@ -14,8 +14,8 @@ from zoray._core.pacing.pace import Pacing, Signal, Stride, pace_before
 
 def recorded_schedule(ledger: Ledger, pacing: Pacing) -> dict[int, int]:
     """Return the size from each step on at which it changed, and behind the ledger's end that of the run's schedule."""
-    sizes = {0: pacing.first.size, **dict(_stretches(ledger))}
     end = ledger.next_step
+    sizes = {0: pacing.first.size, **recorded_sizes(ledger, end)}
     last = pace_before(ledger)
     if last is None or last.progress < pacing.max_steps:
         sizes |= {step: size for step, size in pacing.later_sizes if step >= end}
@@ -26,6 +26,16 @@ def recorded_schedule(ledger: Ledger, pacing: Pacing) -> dict[int, int]:
         stride = without_entry.stride(end - 1, pace_before(ledger, end - 1))
         if stride.extent.size == last.size:
             sizes = earlier
+    return _changes(sizes)
+
+
+def recorded_sizes(ledger: Ledger, end: int) -> dict[int, int]:
+    """Return the size from each step before `end` on at which it changed, from the first pace on."""
+    dropped = ledger.floor.sizes if ledger.floor else {}
+    return _changes(dropped | dict(_stretches(ledger, end)))
+
+
+def _changes(sizes: dict[int, int]) -> dict[int, int]:
     schedule: dict[int, int] = {}
     current = 0
     for step, size in sorted(sizes.items()):
@@ -34,13 +44,12 @@ def recorded_schedule(ledger: Ledger, pacing: Pacing) -> dict[int, int]:
     return schedule
 
 
-def _stretches(ledger: Ledger) -> Iterator[tuple[int, int]]:
-    """Yield the first step and the size of stretches of equal steps, from the last commit back to the first pace.
+def _stretches(ledger: Ledger, step: int) -> Iterator[tuple[int, int]]:
+    """Yield the first step and the size of stretches of equal steps, from `step` back to the first pace or the floor.
 
     A pace's `samples` are all of steps of its own size. So a few commits are read, even of a ledger of gigabytes.
     """
-    step = ledger.next_step
-    while pace := pace_before(ledger, step):
+    while step > ledger.floor_step and (pace := pace_before(ledger, step)):
         step = max(0, step - max(1, pace.samples))
         yield step, pace.size
 

@@ -239,6 +239,10 @@ def release(state: State, name: str, reason: str, actions: list[Action], *, faul
 
 def request_rewind(state: State, first: int, fault: str, actions: list[Action]) -> None:
     """Ask to cut away the commits from step `first` on, if any. Call it before all else: a crash must not lose it."""
+    if first < state.floor:
+        text = f"a replica with {fault} took part from step {first} on, when nobody could check it"
+        actions.append(Warn(f"{text}; the steps before {state.floor} are compacted, and cannot be computed again"))
+        first = state.floor
     if first < state.step:
         state.count("rewinds")
         text = f"steps {first} to {state.step - 1} are computed again: a replica with {fault} took part in them"
@@ -247,6 +251,7 @@ def request_rewind(state: State, first: int, fault: str, actions: list[Action]) 
 
 def await_rewind(state: State, first: int, actions: list[Action]) -> None:
     """Release all replicas if `request_rewind` has cut commits away, unless the run has ended since."""
+    first = max(first, state.floor)
     if first < state.step and state.phase is not Phase.FINISHED:
         state.phase = Phase.REWINDING
         for name in tuple(state.members):

@@ -260,5 +260,6 @@ def _convict(state: State, item: Item, wrong: list[str], right: tuple[Result, ..
     state.convictions = 0 if avoided else state.convictions + 1
     if state.convictions > _MAX_CONVICTIONS:
         text = f"replicas sent wrong slopes {state.convictions} times in a row, last at step {state.step}"
-        state.end(Finish("numerics", first, text, "this machine computes wrongly: resume on another"), actions)
+        advice = "this machine computes wrongly: resume on another"
+        state.end(Finish("numerics", max(first, state.floor), text, advice), actions)
     await_rewind(state, first, actions)

@@ -22,7 +22,7 @@ from zoray._core.protocol.messages import (
     Warn,
     replica_guest,
 )
-from zoray._core.protocol.state import Phase, State, open_step
+from zoray._core.protocol.state import Phase, State, is_save_step, open_step
 from zoray._core.records import AWAITED, PassResult, Step
 from zoray.errors import NumericsError
 
@@ -169,6 +169,7 @@ def _record(state: State, now: float) -> StepRecord:
         replica_guest(result.replica) for item, result in state.results.items() if item.kind is Kind.PASS
     )
     del by_guest[""]
+    has_snapshot = Item(Kind.SNAPSHOT, state.step) in state.work
     return StepRecord(
         step=state.step,
         update=state.update,
@@ -189,4 +190,6 @@ def _record(state: State, now: float) -> StepRecord:
         passes=dict(by_owner),
         pacing=state.settings.pacing,
         guest_passes=dict(by_guest),
+        has_snapshot=has_snapshot,
+        is_saved=has_snapshot and is_save_step(state),
     )

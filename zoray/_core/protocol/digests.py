@@ -126,4 +126,4 @@ def _release_wrong(
     if state.disagreements > _MAX_DISAGREEMENTS:
         text = f"replicas disagreed on the weights {state.disagreements} times in a row, last at step {step}"
         advice = "a machine computes wrongly: find out which by `zoray verify` on each, then resume without it"
-        state.end(Finish("numerics", last_good, text, advice), actions)
+        state.end(Finish("numerics", max(last_good, state.floor), text, advice), actions)

@@ -155,6 +155,13 @@ class Rewound:
 
 
 @dataclass(frozen=True, slots=True)
+class Compacted:
+    """The ledger has dropped the commits before `step`."""
+
+    step: int
+
+
+@dataclass(frozen=True, slots=True)
 class Tick:
     """Time has passed. Only a tick finds out what is late, so there must be several within a deadline."""
 
@@ -196,7 +203,8 @@ class Computed:
 
 ReplicaEvent = ReplicaReady | ReplicaLost | Reply | Failed
 SizeEvent = WorkersCounted | GrowthRequested
-Event = ReplicaEvent | SizeEvent | Tick | CommitDurable | Rewound | Computed | StopRequested | RemoveReplica
+LedgerEvent = CommitDurable | Rewound | Compacted
+Event = ReplicaEvent | SizeEvent | LedgerEvent | Tick | Computed | StopRequested | RemoveReplica
 
 
 # Actions
@@ -298,6 +306,7 @@ class StepRecord:
         statistics, epsilons: `PassResult.statistics` and `PassResult.epsilon` of each pass that has them.
         passes: Number of passes of each owner that took part.
         guest_passes: Number of passes that each guest has contributed.
+        has_snapshot, is_saved: Whether a snapshot of the step was asked for, and whether `save_steps` keeps it.
     """
 
     step: int
@@ -319,6 +328,8 @@ class StepRecord:
     passes: dict[str, int] = field(default_factory=dict)
     pacing: Pacing | None = None
     guest_passes: dict[str, int] = field(default_factory=dict)
+    has_snapshot: bool = False
+    is_saved: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -76,6 +76,7 @@ class Settings:
         offloads: Whether results are summed and compared by `Compute` actions, and not within `transition`.
         attend: Function that fits an open step's work to the owners that are present. Default: all work stays.
         pacing: What decides the size of each step. Without it, all steps have the committer's passes.
+        saves_results: Whether the last step has a snapshot, and so has each evaluated one, which may be the best.
     """
 
     max_steps: int
@@ -98,6 +99,7 @@ class Settings:
     attend: Callable[[State, float, list[Action]], None] = lambda state, now, actions: None
     eval_unit: str = "batches"
     pacing: Pacing | None = None
+    saves_results: bool = False
 
     def owner(self, item: Item) -> str:
         """Return the owner whose data an item needs."""
@@ -196,6 +198,7 @@ class State:
         doubted: Guests' replicas whose results made the step unusable, so that the lead's own compute it again.
         commit_size: Bytes of the largest commit that this coordinator has written, or 1 before the first.
         reached: Largest size among the ledger's last steps, until a commit follows them. See `Pacing.stride`.
+        floor: Step up to which the ledger is compacted. No rewind goes below it.
     """
 
     settings: Settings
@@ -253,6 +256,7 @@ class State:
     doubted: frozenset[str] = frozenset()
     commit_size: int = 1
     reached: int = 0
+    floor: int = 0
 
     @property
     def run_settings(self) -> Settings:
@@ -451,6 +455,12 @@ def has_newcomers(state: State) -> bool:
     return len(state.members) > 1 and any(unproven)
 
 
+def is_save_step(state: State) -> bool:
+    """Return whether `save_steps` keeps a snapshot of the step in progress. As in transformers, it keeps the last."""
+    interval = state.settings.save_steps
+    return interval is not None and (state.is_complete or completes_interval(state.step, state.pace, interval))
+
+
 def _snapshot_is_due(state: State) -> bool:
     settings = state.settings
     members = awaited(state.members).values()
@@ -458,6 +468,8 @@ def _snapshot_is_due(state: State) -> bool:
     unconfirmed = sum(not member.misses for member in members) < min(2, len(members))  # the others hang
     if not state.is_complete and (writing or unconfirmed or state.expected):
         return False
+    if settings.saves_results and state.step and (state.is_complete or settings.evaluates(state.step, state.pace)):
+        return True
     if settings.save_steps is not None:
         return completes_interval(state.step, state.pace, settings.save_steps)
     saving = median(state.durations.get(Kind.SNAPSHOT, (0.0,)))

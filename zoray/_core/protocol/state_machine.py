@@ -12,6 +12,7 @@ import math
 from dataclasses import replace
 
 from zoray._core.evaluation import Evaluation
+from zoray._core.ledger.floor import first_kept
 from zoray._core.protocol import assign, messages
 from zoray._core.protocol.checks import take_vote
 from zoray._core.protocol.decide import MAX_SKIPPED_STEPS, add_early, close, committed, decide, give_up
@@ -95,6 +96,8 @@ def _handle(state: State, event: Event, now: float, actions: list[Action]) -> No
             assign.end_items(state, name, (), actions)
         case messages.Rewound():
             _rewound(state, event, now)
+        case messages.Compacted(step):
+            state.floor = step
         case messages.WorkersCounted(workers):
             state.workers = workers
         case messages.GrowthRequested(grow) if pacing := state.run_settings.pacing:
@@ -217,6 +220,9 @@ def _ready(state: State, event: messages.ReplicaReady, actions: list[Action]) ->
     state.expected -= {name}
     if state.phase is Phase.REWINDING:
         actions.append(Release(name, "it joined with commits that are being cut away"))
+        return
+    if event.step < first_kept(state.floor):
+        actions.append(Release(name, "it lacks commits that were dropped while it joined"))
         return
     state.members[name] = Member(
         event.step,

@@ -33,5 +33,6 @@ def protocol_settings(config: RunConfig, eval_batches: int, header: Header) -> S
         check_share=config.checked_share,
         tolerance=Tolerance(bits, config.epsilon, recipe.codec.decoder),
         pacing=Pacing.of(config),
+        saves_results=True,
     )
     return with_sites(settings, committer, config, header)

@@ -1,7 +1,7 @@
 """The folder of a run. A bucket holds the same, in another layout (docs/formats.md).
 
 config.yaml      the configuration as resolved
-ledger/          the commits: the run itself
+ledger/          the commits: the run itself. Once it is compacted, floor/ has the snapshot that they begin at
 core.safetensors the scale of a linear probe, or the bases of subspace adapters
 metrics/         steps.jsonl, evaluations.jsonl, digests.jsonl, scaling.jsonl: one JSON object a line
 snapshots/       step-N/: weights at a step, to shorten replay; `snapshot_dir` puts them elsewhere
@@ -139,16 +139,27 @@ class RunFolder:
         # A relative path starts at the folder of the runs, so that every process finds the same one.
         return f"{absolute(config.snapshot_dir, start=self.output_dir).rstrip('/')}/{self.name}"
 
-    def agreed_digests(self, ledger: Ledger) -> dict[int, tuple[str, bytes]]:
-        """Return by recent step the digest (hex) that replicas agreed on, and the hash of the commit before it."""
+    def agreed_digests(self, ledger: Ledger, to_join: bool = False) -> dict[int, tuple[str, bytes]]:
+        """Return by step the digest (hex) that replicas agreed on, and the hash of the commit before it.
+
+        The hash is empty below the floor, from where nothing can be replayed.
+
+        Args:
+            to_join: Whether to return only the floor and recent steps above it, which a new replica can begin at.
+        """
+        floor = ledger.floor
         agreed = {}
-        for row in self.scan("digests", _TAIL):
+        for row in self.scan("digests", _TAIL if to_join else None):
             step = int(row["step"])
-            if step <= ledger.next_step:
+            if floor and step < floor.step:
+                agreed[step] = (str(row["digest"]), b"")
+            elif step <= ledger.next_step:
                 # See `RunStore.head_column`.
                 head = bytes.fromhex(row["head"]) if "head" in row else ledger.hash_before(step)
                 agreed[step] = (str(row["digest"]), head)
-        return agreed
+        if floor:  # the table is not durable
+            agreed[floor.step] = (floor.digests[floor.step], floor.head)
+        return {step: (digest, head) for step, (digest, head) in agreed.items() if head or not to_join}
 
     def require_ledger(self) -> None:
         """Raise a `RunError` if the run ended before its first step."""
@@ -232,6 +243,16 @@ class RunFolder:
         for line in whole_lines:
             with suppress(ValueError):  # a crash cut the line short
                 yield json.loads(line)
+
+    def sample(self, table: Table) -> Iterator[dict[str, Any]]:
+        """Yield the latest rows of a table, after a few thousand that are evenly spread over the earlier ones."""
+        left = self.store.size(table_name(table))
+        stride = 1 + left // (2 * _TAIL)
+        for number, line in enumerate(self.store.lines(table_name(table))):
+            left -= len(line)
+            if number % stride == 0 or left < _TAIL:
+                with suppress(ValueError):
+                    yield json.loads(line)
 
 
 def new_name(config: RunConfig, stem: str) -> str:

@@ -1,8 +1,8 @@
-"""Snapshots: the trained weights and the optimizer's moments at a step. They only shorten a replay of the ledger.
+"""Snapshots: the trained weights and the optimizer's moments at a step. They shorten a replay of the ledger.
 
 A snapshot is a folder `step-N`. Its file `snapshot.json` is written last: without that file it does not exist. It is
 used only if its weights have the digest that the replicas agreed on at its step. `Uploads` writes it beside a replica's
-passes, so that a slow or frozen folder or bucket costs only snapshots.
+passes, so that a slow or frozen folder or bucket costs only snapshots. `retention` says which ones stay.
 """
 
 from __future__ import annotations
@@ -29,16 +29,18 @@ from zoray._core.directions import ParamSpec
 from zoray._core.ledger.log import Ledger
 from zoray._core.replica import Replica
 from zoray._core.run.identity import check_base
+from zoray._core.run.retention import CLAIM, MANIFEST, MOMENTS, is_complete, part_name, snapshot_steps
 from zoray._core.system import files as stores
 from zoray._core.update.digest import tensor_digest
-from zoray.errors import ResourceError, RunError
+from zoray.errors import LedgerError, ResourceError, RunError
 
 _log = logging.getLogger(__name__)
-_MANIFEST = "snapshot.json"
-_MOMENTS = "moments.safetensors"
 
 _SPARE_BYTES = 64 << 20
 """Disk space that a snapshot leaves for commits."""
+
+_RECENT = 8
+"""Snapshots among which incomplete ones are looked for. A run may keep thousands, and each look is a request."""
 
 _CHUNK_BYTES = 4 << 20
 
@@ -67,13 +69,13 @@ class _Part:
         weights = {shard.spec.name: shard.values.cpu() for shard in shards}
         starts = {shard.spec.name: shard.start for shard in shards}
         self.step = replica.step
-        self._name = _part_name(memory.rank, memory.size)
+        self._name = part_name(memory.rank, memory.size)
         self._snapshot_bytes = memory.size * sum(tensor.nbytes for tensor in weights.values())
         self._snapshot_bytes += sum(tensor.nbytes for tensor in replica.moments.values())
         self._files = {self._name: _safetensors(weights, {"starts": json.dumps(starts)})}
         if memory.rank == 0 and replica.moments:
             moments = {name: tensor.cpu() for name, tensor in replica.moments.items()}
-            self._files[_MOMENTS] = _safetensors(moments, {})
+            self._files[MOMENTS] = _safetensors(moments, {})
 
     def stage(self, folder: str, on_progress: Callable[[], None] = lambda: None) -> ExitStack:
         """Write the part into temporary files, once. Closing the result flushes them, and moves or uploads them."""
@@ -115,18 +117,24 @@ def _safetensors(tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str
 def _finish(folder: str, step: int, parts: int, keep: int | None) -> None:
     """Write the manifest of a snapshot whose parts are all there, and delete old snapshots."""
     with stores.new_files(f"{folder}/step-{step}") as staging:
-        (staging / _MANIFEST).write_text(json.dumps({"parts": parts}))
-    if keep:
+        (staging / MANIFEST).write_text(json.dumps({"parts": parts}))
+    if keep and CLAIM not in stores.list_names(folder):
         # Later snapshots stay: a straggler may be the last to finish.
-        steps = [other for other in _steps(folder) if other <= step]
+        steps = [other for other in snapshot_steps(folder) if other <= step]
         for old in steps[:-keep]:
             stores.remove(f"{folder}/step-{old}")
 
 
+def write(folder: str, replica: Replica) -> None:
+    """Write the snapshot of a replica that has one process, and wait for it. Raise an `OSError` if that fails."""
+    _Part(replica).stage(folder).close()
+    _finish(folder, replica.step, 1, keep=None)
+
+
 def _remove_incomplete(folder: str, before: int) -> None:
-    """Delete what killed replicas have left of earlier snapshots: it may fill the disk."""
-    for step in _steps(folder):
-        if step < before and not _is_complete(folder, step):
+    """Delete what killed replicas have left of the last snapshots: it may fill the disk."""
+    for step in [step for step in snapshot_steps(folder) if step < before][-_RECENT:]:
+        if not is_complete(folder, step):
             stores.remove(f"{folder}/step-{step}")
 
 
@@ -136,9 +144,13 @@ def _has_room(folder: str, size: int) -> bool:
 
 
 class Uploads:
-    """Has at most one upload of a process under way. `keep` is the number of the newest snapshots that stay."""
+    """Has at most one upload of a process under way.
 
-    def __init__(self, folder: str, replica: Replica, keep: int) -> None:
+    Args:
+        keep: Number of the newest snapshots that stay in a folder which the coordinator does not see. None keeps all.
+    """
+
+    def __init__(self, folder: str, replica: Replica, keep: int | None) -> None:
         self._folder = folder
         self._replica = replica
         self._keep = keep
@@ -186,7 +198,7 @@ class Uploads:
 class _Upload:
     """One part of a snapshot on its way. A thread makes all calls to the folder: nothing interrupts one that hangs."""
 
-    def __init__(self, folder: str, replica: Replica, keep: int) -> None:
+    def __init__(self, folder: str, replica: Replica, keep: int | None) -> None:
         self._folder = folder
         self._step = replica.step
         self._parts = replica.memory.size
@@ -233,7 +245,7 @@ class _Upload:
         try:
             staged.close()
             names = stores.list_names(f"{self._folder}/step-{self._step}")
-            if all(_part_name(rank, self._parts) in names for rank in range(self._parts)):
+            if all(part_name(rank, self._parts) in names for rank in range(self._parts)):
                 _remove_incomplete(self._folder, self._step)
                 _finish(self._folder, self._step, self._parts, self._keep)
         except OSError as error:
@@ -281,8 +293,8 @@ def replay(
         step: Step to reach, by default the last one.
 
     Raises:
-        LedgerError: The ledger belongs to another model.
-        RunError: The ledger does not have the step.
+        LedgerError: The ledger belongs to another model, or the snapshot of its floor cannot be used.
+        RunError: The ledger does not have the step, or it is out of reach.
     """
     check_base(ledger.header, replica, str(ledger.path))
     goal = ledger.next_step if step is None else step
@@ -290,9 +302,36 @@ def replay(
         advice = f"give a step from 0 to {ledger.next_step}"
         raise RunError(f"The run has no step {goal}.", where=str(ledger.path), advice=advice)
     if snapshots and agreed:
-        load_newest(snapshots, replica, {earlier: agreed[earlier] for earlier in agreed if earlier <= goal})
+        lowest = min(goal, ledger.floor_step)
+        load_newest(snapshots, replica, {earlier: agreed[earlier] for earlier in agreed if lowest <= earlier <= goal})
+    load_floor(replica, ledger, goal)
     for commits in ledger.chunks(replica.step, goal):
         replica.apply(commits)
+
+
+def load_floor(replica: Replica, ledger: Ledger, goal: int) -> None:
+    """Bring a replica that is below the floor of a compacted ledger to where it can replay up to the step `goal`.
+
+    Raises:
+        LedgerError: The floor's snapshot cannot be used.
+        RunError: The step is out of reach.
+    """
+    step = min(goal, ledger.floor_step)
+    if ledger.floor is None or replica.step >= step:
+        return
+    if step not in ledger.floor.digests:
+        what = f"Step {goal} is out of reach: the run is compacted up to step {ledger.floor_step}."
+        advice = f"give a step from {ledger.floor_step} to {ledger.next_step}, or one whose snapshot is kept"
+        raise RunError(what, where=str(ledger.path), advice=advice)
+    place = f"{ledger.floor_folder}/step-{step}"
+    try:
+        _load(place, replica, step, ledger.floor.digests[step])
+    except ResourceError:
+        raise
+    except Exception as error:
+        what = f"The snapshot of step {step}, which stands in for dropped commits, cannot be used: {error}"
+        advice = "if the run was compacted meanwhile, try again; otherwise restore that folder from a copy"
+        raise LedgerError(what, where=place, advice=advice) from error
 
 
 class _Weights:
@@ -300,10 +339,10 @@ class _Weights:
 
     def __init__(self, folder: Path, unneeded: Container[str]) -> None:
         self._parts: dict[str, list[tuple[int, torch.Tensor]]] = defaultdict(list)
-        self.moments = load_file(folder / _MOMENTS) if (folder / _MOMENTS).exists() else {}
-        size = json.loads((folder / _MANIFEST).read_text())["parts"]
+        self.moments = load_file(folder / MOMENTS) if (folder / MOMENTS).exists() else {}
+        size = json.loads((folder / MANIFEST).read_text())["parts"]
         for rank in range(size):
-            part = _part_name(rank, size)
+            part = part_name(rank, size)
             if part in unneeded:
                 continue
             file: Any = safe_open(folder / part, framework="pt")
@@ -319,7 +358,7 @@ class _Weights:
 def _load(place: str, replica: Replica, step: int, digest: str) -> None:
     memory = replica.memory
     # If as many processes wrote the snapshot, each has the same part of every parameter again.
-    unneeded = {_part_name(rank, memory.size) for rank in range(memory.size) if rank != memory.rank}
+    unneeded = {part_name(rank, memory.size) for rank in range(memory.size) if rank != memory.rank}
     with ExitStack() as stack:
 
         def open_weights() -> _Weights:
@@ -349,8 +388,8 @@ def _newest(folder: str, steps: Iterable[int]) -> int:
 
     def find() -> None:
         try:
-            newest_first = [step for step in reversed(_steps(folder)) if step in steps]
-            newest.set_result(next((step for step in newest_first if _is_complete(folder, step)), 0))
+            newest_first = [step for step in reversed(snapshot_steps(folder)) if step in steps]
+            newest.set_result(next((step for step in newest_first if is_complete(folder, step)), 0))
         except Exception as error:
             newest.set_exception(error)
 
@@ -363,17 +402,3 @@ def _newest(folder: str, steps: Iterable[int]) -> int:
     except TimeoutError:
         _log.warning("no snapshot is used: %s has not replied for %g s", folder, timeout)
     return 0
-
-
-def _is_complete(folder: str, step: int) -> bool:
-    return _MANIFEST in stores.list_names(f"{folder}/step-{step}")
-
-
-def _steps(folder: str) -> list[int]:
-    """Return the steps that have a snapshot, complete or not, in ascending order."""
-    names = (name.removeprefix("step-") for name in stores.list_names(folder) if name.startswith("step-"))
-    return sorted(int(name) for name in names if name.isdecimal())
-
-
-def _part_name(rank: int, size: int) -> str:
-    return f"part-{rank}-of-{size}.safetensors"

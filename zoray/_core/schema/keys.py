@@ -347,9 +347,17 @@ class TopLevelKeys(Section):
     )
     save_steps: int | None = key(
         None,
-        "Steps between snapshots, counted as in `max_steps`; below 1, a share of `max_steps`. Default: when one saves "
-        "replay time.",
+        "Steps between snapshots that are kept, counted as in `max_steps`; below 1, a share of `max_steps`. Default: "
+        "when one saves replay time, and two are kept. Those of the best evaluation and the last step always are.",
         ge=1,
+    )
+    save_total_limit: int | None = key(
+        None, "Most snapshots to keep. The oldest are deleted, but never the newest or the best. Default: all.", ge=1
+    )
+    compact: bool = key(
+        False,
+        "Drop the commits before the newest snapshot as the run goes on, as [`zoray compact`](operations.md#disk-space)"
+        " does. Earlier steps without a snapshot are then out of reach.",
     )
     snapshot_dir: str | None = key(
         None, "Folder or object store (`s3://...`) for snapshots. Default: the run's own folder.", min_length=1
@@ -371,6 +379,11 @@ class TopLevelKeys(Section):
             return value
         steps = info.data.get("max_steps", 1)  # if it is wrong, it has an error of its own
         return max(1, math.ceil(round(value * steps, 6)))  # in floats, 0.07 * 100 is above 7
+
+    @field_validator("save_total_limit", mode="before")
+    @classmethod
+    def _no_limit(cls, value: object) -> object:
+        return None if type(value) is int and value <= 0 else value  # as in transformers
 
     @field_validator(*LARGEST_SIZES, mode="before", json_schema_input_type=int | dict[int, int])
     @classmethod

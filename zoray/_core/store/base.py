@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
-from zoray._core.ledger.log import Ledger
+from zoray._core.ledger.log import FULL_DISK, Ledger
 from zoray._core.store.lock import Lock, Owner, Term
 from zoray._core.store.mail import GUESTS, ORDERS, Mailboxes
 from zoray._core.system.files import nearest_existing
@@ -287,7 +287,7 @@ def storage_error(error: OSError, folder: Path) -> StorageError:
     elif error.errno == errno.EROFS:
         advice = "mount its volume for writing, or choose another output_dir"
     elif error.errno in (errno.ENOSPC, errno.EDQUOT):
-        advice = "make room on its volume"
+        advice = FULL_DISK
     else:
         advice = "check that the folder is there and its volume works"
     what = f"The folder of the run cannot be written: {error.strerror or error}."

@@ -167,6 +167,8 @@ class BucketStore(RunStore):
     def open_ledger(self, *, writable: bool = False, repair: bool = False, quick: bool = False) -> BucketLedger:
         if not self.has_ledger():
             raise LedgerError("the ledger has no header", where=self.locate(HEADER), advice="restore it from a copy")
+        if repair:
+            self._header = self.read(HEADER)  # it changes when the run is first compacted
         assert self._header is not None
         confirm = self.manifests.confirm
         return BucketLedger(self.objects, self._header, confirm, writable=writable, repair=repair, quick=quick)

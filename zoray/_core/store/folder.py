@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 from urllib.parse import urlencode, urlsplit
 
 from zoray._core.ledger.log import OLD_MAGIC, Ledger
@@ -143,11 +143,13 @@ class FolderStore(RunStore):
         path = self.path / name
         if not path.exists():
             return
-        with new_files(str(path.parent)) as new, (new / path.name).open("wb") as file:
-            for line in self.lines(name):
-                with suppress(ValueError):
-                    if int(json.loads(line)["step"]) <= after:
-                        file.write(line.rstrip() + b"\n")
+        # Rows are in the order of their steps. Cutting off the last ones takes no time, and no room on a full disk.
+        with path.open("r+b") as file:
+            end = _end_of_rows(file, after)
+            file.truncate(end)
+            file.seek(max(0, end - 1))
+            if file.read(1) not in (b"", b"\n"):
+                file.write(b"\n")
 
     def log_handler(self) -> logging.Handler:
         return logging.FileHandler(self.path / LOG, encoding="utf-8", errors="backslashreplace")
@@ -248,6 +250,22 @@ class FolderStore(RunStore):
                 flush_to_disk(fd)
             finally:
                 os.close(fd)
+
+
+def _end_of_rows(file: BinaryIO, step: int) -> int:
+    """Return the offset behind the last row of a table that is of `step` or earlier."""
+    end = file.seek(0, os.SEEK_END)
+    window = 1 << 14
+    while end:
+        start = file.seek(max(0, end - window))
+        lines = file.read(end - start).splitlines(keepends=True)
+        for line in reversed(lines[1:] if start else lines):  # the first may be a part
+            with suppress(ValueError):
+                if int(json.loads(line)["step"]) <= step:
+                    return end
+            end -= len(line)
+        window *= 2
+    return 0
 
 
 def _create_whole(path: Path, content: bytes) -> None:

@@ -1,10 +1,14 @@
 """A ledger in a bucket: the header and the records of `commits.bin`, each in an object of its own.
 
-The objects are numbered slots, each created only if it is absent. None is ever deleted: that would reopen it. Slots are
-in folders of `BLOCK`, so two listings find the last one. One request reads a block of small slots, from its pack.
+The objects are numbered slots, each created only if it is absent. Slots are in folders of `BLOCK`, so two listings find
+the last one. One request reads a block of small slots, from its pack.
 
 A slot holds a commit or a marker. A writer begins with a marker, which takes the slot that its predecessor would write
 next: that one can never commit again. A cut is a marker too. Each marker says which slots hold the steps that count.
+
+Deleting a slot reopens it. But a replaced writer can only aim at the slot behind its last one, where its successor's
+marker is. So compacting deletes the slots of old commits, and never these *fences*. A writer that has yet to write its
+marker may aim at any slot, and so asks afterward whether it still has the run.
 """
 
 from __future__ import annotations
@@ -19,10 +23,11 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import groupby
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from zoray._core.ledger.commits import HASH_SIZE, Commit, check_hash
-from zoray._core.ledger.log import READ_CHUNK, Ledger, decode_header
+from zoray._core.ledger.floor import FOLDER, Floor
+from zoray._core.ledger.log import COMPACTED_MAGIC, READ_CHUNK, Ledger, decode_header
 from zoray._core.store.base import StorageError
 from zoray._core.store.lock import taken_over
 from zoray._core.store.objects import Objects, in_parallel
@@ -37,6 +42,7 @@ PACKED_SIZE = 32 << 10
 """Bytes of the largest slot in a pack. For larger ones, packs would double the space and save little time."""
 
 _SLOTS = "ledger/slots"
+_PACKS = "ledger/packs"
 _FRAME = struct.Struct("<II")
 """Length and CRC-32 of a slot's content, which follows."""
 
@@ -68,8 +74,10 @@ class BucketLedger(Ledger):
         self, objects: Objects, header: bytes, confirm: Callable[[], None], *, writable: bool, repair: bool, quick: bool
     ) -> None:
         self.path = f"{objects.address}/ledger"  # type: ignore[assignment]
-        self.stored_header = header
-        self.header, self.genesis = decode_header(header, f"{objects.address}/{HEADER}")
+        self.floor_folder = f"{objects.address}/{FOLDER}"
+        self.stored_header = header.removeprefix(COMPACTED_MAGIC)
+        self.header, self.genesis = decode_header(self.stored_header, f"{objects.address}/{HEADER}")
+        self._objects = objects
         self._slots = _Slots(objects)
         self._marker = 0
         self._longest = 1
@@ -78,12 +86,17 @@ class BucketLedger(Ledger):
             self._find_end(repair)
             if repair or not quick:
                 self._check_records(repair)
+            self._require_floor()
+            if self.warnings and self.floor is None and header != self.stored_header:
+                advice = "restore the run from a copy"
+                raise LedgerError("the marker with the floor is damaged", where=str(self.path), advice=advice)
             self.head = self.hash_before(self.next_step)
             if not self._writable:
                 return
             # In this order: whoever takes the run from now on fills the next slot first, or one behind it.
             confirm()
             if self._mark(self.next_step):
+                confirm()  # a later writer may have dropped what was in that slot
                 return
 
     @property
@@ -99,8 +112,10 @@ class BucketLedger(Ledger):
         self._next_step += 1
 
     def fill_from(self, source: Ledger) -> None:
+        if source.floor:
+            self._mark_floor(source.floor, source.first_step)
         contents = []
-        for commit in source.commits():
+        for commit in source.commits(source.first_step):
             contents.append(self._slot_of(commit))
             if (self._slots.end + len(contents)) % BLOCK == 0 or len(contents) * self._longest > READ_CHUNK:
                 self._slots.fill(contents)
@@ -110,10 +125,27 @@ class BucketLedger(Ledger):
         self._next_step = source.next_step
 
     def cut(self, step: int) -> None:
+        self._require_above_floor(step)
         head = self.hash_before(step)
         if not self._mark(step):
             raise taken_over()
         self.head = head
+
+    def drop(self, floor: Floor, confirm: Callable[[], None] = lambda: None) -> None:
+        self._require_fit(floor)
+        confirm()
+        self._mark_floor(floor, self.next_step)
+
+    def sweep(self) -> None:
+        if self.floor:
+            first = self._slot(self.first_step)  # before the fences are read: the floor may rise meanwhile
+            self._slots.remove_before(first, self._fences())
+
+    def bytes_before(self, step: int) -> int:
+        end = self._slot(step)
+        slots = (size for name, size in self._objects.sizes(_SLOTS).items() if name < _name(end))
+        packs = (size for name, size in self._objects.sizes(_PACKS).items() if name < _pack_name(_block(end)))
+        return sum(slots) + sum(packs)
 
     def end_of_chunk(self, start: int) -> int:
         self._require_steps(start, start + 1)
@@ -124,6 +156,8 @@ class BucketLedger(Ledger):
         return b"".join(self._records(start, stop))
 
     def hash_before(self, step: int) -> bytes:
+        if step and self.floor and step == self.first_step:
+            return self.floor.previous
         return self.records(step - 1, step)[-HASH_SIZE:] if step else self.genesis
 
     def close(self) -> None:
@@ -140,6 +174,7 @@ class BucketLedger(Ledger):
         self.warnings = []
         self._spans: list[_Span] = []
         self._next_step = 0
+        self.floor = None
         self._slots.find_end()
         for last in reversed(range(self._slots.end)):
             damaged = self._read_end(last)
@@ -158,15 +193,17 @@ class BucketLedger(Ledger):
         (marker,) = self._slots.read([self._marker])
         if marker is None:
             return self._marker
-        self._spans = [_Span(*span) for span in json.loads(marker[_PREFIX.size :])["spans"]]
+        stored = json.loads(marker[_PREFIX.size :])
+        self._spans = [_Span(*span) for span in stored["spans"]]
+        self.floor = Floor.from_json(stored["floor"], self._slots.locate(self._marker)) if "floor" in stored else None
         self._next_step = self._spans[-1].step + last - self._marker
         return None
 
     def _check_records(self, repair: bool) -> None:
-        head = self.genesis
-        checked = 0
+        checked = self.first_step
+        head = self.hash_before(checked)
         try:
-            for record in self._records(0, self.next_step):
+            for record in self._records(checked, self.next_step):
                 head = check_hash(record, head)
                 checked += 1
         except StorageError:
@@ -177,13 +214,40 @@ class BucketLedger(Ledger):
             self.warnings = [f"{error.what}: only the commits before it are kept; no object is deleted"]
             self._next_step = checked
 
-    def _mark(self, step: int) -> bool:
+    def _mark_floor(self, floor: Floor, step: int) -> None:
+        # Earlier releases now refuse the header. They would take the dropped commits for damage, and repair it.
+        self._objects.put(HEADER, COMPACTED_MAGIC + self.stored_header)
+        if not self._mark(step, floor):
+            raise taken_over()
+
+    def _fences(self) -> set[int]:
+        """Return the slots of all markers but those that have raised the floor, which name the fences before them."""
+        fences = set()
+        slot = self._marker
+        while slot >= 0:
+            (content,) = self._slots.read([slot])
+            marker = _PREFIX.unpack_from(content)[0] if content else slot  # a damaged slot may have been one
+            if marker < slot:
+                slot = marker
+                continue
+            if content and "fences" in (stored := json.loads(content[_PREFIX.size :])):
+                return fences | set(stored["fences"])
+            fences.add(slot)
+            slot -= 1
+        return fences
+
+    def _mark(self, step: int, new_floor: Floor | None = None) -> bool:
         """Write a marker after which `step` comes next, and return False if another writer has taken its slot."""
         slot = self._slots.end
         spans = [*(span for span in self._spans if span.step < step), _Span(step, slot + 1)]
-        marker = json.dumps({"spans": spans, "token": secrets.token_hex(8)}).encode()
+        more: dict[str, Any] = {"fences": sorted(self._fences())} if new_floor else {}
+        if floor := new_floor or self.floor:
+            more["floor"] = floor.as_json()
+            spans = spans[bisect_right(spans, floor.first, key=lambda span: span.step) - 1 :]
+        marker = json.dumps({"spans": spans, "token": secrets.token_hex(8), **more}).encode()
         if not self._write(_PREFIX.pack(slot, self._longest) + marker):
             return False
+        self.floor = floor
         self._next_step = step
         self._spans = spans
         self._marker = slot
@@ -215,7 +279,10 @@ class BucketLedger(Ledger):
             start = steps.stop
 
     def _damage(self, what: str, step: int) -> LedgerError:
-        return LedgerError(what, where=self._slots.locate(self._slot(step)), advice=_REPAIR)
+        advice = self._repair_advice(step, _REPAIR)
+        if not self._writable:
+            advice = f"if the run was compacted meanwhile, try again; otherwise {advice}"
+        return LedgerError(what, where=self._slots.locate(self._slot(step)), advice=advice)
 
 
 class _Slots:
@@ -277,6 +344,14 @@ class _Slots:
             known |= fetched
         return [known.get(slot) for slot in slots]
 
+    def remove_before(self, end: int, fences: set[int]) -> None:
+        """Delete the slots before `end` that are no fences, and the packs that have no later one."""
+        for block in self._objects.numbers(_SLOTS):
+            if block < end:
+                slots = self._objects.numbers(f"{_SLOTS}/{block:012d}")
+                self._objects.remove([_name(slot) for slot in slots if slot < end and slot not in fences])
+        self._objects.remove([_pack_name(first) for first in self._objects.numbers(_PACKS) if first < _block(end)])
+
     def close(self) -> None:
         if self._packing is not None:
             self._packing.join()
@@ -315,7 +390,7 @@ def _name(slot: int) -> str:
 
 
 def _pack_name(first: int) -> str:
-    return f"ledger/packs/{first:012d}"
+    return f"{_PACKS}/{first:012d}"
 
 
 def _framed(content: bytes) -> bytes:

@@ -211,8 +211,9 @@ _RESULTS: _Table = {
         "The run goes on to its last step. `zoray stop` ends it, and `zoray export --step` takes an earlier one."
     ),
     "push_to_hub hub_model_id": lost("Nothing is uploaded. Upload what `zoray export` writes."),
-    "saves_per_epoch save_strategy save_only_model save_total_limit save_first_step save_safetensors "
-    "save_on_each_node": needless("`zoray export --step` gives the weights of any step, and save_steps snapshots."),
+    "saves_per_epoch save_strategy save_only_model save_first_step save_safetensors save_on_each_node": needless(
+        "`zoray export --step` gives the weights of any step, and save_steps snapshots."
+    ),
     "wandb_project use_wandb": switch("report_to", "wandb"),
     "use_tensorboard": switch("report_to", "tensorboard"),
     "use_mlflow": switch("report_to", "mlflow"),

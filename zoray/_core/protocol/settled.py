@@ -1,0 +1,29 @@
+"""How far a run in progress may be compacted: to what no check can still remove, and no replica still lacks."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from zoray._core.protocol.state import State
+
+
+def settled_step(state: State, expects_more: bool = False) -> int:
+    """Return the highest step that may become the floor now.
+
+    Nobody can check a replica that is alone, or alone with its owner's data. Its work is trusted, as its snapshots are.
+
+    Args:
+        expects_more: Whether further replicas are starting, which will check the present ones.
+    """
+    if not state.takes_results or state.expected or not state.members:
+        return state.floor
+    members = state.members
+    steps = [state.step, *(member.held for member in members.values())]
+    if expects_more or len(members) > 1:
+        steps += (since for name, since in state.unproven.items() if name in members)
+    by_owner = Counter(member.owner for member in members.values())
+    checked = {name for name, member in members.items() if expects_more or by_owner[member.owner] > 1}
+    # A conviction also removes the work of replicas that the same machine had before.
+    nodes = {node for name in checked for node in state.machines.get(name, ())}
+    steps += (work.since for name, work in state.unchecked.items() if name in checked or nodes.intersection(work.nodes))
+    return max(state.floor, min(steps))
