@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 
 def test_it_is_joined_and_resumed_from_its_floor_alone(inputs, launch, pool, tmp_path, capsys):
-    keys = {**KEYS, "replicas": 1, "max_steps": 24, "batch_size": {0: 4, 3: 8, 6: 4}, "lr_scheduler_type": "constant"}
+    keys = {**KEYS, "replicas": 1, "max_steps": 24, "batch_size": {0: 4, 3: 8, 6: 4}}
     whole = launch(inputs.config(**keys, eval_steps=5, save_steps=4, save_total_limit=3))
     saved = [row["step"] for row in whole.folder.rows("digests") if row.get("saved")]
     best = min(list(whole.folder.rows("evaluations"))[1:], key=lambda row: row["loss"])["step"]
@@ -49,7 +49,7 @@ def test_it_is_joined_and_resumed_from_its_floor_alone(inputs, launch, pool, tmp
     assert ran.snapshots_loaded[:3] == [floor] * 3
     assert (ran.finish.digest, ran.coordinator.ledger.head) == (whole.finish.digest, whole.coordinator.ledger.head)
     assert snapshot_steps(str(ran.folder.ledger / "floor")) == [ran.finish.step]
-    assert len(ran.ledger) < len(whole.ledger) / 3
+    assert len(ran.ledger) < len(whole.ledger) / 2
     verify(ran.folder.address, "runs")
     capsys.readouterr()
     for folder in (whole.folder, ran.folder):

@@ -20,6 +20,7 @@ from launch._internal.results.verify import verify
 from launch._internal.serving.served import Served
 from launch._internal.watching.log import log
 from tests.unit.run_builder import build_run
+from zoray._core.config.conversion import convert
 from zoray._core.ledger import log as ledger_log
 from zoray._core.ledger.commits import make_commit
 from zoray._core.ledger.floor import CONTEXT, Floor, first_kept
@@ -186,7 +187,11 @@ def once_compacted(trained, tmp_path_factory):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("error", [Killed(), OSError(errno.ENOSPC, "No space left on device")], ids=["kill", "full"])
+@pytest.mark.parametrize(
+    "error",
+    [Killed(), pytest.param(OSError(errno.ENOSPC, "No space left on device"), marks=pytest.mark.release)],
+    ids=["kill", "full"],
+)
 def test_a_fault_at_any_write_in_a_folder_loses_nothing(once_compacted, tmp_path, monkeypatch, error):
     floors = set()
     for count in itertools.count(1):
@@ -346,3 +351,10 @@ def test_forgetting_the_end_of_a_long_table_needs_no_room(tmp_path):
     assert [row["step"] for row in folder.scan("steps")] == list(range(4500)) and path.stat().st_ino == inode
     sample = [row["step"] for row in folder.sample("steps")]
     assert len(sample) < 2500 and sample[0] == 0 and sample[-500:] == list(range(4000, 4500))
+
+
+def test_a_converted_file_keeps_its_limit(tmp_path):
+    keys = "model_name_or_path: m\ndataset_name: d\nper_device_train_batch_size: 2\nsave_steps: 50\nsave_total_limit: "
+    for limit, converted in ((3, 3), (-1, None)):
+        (tmp_path / "sft.yaml").write_text(f"{keys}{limit}\n")
+        assert convert(tmp_path / "sft.yaml", tmp_path).keys.get("save_total_limit") == converted

@@ -278,5 +278,5 @@ def test_calls_that_move_only_a_part_are_repeated(tmp_path, monkeypatch):
     with Ledger.open(tmp_path, files=files) as ledger:
         assert ledger.records(0, 3) == records
         os.truncate(ledger.path, ledger.path.stat().st_size - 1)
-        with pytest.raises(OSError, match="ends at byte"):
+        with pytest.raises(LedgerError, match="ends at byte"):
             ledger.records(0, 3)

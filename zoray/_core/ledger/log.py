@@ -41,7 +41,7 @@ OLD_MAGIC = b"ZORAYLG1"
 
 COMPACTED_MAGIC = b"ZORAYLG3"
 
-FULL_DISK = "make room on its volume; `zoray compact RUN` drops old commits, and compact=true does as the run goes on"
+FULL_DISK = "make room on its volume (`zoray compact RUN` drops old commits, as compact=true does during a run)"
 
 _DRAFT = ".compacting-"
 

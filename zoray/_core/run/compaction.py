@@ -69,7 +69,7 @@ def sweep(ledger: Ledger) -> None:
 def check_floor(ledger: Ledger) -> None:
     """Raise a `LedgerError` unless the snapshots of the ledger's floor, if it has one, are whole."""
     for step, digest in (ledger.floor.digests if ledger.floor else {}).items():
-        _check(f"{ledger.floor_folder}/step-{step}", digest, "unless the run was just compacted, restore it from a copy")
+        _check(f"{ledger.floor_folder}/step-{step}", digest, "restore it from a copy, unless the floor has moved")
 
 
 def stored_digest(folder: Path) -> str:

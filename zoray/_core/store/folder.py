@@ -28,6 +28,8 @@ from zoray.errors import RunError
 
 _NO_LINKS = (errno.EPERM, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP)
 
+_FULL = {errno.ENOSPC, errno.EDQUOT}
+
 _RELAY_INTERVAL = 0.5
 
 
@@ -152,7 +154,7 @@ class FolderStore(RunStore):
                 file.write(b"\n")
 
     def log_handler(self) -> logging.Handler:
-        return logging.FileHandler(self.path / LOG, encoding="utf-8", errors="backslashreplace")
+        return _LogHandler(self.path / LOG, encoding="utf-8", errors="backslashreplace")
 
     def read_state(self) -> dict[str, Any]:
         with suppress(OSError, ValueError):
@@ -161,7 +163,15 @@ class FolderStore(RunStore):
         return {}
 
     def write_state(self, state: Mapping[str, Any]) -> None:
-        self.write(STATE, json.dumps(state, indent=2).encode() + b"\n")
+        content = json.dumps(state, indent=2).encode() + b"\n"
+        try:
+            self.write(STATE, content)
+        except OSError as error:
+            if not self.has(STATE) or not {error.errno, getattr(error.__cause__, "errno", None)} & _FULL:
+                raise
+            with (self.path / STATE).open("r+b") as file:  # its block has room to say that the disk is full
+                file.write(content)
+                file.truncate()
 
     def has_ledger(self) -> bool:
         return (self.path / self.ledger_file).exists()
@@ -250,6 +260,14 @@ class FolderStore(RunStore):
                 flush_to_disk(fd)
             finally:
                 os.close(fd)
+
+
+class _LogHandler(logging.FileHandler):
+    """Loses its last lines on a full disk. The next commit or row then ends the run, and says why."""
+
+    def close(self) -> None:
+        with suppress(OSError):
+            super().close()
 
 
 def _end_of_rows(file: BinaryIO, step: int) -> int:

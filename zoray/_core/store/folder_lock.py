@@ -69,9 +69,12 @@ class FolderTerm(Term):
     def write_note(self, name: str, note: bytes) -> None:
         self.check()
         new = self.lock_path.with_name(f"{name}.{self.epoch}.tmp")
-        new.write_bytes(note)
-        self.check()
-        new.replace(self.lock_path.with_name(name))
+        try:
+            new.write_bytes(note)
+            self.check()
+            new.replace(self.lock_path.with_name(name))
+        except OSError as error:
+            raise storage_error(error, self.lock_path.parent) from error
 
     def remove_note(self, name: str) -> None:
         for path in self.lock_path.parent.glob(f"{name}*"):  # also the drafts of coordinators that have died
