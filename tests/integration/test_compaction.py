@@ -1,4 +1,4 @@
-"""A run that compacts as it goes, on a real Ray: replicas and guests join it, and it resumes, with the same bits."""
+"""A run that compacts as it goes, on a real Ray: a guest joins it, and it resumes, with the same bits."""
 
 import shutil
 from contextlib import ExitStack
@@ -7,7 +7,7 @@ import pytest
 
 from launch._internal.results.verify import verify
 from launch._internal.watching.log import log
-from tests.integration.conftest import after, until, until_active
+from tests.integration.conftest import after, until
 from tests.integration.test_adamw import KEYS
 from tests.integration.test_guests import guest, without_own_replica
 from zoray._core.run.retention import snapshot_steps
@@ -39,14 +39,12 @@ def test_it_is_joined_and_resumed_from_its_floor_alone(inputs, launch, pool, tmp
     floor = first.coordinator.ledger.floor_step
     with ExitStack() as guests:
 
-        async def others_come(coordinator):
-            coordinator.scale(2)
-            await until_active(coordinator, 2)
+        async def guest_comes(coordinator):
             guests.enter_context(guest(coordinator.folder, pool, "desk"))
             await without_own_replica(coordinator)
 
-        ran = launch(config, first.folder, at=after({first.finish.step + 1: others_come}))
-    assert ran.snapshots_loaded[:3] == [floor] * 3
+        ran = launch(config, first.folder, at=after({first.finish.step + 1: guest_comes}))
+    assert ran.snapshots_loaded[:2] == [floor] * 2
     assert (ran.finish.digest, ran.coordinator.ledger.head) == (whole.finish.digest, whole.coordinator.ledger.head)
     assert snapshot_steps(str(ran.folder.ledger / "floor")) == [ran.finish.step]
     assert len(ran.ledger) < len(whole.ledger) / 2

@@ -102,7 +102,7 @@ class Keeper:
         if await self._ends_within(timeout):
             self._floor = None
             self._start(lambda: self._round(ledger, ledger.next_step))
-            if await self._ends_within(timeout) and self._floor is not None:
+            if await self._ends_within(timeout) and self.ready is not None:
                 await self.drop(ledger)
                 self._start(lambda: sweep(ledger))
                 await self._ends_within(timeout)

@@ -43,7 +43,7 @@ def copy(run: str, to: str, output_dir: str, overrides: Sequence[str] = ()) -> N
             target.write_config(with_inputs_in_bucket(config, target.output_dir))
             _copy_files(source.address, target.address, source.store.own_names)
             _copy_files(snapshots, target.snapshots_of(config))
-            for step in ledger.floor.digests if ledger.floor else ():
+            for step in ledger.floor.digests if ledger.floor else {}:
                 _copy_files(f"{ledger.floor_folder}/step-{step}", target.store.locate(f"{FOLDER}/step-{step}"))
             _copy_texts(source, target, ledger)
             # Not `create_ledger`: the numbers of classes have become text in the header, and would be sorted otherwise.

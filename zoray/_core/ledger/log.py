@@ -92,6 +92,12 @@ class Ledger(AbstractContextManager["Ledger"]):
         floor_folder: Path or URI of the floor's snapshots.
     """
 
+    stored_header: bytes
+    header: Header
+    genesis: bytes
+    head: bytes
+    _offsets: array[int]  # where each record starts, and where the last one ends
+
     def __init__(self, folder: Path, writable: bool, repair: bool, files: Files, quick: bool = False) -> None:
         self.path = folder / "commits.bin"
         self.floor_folder = str(folder / "floor")
@@ -407,7 +413,6 @@ class Ledger(AbstractContextManager["Ledger"]):
         self.stored_header = self._read_frame(offset)
         self.header, self.genesis = decode_header(self.stored_header, f"{self.path}, byte {offset}")
         self.head = floor.previous if floor else self.genesis
-        # Where each record starts, and where the last one ends.
         self._offsets = array("Q", [offset + len(self.stored_header)])
 
     def _read_frame(self, start: int) -> bytes:

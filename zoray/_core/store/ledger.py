@@ -222,7 +222,7 @@ class BucketLedger(Ledger):
 
     def _fences(self) -> set[int]:
         """Return the slots of all markers but those that have raised the floor, which name the fences before them."""
-        fences = set()
+        fences: set[int] = set()
         slot = self._marker
         while slot >= 0:
             (content,) = self._slots.read([slot])
