@@ -59,7 +59,7 @@ def serve(
 
 
 def verify(run: Run, output_dir: Runs = "runs", overrides: Places = None, trust: Trust = False) -> None:
-    """Check the ledger's hashes, then replay it to every recorded digest."""
+    """Check the ledger's hashes, then replay it from the base model to every recorded digest."""
     from launch._internal.results import verify
 
     verify.verify(run, output_dir, overrides or [], trust)
