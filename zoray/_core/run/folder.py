@@ -157,8 +157,9 @@ class RunFolder:
                 # See `RunStore.head_column`.
                 head = bytes.fromhex(row["head"]) if "head" in row else ledger.hash_before(step)
                 agreed[step] = (str(row["digest"]), head)
-        if floor:  # the table is not durable
-            agreed[floor.step] = (floor.digests[floor.step], floor.head)
+        if floor:  # the table is not durable, and may lack the best step
+            for step, digest in floor.digests.items():
+                agreed[step] = (digest, floor.head if step == floor.step else b"")
         return {step: (digest, head) for step, (digest, head) in agreed.items() if head or not to_join}
 
     def require_ledger(self) -> None:
