@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from launch._internal.results.compact import compact
 from launch._internal.results.evaluate import evaluate
 from launch._internal.results.export import export
 from launch._internal.results.stored import base_replica, open_run
@@ -84,6 +85,18 @@ def test_a_stored_run_verifies_and_exports_the_same_bits(runs, name, tmp_path, c
     assert RUNS[name]["digest"] in capsys.readouterr().out
     export(name, str(tmp_path / "export"), None, "--adapter" in RUNS[name]["export"], str(runs))
     assert tensors(tmp_path / "export") == RUNS[name]["tensors"]
+
+
+ONE_OF_EACH = ("lora", "v2-hybrid", "v3-sites", "v4-pace")
+
+
+@pytest.mark.parametrize(
+    "name", [name if name in ONE_OF_EACH else pytest.param(name, marks=pytest.mark.release) for name in RUNS]
+)
+def test_a_stored_run_has_the_same_bits_once_it_is_compacted(runs, name, tmp_path, capsys):
+    compact(name, None, True, str(runs))
+    assert open_run(name, str(runs))[2].floor
+    test_a_stored_run_verifies_and_exports_the_same_bits(runs, name, tmp_path, capsys)
 
 
 def test_a_merged_probe_has_the_same_bits_with_the_kernels_of_another_cpu(runs, tmp_path):
