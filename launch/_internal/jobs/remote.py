@@ -19,7 +19,7 @@ _COMMAND = re.compile(r"`(zoray (\w+) [^`]+)`|^  (zoray (\w+) .+)$", re.MULTILIN
 """A command that a message advises: in backticks, or indented on a line of its own."""
 
 _WITH_ADDRESS = ("resume", "stop", "scale", "status", "watch", "logs")
-_ON_THE_HEAD = ("export", "eval", "verify", "migrate", "log")
+_ON_THE_HEAD = ("export", "eval", "verify", "compact", "migrate", "log")
 
 
 def logs(run: str, address: str | None, follow: bool = False) -> None:
