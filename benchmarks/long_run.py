@@ -1,0 +1,123 @@
+"""A long run that is compacted as it goes: its disk, a join and a resume, relative to those after a tenth of it.
+
+    python -m benchmarks.long_run [--steps 100000] [--repeats 3]
+
+The tiny model's linear probe trains with SPSA along one direction: the cheapest step that Zoray has.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from benchmarks.common import ROOT, Ratio, Row, seconds, write_section
+from zoray._core.config.yaml12 import dump_yaml
+
+ZORAY = [sys.executable, "-m", "zoray"]
+TARGET = 1.2
+CONFIG = {
+    "model": str(ROOT / "tests" / "model"),
+    "task": {
+        "kind": "classification",
+        "train": "rows.jsonl",
+        "prompt": "{text} It is",
+        "label_words": {0: "a", 1: "the"},
+        "max_length": 32,
+    },
+    "trainable": "head",
+    "estimator": "spsa",
+    "method": "mezo",
+    "directions": 1,
+    "learning_rate": 1e-4,
+    "lr_scheduler_type": "constant",
+    "replicas": 1,
+    "threads_per_replica": 1,
+    "compact": True,
+    "save_total_limit": 1,
+}
+
+
+def zoray(*words: object) -> None:
+    """Run a command without its output."""
+    subprocess.run([*ZORAY, *map(str, words)], check=True, stdout=subprocess.DEVNULL)
+
+
+def disk(run: Path) -> int:
+    """Bytes of a run without its tables. A file with two names counts once."""
+    files = (path.stat() for path in run.rglob("*") if path.is_file() and path.parent.name != "metrics")
+    return sum({file.st_ino: file.st_size for file in files}.values())
+
+
+def resume_and_join(run: Path, copy: Path) -> tuple[float, float]:
+    """Seconds from `zoray resume` of a copy to its first step, and from `zoray scale` until a second replica is in."""
+    shutil.copytree(run, copy)
+    table = copy / "metrics" / "steps.jsonl"
+    size = table.stat().st_size
+    began = time.perf_counter()
+    with subprocess.Popen([*ZORAY, "resume", str(copy), "max_steps=1000000000"], stdout=subprocess.DEVNULL) as job:
+
+        def wait_until(happened: Callable[[], bool]) -> None:
+            while not happened():
+                if job.poll() is not None:
+                    raise SystemExit(f"the resumed run has ended with status {job.returncode}")
+                time.sleep(0.02)
+
+        def join() -> None:
+            zoray("scale", copy, 2)
+            wait_until(lambda: "replica r1 joins" in (copy / "log.txt").read_text())
+
+        try:
+            wait_until(lambda: table.stat().st_size > size)
+            times = (time.perf_counter() - began, seconds(join))
+        finally:
+            job.terminate()
+    shutil.rmtree(copy)
+    return times
+
+
+def main() -> None:
+    """Train, measure, and write the section."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--steps", type=int, default=100_000)
+    parser.add_argument("--repeats", type=int, default=3)
+    arguments = parser.parse_args()
+    steps = arguments.steps
+    tenth = steps // 10
+    with tempfile.TemporaryDirectory() as temporary:
+        work = Path(temporary)
+        long, short = work / "long", work / "short"
+        examples = ({"text": f"the quick brown fox {row} jumps", "label": row % 2} for row in range(16))
+        (work / "rows.jsonl").write_text("".join(json.dumps(example) + "\n" for example in examples))
+        (work / "run.yaml").write_text(dump_yaml(CONFIG))
+        keys = [f"save_steps={max(1, steps // 100)}", f"output_dir={work}", "run_name=long"]
+        zoray("train", work / "run.yaml", *keys, f"max_steps={tenth}")
+        short_disk = disk(long)
+        shutil.copytree(long, short)
+        took = seconds(lambda: zoray("resume", long, f"max_steps={steps}"))
+        long_disk = disk(long)
+        tables = sum(path.stat().st_size for path in (long / "metrics").iterdir())
+        zoray("verify", long)
+        times = [resume_and_join(run, work / "copy") for _ in range(arguments.repeats) for run in (long, short)]
+    resumes, joins = (Ratio(list(column[::2]), list(column[1::2])) for column in zip(*times, strict=True))
+    sizes = f"after {steps:,} steps / after {tenth:,}"
+    growth = long_disk / short_disk
+    on_disk = f"{growth:.2f}; {long_disk / 1024:,.0f} KiB / {short_disk / 1024:,.0f} KiB"
+    rows = [
+        Row(f"disk without the tables, {sizes}", on_disk, f"≤ {TARGET}", growth <= TARGET),
+        Row(f"time of a join, {sizes}", str(joins), f"≤ {TARGET}", joins.median <= TARGET),
+        Row(f"time of a resume, {sizes}", str(resumes), f"≤ {TARGET}", resumes.median <= TARGET),
+        Row(f"the tables after {steps:,} steps", f"{tables / 2**20:,.1f} MiB", "", None),
+        Row("a step, with the start", f"{took / (steps - tenth) * 1e3:.1f} ms", "", None),
+    ]
+    write_section("long_run", "A long run, compacted as it goes", "python -m benchmarks.long_run", rows)
+
+
+if __name__ == "__main__":
+    main()
