@@ -70,6 +70,20 @@ def verify(
     verify.verify(run, output_dir, overrides or [], trust, check_base)
 
 
+def compact(
+    run: Run,
+    before: Annotated[int | None, typer.Option(help="Step of a kept snapshot; by default the last one.")] = None,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    output_dir: Runs = "runs",
+    overrides: Places = None,
+    trust: Trust = False,
+) -> None:
+    """Free disk space: drop the commits before a snapshot. It first says which steps will be out of reach."""
+    from launch._internal.results import compact
+
+    compact.compact(run, before, yes, output_dir, overrides or [], trust)
+
+
 def copy(
     run: Run,
     to: Annotated[str, typer.Option(help="Path or address of the copy, with its name: s3://bucket/runs/NAME.")],

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 from urllib.parse import urlencode, urlsplit
 
 from zoray._core.ledger.log import OLD_MAGIC, Ledger
@@ -27,6 +27,8 @@ from zoray._core.system.files import flush_to_disk, nearest_existing, new_files
 from zoray.errors import RunError
 
 _NO_LINKS = (errno.EPERM, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP)
+
+_FULL = {errno.ENOSPC, errno.EDQUOT}
 
 _RELAY_INTERVAL = 0.5
 
@@ -143,14 +145,16 @@ class FolderStore(RunStore):
         path = self.path / name
         if not path.exists():
             return
-        with new_files(str(path.parent)) as new, (new / path.name).open("wb") as file:
-            for line in self.lines(name):
-                with suppress(ValueError):
-                    if int(json.loads(line)["step"]) <= after:
-                        file.write(line.rstrip() + b"\n")
+        # Rows are in the order of their steps. Cutting off the last ones takes no time, and no room on a full disk.
+        with path.open("r+b") as file:
+            end = _end_of_rows(file, after)
+            file.truncate(end)
+            file.seek(max(0, end - 1))
+            if file.read(1) not in (b"", b"\n"):
+                file.write(b"\n")
 
     def log_handler(self) -> logging.Handler:
-        return logging.FileHandler(self.path / LOG, encoding="utf-8", errors="backslashreplace")
+        return _LogHandler(self.path / LOG, encoding="utf-8", errors="backslashreplace")
 
     def read_state(self) -> dict[str, Any]:
         with suppress(OSError, ValueError):
@@ -159,7 +163,15 @@ class FolderStore(RunStore):
         return {}
 
     def write_state(self, state: Mapping[str, Any]) -> None:
-        self.write(STATE, json.dumps(state, indent=2).encode() + b"\n")
+        content = json.dumps(state, indent=2).encode() + b"\n"
+        try:
+            self.write(STATE, content)
+        except OSError as error:
+            if not self.has(STATE) or not {error.errno, getattr(error.__cause__, "errno", None)} & _FULL:
+                raise
+            with (self.path / STATE).open("r+b") as file:  # its block has room to say that the disk is full
+                file.write(content)
+                file.truncate()
 
     def has_ledger(self) -> bool:
         return (self.path / self.ledger_file).exists()
@@ -248,6 +260,30 @@ class FolderStore(RunStore):
                 flush_to_disk(fd)
             finally:
                 os.close(fd)
+
+
+class _LogHandler(logging.FileHandler):
+    """Loses its last lines on a full disk. The next commit or row then ends the run, and says why."""
+
+    def close(self) -> None:
+        with suppress(OSError):
+            super().close()
+
+
+def _end_of_rows(file: BinaryIO, step: int) -> int:
+    """Return the offset behind the last row of a table that is of `step` or earlier."""
+    end = file.seek(0, os.SEEK_END)
+    window = 1 << 14
+    while end:
+        start = file.seek(max(0, end - window))
+        lines = file.read(end - start).splitlines(keepends=True)
+        for line in reversed(lines[1:] if start else lines):  # the first may be a part
+            with suppress(ValueError):
+                if int(json.loads(line)["step"]) <= step:
+                    return end
+            end -= len(line)
+        window *= 2
+    return 0
 
 
 def _create_whole(path: Path, content: bytes) -> None:
