@@ -31,6 +31,7 @@ from zoray._core.protocol.messages import DigestValue, Failed, Item, Kind, Paylo
 from zoray._core.protocol.wire import decode_request, encode_reply, extent_of, missing_commits
 from zoray._core.recipe import make_recipe
 from zoray._core.run.identity import check_optimizer, identify, ledger_header
+from zoray._core.run.retention import kept_by_replica
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import EngineKeys, LoadCheckKeys, PlacementKeys
 from zoray._core.step import Worker
@@ -46,9 +47,6 @@ if TYPE_CHECKING:
     from zoray._core.run.snapshot import Agreed, Uploads
 
 _FIRST_REPLICA = "r0"
-
-_SNAPSHOTS_KEPT = 2
-"""Older snapshots are deleted; replay gives the weights of any step."""
 
 
 class ReplicaActor:
@@ -245,12 +243,13 @@ class ReplicaActor:
             base_checksum=checksum,
         )
 
-    def join(self, header: Header, genesis: bytes, agreed: Agreed) -> JoinReply:
+    def join(self, header: Header, genesis: bytes, agreed: Agreed, floor: str = "") -> JoinReply:
         """Follow a ledger's header, and load the newest snapshot that is right, if there is one.
 
         Args:
             genesis: Hash of the header, of 32 bytes.
             agreed: Digests of the run's steps, which tell the snapshots that are right.
+            floor: Path or URI of the snapshots of the ledger's floor, if it is compacted.
         """
         from zoray._core.memory.blocks import transformer_blocks
         from zoray._core.run.snapshot import Uploads, load_newest
@@ -262,8 +261,9 @@ class ReplicaActor:
         self.worker.follow(header)
         blocks = [] if self.config.compiled else transformer_blocks(self._model)  # compiled code cannot pause halfway
         self._yielding = Yielding(genesis, blocks or [self._model], make_engine(self.config).processes())
-        self._uploads = Uploads(self._snapshots, self.replica, _SNAPSHOTS_KEPT)
-        self._head = load_newest(self._snapshots, self.replica, agreed) or genesis
+        self._uploads = Uploads(self._snapshots, self.replica, kept_by_replica(self.config))
+        head = load_newest(self._snapshots, self.replica, agreed)
+        self._head = head or (load_newest(floor, self.replica, agreed) if floor else None) or genesis
         return JoinReply(self.replica.step, self._warnings.take())
 
     def position(self) -> Position:

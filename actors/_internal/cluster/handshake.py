@@ -37,6 +37,7 @@ class Handshake:
         dtype: The run's dtype. While it is `auto`, the first replica that is asked chooses it.
         comparison: What refuses a replica whose model or data are not the run's.
         recorded: Header of the ledger, if the run has begun before.
+        replaying: Number of replicas that load a snapshot or replay now. No commits are dropped meanwhile.
     """
 
     def __init__(self, snapshots: str, journal: Journal) -> None:
@@ -45,6 +46,7 @@ class Handshake:
         self.dtype = "auto"
         self.comparison = Comparison()
         self.recorded: Header | None = None
+        self.replaying = 0
         self._base_digests: dict[str, str] = {}  # by checksum, also from replicas that have ended
         self._snapshots = snapshots
         self._journal = journal
@@ -73,12 +75,23 @@ class Handshake:
         config = await self._load(replica)
         await self._compare(replica, config)
         ledger = await asyncio.shield(self.ledger)
+        self.replaying += 1
+        try:
+            return await self._restore(replica, ledger)
+        finally:
+            self.replaying -= 1
+
+    async def _restore(self, replica: Link, ledger: Ledger) -> int:
         folder = self._journal.folder
-        agreed = await folder.store.off_loop(folder.agreed_digests, ledger)
-        joined = await _ask(replica, Stage.REPLAYING, records.Join(ledger.header, ledger.genesis, agreed))
+        agreed = await folder.store.off_loop(folder.agreed_digests, ledger, True)
+        floor = ledger.floor_folder if ledger.floor else ""
+        joined = await _ask(replica, Stage.REPLAYING, records.Join(ledger.header, ledger.genesis, agreed, floor))
         self._journal.warn(*joined.warnings)
         position = await _ask(replica, Stage.REPLAYING, records.GetPosition())
         step = position.step
+        if step < ledger.first_step:
+            what = f"it could load no snapshot from step {ledger.floor_step} on, and earlier commits are dropped"
+            raise ResourceError(what, advice=f"its machine must read {ledger.floor_folder}, or the run's snapshot_dir")
         if not 0 <= step <= ledger.next_step or position.head != await folder.store.off_loop(ledger.hash_before, step):
             raise ResourceError("it has applied commits that were removed from the ledger")
         if joined.step and joined.step == step:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from actors._internal.cluster.tasks import Tasks
+from zoray._core.ledger.floor import FOLDER
 from zoray._core.ledger.log import Ledger
 from zoray._core.protocol import membership
 from zoray._core.protocol.messages import Failed, Kind
@@ -178,6 +179,8 @@ class OwnReplicas:
             await asyncio.shield(self._begin_loading(replica, request.dtype))
             return (records.write_reply(None),)
         self._require_loaded(replica)
+        if isinstance(request, records.Join) and request.floor:  # the lead's path is never opened
+            request = replace(request, floor=self._commits.floor_folder)
         results = await replica.link.ask(request)
         if isinstance(results[0], records.Position):
             self._has_joined = True
@@ -311,6 +314,7 @@ class _Commits:
     """Reads the ledger that the lead writes. Threads may share it."""
 
     def __init__(self, store: RunStore) -> None:
+        self.floor_folder = store.locate(FOLDER)
         self._store = store
         self._ledger: Ledger | None = None
         self._guard = threading.Lock()

@@ -184,7 +184,7 @@ class Journal:
             self._trackers.evaluation(record.step, evaluation)
             self._log.info("step %d: held-out %s", record.step, evaluation.text(self.progress.metric))
         if record.digest is not None:
-            self._digest(record.step, record.digest)
+            self._digest(record.step, record.digest, record.is_saved)
         if record.update is not None:
             self._committed(record, record.update)
         self.warn(*self._trackers.dropped())
@@ -204,8 +204,8 @@ class Journal:
             handler.close()
 
     def _read_losses(self, recent: deque[dict[str, Any]]) -> Iterator[tuple[int, float]]:
-        """Yield each step with its loss, and leave the last rows in `recent`. The table is read only once."""
-        for row in self.folder.scan("steps"):
+        """Yield steps with their losses, and leave the last rows in `recent`. A long table is only sampled."""
+        for row in self.folder.sample("steps"):
             recent.append(row)
             yield int(row["step"]), row["loss"]
 
@@ -229,9 +229,10 @@ class Journal:
             "part_losses": (),
         }
 
-    def _digest(self, step: int, digest: int) -> None:
+    def _digest(self, step: int, digest: int, is_saved: bool = False) -> None:
         head = {} if self.ledger is None else self.folder.store.head_column(self.ledger, step)
-        self.folder.append("digests", {"step": step, "digest": f"{digest:016x}", **head})
+        saved = {"saved": True} if is_saved else {}
+        self.folder.append("digests", {"step": step, "digest": f"{digest:016x}", **head, **saved})
 
     def _count_bytes(self) -> None:
         sent = self.progress.sent + self._sent

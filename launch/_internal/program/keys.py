@@ -315,6 +315,8 @@ class RunKeys(TypedDict, total=False):
     or reward, and not the last one. Needs `eval_steps`.
     """
     save_steps: float | None
+    save_total_limit: int | None
+    compact: bool
     """Steps between snapshots, counted as in `max_steps`; below 1, a share of `max_steps`. Default: when one saves
     replay time.
     """

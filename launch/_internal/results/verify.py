@@ -9,16 +9,18 @@ from launch._internal.stored.code import replaying
 from launch._internal.terminal.console import plain_console
 from zoray._core.ledger.commits import Commit
 from zoray._core.pacing.history import PaceCheck
-from zoray._core.pacing.pace import Pacing
+from zoray._core.pacing.pace import Pacing, pace_before
 from zoray._core.run import identity
+from zoray._core.run.compaction import check_floor
 from zoray._core.run.folder import RunFolder
+from zoray._core.run.snapshot import load_floor
 from zoray.errors import LedgerError, NumericsError
 
 
 def verify(
     run: str, output_dir: str, overrides: Sequence[str] = (), trust: bool = False, check_base: bool = False
 ) -> None:
-    """Check all hashes, then replay from the base model, without snapshots, to every recorded digest.
+    """Check all hashes, then replay from the base model, or from the floor, to every recorded digest.
 
     If the batch has changed, each step's size, examples and progress must also follow from the step before.
 
@@ -36,7 +38,7 @@ def verify(
         recorded = {int(row["step"]): str(row["digest"]) for row in RunFolder.find(run, output_dir).rows("digests")}
         folder, config, ledger = open_run(run, output_dir, quick=False, overrides=overrides)
         end = ledger.next_step
-        console.print(f"all hashes of {end} commits are right; replaying them")
+        console.print(f"all hashes of {end - ledger.first_step} commits are right; replaying them")
         replica = None if check_base else replica_without_base(folder, config, ledger)
         replica = replica or base_replica(folder, config, ledger)
         if not replica.has_base:
@@ -46,8 +48,13 @@ def verify(
         identity.check_base(ledger.header, replica, str(ledger.path))
         may_be_lengthened = "max_steps" not in ledger.header["mathematics"]
         paces = PaceCheck(Pacing.of(config), len(config.sites or ()) or 1, may_be_lengthened)
+        if ledger.floor:
+            console.print(f"the run is compacted: replay begins at its snapshot of step {ledger.floor_step}")
+            check_floor(ledger)
+            load_floor(replica, ledger, end)
+            paces.last = pace_before(ledger, replica.step)
         wrong_steps = []
-        for step in [*sorted(step for step in recorded if step < end), end]:
+        for step in [*sorted(step for step in recorded if ledger.floor_step <= step < end), end]:
             for commits in ledger.chunks(replica.step, step):
                 _check_paces(paces, commits, str(ledger.path))
                 replica.apply(commits)

@@ -18,6 +18,7 @@ from zoray._core.loading.dry_run import dry_run
 from zoray._core.loading.memory_plan import least_host_bytes, needs
 from zoray._core.loading.shapes import Shapes, quick_shapes, small_shapes
 from zoray._core.run.folder import RunFolder
+from zoray._core.run.retention import snapshot_steps
 from zoray._core.schema import RunConfig
 from zoray._core.schema.prompt import columns
 from zoray._core.schema.section import listed
@@ -90,7 +91,7 @@ def check_snapshots(folder: RunFolder, config: RunConfig) -> None:
         return
     where = folder.snapshots_of(config)
     try:
-        taken = stores.list_names(where)
+        taken = snapshot_steps(where)
         stores.check_writable(where)
     except stores.StoreError as error:
         what = f"Snapshots cannot be kept there: {error}."

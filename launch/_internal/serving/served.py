@@ -33,6 +33,7 @@ from zoray._core.engines.vllm_server import VllmServer
 from zoray._core.ledger.header import Prompting
 from zoray._core.models.source import load_tokenizer
 from zoray._core.pacing.pace import pace_before, progress_at
+from zoray._core.run.snapshot import load_floor
 from zoray._core.schema import RunConfig
 from zoray._core.schema.replica_keys import EngineKeys
 from zoray._core.schema.tasks.supervised import ClassificationTask
@@ -68,7 +69,7 @@ class Served:
         self.genesis = ledger.genesis
         self.model: Any = self._replica.model
         self._one_at_a_time = threading.Lock()
-        self._head = ledger.hash_before(self._replica.step)
+        self._head = ledger.hash_before(self._replica.step) if self._replica.step >= ledger.first_step else b""
         self._prompting = ledger.header.get("prompting", Prompting(stop_tokens=[], chat_template_kwargs={}))
         self._start(config)
 
@@ -90,6 +91,12 @@ class Served:
             ZorayError: The ledger is damaged, or has lost commits that the model has.
         """
         with open_ledger(self._folder) as ledger:
+            if self._replica.step < ledger.first_step:  # the run is compacted
+                if self._fixed_step is not None:
+                    return
+                with self._one_at_a_time:
+                    load_floor(self._replica, ledger, ledger.next_step)
+                self._head = ledger.hash_before(self._replica.step)
             step = self._replica.step
             if ledger.next_step < step or ledger.hash_before(step) != self._head:
                 advice = "start `zoray serve` again"

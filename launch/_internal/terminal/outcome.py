@@ -12,6 +12,7 @@ from actors._internal.reporting.status import evaluation_of
 from launch._internal.terminal.console import plain_console
 from zoray._core.evaluation import LOSS, Evaluation, Metric, comparable_rows
 from zoray._core.run.folder import RunFolder
+from zoray._core.run.retention import best_of, eval_losses
 from zoray._core.schema import RunConfig
 
 
@@ -84,8 +85,8 @@ def _training_loss(folder: RunFolder, metric: Metric) -> list[str]:
 
 def better_than_last(folder: RunFolder, end: int) -> int | None:
     """Return the step up to `end` with the lowest held-out loss, unless that is the last evaluated one."""
-    losses = _eval_losses(folder, end)
-    best = _best(losses)
+    losses = eval_losses(folder, end)
+    best = best_of(losses)
     return None if best is None or best == max(losses) else best
 
 
@@ -93,20 +94,7 @@ def step_to_load(folder: RunFolder, config: RunConfig, end: int, asked: int | No
     """Return the step that a command takes: the one asked for, or the best if the run says so. None is the last one."""
     if asked is not None or not config.load_best_model_at_end:
         return asked
-    best = _best(_eval_losses(folder, end))
+    best = best_of(eval_losses(folder, end))
     if best is not None:
         plain_console(stderr=True).print(f"load_best_model_at_end: step {best} of {end} has the best evaluation")
     return best
-
-
-def _eval_losses(folder: RunFolder, end: int) -> dict[int, float]:
-    """Return the losses of the evaluations on the same data as the last. As in TRL, the base model's is left out."""
-    rows = [row for row in comparable_rows(folder.rows("evaluations")) if 0 < row["step"] <= end]
-    comparable = [row for row in rows if len(row["part_losses"]) == len(rows[-1]["part_losses"])]
-    return {int(row["step"]): row["loss_sum"] / row["count"] if row["count"] else math.nan for row in comparable}
-
-
-def _best(losses: dict[int, float]) -> int | None:
-    """Return the step with the lowest loss, and the latest of several."""
-    finite = [step for step in sorted(losses, reverse=True) if math.isfinite(losses[step])]
-    return min(finite, key=losses.__getitem__, default=None)

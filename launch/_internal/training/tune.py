@@ -39,7 +39,7 @@ _FACTORS = (0.03, 0.1, 0.3, 1.0, 3.0, 10.0)
 Losses = tuple[float, ...]
 """Held-out loss of each batch of an evaluation; empty if the trial diverged."""
 
-_NOT_IN_TRIALS = {"warmup_steps", "warmup_ratio", "num_train_epochs", "load_best_model_at_end"}
+_NOT_IN_TRIALS = {"warmup_steps", "warmup_ratio", "num_train_epochs", "load_best_model_at_end", "compact"}
 
 _GUESS_STEPS = 20
 """Steps of the run that finds a first guess."""

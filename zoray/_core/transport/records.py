@@ -173,6 +173,7 @@ class Join(Request[JoinReply], method="join"):
     header: _ExactHeader
     genesis: bytes
     agreed: Mapping[int, tuple[str, bytes]]
+    floor: str = ""
 
 
 class GetPosition(Request[Position], method="position"):
