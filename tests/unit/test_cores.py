@@ -1,5 +1,8 @@
 """A new run on this machine shares the physical cores that it may use. All other runs keep their threads."""
 
+import json
+from pathlib import Path
+
 import pytest
 
 from launch._internal.training import repeat, train
@@ -81,3 +84,26 @@ def test_a_run_that_is_started_again_keeps_its_threads(machine, keys, threads, t
     monkeypatch.setattr(repeat, "continue_run", lambda folder, config: continued.append(config.threads_per_replica))
     repeat.train_or_resume(str(write_config(tmp_path, base=run.config.model, max_steps=1)), keys)
     assert continued == [threads]
+
+
+@pytest.mark.parametrize(
+    ("keys", "replicas", "threads"),
+    [
+        (["batch_size=4"], 1, 12),
+        (["batch_size=8"], 2, 6),
+        (["batch_size=4", "replicas=2"], 2, 6),
+        (["batch_size=4", "grow=replicas"], 2, 6),
+        (["batch_size={0: 4, 1: 8}"], 2, 6),
+    ],
+)
+def test_a_step_of_one_pass_gets_one_replica_with_all_cores(machine, keys, replicas, threads, tmp_path, monkeypatch):
+    machine()
+    recorded = []
+    monkeypatch.setattr(train, "check_machine", lambda config: None)
+    monkeypatch.setattr(train, "_run", lambda folder, *_, **__: recorded.append(folder.config()))
+    (tmp_path / "rows.jsonl").write_text('{"text": "some words"}\n' * 20)
+    task = {"kind": "causal_lm", "train": str(tmp_path / "rows.jsonl"), "max_length": 16}
+    run_file = {"model": str(Path(__file__).parents[1] / "model"), "task": task, "optimizer": "adamw", "max_steps": 2}
+    (tmp_path / "run.yaml").write_text(json.dumps(run_file | {"output_dir": str(tmp_path / "runs")}))
+    train.train.__wrapped__(str(tmp_path / "run.yaml"), keys)
+    assert [(config.replicas, config.threads_per_replica) for config in recorded] == [(replicas, threads)]

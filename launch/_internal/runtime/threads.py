@@ -1,4 +1,4 @@
-"""The threads of a run on this machine, if its run file names none."""
+"""The replicas and threads of a run on this machine, if its run file names none."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import os
 
 from actors._internal.reporting.status import counted
 from launch._internal.policy import policy_of
+from launch._internal.runtime.traffic import most_passes
 from zoray._core.schema import RunConfig
 from zoray._core.system.cpus import physical_cores
 
@@ -15,6 +16,7 @@ def with_shared_cores(config: RunConfig) -> tuple[RunConfig, str | None]:
     if not _is_left_open(config):
         return config, None
     cores = physical_cores()
+    config = _without_idle_replicas(config)
     processes = config.replicas * config.memory.shards * policy_of(config).replica_groups()
     threads = max(1, cores // processes)
     cause = f"for {counted(processes, 'process')} on {counted(cores, 'core')}"
@@ -29,7 +31,15 @@ def with_shared_cores(config: RunConfig) -> tuple[RunConfig, str | None]:
 def with_threads_of(begun: RunConfig, config: RunConfig) -> RunConfig:
     """Return a run file's configuration with the threads that its run began with, unless it names others."""
     threads = {"threads_per_replica": begun.threads_per_replica}
-    return config.model_copy(update=threads) if _is_left_open(config) else config
+    return _without_idle_replicas(config).model_copy(update=threads) if _is_left_open(config) else config
+
+
+def _without_idle_replicas(config: RunConfig) -> RunConfig:
+    """Lower the default of `replicas` to a step's passes. Another would hold a model and cores for nothing."""
+    passes = most_passes(config)
+    if "replicas" in config.model_fields_set or passes is None or passes >= config.replicas:
+        return config
+    return config.model_copy(update={"replicas": passes})
 
 
 def _is_left_open(config: RunConfig) -> bool:
