@@ -43,6 +43,7 @@ from zoray.errors import EngineEnded, ResourceError, RunError
 
 if TYPE_CHECKING:
     from zoray._core.batches import Batches
+    from zoray._core.data.parallel import Spread
     from zoray._core.replica import Replica
     from zoray._core.run.snapshot import Agreed, Uploads
 
@@ -125,6 +126,8 @@ class ReplicaActor:
         rank: int = 0,
         rendezvous: str | None = None,
         data_digest: str = "",
+        run: str = "",
+        stores_tokens: bool = True,
     ) -> None:
         """Load the model and the data. A process that did so before goes back to the base weights, in any run.
 
@@ -134,6 +137,8 @@ class ReplicaActor:
             rank: Number of this process among those of the replica.
             rendezvous: Address from `open_rendezvous`, if the replica is sharded.
             data_digest: Digest of the run's training data, if it is known.
+            run: Path or URI of the run, whose machines share the tokens of large data. Empty if they do not.
+            stores_tokens: Whether this process may add to those.
 
         Raises:
             ZorayError: The model, the data and the configuration do not fit each other, or there is too little memory.
@@ -142,6 +147,8 @@ class ReplicaActor:
         import torch
 
         from zoray._core.data.load import check_tokens, load_task
+        from zoray._core.data.parts.with_run import RunTokens
+        from zoray._core.data.preparation import Preparation
         from zoray._core.loading.check import Reference
         from zoray._core.loading.load import load_placed
         from zoray._core.memory.process_group import join_process_group
@@ -172,18 +179,19 @@ class ReplicaActor:
             with self._reading_model():
                 tokenizer = load_tokenizer(config.model_keys)
             self._reference = Reference(LoadCheckKeys.of(config), tokenizer, config.device)
-            # One process of a machine tokenizes for all, and the others load the model meanwhile. A classifier's head
-            # depends on the data.
+            preparation = Preparation(RunTokens(run, stores_tokens) if run else None, self._spread(run))
+            # One process tokenizes for all, and the others load the model meanwhile. A classifier's head depends on the
+            # data.
             is_first = name == _FIRST_REPLICA or config.task.architecture == "classifier"
             with self._redaction.errors():
-                task = load_task(config, tokenizer) if is_first else None
+                task = load_task(config, tokenizer, preparation=preparation) if is_first else None
                 if task is not None and data_digest:
                     check_training_data(config, self._redaction.data_facts(task).digest, data_digest)
             labels: dict[str, Any] = {} if task is None else {"num_labels": task.num_labels, "id2label": task.id2label}
             with self._reading_model():
                 model, memory = load_placed(config, **labels, reference=self._reference)
             with self._redaction.errors():
-                self.task = load_task(config, tokenizer) if task is None else task
+                self.task = load_task(config, tokenizer, preparation=preparation) if task is None else task
             check_lengths(config.model_keys, model)
             with self._redaction.errors():
                 check_tokens(self.task, model)
@@ -323,6 +331,12 @@ class ReplicaActor:
 
     def _redact_output(self) -> None:
         """Do nothing: what the process prints reaches the cluster only if Ray has started it."""
+
+    def _spread(self, run: str) -> Spread:
+        """Return what runs the pieces of large data: forks, unless Ray has started this process."""
+        from zoray._core.data.parallel import in_processes
+
+        return in_processes
 
     def _memory(self) -> dict[str, int]:
         """Return the bytes that this process uses: `resident` now, `peak` so far, and `reserved` on a GPU."""

@@ -22,8 +22,8 @@ CHATS = {"kind": "causal_lm", "text_column": "messages"}
 def in_processes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Small files are treated as large ones."""
     monkeypatch.setattr(parallel, "_CHUNK_ROWS", 3)
-    monkeypatch.setattr(parallel, "_SERIAL_CHUNKS", 1)
-    monkeypatch.setattr(parallel, "_PROGRESS_SECONDS", 0.0)
+    monkeypatch.setattr(parallel, "_PIECE_CHUNKS", 1)
+    monkeypatch.setattr("zoray._core.data.progress._PROGRESS_SECONDS", 0.0)
     monkeypatch.setattr(parallel, "usable_cpus", lambda: 2)
 
 
@@ -36,7 +36,7 @@ def test_processes_give_the_same_examples_and_show_progress(
     request.getfixturevalue("in_processes")
     with caplog.at_level(logging.INFO, "zoray.progress"):
         assert opened(tmp_path, rows, PLAIN, CHATS).digest == alone
-    assert "40 rows" in caplog.messages[-1]
+    assert any("40 rows" in line for line in caplog.messages)
     with pytest.raises(DataError, match=r"(?s)assistant.*row 41"):
         opened(tmp_path, [*rows, {"messages": [user("a")]}], PLAIN, CHATS)
 

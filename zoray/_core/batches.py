@@ -94,7 +94,7 @@ class CachedFeatures(_Features):
         passes = len(self._plan.passes)
         count = min(self.task.train_size, passes * self._config.per_direction_batch_size)
         size = math.ceil(count / passes)
-        ids = sample_ids(self._config.seed, self.task.train_size, 0, count)
+        ids = sample_ids(self._config.seed, self.task.train_size, 0, count, self.task.encoder.rules)
         return ids[np.arange(number * size, (number + 1) * size) % count]
 
 

@@ -6,13 +6,18 @@ import logging
 import os
 import threading
 import time
-from typing import Any
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 import ray
 from ray.experimental import internal_kv
 
 from actors._internal.cluster.server import ReplicaServer
+from actors._internal.cluster.tokenizing import as_ray_tasks
 from actors._internal.worker.stand_in import UNFORKED_VARIABLE
+
+if TYPE_CHECKING:
+    from zoray._core.data.parallel import Spread
 
 
 class ClaimedReplicaActor(ReplicaServer):
@@ -33,6 +38,9 @@ class ClaimedReplicaActor(ReplicaServer):
 
     def _redact_output(self) -> None:
         self._redaction.redact_output()
+
+    def _spread(self, run: str) -> Spread:
+        return partial(as_ray_tasks, self.config, run)
 
     def _end_as_orphan(self, timeout: int) -> None:
         """Exit after `timeout` idle seconds. They are counted, because a clock runs on while the process is frozen."""

@@ -85,13 +85,16 @@ class Fleet:
         away = sorted(set(self.handshake.comparison.missing) - set(map(replica_owner, self._replicas)))
         if away and (self.members.nodes or not self.members.owners):
             return f"waiting for site {shorten(away)}: a new run needs a machine of each"
-        stages = {replica.stage for replica in self._replicas.values() if replica.joining is not None}
+        joining = [replica for replica in self._replicas.values() if replica.joining is not None]
+        # Of those in one stage, one that tells of its progress comes last, and wins.
+        joining.sort(key=lambda replica: replica.activity != replica.stage.value)
+        stages = {replica.stage: replica.activity for replica in joining}
         waiting = "waiting for a machine with room" if self.members.nodes else Stage.STARTING.value
         if not self.members.owners:
             waiting = "waiting for guests"
         if self._journal.progress.refusal:
             waiting = "a replica could not join"
-        return next((stage.value for stage in reversed(Stage) if stage in stages), waiting)
+        return next((stages[stage] for stage in reversed(Stage) if stage in stages), waiting)
 
     def expect(self, header: Header) -> None:
         """Let only replicas join that have the data with which the run began."""

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections import deque
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 
 from actors._internal.reporting.journal import Journal
 from zoray._core.ledger.header import Header
@@ -24,8 +25,7 @@ _COMMITS_AT_ONCE = 512
 _COMMITS_WITH_FIRST_REQUEST = 2
 """Most commits that come along with a replica's first work, in place of a request of their own."""
 
-_PROGRESS_INTERVAL = 3.0
-"""Seconds between two looks at the progress of a replica that loads."""
+_LINES_REMEMBERED = 8
 
 
 class Handshake:
@@ -50,6 +50,7 @@ class Handshake:
         self._journal = journal
         self._making_file = asyncio.Lock()
         self._has_asked_for_file = False
+        self._recent_lines = deque[str](maxlen=_LINES_REMEMBERED)
 
     @cached_property
     def first(self) -> asyncio.Future[HandshakeReply]:
@@ -92,11 +93,9 @@ class Handshake:
             if self.dtype == "auto":  # or another replica has been faster
                 self.dtype = chosen
         config = replica.config.with_dtype(self.dtype)
-        following = asyncio.create_task(self._follow_progress(replica))
-        try:
-            await replica.reach(Stage.LOADING, self._load_files(replica, config))
-        finally:
-            following.cancel()
+        replica.run = self._journal.folder.address
+        loading = self._load_files(replica, config)
+        await replica.reach(Stage.LOADING, loading, on_progress=partial(self._say_progress, replica.name))
         return config
 
     async def _load_files(self, replica: Link, config: RunConfig) -> None:
@@ -107,11 +106,11 @@ class Handshake:
             raise missing_files_error(config, missing, socket.gethostname())
         await replica.load(replica.name, config, self._snapshots, self.comparison.digests.get(config.site or "", ""))
 
-    async def _follow_progress(self, replica: Link) -> None:
-        while True:
-            await asyncio.sleep(_PROGRESS_INTERVAL)
-            for note in await replica.take_progress_notes():
-                self._journal.say(f"replica {replica.name}: {note}")
+    def _say_progress(self, name: str, line: str) -> None:
+        """Log a line once. Replicas that wait for the tokens repeat those of the one that makes them."""
+        if line not in self._recent_lines:
+            self._recent_lines.append(line)
+            self._journal.say(f"replica {name}: {line}")
 
     async def _compare(self, replica: Link, config: RunConfig) -> None:
         """Get the handshake of a replica that has loaded, and compare it with this process and the other replicas."""

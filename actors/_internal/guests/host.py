@@ -290,7 +290,7 @@ class Host:
                 size += answer.size
         self._sequence += 1
         self._written_size = size if len(answers) == len(self._answers) else 2 * mail.MAX_SIZE
-        outbox = Outbox(self._sequence, self._replicas.offer, tuple(answers), farewell)
+        outbox = Outbox(self._sequence, self._replicas.offer, tuple(answers), farewell, self._replicas.progress)
         await asyncio.to_thread(self._mailboxes.write, mail.outbox_of(self._key), records.write_reply(outbox))
 
     def _note_outage(self, error: MailError) -> None:

@@ -49,6 +49,9 @@ class Mailbox(Protocol):
     def dismiss(self, replica: str, reason: str, fault: bool) -> None:
         """Tell the guest to replace a replica."""
 
+    def take_progress(self, replica: str) -> list[str]:
+        """Return a replica's latest line of progress, if it is new."""
+
     def turn_away(self, reason: str) -> None:
         """End all of the guest's replicas, and tell it to leave."""
 
@@ -90,6 +93,9 @@ class GuestLink(Link):
 
     async def missing_files(self, paths: list[str]) -> list[str]:
         return []
+
+    async def take_progress_notes(self) -> list[str]:
+        return self._mailbox.take_progress(self.own_name)
 
     async def choose_dtype(self) -> str:
         (dtype,) = await self._ask(AskDtype(), 1)

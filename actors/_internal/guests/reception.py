@@ -42,6 +42,9 @@ _LARGE_READS = 8
 
 _KEPT_REFUSALS = 100
 
+_PROGRESS_LENGTH = 300
+"""Characters of a guest's line of progress that reach the log."""
+
 _PARCEL_SIZE = 16 << 10
 """Bytes from which a request is an object of its own."""
 
@@ -236,6 +239,8 @@ class _Guest:
         self._links: dict[str, GuestLink] = {}
         self._dismissed: dict[str, str] = {}
         self._strikes: list[float] = []
+        self._progress: dict[str, tuple[int, str]] = {}
+        self._progress_taken: dict[str, tuple[int, str]] = {}
         self._pending: dict[int, _Pending] = {}
         self._polls = defaultdict[tuple[str, bytes], Polls](self._new_polls)
         self._woken = asyncio.Event()
@@ -274,6 +279,13 @@ class _Guest:
             self.turn_away("it has sent wrong slopes")
         elif len(self._strikes) >= _STRIKES * (len(self._links) + len(self._dismissed)):
             self.turn_away(f"its replicas fail again and again, the last one with: {reason}")
+
+    def take_progress(self, replica: str) -> list[str]:
+        latest = self._progress.get(replica)
+        if latest is None or latest == self._progress_taken.get(replica):
+            return []
+        self._progress_taken[replica] = latest
+        return [" ".join(latest[1][:_PROGRESS_LENGTH].split())]
 
     def turn_away(self, reason: str) -> None:
         if not self._is_gone:
@@ -374,6 +386,8 @@ class _Guest:
             journal.progress = replace(journal.progress, has_had_guests=True)
             self._reception.announce()
         self._is_known = True
+        self._progress = outbox.progress
+        self._progress_taken = {name: line for name, line in self._progress_taken.items() if name in outbox.replicas}
         for answer in outbox.answers:
             pending = self._pending.pop(answer.number, None)
             if pending is not None and not pending.answer.done():

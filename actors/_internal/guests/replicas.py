@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import secrets
 import threading
@@ -17,8 +18,10 @@ from zoray._core.protocol import membership
 from zoray._core.protocol.messages import Failed, Kind
 from zoray._core.protocol.wire import decode_request, encode_reply
 from zoray._core.schema import RunConfig
+from zoray._core.schema.section import listed
 from zoray._core.store.base import RunStore, StorageError
 from zoray._core.store.lock import Term
+from zoray._core.system.files import is_uri
 from zoray._core.transport import mail, records
 from zoray._core.transport.base import Link, RoomTaken, Stage, Transport
 from zoray._core.transport.mail import Answer, Order
@@ -74,6 +77,7 @@ class _Replica:
     loaded: asyncio.Task[None] | None = None
     step: int = 0
     reported: float = -math.inf
+    progress: tuple[int, str] | None = None
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
@@ -113,6 +117,7 @@ class OwnReplicas:
         self._on_change = on_change
         self._term = _OwnTerm()
         self._commits = _Commits(store)
+        self._run_address = store.address
         self._replicas: dict[str, _Replica] = {}
         self._tasks = Tasks()
 
@@ -120,6 +125,11 @@ class OwnReplicas:
     def offer(self) -> dict[str, int]:
         """Return the number of processes of each replica."""
         return {name: len(replica.link.nodes) for name, replica in self._replicas.items()}
+
+    @property
+    def progress(self) -> dict[str, tuple[int, str]]:
+        """Return for the replicas that prepare data the number of their lines of progress, and the latest."""
+        return {name: replica.progress for name, replica in self._replicas.items() if replica.progress}
 
     async def keep_alive(self) -> None:
         """Start replicas where there is room, until this is cancelled. Then end them."""
@@ -252,7 +262,17 @@ class OwnReplicas:
         if self._terms.code:  # other machines of the guest's cluster lack the accepted copy
             folder, *_ = await link.ask(records.KeepCode(self._terms.code))
             config = config.model_copy(update={"task": config.task.model_copy(update={"functions_dir": folder})})
-        await link.reach(Stage.LOADING, link.load(link.name, config, self._terms.snapshots))
+        link.run = self._run_address
+        link.stores_tokens = self._terms.writes_snapshots and _are_uploads(config, self._run_address)
+        numbers = itertools.count()
+
+        def note_progress(line: str) -> None:
+            if replica.progress is None or line != replica.progress[1]:
+                self._say(f"replica {link.name}: {line}")
+            replica.progress = (next(numbers), line)  # the next heartbeat takes it to the lead
+
+        await link.reach(Stage.LOADING, link.load(link.name, config, self._terms.snapshots), on_progress=note_progress)
+        replica.progress = None
         self._say(f"replica {link.name} has loaded the model")
 
     def _rebalance(self, event: membership.MembershipEvent) -> None:
@@ -305,6 +325,13 @@ class OwnReplicas:
         self.error = self.error or error
         self.is_leaving = True
         self._on_change()
+
+
+def _are_uploads(config: RunConfig, run: str) -> bool:
+    """Return whether the data are uploads of the run. It must not get the tokens of any other file that it names."""
+    uploads = f"{run.rpartition('/')[0]}/.inputs/"
+    paths = [*listed(config.task.train), *listed(config.task.eval)]
+    return is_uri(run) and all(path.startswith(uploads) and ".." not in path.split("/") for path in paths)
 
 
 class _Commits:

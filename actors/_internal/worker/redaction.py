@@ -154,7 +154,7 @@ class _HiddenData(Redaction):
         Raises:
             ResourceError: The log cannot be written.
         """
-        logging.getLogger("zoray.progress").handlers.clear()
+        logging.getLogger("zoray.progress").addFilter(_without_figures)
         sys.stdout.flush()
         sys.stderr.flush()
         try:
@@ -264,6 +264,14 @@ def redaction_for(config: RunConfig) -> Redaction:
 def redacted_unless_terminal(config: RunConfig) -> AbstractContextManager[None]:
     """Return `Redaction.errors` for a command that reads a run's data. Without a terminal, it may be a job's log."""
     return nullcontext() if sys.stderr.isatty() else redaction_for(config).errors()
+
+
+def _without_figures(record: logging.LogRecord) -> bool:
+    """Keep a line of progress on this machine. That there is one still renews the replica's timeouts."""
+    _keep_here(record.getMessage())
+    record.msg = "preparing the data"
+    record.args = ()
+    return True
 
 
 def _keep_here(*texts: str) -> None:

@@ -60,7 +60,9 @@ def stored_status(folder: RunFolder, known: Outline | None = None) -> RunStatus:
     if state in ("starting", "running") and not alive:
         state = "lost"
         text = "its job was killed"
-        if not folder.store.has_ledger():
+        if not folder.store.has_ledger() and "tokens" in folder.store.names():
+            text = "it ended before its first step, and keeps its tokens"
+        elif not folder.store.has_ledger():
             state = "damaged"
             text = "it ended before its first step; remove its folder, and start it anew"
     last = folder.last("steps") or {}

@@ -12,7 +12,7 @@ from launch._internal.runtime.threads import with_threads_of
 from launch._internal.stored.summary import write_start_error
 from launch._internal.terminal.console import plain_console
 from launch._internal.training.guest_lead import other_job
-from launch._internal.training.train import Stopped, continue_run, length_advice, train
+from launch._internal.training.train import Stopped, continue_run, is_being_prepared, length_advice, train
 from zoray._core.config.load import RunFile
 from zoray._core.run.folder import TRAINABLE_FILE, RunFolder, StorageError
 from zoray._core.schema import RunConfig
@@ -49,6 +49,8 @@ def train_or_resume(config_path: str, overrides: list[str]) -> None:
     try:
         if folder.store.has_ledger():
             continue_run(folder, _as_begun(folder, config, config_path, overrides, run_file.has_rate))
+        elif is_being_prepared(folder):
+            train(config_path, overrides, again=True)
         else:
             if _is_abandoned(folder):
                 _delete(folder)
@@ -101,7 +103,7 @@ def _delete(folder: RunFolder) -> None:
 def _is_abandoned(folder: RunFolder) -> bool:
     """Return whether a folder is what a run leaves that is killed before its first step, and contains nothing else."""
     names = {name for name in folder.store.names() if not name.startswith(".") and not name.endswith(".tmp")}
-    return folder.store.exists() and names - folder.store.own_names <= {TRAINABLE_FILE}
+    return folder.store.exists() and names - folder.store.own_names <= {TRAINABLE_FILE, "tokens"}
 
 
 def _wait_for_other(folder: RunFolder) -> None:

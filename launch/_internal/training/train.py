@@ -27,6 +27,7 @@ from launch._internal.terminal.view import exchanged
 from launch._internal.training.guest_lead import join_lead, join_successor, lead_until_end
 from launch._internal.watching.status import show_end
 from zoray._core.config.load import RunFile, within_upload
+from zoray._core.data.parts.with_run import RunTokens
 from zoray._core.ledger.commits import Pace
 from zoray._core.models.source import needs_download, pin_revision
 from zoray._core.pacing.pace import pace_before, progress_at
@@ -81,11 +82,14 @@ _COMMAND = Host()
 
 
 @importing_ahead()
-def train(config_path: str | None, overrides: list[str], host: Host = _COMMAND) -> None:
-    """Start a run and show it until it ends. If it ends before its first step, its folder is deleted.
+def train(config_path: str | None, overrides: list[str], host: Host = _COMMAND, again: bool = False) -> None:
+    """Start a run and show it until it ends.
+
+    If it ends before its first step, its folder is deleted, unless it was stopped and has tokens.
 
     Args:
         config_path: The run file, or None if the overrides are all its keys.
+        again: Whether the folder of `run_name` is there, with the tokens of a start that was interrupted.
     """
     config, threads = with_shared_cores(RunFile(config_path, overrides).complete())
     if threads:
@@ -95,21 +99,41 @@ def train(config_path: str | None, overrides: list[str], host: Host = _COMMAND) 
     check_machine(config)
     check_inputs(config)
     config = pin_revision(config)
-    folder = RunFolder.create(config, Path(config_path or "run").stem)
+    if again:
+        folder = RunFolder.at(config.output_dir, config.run_name or "")
+    else:
+        folder = RunFolder.create(config, Path(config_path or "run").stem)
+    _begin(folder, config, host, is_new=not again)
+
+
+def _begin(folder: RunFolder, config: RunConfig, host: Host, is_new: bool, break_lock: bool = False) -> None:
+    """Run a job on a folder without a ledger."""
     try:
         # Without the lock, `zoray train --or-resume` in another process would take the new folder for an abandoned one.
-        with folder.store.lock() as lock:
+        with folder.store.lock().acquire(break_lock) as lock:
+            if not is_new:
+                if folder.store.has_ledger():
+                    advice = f"continue it with `zoray resume {folder.reference}`"
+                    raise RunError("Another process has begun the run meanwhile.", where=folder.address, advice=advice)
+                RunTokens(folder.address).end_turns()
+                remove_start_error(folder)
             check_snapshots(folder, config)
             config = with_inputs_in_bucket(host.with_inputs(config, folder), folder.output_dir)
             folder.write_config(config)
             _run(folder, config, lock, host=host)
-    except BaseException:
+    except BaseException as error:
         # If another process has the lock, it now uses the folder.
         with suppress(RunError):
             if not folder.store.has_ledger():
                 with folder.store.lock():
-                    _delete_unless_started(folder)
+                    # After an error, the next start has other data or keys, and may want this name.
+                    _delete_unless_started(folder, keep_tokens=not (is_new and isinstance(error, ZorayError)))
         raise
+
+
+def is_being_prepared(folder: RunFolder) -> bool:
+    """Return whether a run has no ledger yet, but tokens to go on with."""
+    return not folder.store.has_ledger() and RunTokens(folder.address).has_any()
 
 
 def resume(
@@ -151,6 +175,11 @@ def continue_run(
 
     What `zoray scale` has set still holds, unless `config` changes that key, or it is among the keys `given`.
     """
+    if is_being_prepared(folder):
+        check_upload(config)
+        check_machine(config)
+        _begin(folder, config, host, is_new=False, break_lock=break_lock)
+        return
     if not break_lock and join_lead(folder, config, given, host.announce):
         return
     with folder.store.lock().acquire(break_lock) as lock:
@@ -167,6 +196,7 @@ def continue_run(
             show_end(folder, status, f"{folder.name} is finished: {status.text}")
             return
         check_upload(config)
+        RunTokens(folder.address).end_turns()
         check_machine(scaled(folder, config, given))
         forget_replaced(folder, step, config, given)
         config = with_inputs_in_bucket(host.with_inputs(config, folder), folder.output_dir)
@@ -271,8 +301,10 @@ def _raise_unless_done(finish: Finish, folder: RunFolder, interrupted: bool) -> 
         raise kind(finish.text, where=f"step {finish.step} of {folder.name}", advice=finish.advice)
 
 
-def _delete_unless_started(folder: RunFolder) -> None:
-    if not folder.store.has_ledger():
+def _delete_unless_started(folder: RunFolder, keep_tokens: bool = True) -> None:
+    if keep_tokens and is_being_prepared(folder):
+        plain_console().print(f"what is tokenized so far is kept: continue with `zoray resume {folder.reference}`")
+    elif not folder.store.has_ledger():
         folder.store.delete()
 
 

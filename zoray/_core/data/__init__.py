@@ -2,7 +2,8 @@
 
 1. `source` and `readers` read the rows of files.
 2. `encoders` tokenize rows into examples, a `split` at a time. Chats go through `chat` first.
-3. `examples` caches them in one memory-mapped file per machine, and shuffles them.
+   `parallel` spreads that over the workers of a `preparation`.
+3. `parts` keeps them in the machine's cache and with the run. `examples` reads and shuffles them.
 4. `tasks` collate examples into batches. `load` opens the task of a run.
 """
 

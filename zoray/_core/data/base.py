@@ -21,10 +21,13 @@ from typing_extensions import TypeVar
 from zoray._core.data import DataConfig
 from zoray._core.data.encoders import encoder_of_form, make_encoder
 from zoray._core.data.encoders.base import Encoder
-from zoray._core.data.examples import Examples, fingerprint, fixed_sample, ids_after, open_examples, permutation
+from zoray._core.data.examples import Examples, fingerprint, first_epoch, fixed_sample, ids_after, open_examples
 from zoray._core.data.forms import files_by_form
-from zoray._core.data.parallel import encode_all
+from zoray._core.data.parallel import Job, encode_all
+from zoray._core.data.parts.cache import Cache
+from zoray._core.data.preparation import current_preparation
 from zoray._core.data.private_rows import make_split
+from zoray._core.data.progress import with_progress
 from zoray._core.data.prompting import template_inputs
 from zoray._core.data.source import Row
 from zoray._core.data.split import Split
@@ -37,6 +40,7 @@ from zoray._core.ledger.header import Prompting
 from zoray._core.models.source import padding_id
 from zoray._core.schema.section import Paths, named
 from zoray._core.schema.tasks.base import TaskSection
+from zoray._core.system.files import cache_root
 from zoray._core.user_code.functions import import_function, source_digests
 from zoray.errors import ConfigError, DataError
 
@@ -47,6 +51,14 @@ WeightedBatch = tuple[Batch, torch.Tensor]
 """A batch, and the weight of each example's loss in the gradient."""
 
 _Section = TypeVar("_Section", bound=TaskSection, default=Any)
+
+
+class Unopened(BaseException):
+    """Ends a task's constructor in a worker, at the point where the process that reads the rows takes its jobs."""
+
+    def __init__(self, task: Task) -> None:
+        super().__init__()
+        self.task = task
 
 
 class Task(ABC, Generic[_Section]):
@@ -79,12 +91,14 @@ class Task(ABC, Generic[_Section]):
         # No bound method: a cycle would keep the processes of reward functions alive after the task.
         self._warn = partial(_append_once, self.warnings)
         self.train_split = make_split(config, self._warn)
+        if current_preparation().is_worker:
+            raise Unopened(self)
         train_limit, eval_limit = self.train_split.row_limits()
         self._train = self._open(self.train_split, config.task.train, train_limit, config.seed)
         self._held_out: Examples | None = None
         if config.task.eval is not None:
             self._held_out = self._open(make_split(config, self._warn, held_out=True), config.task.eval, eval_limit)
-        self._eval_ids = fixed_sample(len(self._held_out or ()), config.max_eval_samples)
+        self._eval_ids = fixed_sample(len(self._held_out or ()), config.max_eval_samples, config.data_rules)
         if self._held_out is not None:
             # Batches of equal length need little padding.
             sizes = self._held_out.sizes("tokens", self._eval_ids)
@@ -103,6 +117,10 @@ class Task(ABC, Generic[_Section]):
         column `cut` is [1] where text did not fit into `max_length`.
         """
         return self.encoder.encode(rows)
+
+    def job_of_form(self, form: int) -> Job:
+        """Return the job that encodes the rows of one of `task.forms`."""
+        return self._job(self._for_form(self.settings.forms[form]), form, self.train_split)
 
     @abstractmethod
     def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:
@@ -142,25 +160,21 @@ class Task(ABC, Generic[_Section]):
     def largest_token(self) -> int:
         """Return the largest token id of both splits. The model needs an embedding for it."""
         splits = [split for split in (self._train, self._held_out) if split is not None]
-        return max(self.pad_id, *(int(split.column("tokens").max()) for split in splits))
+        return max(self.pad_id, *(max(split.tokens, default=0) for split in splits))
 
     @property
     def tokens_per_example(self) -> float:
         """Estimate from a sample how many tokens an example has in a training batch, without padding."""
-        sample = fixed_sample(self.train_size, 256)
+        sample = fixed_sample(self.train_size, 256, self.encoder.rules)
         return float(self.batch(sample)["attention_mask"].sum()) / len(sample)
 
     def tokens_among(self, candidates: Sequence[int]) -> list[int]:
         """Return the candidate tokens that occur in the training data."""
-        tokens = self._train.column("tokens")
-        unseen = np.array(candidates)
-        for part in np.array_split(tokens, 1 + len(tokens) // 2**22):
-            unseen = unseen[~np.isin(unseen, part)]
-        return sorted(set(candidates) - set(unseen.tolist()))
+        return sorted(set(candidates).intersection(self._train.tokens))
 
     def of_step(self, seed: int, step: int, count: int) -> npt.NDArray[np.int64]:
         """Return the indices of the training examples of a step, in a run that reads `count` in each."""
-        return ids_after(seed, self.train_size, step * count, count)
+        return ids_after(seed, self.train_size, step * count, count, self.encoder.rules)
 
     def following(self, seed: int, first: int, count: int) -> npt.NDArray[np.int64]:
         """Return the indices of the `count` training examples that a run reads after its `first` ones.
@@ -171,7 +185,7 @@ class Task(ABC, Generic[_Section]):
         if type(self).of_step is not Task.of_step and type(self).following is Task.following:
             what = f"The batch cannot change, because {type(self).__name__} chooses each step's examples in of_step."
             raise ConfigError(what, where="task.kind", advice="Override `following` too, or keep the batch fixed.")
-        return ids_after(seed, self.train_size, first, count)
+        return ids_after(seed, self.train_size, first, count, self.encoder.rules)
 
     def lengths(self, ids: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
         """Return the number of tokens of each of these training examples."""
@@ -183,7 +197,7 @@ class Task(ABC, Generic[_Section]):
 
     def first(self, start: int, count: int) -> npt.NDArray[np.int64]:
         """Return `count` indices from `start` on, of a shuffle of the training data that every run shares."""
-        return permutation(0, self.train_size, 0)[start : start + count]
+        return first_epoch(0, self.train_size, start, count, self.encoder.rules)
 
     def batch(self, ids: Iterable[int], step: int = 0) -> Batch:
         """Return the training examples of those indices, in that order. Sampling seeds depend on the step."""
@@ -245,35 +259,51 @@ class Task(ABC, Generic[_Section]):
         """Return the examples of all rows, or of at most `count`, taken at random because files are often sorted."""
         files = split.files(path)
         warnings: list[str] = []
+        preparation = current_preparation()
+        keys = self._cache_keys() | {"rows": count, "seed": seed if count else None, **split.cache_keys}
+        key = fingerprint(files, self.tokenizer, keys)
+        cache = Cache(cache_root() / split.cache_folder / key, split.cache_mode, preparation.run_for(files))
 
         def make() -> Iterator[Example]:
-            parts = [(self._for_form(form), of_form) for form, of_form in files_by_form(self.settings, files)]
+            groups = files_by_form(self.settings, files)
+            parts = [(self._for_form(form), self.settings.forms.index(form), of_form) for form, of_form in groups]
             ids = None
             if count is not None:
-                total = sum(1 for task, of_form in parts for _ in split.rows(task.encoder, of_form, warnings.append))
-                ids = set(permutation(seed, total, 0)[:count].tolist())
+                of_forms = (split.rows(task.encoder, of_form, warnings.append) for task, _, of_form in parts)
+                total = sum(
+                    1 for _ in with_progress(itertools.chain.from_iterable(of_forms), f"counting {named(path)}")
+                )
+                ids = set(first_epoch(seed, total, 0, count, self.encoder.rules).tolist())
             numbers = itertools.count()
-            for task, of_form in parts:
+            for task, form, of_form in parts:
                 rows = split.rows(task.encoder, of_form, warnings.append)
-                chosen = (row for row in rows if ids is None or next(numbers) in ids)
-                examples = encode_all(split.encoding(task.encoder, task.encode), chosen, named(path))
+                if ids is not None:
+                    rows = (row for row in with_progress(rows, f"sampling {named(path)}") if next(numbers) in ids)
+                job = self._job(task, form, split)
+                examples = encode_all(job, rows, named(path), preparation.spread, cache)
                 yield from split.finish(task.encoder, examples, warnings.append)
 
-        settings = self.settings.model_dump(exclude={"template", "train", "eval", "functions_dir"})
-        settings |= {"beginning": self.prefix_length, "classes": self.id2label, "count": self.num_labels}
-        settings |= {"rows": count, "seed": seed if count else None}
-        settings |= {"data_rules": self.encoder.rules, "seq2seq": self.encoder.seq2seq, **split.cache_keys}
-        settings["eos_tokens"] = template_inputs(self._config, self.tokenizer)
-        settings["taken"] = taken_by_code(self.settings)  # the warning of unused columns is cached too
-        for source in source_digests({"task.kind": self.settings.kind}, self.settings.functions_dir):
-            settings["kind"] = source  # an edit of the user's task makes its cached tokens stale
-        key = fingerprint(files, self.tokenizer, settings)
-        examples = open_examples(key, make, warnings, split.cache_folder, split.cache_mode)
+        examples = open_examples(key, make, warnings, cache)
         for warning in examples.warnings:
             self._warn(warning)
-        if cut := int(examples.column("cut").sum()):
-            self._warn(cut_sentence(named(path), cut, len(examples)))
+        if examples.cut:
+            self._warn(cut_sentence(named(path), examples.cut, len(examples)))
         return examples
+
+    def _cache_keys(self) -> dict[str, Any]:
+        """Return what the examples of any rows depend on, besides the tokenizer."""
+        keys = self.settings.model_dump(exclude={"template", "train", "eval", "functions_dir"})
+        keys |= {"beginning": self.prefix_length, "classes": self.id2label, "count": self.num_labels}
+        keys |= {"data_rules": self.encoder.rules, "seq2seq": self.encoder.seq2seq}
+        keys["eos_tokens"] = template_inputs(self._config, self.tokenizer)
+        keys["taken"] = taken_by_code(self.settings)  # the warning of unused columns is cached too
+        for source in source_digests({"task.kind": self.settings.kind}, self.settings.functions_dir):
+            keys["kind"] = source  # an edit of the user's task makes its cached tokens stale
+        return keys
+
+    def _job(self, of_form: Self, form: int, split: Split) -> Job:
+        encode = split.encoding(of_form.encoder, of_form.encode)
+        return Job(encode, form, lambda: fingerprint([], self.tokenizer, self._cache_keys()))
 
     def _for_form(self, form: _Section) -> Self:
         """Return a task that encodes the rows of one of `task.forms`."""

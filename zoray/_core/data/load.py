@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING
 from torch import nn
 
 from zoray._core import __version__
-from zoray._core.data.base import Task
+from zoray._core.data.base import Task, Unopened
 from zoray._core.data.examples import fingerprint
+from zoray._core.data.parts.with_run import RunTokens
+from zoray._core.data.preparation import Preparation, preparing
 from zoray._core.data.private_rows import PrivateRows, PrivateSplit, columns_of
 from zoray._core.data.prompting import template_inputs
 from zoray._core.directions import shape_of
@@ -31,11 +33,18 @@ if TYPE_CHECKING:
 _TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json")
 
 
-def load_task(config: RunConfig, tokenizer: PreTrainedTokenizerBase, *, for_training: bool = True) -> Task:
-    """Open the task of a configuration. Its data are tokenized once per machine.
+def load_task(
+    config: RunConfig,
+    tokenizer: PreTrainedTokenizerBase,
+    *,
+    for_training: bool = True,
+    preparation: Preparation | None = None,
+) -> Task:
+    """Open the task of a configuration. Its data are tokenized unless this machine or the run has the tokens.
 
     Args:
         for_training: Whether others may see the outcome. If not, a private site's key is neither needed nor bound.
+        preparation: The run that shares the tokens, and the workers. Sites and private runs use neither.
 
     Raises:
         DataError: Data are missing, empty or malformed, or do not fit the task.
@@ -45,10 +54,20 @@ def load_task(config: RunConfig, tokenizer: PreTrainedTokenizerBase, *, for_trai
     section = config.task
     # A user's task or encoder may read any key.
     is_built_in = all(str(name).startswith("zoray._core.") for name in (section.implementation, section.encoder))
-    task: Task = class_of(section.implementation)(config.data_keys if is_built_in else config, tokenizer)
+    with preparing(None if config.hides_data else preparation):
+        task: Task = class_of(section.implementation)(config.data_keys if is_built_in else config, tokenizer)
     if rows is not None and isinstance(task.train_split, PrivateSplit):
         task.train_split.known_rows = rows
     return task
+
+
+def task_of_worker(config: RunConfig, tokenizer: PreTrainedTokenizerBase, run: RunTokens | None) -> Task:
+    """Return a task that has no examples, and serves only for `job_of_form`."""
+    assert not config.hides_data
+    try:
+        return load_task(config, tokenizer, preparation=Preparation(run, is_worker=True))
+    except Unopened as unopened:
+        return unopened.task
 
 
 def encoding_of(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> dict[str, object]:

@@ -1,80 +1,184 @@
-"""Tokenizes rows chunk by chunk: the first chunks in this process, and those of a large file on all CPUs."""
+"""Tokenizes rows piece by piece: the first in this process, and the others wherever a `Spread` runs them.
+
+One process reads all rows in their order, and cuts the pieces by their size alone. So examples, warnings and errors
+depend neither on the number of workers nor on interruptions, and one large file is like many small ones.
+"""
 
 from __future__ import annotations
 
 import gc
-import logging
+import hashlib
 import multiprocessing
 import os
 import signal
 import threading
 import time
-from array import array
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
-from itertools import chain, islice
+from itertools import chain
+from typing import NamedTuple
 
+from zoray._core.data.parts.cache import Cache
+from zoray._core.data.parts.drafts import decode_draft, encode_draft
+from zoray._core.data.progress import Ticker
+from zoray._core.data.progress import progress as progress
 from zoray._core.data.source import CONTINUED, Row
 from zoray._core.data.tokens import Example, sized_chunks
 from zoray._core.system.cpus import logical_cpus
 from zoray._core.system.devices import free_host_bytes
 from zoray.errors import ResourceError
 
-progress = logging.getLogger("zoray.progress")
-"""Logger that gets a line every few seconds while a large file is tokenized."""
-progress.setLevel(logging.INFO)
-
-_PROGRESS_SECONDS = 5.0
-
 _CHUNK_ROWS = 1024
 
 _CHUNK_CHARACTERS = 1 << 18
 """Size at which a chunk of long rows ends early. A tokenizer takes about 120 bytes of memory per character."""
 
-_SERIAL_CHUNKS = 8
-"""Number of chunks up to which processes are not worth starting."""
+_PIECE_CHUNKS = 8
+"""Number of chunks in a piece. For the first piece, workers are not worth starting."""
 
 _WORKER_BYTES = 256 << 20
 """Memory that must be free for each worker."""
 
-_MAX_WORKERS = 32
+MAX_WORKERS = 32
 """Most workers that the one process that reads the rows can keep busy."""
 
 Encode = Callable[[Iterator[Row]], Iterable[Example]]
 
-_encode: Encode
-"""A worker's function. It is inherited by the fork, and so never pickled."""
+Piece = list[list[Row]]
+"""The chunks of rows that a worker gets at a time."""
 
 
-def encode_all(encode: Encode, rows: Iterator[Row], name: str) -> Iterator[Example]:
-    """Yield the examples of all rows in their order, whatever the number of CPUs. Rows are read as needed.
+class Job(NamedTuple):
+    """The function from a piece to its draft.
 
-    Args:
-        encode: Function that gets each chunk, perhaps in a forked process. It must keep nothing between calls.
-        name: Name of the data in progress lines.
+    Attributes:
+        encode: Function that gets each chunk. It must keep nothing between calls.
+        form: Number of the rows' form in `task.forms`, from which another machine can make the same job.
+        signature: Function that returns a hash of the tokenizer and the task, by which that is checked.
+    """
+
+    encode: Encode
+    form: int = 0
+    signature: Callable[[], str] = str
+
+    def __call__(self, piece: Piece) -> bytes:
+        return encode_draft(chain.from_iterable(self.encode(iter(chunk)) for chunk in piece))
+
+
+Spread = Callable[[Job, Iterator[Piece]], Iterator[bytes]]
+"""A function that does what `map` does, on several CPUs. It takes only a few pieces ahead of its results."""
+
+_job: Job
+"""A worker's job. It is inherited by the fork, and so never pickled."""
+
+
+def in_processes(job: Job, pieces: Iterator[Piece]) -> Iterator[bytes]:
+    """Be the `Spread` whose rows never leave this machine, and which needs no Ray.
 
     Raises:
-        ResourceError: A process was killed. Or whatever `encode` and `rows` raise.
+        ResourceError: A process was killed. Or whatever the job raises.
     """
-    remaining = row_chunks(rows)
     workers = usable_cpus()
-    first = islice(remaining, _SERIAL_CHUNKS if workers > 1 else None)
-    serial = ((chunk, encode(iter(chunk))) for chunk in first)
+    if workers == 1:
+        yield from map(job, pieces)
+        return
+    # Forked, because a new process would take seconds to import and load the tokenizer.
+    context = multiprocessing.get_context("fork")
+    pool = ProcessPoolExecutor(workers, context, initializer=_start_worker, initargs=(job, os.getpid()))
+    pending: deque[Future[bytes]] = deque()
+    try:
+        for piece in pieces:
+            pending.append(pool.submit(_run_job, piece))
+            if len(pending) > workers:
+                yield pending.popleft().result()
+        while pending:
+            yield pending.popleft().result()
+    except BrokenProcessPool as error:
+        raise ResourceError("A process that tokenizes was killed.", advice="See whether memory ran out.") from error
+    finally:
+        pool.shutdown(cancel_futures=True)
+
+
+def encode_all(
+    encode: Encode | Job, rows: Iterator[Row], name: str, spread: Spread = in_processes, cache: Cache | None = None
+) -> Iterator[Example]:
+    """Yield the examples of all rows in their order. Rows are read as needed.
+
+    Args:
+        name: Name of the data in progress lines.
+        cache: Place of the drafts. Rows that have one are read again, for their warnings, but not tokenized.
+    """
+    job = encode if isinstance(encode, Job) else Job(encode)
+    reader = _Reader(rows, job.form)
+    ticker = Ticker()
     row_count = token_count = 0
-    last_logged = time.monotonic()
-    for chunk, examples in chain(serial, _in_processes(encode, remaining, workers)):
-        for example in examples:
-            token_count += len(example["tokens"])
-            yield example
-        row_count += sum(not cells.get(CONTINUED) for cells, _ in chunk)
-        if time.monotonic() - last_logged >= _PROGRESS_SECONDS:
-            counts = f"{token_count:,} tokens"
-            if row_count:  # 0 within one long document
-                counts = f"{row_count:,} rows and {counts}"
-            progress.info("tokenizing %s: %s so far, on %d CPUs", name, counts, workers)
-            last_logged = time.monotonic()
+    for doing, label, examples in _examples_by_piece(job, reader, spread, cache):
+        yield from examples
+        row_count += label.rows
+        token_count += sum([len(example["tokens"]) for example in examples])
+        if row_count:
+            ticker.say("{} {}: {:,} rows and {:,} tokens so far", doing, name, row_count, token_count)
+        else:  # within one long document
+            ticker.say("{} {}: {:,} tokens so far", doing, name, token_count)
+    if reader.error is not None:
+        raise reader.error
+
+
+class _Label(NamedTuple):
+    """The name of a piece's draft, and the number of rows that end in the piece."""
+
+    draft: str
+    rows: int
+
+
+class _Reader:
+    """Reads rows into pieces.
+
+    Attributes:
+        labels: The labels of the pieces that were read, and whose examples are still to come.
+        error: What has ended the rows. It must wait for the errors of earlier chunks, however far reading is ahead.
+    """
+
+    def __init__(self, rows: Iterator[Row], form: int) -> None:
+        self.labels: deque[_Label] = deque()
+        self.error: Exception | None = None
+        self._rows = rows
+        self._form = form
+
+    def pieces(self) -> Iterator[Piece]:
+        for number, piece in enumerate(sized_chunks(self._chunks(), lambda _: 1, _PIECE_CHUNKS)):
+            extent = ascii((self._form, [(len(chunk), chunk[-1][1].rpartition("/")[2]) for chunk in piece]))
+            rows = sum([not cells.get(CONTINUED) for chunk in piece for cells, _ in chunk])
+            self.labels.append(_Label(f"{number}-{hashlib.sha256(extent.encode()).hexdigest()[:16]}", rows))
+            yield piece
+
+    def _chunks(self) -> Iterator[list[Row]]:
+        try:
+            yield from row_chunks(self._rows)
+        except Exception as error:
+            self.error = error
+
+
+def _examples_by_piece(
+    job: Job, reader: _Reader, spread: Spread, cache: Cache | None
+) -> Iterator[tuple[str, _Label, list[Example]]]:
+    """Yield for each piece what was done with it, its label and its examples."""
+    pieces = reader.pieces()
+    if first := next(pieces, None):
+        yield "tokenizing", reader.labels.popleft(), [example for chunk in first for example in job.encode(iter(chunk))]
+    del first
+    for piece in pieces:
+        examples = cache.read_draft(reader.labels[0].draft) if cache else None
+        if examples is not None:
+            yield "reading what is tokenized of", reader.labels.popleft(), examples
+            continue
+        for draft in spread(job, chain([piece], pieces)):
+            label = reader.labels.popleft()
+            if cache:
+                cache.write_draft(label.draft, draft)
+            yield "tokenizing", label, decode_draft(draft)
 
 
 def row_chunks(rows: Iterator[Row]) -> Iterator[list[Row]]:
@@ -83,42 +187,20 @@ def row_chunks(rows: Iterator[Row]) -> Iterator[list[Row]]:
 
 
 def _characters(row: Row) -> int:
-    return sum(len(cell if isinstance(cell, str) else repr(cell)) for cell in row[0].values())
+    count = 0
+    for cell in row[0].values():
+        count += len(cell if isinstance(cell, str) else repr(cell))
+    return count
 
 
 def usable_cpus() -> int:
     """Return the CPUs of this process, as far as the memory and the limits of its container allow a worker on each."""
-    return max(1, min(logical_cpus(), free_host_bytes() // _WORKER_BYTES, _MAX_WORKERS))
+    return max(1, min(logical_cpus(), free_host_bytes() // _WORKER_BYTES, MAX_WORKERS))
 
 
-def _in_processes(
-    encode: Encode, chunks: Iterator[list[Row]], workers: int
-) -> Iterator[tuple[list[Row], list[Example]]]:
-    """Yield each chunk with its examples. Only two chunks for each worker exist at a time."""
-    first = next(chunks, None)
-    if first is None:
-        return
-    # Forked, because a new process would take seconds to import and load the tokenizer.
-    context = multiprocessing.get_context("fork")
-    pool = ProcessPoolExecutor(workers, context, initializer=_start_worker, initargs=(encode, os.getpid()))
-    pending: deque[tuple[list[Row], Future[list[Example]]]] = deque()
-    try:
-        for chunk in chain([first], chunks):
-            pending.append((chunk, pool.submit(_encode_chunk, chunk)))
-            if len(pending) >= 2 * workers:
-                oldest, future = pending.popleft()
-                yield oldest, future.result()
-        for chunk, future in pending:
-            yield chunk, future.result()
-    except BrokenProcessPool as error:
-        raise ResourceError("A process that tokenizes was killed.", advice="See whether memory ran out.") from error
-    finally:
-        pool.shutdown(cancel_futures=True)
-
-
-def _start_worker(encode: Encode, parent: int) -> None:
-    global _encode
-    _encode = encode
+def _start_worker(job: Job, parent: int) -> None:
+    global _job
+    _job = job
     os.environ["TOKENIZERS_PARALLELISM"] = "false"  # the parent's threads do not exist here
     gc.freeze()  # a collection would copy the parent's memory
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -132,9 +214,5 @@ def _exit_with_parent(parent: int) -> None:
     os._exit(1)
 
 
-def _encode_chunk(chunk: list[Row]) -> list[Example]:
-    """Encode a chunk in a worker. Long columns go back as arrays, which the parent copies in one piece."""
-    return [
-        {name: array("i", values) if len(values) > 16 else values for name, values in example.items()}
-        for example in _encode(iter(chunk))
-    ]
+def _run_job(piece: Piece) -> bytes:
+    return _job(piece)

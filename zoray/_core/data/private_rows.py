@@ -21,6 +21,7 @@ from zoray._core.data import DataConfig
 from zoray._core.data.encoders.base import Encoder
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.parallel import Encode
+from zoray._core.data.progress import with_progress
 from zoray._core.data.readers.columns import Warn, short
 from zoray._core.data.readers.streams import suffix
 from zoray._core.data.source import CONTINUED, Cells, Row, find_column, find_files, read_rows
@@ -193,7 +194,7 @@ class PrivateRows:
             needed = form.columns
             optional = form.optional_columns
             rows = read_rows(of_form, needed, bool(optional or unit), rules=self._config.data_rules)
-            for cells, place in whole_rows(rows):
+            for cells, place in with_progress(whole_rows(rows), "comparing the rows"):
                 texts = [_spelled(cells[name]) for name in needed]
                 texts += [_spelled(cells.get(find_column(cells, name) or name)) for name in optional]
                 row = _hash(*sorted(texts))

@@ -64,16 +64,17 @@ def sized_chunks(items: Iterable[_T], size_of: Callable[[_T], int], size: int, c
 
 def clipped(text: str, max_length: int) -> str:
     """Return the beginning of a text, with far more than `max_length` tokens. All of it may exhaust the memory."""
-    return text[: _max_characters(max_length)]
+    return text[: max_characters(max_length)]
 
 
 def clipped_prompt(text: str, max_length: int) -> str:
     """Return the beginning and the end of a prompt, each with far more than `max_length` tokens."""
-    limit = _max_characters(max_length)
+    limit = max_characters(max_length)
     return text if len(text) <= 2 * limit else text[:limit] + text[-limit:]
 
 
-def _max_characters(max_length: int) -> int:
+def max_characters(max_length: int) -> int:
+    """Return the length up to which no text is clipped."""
     return max(1 << 16, _CHARACTERS_PER_TOKEN * max_length)
 
 
@@ -81,8 +82,25 @@ def token_ids(tokenizer: PreTrainedTokenizerBase, texts: list[str], special: boo
     """Return the tokens of texts; with `special`, also those that the tokenizer puts around each."""
     if not texts:
         return []
-    encoded = tokenizer(texts, add_special_tokens=special, return_attention_mask=False, verbose=False)
-    return list(encoded["input_ids"])
+    backend = _plain_backend(tokenizer) if len(texts) > 1 else None
+    # The call also sets the backend's truncation, padding and special tokens.
+    given = texts if backend is None else texts[:1]
+    encoded = tokenizer(given, add_special_tokens=special, return_attention_mask=False, verbose=False)
+    rows = list(encoded["input_ids"])
+    if backend is not None:  # without offsets and `BatchEncoding`, short texts take half the time
+        rows += [encoding.ids for encoding in backend.encode_batch_fast(texts[1:], add_special_tokens=special)]
+    return rows
+
+
+def _plain_backend(tokenizer: PreTrainedTokenizerBase) -> Any:
+    """Return the tokenizer's object of the library `tokenizers`, or None if its class does more than call that."""
+    from transformers import PreTrainedTokenizerFast
+
+    names = ("__call__", "_encode_plus", "_batch_encode_plus", "_convert_encoding")
+    is_plain = all(
+        getattr(type(tokenizer), name, None) is getattr(PreTrainedTokenizerFast, name, None) for name in names
+    )
+    return getattr(tokenizer, "backend_tokenizer", None) if is_plain else None
 
 
 def without_second_bos(tokenizer: PreTrainedTokenizerBase, tokens: list[int]) -> list[int]:
@@ -100,7 +118,8 @@ def prompt_ids(tokenizer: PreTrainedTokenizerBase, texts: list[str]) -> list[lis
     rows = token_ids(tokenizer, texts, special=True)
     if closes_texts(tokenizer):
         rows = [row[:-1] for row in rows]
-    return [without_second_bos(tokenizer, row) for row in rows]
+    twice = [tokenizer.bos_token_id] * 2
+    return [row[1:] if row[:2] == twice else row for row in rows]
 
 
 @versioned("rules", rules_3="_texts:with_frame")
@@ -288,6 +307,8 @@ def truncate_pair(
 ) -> Example:
     """Return an example of at most `max_length` tokens. The prompt is what comes before the first boundary."""
     start = boundaries[0]
+    if len(boundaries) == 1 and 0 < start < len(tokens) <= max_length - reserved:  # most rows fit
+        return {"tokens": tokens, "start": [start], "cut": [0]}
     answer_room = max_length - min(start, max_length // 2)
     answer = tokens[start : start + answer_room]
     room = max_length - max(len(answer), reserved)

@@ -94,9 +94,40 @@ def render(prompt: str, cells: Mapping[str, Any], place: str, rules: int = 3) ->
     Raises:
         DataError: The cells do not fit the prompt.
     """
+    if (plain := _plain_parts(prompt)) is not None:
+        text, named = plain
+        for name, following in named:
+            cell = cells.get(name)
+            if type(cell) is not str:
+                break
+            text += cell + following
+        else:
+            return text
     cells = {name: _guarded(cells[name]) for name in columns(prompt) if name in cells}
-    text: str = fill_template(_template(prompt), prompt, cells, place)
-    return text
+    filled: str = fill_template(_template(prompt), prompt, cells, place)
+    return filled
+
+
+@cache
+def _plain_parts(prompt: str) -> tuple[str, list[tuple[str, str]]] | None:
+    """Return the first text of a prompt, and each column with the text after it; or None if it has anything else.
+
+    Jinja takes longer for such a prompt than a tokenizer takes for a short row.
+    """
+    texts = [""]
+    names = []
+    for statement in ENVIRONMENT.parse(prompt).body:
+        if not isinstance(statement, nodes.Output):
+            return None
+        for node in statement.nodes:
+            if isinstance(node, nodes.TemplateData):
+                texts[-1] += node.data
+            elif isinstance(node, nodes.Name) and node.name in columns(prompt):
+                names.append(node.name)
+                texts.append("")
+            else:
+                return None
+    return texts[0], list(zip(names, texts[1:], strict=True))
 
 
 def evaluate(expression: str, cells: Mapping[str, Any], place: str) -> Any:

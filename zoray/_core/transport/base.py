@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
+import time
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from enum import Enum
 from typing import Any, ClassVar
@@ -39,7 +41,13 @@ _START_TIMEOUT = 360.0
 """Seconds for a process to start."""
 
 _STAGE_TIMEOUT = 3600.0
-"""Seconds for each later stage of joining."""
+"""Seconds for each later stage of joining. Each line of progress renews them."""
+
+_PROGRESS_INTERVAL = 3.0
+"""Seconds between two looks at the progress of a replica that loads."""
+
+_PROGRESS_SHOWN = 30.0
+"""Seconds for which a line of progress says what a replica does."""
 
 _LOCKSTEP_TIMEOUT = 30.0
 """Seconds between the first and the last process of a sharded replica to finish a request that they run together."""
@@ -116,6 +124,8 @@ class Link(ABC):
         reported: Errors after which the transport ends the replica itself, and says why.
         may_found: Whether a new run's header may be made from this replica's handshake. Otherwise it waits for one.
         reason: Why the replica has ended, or empty if it has not, or if its coordinator has.
+        run: Path or URI of the run, with which the replica shares tokens. Empty if it does not.
+        stores_tokens: Whether the replica may write tokens there.
     """
 
     lost: ClassVar[type[Exception]] = ConnectionError
@@ -124,6 +134,9 @@ class Link(ABC):
     round_trip: ClassVar[RoundTrip] = THROUGH_RAY
     may_found = True
     reason = ""
+    run = ""
+    stores_tokens = True
+    _latest_progress = ("", -math.inf)
 
     def __init__(self, name: str, nodes: tuple[str, ...], config: RunConfig, term: Term) -> None:
         self.name = name
@@ -134,6 +147,12 @@ class Link(ABC):
         self._ranks = range(len(nodes))
         self._term = term
         self._tenant = f"zoray-{term.job}-{name}"
+
+    @property
+    def activity(self) -> str:
+        """Return what the replica does while it joins: its latest line of progress, or else its stage."""
+        line, at = self._latest_progress
+        return line if self.stage is Stage.LOADING and time.monotonic() - at < _PROGRESS_SHOWN else self.stage.value
 
     def start(self) -> None:  # noqa: B027
         """Ask for new processes, without waiting for them, unless the other end starts its own."""
@@ -217,16 +236,46 @@ class Link(ABC):
         """Keep the processes from ending as orphans. Return what `post` does."""
         return self.post(records.write_request(records.Claim(self._tenant, self._term.epoch)))
 
-    async def reach(self, stage: Stage, call: Awaitable[Result], timeout: float | None = None) -> Result:
-        """Set the stage, and wait for the call that does it. Raise `ResourceError` if that takes too long."""
+    async def reach(
+        self,
+        stage: Stage,
+        call: Awaitable[Result],
+        timeout: float | None = None,
+        on_progress: Callable[[str], None] | None = None,
+    ) -> Result:
+        """Set the stage, and wait for the call that does it. Raise `ResourceError` if that takes too long.
+
+        Args:
+            on_progress: Function that gets the replica's lines of progress. Each of them then renews the timeout.
+        """
         self.stage = stage
         timeout = timeout or (_START_TIMEOUT if stage is Stage.STARTING else _STAGE_TIMEOUT)
+        following = None
         try:
-            async with asyncio.timeout(timeout):  # wait_for of Python 3.11 can miss that the task is cancelled
+            async with asyncio.timeout(timeout) as deadline:  # wait_for of Python 3.11 can miss a cancellation
+                if on_progress is not None:
+                    following = asyncio.create_task(self._follow_progress(deadline, timeout, on_progress))
                 return await call
         except TimeoutError:
             what = f"it hangs: {stage.value} has taken {timeout:g} s"
             raise ResourceError(what, advice="look at its machine and at the storage it reads from") from None
+        finally:
+            if following is not None:
+                following.cancel()
+
+    async def _follow_progress(self, deadline: asyncio.Timeout, timeout: float, say: Callable[[str], None]) -> None:
+        while True:
+            await asyncio.sleep(_PROGRESS_INTERVAL)
+            try:
+                lines = await self.take_progress_notes()
+            except Exception as error:  # the cluster's head may be restarting
+                _log.info("the progress of replica %s is not known: %r", self.name, error)
+                continue
+            for line in lines:
+                if not deadline.expired():
+                    deadline.reschedule(asyncio.get_running_loop().time() + timeout)
+                self._latest_progress = (line, time.monotonic())
+                say(line)
 
     async def choose_dtype(self) -> str:
         """Return what `dtype: auto` means on the GPU of the first process."""
@@ -237,7 +286,10 @@ class Link(ABC):
         """Load the model and the data. The arguments are those of `ReplicaActor.load`."""
         await self._share_gpus()
         address = await self._ask_one(0, records.OpenRendezvous()) if config.memory.kind == "zero3" else ""
-        loads = [records.Load(name, config, snapshots, rank, address or None, data_digest) for rank in self._ranks]
+        loads = [
+            records.Load(name, config, snapshots, rank, address or None, data_digest, self.run, self.stores_tokens)
+            for rank in self._ranks
+        ]
         await asyncio.gather(*(self._ask_one(load.rank, load) for load in loads))
 
     async def work(self, name: str, requests: Sequence[tuple[Item, bytes]]) -> tuple[list[Outcome], int]:

@@ -119,12 +119,14 @@ class Outbox:
     Attributes:
         replicas: Number of processes of each of its replicas.
         farewell: Why the guest has left, or empty while it stays.
+        progress: For the replicas that load, the number of their lines of progress so far, and the latest.
     """
 
     sequence: _Count
     replicas: dict[_ReplicaName, Annotated[int, Field(ge=1, le=MAX_PROCESSES)]]
     answers: tuple[Answer, ...] = ()
     farewell: str = ""
+    progress: dict[_ReplicaName, tuple[_Count, str]] = field(default_factory=dict)
 
 
 class AskDtype(records.Request[str], method="choose_dtype"):

@@ -153,6 +153,8 @@ class Load(Request[None], method="load"):
     rank: int
     rendezvous: str | None
     data_digest: str
+    run: str = ""
+    stores_tokens: bool = True
 
 
 class MakeTrainableFile(Request[bytes], method="make_trainable_file"):

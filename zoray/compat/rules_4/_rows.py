@@ -1,6 +1,7 @@
 """Rows and their forms under `data_rules: 4`. Functions take the parameters of those that they stand in for.
 
 The names of the columns decide a form, whatever speaks against it. Empty rows are skipped, also with an environment.
+Any number of examples is shuffled by a table.
 """
 
 from __future__ import annotations
@@ -22,6 +23,11 @@ def as_suggested(keys: TaskKeys, *_: object) -> TaskKeys:
 
 def accept(*_: object) -> None:
     """Take any labels for classes."""
+
+
+def always(*_: object) -> bool:
+    """Return True."""
+    return True
 
 
 def never(*_: object) -> bool:

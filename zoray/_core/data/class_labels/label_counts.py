@@ -1,4 +1,4 @@
-"""Counts the rows of each label in the training data. That reads all rows, so each machine caches the result."""
+"""Counts the rows of each label in the training data. That reads all rows, so the result is kept like the tokens."""
 
 from __future__ import annotations
 
@@ -6,13 +6,19 @@ import hashlib
 import json
 import os
 from collections.abc import Iterator
+from contextlib import nullcontext, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from pydantic import TypeAdapter
+
 from zoray._core.data.class_labels.label_sets import as_flags, split_labels
 from zoray._core.data.forms import files_by_form
 from zoray._core.data.labels import label_key
+from zoray._core.data.parts.with_run import identities
+from zoray._core.data.preparation import current_preparation
+from zoray._core.data.progress import with_progress
 from zoray._core.data.source import read_rows
 from zoray._core.lookup.versions import versioned
 from zoray._core.schema.prompt import label_text
@@ -44,19 +50,41 @@ def count_labels(files: list[stores.File], task: ClassificationTask, rules: int)
         DataError: The files cannot be read or have too many labels, or the cache cannot be written.
     """
     forms = [(form.columns, form.label_separator) for form in task.forms]
-    key = hashlib.sha256(json.dumps([_CACHE_VERSION, files, forms, rules]).encode()).hexdigest()[:32]
-    cached = stores.cache_root() / f"labels-{os.getuid()}" / f"{key}.json"
-    if cached.exists():
-        return [LabelCount(**label) for label in json.loads(cached.read_text())]
+    key = hashlib.sha256(json.dumps([_CACHE_VERSION, identities(files), forms, rules]).encode()).hexdigest()[:32]
+    name = f"{key}.json"
+    cached = stores.cache_root() / f"labels-{os.getuid()}" / name
+    run = current_preparation().run_for(files)
+    labels = _parsed(cached.read_bytes()) if cached.exists() else None
+    if labels is not None:
+        if run and run.may_write and _parsed(run.read(name)) is None:
+            run.write(name, cached.read_bytes())
+        return labels
+    # A run's counts are not cached: other runs would trust them.
+    with run.turn(key, lambda: _parsed(run.read(name))) if run else nullcontext() as labels:
+        if labels is None:
+            labels = _count(files, task, rules)
+            text = json.dumps([asdict(label) for label in labels])
+            _write_cache(cached, text)
+            if run:
+                run.write(name, text.encode())
+        return labels
+
+
+def _parsed(content: bytes | None) -> list[LabelCount] | None:
+    with suppress(ValueError, RecursionError):
+        return TypeAdapter(list[LabelCount]).validate_python(json.loads(content or b""))
+    return None
+
+
+def _count(files: list[stores.File], task: ClassificationTask, rules: int) -> list[LabelCount]:
     counts: dict[str, LabelCount] = {}
-    for text, place, column in _labels(files, task, rules):
+    for text, place, column in with_progress(_labels(files, task, rules), "counting the labels", "labels"):
         if text not in counts:
             counts[text] = LabelCount(text, 0, f"{place}, column {column}")
             if _too_many(len(counts), rules):
                 what = f"There are more than {MAX_CLASSES:,} different labels, such as {text!r:.60}."
                 raise DataError(what, where=counts[text].place, advice="Name a column of classes in task.label_column.")
         counts[text].rows += 1
-    _write_cache(cached, json.dumps([asdict(label) for label in counts.values()]))
     return list(counts.values())
 
 

@@ -234,8 +234,11 @@ class Encoder(Generic[_Section]):
         if not pairs:
             return []
         length = self.task.max_length
+        whole = tokens.max_characters(length)
         clipped_pairs = [
-            (tokens.clipped_prompt(prompt, length), tokens.clipped(answer, length), place)
+            (prompt, answer, place)
+            if len(prompt) + len(answer) <= whole
+            else (tokens.clipped_prompt(prompt, length), tokens.clipped(answer, length), place)
             for prompt, answer, place in pairs
         ]
         if self.seq2seq:

@@ -77,13 +77,15 @@ class Documents:
     def tokenize(self, rows: list[Row]) -> Iterator[list[int]]:
         """Yield the tokens of documents or their pieces. Each document ends with one EOS token."""
         eos = self._tokenizer.eos_token_id
+        bos = self._tokenizer.bos_token_id  # a tokenizer takes microseconds to look these up
+        spelled = str(self._tokenizer.eos_token)
         texts = [cells.get(_CONTEXT, "") + cells[self._column] for cells, _ in rows]
         for (cells, _), tokens in zip(rows, token_ids(self._tokenizer, texts, special=True), strict=True):
             if cells.get(_CONTEXT):
                 tokens = self._without_context(tokens, cells[_CONTEXT], cells[self._column])
-            else:
+            elif tokens[:1] == [bos]:
                 tokens = without_second_bos(self._tokenizer, tokens)
-            if cells.get(CONTINUED) or self._has_ended(cells[self._column]):
+            if cells.get(CONTINUED) or (spelled in cells[self._column] and self._has_ended(cells[self._column])):
                 yield self._without_suffix(tokens)
             elif self._suffix and tokens[-2:] == [eos, eos]:
                 yield tokens[:-1]  # the text spells out the token that the tokenizer adds

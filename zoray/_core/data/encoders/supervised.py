@@ -28,6 +28,9 @@ from zoray.errors import DataError
 if TYPE_CHECKING:
     from transformers import BatchEncoding, PreTrainedTokenizerBase
 
+_GLANCE = 32
+"""Number of characters at a prompt's start that show that a completion does not repeat it."""
+
 
 class CausalEncoder(Encoder[CausalLMTask]):
     """Without a prompt, documents are joined by the EOS token and packed into sequences of `max_length` tokens.
@@ -89,6 +92,8 @@ class CausalEncoder(Encoder[CausalLMTask]):
         """Return a prompt and its completion. An encoder-decoder's target may well repeat its source."""
         if self.seq2seq or not (isinstance(cell, str) or is_chat(cell, self.rules)):
             return Exchange(prompt, [cell])
+        if type(prompt) is str and type(cell) is str and not all(map(cell.__contains__, prompt[:_GLANCE].split())):
+            return Exchange(prompt, [cell])  # most completions lack one of the prompt's first words
         return with_one_prompt(prompt, [cell], not self.task.chat, place, self.rules)
 
     def _pair_or_chat(self, cells: Cells, place: str) -> Pair | Chat:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from typing import Any
 
 from zoray._core.data.chat.messages import is_chat, parse_turns, parsed_chat
@@ -41,11 +40,14 @@ def noting(
     try:
         for cells, place in rows:
             read += 1
-            with suppress(DataError):  # the encoder reports it
-                for note in dict.fromkeys(notes_of(cells, place)):
-                    if note in counts or len(counts) < _MOST_NOTES:
-                        counts[note] += 1
-                        places.setdefault(note, place)
+            try:
+                notes = dict.fromkeys(notes_of(cells, place))
+            except DataError:  # the encoder reports it
+                notes = {}
+            for note in notes:
+                if note in counts or len(counts) < _MOST_NOTES:
+                    counts[note] += 1
+                    places.setdefault(note, place)
             yield cells, place
     finally:
         for (what, advice), count in counts.items():

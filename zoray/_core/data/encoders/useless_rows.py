@@ -102,9 +102,7 @@ def counting_blank(rows: Iterator[Row], columns: Sequence[str], warn: Warn, all_
     """Yield the rows unchanged, and warn of those that have nothing in any of some columns, unless `all_may` and do."""
     what = f"no text in the column {' or '.join(columns)}"
     advice = "Fill them in or remove them, unless you mean that."
-    return _counting(
-        rows, lambda cells, _: all(is_blank(cells.get(name)) for name in columns), what, advice, warn, all_may
-    )
+    return _counting(rows, lambda cells, _: all(map(is_blank, map(cells.get, columns))), what, advice, warn, all_may)
 
 
 def says_nothing(reply: Message) -> bool:

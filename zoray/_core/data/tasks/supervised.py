@@ -84,7 +84,7 @@ class Classification(Task[ClassificationTask]):
     def collate(self, examples: Examples, ids: Sequence[int], *, training: bool) -> Batch:
         """Return the tokens with one label per row, or with `multi_label` a 0.0 or 1.0 for each class."""
         batch = self.padded(examples.lists("tokens", ids), torch.zeros(len(ids)))
-        if len(examples.column("types")):
+        if examples.count("types"):
             batch = {**batch, "token_type_ids": self.pad(examples.lists("types", ids), 0)}
         if not self.settings.multi_label:
             return {**batch, "labels": examples.integers("label", ids)}
@@ -114,7 +114,7 @@ class Choices(Task[LabelWordsTask | MultipleChoiceTask]):
         wants_examples = isinstance(self.settings, LabelWordsTask) and self.settings.examples != 0
         if trainable.few_shot_examples and wants_examples and not self.prefix_length:
             self.warnings.append("Prompts have no few-shot examples: none fits into half of task.max_length.")
-        self.train_split.check_label_words(len(self._train.column("words")), len(self._train.column("start")))
+        self.train_split.check_label_words(self._train.count("words"), self._train.count("start"))
         multiple_choice = isinstance(config.task, MultipleChoiceTask)
         of_loss = config.loss_objective
         self._learns_right_choice = multiple_choice and config.objective == "loss" and of_loss is None
@@ -131,7 +131,7 @@ class Choices(Task[LabelWordsTask | MultipleChoiceTask]):
         joined = examples.lists("tokens", ids)
         tokens = [torch.split(row, sizes.tolist()) for row, sizes in zip(joined, lengths, strict=True)]
         # Every example of the data set must have one distinguishing token for each of its choices.
-        by_first_token = len(examples.column("words")) == len(examples.column("start"))
+        by_first_token = examples.count("words") == examples.count("start")
         only_right = by_first_token or (training and self._learns_right_choice)
         if only_right:
             rows = [(i, int(flags.argmax())) for i, flags in enumerate(correct)]
