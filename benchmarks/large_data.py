@@ -86,6 +86,7 @@ def train(folder: Path, rows: int, files: int, pairs: bool) -> Measured:
         "model": str(ROOT / "tests" / "model"),
         "task": {"kind": "causal_lm", "train": "data", **form},
         "run_name": "run",
+        "optimizer": "adamw",
         "replicas": 1,
         "max_steps": 2,
         "lr_scheduler_type": "constant",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import pickle
+import sys
 import traceback
 
 import pytest
@@ -15,6 +16,7 @@ from actors.replica import ReplicaActor
 from tests.conftest import SENTENCES, make_model
 from zoray._core.config.load import dump, load
 from zoray._core.data.class_labels.classes import read_classes
+from zoray._core.data.progress import progress
 from zoray._core.evaluation import CompletionReport
 from zoray._core.protocol.messages import Failed, Item, Kind
 from zoray._core.protocol.wire import decode_reply, encode_request
@@ -120,3 +122,15 @@ def test_a_stored_configuration_gives_each_site_its_files(configure, tmp_path):
     assert load(tmp_path / "config.yaml", ["site=b"], stored=True) == config.at_site("b")
     assert config.at_site("b").task.eval == "c.csv" and config.at_site("a").task.eval is None
     assert config.files == [config.model]
+
+
+def test_progress_leaves_a_site_without_its_figures(configure, monkeypatch, caplog):
+    monkeypatch.setattr(progress, "filters", [])
+    with monkeypatch.context() as patch:
+        patch.setattr("os.dup2", lambda *_: None)
+        patch.setattr("sys.stdout", sys.stdout)
+        patch.setattr("sys.stderr", sys.stderr)
+        redaction_for(configure("site=a")).redact_output()
+        sys.stdout.close()
+    progress.info("%d rows", 12345)
+    assert len(caplog.messages) == 1 and "12345" not in caplog.text

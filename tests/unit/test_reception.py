@@ -147,7 +147,9 @@ def test_the_files_of_one_guest_hide_no_other_and_the_lead_warns_of_them(tmp_pat
 
 
 def guest_of(boxes, monkeypatch):
-    replicas = Mock(keep_alive=asyncio.Event().wait, is_leaving=False, error=None, offer={}, carry_out=AsyncMock())
+    replicas = Mock(
+        keep_alive=asyncio.Event().wait, is_leaving=False, error=None, offer={}, progress={}, carry_out=AsyncMock()
+    )
     monkeypatch.setattr(host, "OwnReplicas", Mock(return_value=replicas))
     return host.Host(Mock(mailboxes=lambda: boxes), Mock(), "desk", Mock(), Mock())
 
@@ -193,3 +195,23 @@ def test_on_google_cloud_storage_no_mailbox_is_written_twice_in_a_second(monkeyp
     asyncio.run(both())
     assert len(writes["orders"]) == 3 and len(writes["guests"]) == 2
     assert all(later - earlier >= 0.99 for times in writes.values() for earlier, later in pairwise(times))
+
+
+def test_a_guests_progress_reaches_its_link_once_and_in_one_short_line():
+    boxes = Listed()
+    boxes.contents.clear()
+    fleet = Mock()
+    fleet.members = Mock(avoided=(), guests={}, all_owners=("",), next_name=lambda *_: "r1")
+    boxes.post(KEYS[0], mail.Outbox(1, {"r0": 1}, progress={"r0": (0, "10\nrows" + " and" * 500)}))
+
+    async def lead():
+        reception = Reception(boxes, fleet, Mock(progress=Progress(0, 0)), Mock())
+        reception.open(Mock(sites=None), Mock(holds=lambda: False))
+        await until(lambda: fleet.receive.called)
+        (link,) = fleet.receive.call_args.args
+        (line,) = await link.take_progress_notes()
+        assert "\n" not in line and "rows" in line and len(line) <= 300
+        assert not await link.take_progress_notes()
+        await reception.close()
+
+    asyncio.run(lead())

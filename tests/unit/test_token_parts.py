@@ -40,6 +40,7 @@ class Machines:
     def __init__(self, folder: Path, patch: pytest.MonkeyPatch) -> None:
         self.folder = folder
         self.run = folder / "run"
+        self.address = str(self.run)
         self.run.mkdir()
         (self.run / "config.yaml").touch()
         self.pieces = 0
@@ -68,7 +69,7 @@ class Machines:
         self.pieces = 0
         self.cache = self.folder / f"cache-{next(self._numbers)}"
         self._patch.setenv("ZORAY_CACHE", str(self.cache))
-        run = RunTokens(str(self.run), writes) if shares else None
+        run = RunTokens(self.address, writes) if shares else None
         return load_task(self.config(task), TOKENIZER, preparation=Preparation(run, spread))
 
     def stored(self, pattern: str) -> list[Path]:
@@ -133,6 +134,17 @@ def test_the_first_bad_row_is_reported_however_far_the_reader_is(machines: Machi
     machines.write()
     with pytest.raises(DataError, match="row 20"):
         machines.open()
+
+
+@pytest.mark.slow
+def test_a_bucket_keeps_drafts_and_parts(machines: Machines, s3: Any) -> None:
+    whole = facts(machines.open(shares=False))
+    s3.write(b"{}", "run", "config.yaml")
+    machines.address = s3.uri("run")
+    with pytest.raises(KeyboardInterrupt):
+        machines.open(stop=4)
+    assert facts(machines.open()) == whole and machines.pieces == 2
+    assert facts(machines.open(writes=False)) == whole and machines.pieces == 0
 
 
 def test_changed_files_are_tokenized_again(machines: Machines) -> None:

@@ -26,8 +26,8 @@ from zoray._core.run.identity import Identity
 from zoray._core.schema import RunConfig
 from zoray._core.transport import mail
 from zoray._core.transport import records as r
-from zoray._core.transport.base import Link, Transport, explained
-from zoray.errors import DataError, EngineEnded, ModelError
+from zoray._core.transport.base import Link, Stage, Transport, explained
+from zoray.errors import DataError, EngineEnded, ModelError, ResourceError
 
 TERM = SimpleNamespace(job="job", epoch=1, guest="", supervised=False, check=lambda: None, holds=lambda: True)
 ODD_TEXT = 'é \ud83d \0 "'
@@ -198,6 +198,25 @@ def link():
     link.start()
     yield link
     link.end(healthy=True)
+
+
+def test_progress_renews_the_timeout_and_shows_in_the_activity(link, monkeypatch):
+    monkeypatch.setattr("zoray._core.transport.base._PROGRESS_INTERVAL", 0)
+    clock = [0.0]
+    said = []
+
+    async def notes():
+        clock[0] += 60
+        return [f"{len(said)} rows"] if len(said) < 5 else []
+
+    async def load():
+        monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: clock[0])
+        await link.reach(Stage.LOADING, asyncio.Event().wait(), 200, said.append)
+
+    monkeypatch.setattr(link, "take_progress_notes", notes)
+    with pytest.raises(ResourceError, match="hangs"):
+        asyncio.run(load())
+    assert clock[0] >= 500 and link.activity == said[-1] == "4 rows"
 
 
 def test_a_replica_obeys_the_newest_coordinator_until_that_ends_it(link):

@@ -1,0 +1,54 @@
+"""Large data on a real Ray: tasks tokenize them, Ctrl-C loses none of that, and a failed task costs only time."""
+
+import json
+import signal
+import subprocess
+import time
+
+import pytest
+
+from actors._internal.cluster import tokenizing
+from tests.commands import ZORAY
+from zoray._core.config.load import dump
+from zoray._core.data.load import load_task
+from zoray._core.models.source import load_tokenizer
+from zoray._core.run.folder import RunFolder
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.usefixtures("shared_ray")
+def test_a_start_that_is_interrupted_while_it_tokenizes_is_resumed(inputs, tmp_path):
+    data = tmp_path / "rows.jsonl"
+    data.write_text("".join(json.dumps({"text": "a fine film " * (1 + row % 3)}) + "\n" for row in range(40_000)))
+    task = {"kind": "causal_lm", "train": str(data), "max_length": 16}
+    config = inputs.config(task=task, max_steps=1, replicas=2, run_name="large", output_dir=str(tmp_path))
+    (tmp_path / "run.yaml").write_text(dump(config))
+    folder = RunFolder(tmp_path / "large")
+    tokens = folder.path / "tokens"
+    with subprocess.Popen([*ZORAY, "train", "run.yaml"], cwd=tmp_path, stdout=subprocess.PIPE, text=True) as first:
+        while first.poll() is None and not any(tokens.glob("*/*/1-*")) and not any(tokens.glob("*.json")):
+            time.sleep(0.01)
+        first.send_signal(signal.SIGINT)
+        assert "zoray resume" in first.communicate()[0]
+    subprocess.run([*ZORAY, "resume", folder.address], cwd=tmp_path, check=True)
+    assert len(list(tokens.glob("*.json"))) == 1 and not list(tokens.glob("drafts/*"))
+    assert "without the tasks" not in folder.log.read_text()
+    with folder.store.open_ledger() as ledger:
+        assert ledger.next_step == 1
+        assert ledger.header["identity"]["data"] == load_task(config, load_tokenizer(config)).digest
+
+
+@pytest.mark.usefixtures("local_ray")
+@pytest.mark.parametrize("max_length", [16, 17], ids=["alike", "another task"])
+def test_tasks_do_the_work_unless_their_machine_differs(inputs, monkeypatch, caplog, max_length):
+    monkeypatch.setattr("zoray._core.data.parallel.usable_cpus", lambda: 2)
+    config = inputs.config()
+    job = load_task(config, load_tokenizer(config)).job_of_form(0)
+    pieces = [[[({"text": "a fine film " * number}, "a place")]] for number in range(1, 6)]
+    expected = list(map(job, pieces))
+    here = []
+    counted = job._replace(encode=lambda rows: here.append(1) or job.encode(rows))
+    there = inputs.config(task={**inputs.base["task"], "max_length": max_length})
+    assert list(tokenizing.as_ray_tasks(there, "", counted, iter(pieces))) == expected
+    assert (len(here), "another tokenizer" in caplog.text) == ((0, False) if max_length == 16 else (5, True))
