@@ -108,6 +108,8 @@ class Handshake:
 
     def _say_progress(self, name: str, line: str) -> None:
         """Log a line once. Replicas that wait for the tokens repeat those of the one that makes them."""
+        if not self.ledger.done():  # a run that still prepares its data is not stalled
+            self._journal.exporter.note_preparation()
         if line not in self._recent_lines:
             self._recent_lines.append(line)
             self._journal.say(f"replica {name}: {line}")

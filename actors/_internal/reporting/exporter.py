@@ -216,6 +216,10 @@ class Exporter:
         """Record that the run goes on from this step."""
         self._set(committed_steps=step, last_commit_timestamp_seconds=time.time())
 
+    def note_preparation(self) -> None:
+        """Record that a run which has not begun makes progress with its data."""
+        self._set(last_commit_timestamp_seconds=time.time())
+
     def changed(self, event: str) -> None:
         """Record that a replica was "started", has "joined", has "left" as it was asked to, or was "lost"."""
         self._replica_events.labels(self._run, event).inc()

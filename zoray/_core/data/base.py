@@ -267,7 +267,7 @@ class Task(ABC, Generic[_Section]):
         def make() -> Iterator[Example]:
             groups = files_by_form(self.settings, files)
             parts = [(self._for_form(form), self.settings.forms.index(form), of_form) for form, of_form in groups]
-            ids = None
+            ids: set[int] | None = None
             if count is not None:
                 of_forms = (split.rows(task.encoder, of_form, warnings.append) for task, _, of_form in parts)
                 total = sum(
@@ -283,7 +283,7 @@ class Task(ABC, Generic[_Section]):
                 examples = encode_all(job, rows, named(path), preparation.spread, cache)
                 yield from split.finish(task.encoder, examples, warnings.append)
 
-        examples = open_examples(key, make, warnings, cache)
+        examples = open_examples(key, make, warnings, cache=cache)
         for warning in examples.warnings:
             self._warn(warning)
         if examples.cut:

@@ -205,18 +205,21 @@ def open_examples(
     fingerprint: str,
     make: Callable[[], Iterable[Example]],
     warnings: Sequence[str] = (),
+    folder: str = "tokenized",
+    mode: int = 0o777,
     cache: Cache | None = None,
 ) -> Examples:
     """Return the examples of that fingerprint. They are made if neither this machine nor the run has them yet.
 
     Args:
         warnings: What is stored with them. It may grow while they are made.
-        cache: Their cache, if it is not the usual one.
+        folder, mode: Name and permissions of the folder in which they are cached.
+        cache: Their cache, if the caller has made it.
 
     Raises:
         DataError: The cache folder cannot be written, or whatever `make` raises.
     """
-    cache = cache or Cache(cache_root() / "tokenized" / fingerprint)
+    cache = cache or Cache(cache_root() / folder / fingerprint, mode)
     with _writing(cache):
         return Examples(cache.index_path, cache.open(make, warnings), cache)
 

@@ -18,8 +18,8 @@ _Words = npt.NDArray[np.uint64]
 def shuffled(keys: _Words, count: int, positions: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
     """Return the values at some positions of the permutation of `range(count)` that `ROUNDS` random keys choose."""
     half = ((count - 1).bit_length() + 1) // 2
-    values = positions.astype(np.uint64)
-    walking = np.arange(len(values))
+    values: _Words = positions.astype(np.uint64)
+    walking: npt.NDArray[np.intp] = np.arange(len(values))
     while len(walking):
         values[walking] = _feistel(keys, half, values[walking])
         walking = walking[values[walking] >= np.uint64(count)]

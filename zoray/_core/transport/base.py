@@ -250,7 +250,7 @@ class Link(ABC):
         """
         self.stage = stage
         timeout = timeout or (_START_TIMEOUT if stage is Stage.STARTING else _STAGE_TIMEOUT)
-        following = None
+        following: asyncio.Task[None] | None = None
         try:
             async with asyncio.timeout(timeout) as deadline:  # wait_for of Python 3.11 can miss a cancellation
                 if on_progress is not None:

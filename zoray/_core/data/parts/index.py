@@ -118,9 +118,9 @@ def write_parts(folder: Path, examples: Iterable[Example], warnings: Sequence[st
         DataError: The examples do not all have the same columns.
     """
     columns: list[str] = []
-    parts = []
+    parts: list[Part] = []
     variables = VariableCounts()
-    tokens = np.zeros(0, INTEGER)
+    tokens: Integers = np.zeros(0, INTEGER)
     cut = 0
     for batch in sized_chunks(examples, _count_integers, _PART_INTEGERS):
         names = dict.fromkeys(chain.from_iterable(batch))
@@ -129,7 +129,7 @@ def write_parts(folder: Path, examples: Iterable[Example], warnings: Sequence[st
             for example in batch:
                 variables.add(example.get(VARIABLES, ()))
         columns = columns or list(names)
-        content = []
+        content: list[bytes] = []
         counts = []
         for name in dict.fromkeys([*columns, *names]):
             rows = [example[name] for example in batch if name in example]

@@ -128,7 +128,7 @@ class RunTokens:
             self.remove(f"turns/{key}")
 
     def _wait(self, key: str, find: Callable[[], _T | None]) -> _T | None:
-        seen = None
+        seen: bytes | None = None
         since = time.monotonic()
         while True:
             note = self.read(f"turns/{key}/progress", _NOTE_BYTES)  # first: it is removed after the result is written
