@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.usefixtures("shared_ray")
 def test_a_start_that_is_interrupted_while_it_tokenizes_is_resumed(inputs, tmp_path):
     data = tmp_path / "rows.jsonl"
-    data.write_text("".join(json.dumps({"text": "a fine film " * (1 + row % 3)}) + "\n" for row in range(40_000)))
+    data.write_text("".join(json.dumps({"text": "a fine film " * (2 + row % 3)}) + "\n" for row in range(30_000)))
     task = {"kind": "causal_lm", "train": str(data), "max_length": 16}
     config = inputs.config(task=task, max_steps=1, replicas=2, run_name="large", output_dir=str(tmp_path))
     (tmp_path / "run.yaml").write_text(dump(config))

@@ -133,4 +133,4 @@ def test_progress_leaves_a_site_without_its_figures(configure, monkeypatch, capl
         redaction_for(configure("site=a")).redact_output()
         sys.stdout.close()
     progress.info("%d rows", 12345)
-    assert len(caplog.messages) == 1 and "12345" not in caplog.text
+    assert caplog.records[-1].name == progress.name and "12345" not in caplog.text

@@ -13,6 +13,7 @@ from launch._internal.training import repeat, train
 from launch._internal.training.train import Stopped
 from tests.unit.run_builder import BuiltRun, build_run, write_config
 from zoray._core.config.load import load
+from zoray._core.data.parts.with_run import RunTokens
 from zoray._core.run.folder import RunFolder
 from zoray._core.schema import RunConfig
 from zoray._core.schema.fixed import changed
@@ -182,3 +183,28 @@ def test_files_of_an_upload_are_found_in_the_next_one(built, tmp_path, monkeypat
     shutil.rmtree(old)
     with pytest.raises(DataError, match=r"(?s)train\.jsonl.*--working-dir"):
         train.resume(str(folder.path), [])
+
+
+@pytest.mark.parametrize("command", ["resume", "or-resume"])
+def test_a_start_that_is_stopped_keeps_its_tokens_and_goes_on(built, tmp_path, monkeypatch, command):
+    arguments = str(built.folder.config_path), ["run_name=a", f"output_dir={tmp_path}"]
+    tokens = RunTokens(str(tmp_path / "a"))
+
+    def stop(*_, **__):
+        tokens.write("drafts/key/1", b"draft")
+        tokens.write("turns/key/progress", b"note")
+        raise train.Stopped(by_signal=True)
+
+    monkeypatch.setattr(train, "_run", stop)
+    with pytest.raises(train.Stopped):
+        train.train(*arguments)
+    found = []
+    monkeypatch.setattr(
+        train, "_run", lambda *_, **__: found.extend(map(tokens.read, ["drafts/key/1", "turns/key/progress"]))
+    )
+    if command == "resume":
+        train.resume(tokens.run, [])
+    else:
+        monkeypatch.setattr(time, "sleep", lambda seconds: None)
+        repeat.train_or_resume(*arguments)
+    assert found == [b"draft", None]
