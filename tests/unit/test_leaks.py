@@ -262,8 +262,9 @@ def test_no_other_user_can_read_cached_tokens_or_labels(project, tmp_path):
     )
     config = load(project / "run.yaml", ["task={kind: classification, train: data, labels: [a, b], max_length: 8}"])
     load_task(config, load_tokenizer(config))
-    (tokens,) = (tmp_path / "cache").rglob("*.safetensors")
-    assert stat.S_IMODE(tokens.stat().st_mode) == 0o600
+    (index,) = (tmp_path / "cache").rglob("index.json")
+    (part,) = index.parent.glob("?" * 64)
+    assert {stat.S_IMODE(file.stat().st_mode) for file in (index, part)} == {0o600}
     assert {stat.S_IMODE(folder.stat().st_mode) for folder in (tmp_path / "cache").iterdir()} == {0o700}
 
 

@@ -159,6 +159,7 @@ def test_label_words_are_tokenized_once_and_not_after_each_text(
         return call(self, texts, **options)
 
     monkeypatch.setattr(type(tokenizer), "__call__", counted)
+    monkeypatch.setattr("zoray._core.data.tokens._plain_backend", lambda _: None)  # all texts go through that call
     rows = [{"sentence": f"{i} is {word}", "label": 0} for i in range(9) for word in ("good", "dull")]
     words = ["x", "x1"]
     _, task = opened(tmp_path, rows, {"template": "sst2", "label_words": dict(enumerate(words))}, tokenizer)

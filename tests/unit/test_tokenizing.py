@@ -72,6 +72,7 @@ def test_the_tokenizer_never_gets_all_of_a_long_row(tmp_path: Path, monkeypatch:
         return call(self, texts, **options)
 
     monkeypatch.setattr(type(TOKENIZER), "__call__", measured)
+    monkeypatch.setattr("zoray._core.data.tokens._plain_backend", lambda _: None)  # all texts go through that call
     rows = [{"prompt": "a name " * 200_000 + "Day?", "text": " Monday" + " or" * 400_000}]
     task = opened(tmp_path, rows, None, {"kind": "causal_lm", "prompt": "{prompt}", "max_length": 32})
     assert "name Day? Monday or" in TOKENIZER.decode(task.batch([0])["input_ids"][0])

@@ -78,11 +78,13 @@ class Task(ABC, Generic[_Section]):
 
     num_labels: int | None = None
     id2label: dict[int, str] | None = None
+    _rules = 4  # of the shuffle, in a user's task that has examples of its own and skips this constructor
 
     def __init__(self, config: DataConfig, tokenizer: PreTrainedTokenizerBase) -> None:
         self.encoder: Encoder[_Section] = make_encoder(config, tokenizer)
         self.settings = self.encoder.task
         self._config = config
+        self._rules = config.data_rules
         self.prefix_length = self.encoder.prefix_length
         self.tokenizer = tokenizer
         self.pad_id = padding_id(tokenizer)
@@ -165,7 +167,7 @@ class Task(ABC, Generic[_Section]):
     @property
     def tokens_per_example(self) -> float:
         """Estimate from a sample how many tokens an example has in a training batch, without padding."""
-        sample = fixed_sample(self.train_size, 256, self.encoder.rules)
+        sample = fixed_sample(self.train_size, 256, self._rules)
         return float(self.batch(sample)["attention_mask"].sum()) / len(sample)
 
     def tokens_among(self, candidates: Sequence[int]) -> list[int]:
@@ -174,7 +176,7 @@ class Task(ABC, Generic[_Section]):
 
     def of_step(self, seed: int, step: int, count: int) -> npt.NDArray[np.int64]:
         """Return the indices of the training examples of a step, in a run that reads `count` in each."""
-        return ids_after(seed, self.train_size, step * count, count, self.encoder.rules)
+        return ids_after(seed, self.train_size, step * count, count, self._rules)
 
     def following(self, seed: int, first: int, count: int) -> npt.NDArray[np.int64]:
         """Return the indices of the `count` training examples that a run reads after its `first` ones.
@@ -185,7 +187,7 @@ class Task(ABC, Generic[_Section]):
         if type(self).of_step is not Task.of_step and type(self).following is Task.following:
             what = f"The batch cannot change, because {type(self).__name__} chooses each step's examples in of_step."
             raise ConfigError(what, where="task.kind", advice="Override `following` too, or keep the batch fixed.")
-        return ids_after(seed, self.train_size, first, count, self.encoder.rules)
+        return ids_after(seed, self.train_size, first, count, self._rules)
 
     def lengths(self, ids: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
         """Return the number of tokens of each of these training examples."""
@@ -197,7 +199,7 @@ class Task(ABC, Generic[_Section]):
 
     def first(self, start: int, count: int) -> npt.NDArray[np.int64]:
         """Return `count` indices from `start` on, of a shuffle of the training data that every run shares."""
-        return first_epoch(0, self.train_size, start, count, self.encoder.rules)
+        return first_epoch(0, self.train_size, start, count, self._rules)
 
     def batch(self, ids: Iterable[int], step: int = 0) -> Batch:
         """Return the training examples of those indices, in that order. Sampling seeds depend on the step."""
@@ -273,7 +275,7 @@ class Task(ABC, Generic[_Section]):
                 total = sum(
                     1 for _ in with_progress(itertools.chain.from_iterable(of_forms), f"counting {named(path)}")
                 )
-                ids = set(first_epoch(seed, total, 0, count, self.encoder.rules).tolist())
+                ids = set(first_epoch(seed, total, 0, count, self._rules).tolist())
             numbers = itertools.count()
             for task, form, of_form in parts:
                 rows = split.rows(task.encoder, of_form, warnings.append)
