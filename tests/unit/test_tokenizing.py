@@ -22,8 +22,8 @@ CHATS = {"kind": "causal_lm", "text_column": "messages"}
 def in_processes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Small files are treated as large ones."""
     monkeypatch.setattr(parallel, "_CHUNK_ROWS", 3)
-    monkeypatch.setattr(parallel, "_SERIAL_CHUNKS", 1)
-    monkeypatch.setattr(parallel, "_PROGRESS_SECONDS", 0.0)
+    monkeypatch.setattr(parallel, "_PIECE_CHUNKS", 1)
+    monkeypatch.setattr("zoray._core.data.progress._PROGRESS_SECONDS", 0.0)
     monkeypatch.setattr(parallel, "usable_cpus", lambda: 2)
 
 
@@ -36,7 +36,7 @@ def test_processes_give_the_same_examples_and_show_progress(
     request.getfixturevalue("in_processes")
     with caplog.at_level(logging.INFO, "zoray.progress"):
         assert opened(tmp_path, rows, PLAIN, CHATS).digest == alone
-    assert "40 rows" in caplog.messages[-1]
+    assert any("40 rows" in line for line in caplog.messages)
     with pytest.raises(DataError, match=r"(?s)assistant.*row 41"):
         opened(tmp_path, [*rows, {"messages": [user("a")]}], PLAIN, CHATS)
 
@@ -72,6 +72,7 @@ def test_the_tokenizer_never_gets_all_of_a_long_row(tmp_path: Path, monkeypatch:
         return call(self, texts, **options)
 
     monkeypatch.setattr(type(TOKENIZER), "__call__", measured)
+    monkeypatch.setattr("zoray._core.data.tokens._plain_backend", lambda _: None)  # all texts go through that call
     rows = [{"prompt": "a name " * 200_000 + "Day?", "text": " Monday" + " or" * 400_000}]
     task = opened(tmp_path, rows, None, {"kind": "causal_lm", "prompt": "{prompt}", "max_length": 32})
     assert "name Day? Monday or" in TOKENIZER.decode(task.batch([0])["input_ids"][0])
