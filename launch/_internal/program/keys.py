@@ -315,10 +315,14 @@ class RunKeys(TypedDict, total=False):
     or reward, and not the last one. Needs `eval_steps`.
     """
     save_steps: float | None
+    """Steps between snapshots that are kept, counted as in `max_steps`; below 1, a share of `max_steps`. Default:
+    when one saves replay time, and two are kept. Those of the best evaluation and the last step always are.
+    """
     save_total_limit: int | None
+    """Most snapshots to keep. The oldest are deleted, but never the newest or the best. Default: all."""
     compact: bool
-    """Steps between snapshots, counted as in `max_steps`; below 1, a share of `max_steps`. Default: when one saves
-    replay time.
+    """Drop the commits before the newest snapshot as the run goes on, as [`zoray compact`](operations.md#disk-space)
+    does. Earlier steps without a snapshot are then out of reach.
     """
     snapshot_dir: Path | None
     """Folder or object store (`s3://...`) for snapshots. Default: the run's own folder."""
