@@ -56,7 +56,7 @@ def as_ray_tasks(config: RunConfig, run: str, job: Job, pieces: Iterator[Piece])
     """Be the `Spread` of a replica in Ray, once `config` and the run's address are bound."""
     free = deque(_slots())
     if len(free) < 2:
-        yield from map(job, pieces)
+        yield from (job(piece) for piece in pieces)
         return
     recipe = pickle.dumps(_Recipe(config, run, job.form, (job.signature(), code_digest())))
     task = _remote_task()
@@ -129,7 +129,8 @@ def _remote_task() -> Any:
         draft: bytes = importlib.import_module("actors._internal.cluster.tokenizing").run_task(recipe, piece)
         return draft
 
-    return ray.remote(num_cpus=0, max_retries=0, enable_task_events=False)(tokenize)
+    options: dict[str, Any] = {"num_cpus": 0, "max_retries": 0, "enable_task_events": False}
+    return ray.remote(**options)(tokenize)
 
 
 def run_task(recipe: bytes, piece: bytes) -> bytes:

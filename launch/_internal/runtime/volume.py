@@ -76,8 +76,8 @@ def _token_bytes(config: RunConfig) -> int:
     if config.hides_data or config.sites:
         return 0
     total = 0
-    for paths in filter(None, (config.task.train, config.task.eval)):
+    for paths in filter(None, (listed(config.task.train), listed(config.task.eval))):
         with suppress(ZorayError, OSError):  # the run reports it
-            files = find_files(paths, rules=config.data_rules) if all(map(exists, listed(paths))) else []
+            files = find_files(paths, rules=config.data_rules) if all(map(exists, paths)) else []
             total += sum(file.size * (_COMPRESSION if file.name.endswith(_COMPRESSED) else 1) for file in files)
     return total

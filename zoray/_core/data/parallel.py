@@ -82,7 +82,7 @@ def in_processes(job: Job, pieces: Iterator[Piece]) -> Iterator[bytes]:
     """
     workers = usable_cpus()
     if workers == 1:
-        yield from map(job, pieces)
+        yield from (job(piece) for piece in pieces)
         return
     # Forked, because a new process would take seconds to import and load the tokenizer.
     context = multiprocessing.get_context("fork")

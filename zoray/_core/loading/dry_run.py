@@ -76,7 +76,7 @@ def _checked_model(keys: ModelKeys, is_loaded: bool) -> nn.Module:
 
 def _require_quantizable(keys: ModelKeys, model: Any) -> None:
     """Raise what transformers does if it is to quantize a checkpoint that comes in another format."""
-    from transformers.quantizers import AutoHfQuantizer
+    from transformers.quantizers.auto import AutoHfQuantizer
 
     from zoray._core.models.bnb import quantization_arguments
     from zoray._core.models.checks import loading_error

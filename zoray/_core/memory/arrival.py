@@ -25,7 +25,7 @@ def on_arrival(hook: Callable[[nn.Module, str, nn.Parameter], nn.Parameter | Non
     """Call a function with each parameter that a module gets during the block. It may return one to take its place."""
     # Otherwise transformers reads ahead in threads, faster than weights are moved.
     os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"
-    with register_module_parameter_registration_hook(hook):
+    with register_module_parameter_registration_hook(hook):  # type: ignore[arg-type]
         yield
 
 

@@ -69,7 +69,8 @@ def _codes_and_scales(blocks: torch.Tensor, kind: str) -> tuple[torch.Tensor, to
     packed = torch.empty(blocks.numel() // 2, 1, dtype=torch.uint8)
     scales = torch.empty(len(blocks), dtype=torch.float32)
     count = _PIECE // BLOCK
-    for piece, out, scale in zip(blocks.split(count), packed.split(_PIECE // 2), scales.split(count), strict=True):
+    pieces = torch.split(blocks, count), torch.split(packed, _PIECE // 2), torch.split(scales, count)
+    for piece, out, scale in zip(*pieces, strict=True):
         values = piece.to(torch.float32, copy=True)
         torch.amax(values.abs(), 1, out=scale)
         if not scale.isfinite().all():

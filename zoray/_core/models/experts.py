@@ -80,7 +80,7 @@ def _packing(kind: str) -> Iterator[None]:
     library: Any = modeling_utils
     reserve = library.caching_allocator_warmup
     os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"  # or it may read ahead in threads
-    handle: Any = register_module_parameter_registration_hook(partial(_pack, kind))
+    handle: Any = register_module_parameter_registration_hook(partial(_pack, kind))  # type: ignore[arg-type]
     handle.hooks_dict_ref().move_to_end(handle.id, last=False)  # before the hooks that move weights to their place
     library.caching_allocator_warmup = lambda *_, **__: None  # it would reserve a GPU's memory for unpacked experts
     try:

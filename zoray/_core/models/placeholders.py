@@ -48,7 +48,7 @@ def load_placeholders(
 
 def _quantize(model: Any, config: ModelKeys) -> None:
     """Put in the layers of bitsandbytes. They decide which layers get an adapter, and in which dtype."""
-    from transformers.quantizers import AutoHfQuantizer
+    from transformers.quantizers.auto import AutoHfQuantizer
 
     settings = quantization_arguments(config, "cpu")["quantization_config"]
     quantizer = AutoHfQuantizer.from_config(settings, pre_quantized=False)
