@@ -1,9 +1,10 @@
 """Ten million short rows in 200 Parquet files, through `zoray train` with the tests' tiny model.
 
-    python -m benchmarks.large_data [--rows 10000000] [--pairs]
+    python -m benchmarks.large_data FOLDER [--rows 10000000] [--pairs]
 
 Memory is the peak of the summed PSS of the command and all its processes, so shared pages count once. A new machine is
-a `zoray resume` with an empty ZORAY_CACHE, timed up to its first commit.
+a `zoray resume` with an empty ZORAY_CACHE, timed up to its first commit. FOLDER keeps the runs, so a second call only
+repeats that.
 """
 
 from __future__ import annotations
@@ -12,7 +13,6 @@ import argparse
 import json
 import os
 import shutil
-import tempfile
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -78,7 +78,10 @@ def measure(folder: Path, cache: str, step: int, *words: str) -> Measured:
 
 
 def train(folder: Path, rows: int, files: int, pairs: bool) -> Measured:
-    """Make the data, and two steps on them."""
+    """Make the data, and two steps on them, unless an earlier call has."""
+    record = folder / "measured.json"
+    if record.exists():
+        return Measured(*json.loads(record.read_text()))
     write_rows(folder / "data", rows, files, pairs)
     # Packed sequences are about as long as a row, so that there are about as many examples as rows.
     form = {"prompt": "{prompt}", "text_column": "completion", "max_length": 64} if pairs else {"max_length": 16}
@@ -95,29 +98,30 @@ def train(folder: Path, rows: int, files: int, pairs: bool) -> Measured:
     (folder / "run.yaml").write_text(json.dumps(keys))
     measured = measure(folder, "first-cache", 0, "train", "run.yaml")
     print(f"{rows:,} rows: {measured}", flush=True)
+    record.write_text(json.dumps(measured))
     return measured
 
 
 def on_new_machine(folder: Path) -> float:
     """Return the seconds that a machine without a cache takes to make the next step."""
-    return measure(folder, "second-cache", 2, "resume", "run", "max_steps=3").seconds
+    step = len(commands.rows(folder / "runs" / "run"))
+    return measure(folder, "second-cache", step, "resume", "run", f"max_steps={step + 1}").seconds
 
 
 def main() -> None:
     """Measure, and write the section."""
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("folder", type=Path)
     parser.add_argument("--rows", type=int, default=10_000_000)
     parser.add_argument("--pairs", action="store_true", help="prompts and completions, in place of packed texts")
     options = parser.parse_args()
     rows = options.rows
-    with tempfile.TemporaryDirectory() as name:
-        work = Path(name)
-        large = train(work / "large", rows, FILES, options.pairs)
-        with_large = on_new_machine(work / "large")
-        shutil.rmtree(work / "large")
-        train(work / "tiny", TINY_ROWS, 1, options.pairs)
-        with_tiny = on_new_machine(work / "tiny")
-        tenth = train(work / "tenth", rows // 10, FILES // 10, options.pairs)
+    work = options.folder.resolve() / f"{rows}-{'pairs' if options.pairs else 'texts'}"
+    train(work / "tiny", TINY_ROWS, 1, options.pairs)
+    tenth = train(work / "tenth", rows // 10, FILES // 10, options.pairs)
+    large = train(work / "large", rows, FILES, options.pairs)
+    with_large = on_new_machine(work / "large")
+    with_tiny = on_new_machine(work / "tiny")
     ratio = large.memory / tenth.memory
     extra = with_large - with_tiny
     figures = [
@@ -133,9 +137,9 @@ def main() -> None:
             "≤ 10 s",
             extra <= 10,
         ),
-        Row(f"time to the first step, with tokenizing {rows:,} rows", f"{large.seconds:,.0f} s", "", None),
     ]
-    write_section("large_data", "Large data", "python -m benchmarks.large_data", figures)
+    command = "python -m benchmarks.large_data FOLDER" + " --pairs" * options.pairs
+    write_section("large_data", "Large data", command, figures, options=False)
 
 
 if __name__ == "__main__":

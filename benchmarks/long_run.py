@@ -1,8 +1,9 @@
 """A long run that is compacted as it goes: its disk, a join and a resume, relative to those after a tenth of it.
 
-    python -m benchmarks.long_run [--steps 100000] [--repeats 3]
+    python -m benchmarks.long_run FOLDER [--steps 100000] [--repeats 3]
 
-The tiny model's linear probe trains with SPSA along one direction: the cheapest step that Zoray has.
+The tiny model's linear probe trains with SPSA along one direction: the cheapest step that Zoray has. FOLDER keeps the
+runs, so a second call only repeats the timing. With `--repeats 0` it only trains.
 """
 
 from __future__ import annotations
@@ -12,13 +13,13 @@ import json
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
 
 from benchmarks.common import ROOT, Ratio, Row, seconds, write_section
 from zoray._core.config.yaml12 import dump_yaml
+from zoray._core.run.folder import RunFolder
 
 ZORAY = [sys.executable, "-m", "zoray"]
 TARGET = 1.2
@@ -50,9 +51,8 @@ def zoray(*words: object) -> None:
 
 
 def disk(run: Path) -> int:
-    """Bytes of a run without its tables. A file with two names counts once."""
-    files = (path.stat() for path in run.rglob("*") if path.is_file() and path.parent.name != "metrics")
-    return sum({file.st_ino: file.st_size for file in files}.values())
+    """Bytes of a run without its tables. A file with two names counts twice, as it does in a copy."""
+    return sum(path.stat().st_size for path in run.rglob("*") if path.is_file() and path.parent.name != "metrics")
 
 
 def resume_and_join(run: Path, copy: Path) -> tuple[float, float]:
@@ -82,29 +82,39 @@ def resume_and_join(run: Path, copy: Path) -> tuple[float, float]:
     return times
 
 
+def train(long: Path, short: Path, steps: int) -> None:
+    """Make a run, and a copy of it after a tenth of its steps."""
+    work = long.parent
+    work.mkdir(parents=True, exist_ok=True)
+    examples = ({"text": f"the quick brown fox {row} jumps", "label": row % 2} for row in range(16))
+    (work / "rows.jsonl").write_text("".join(json.dumps(example) + "\n" for example in examples))
+    (work / "run.yaml").write_text(dump_yaml(CONFIG))
+    keys = [f"save_steps={max(1, steps // 100)}", f"output_dir={work}", f"run_name={long.name}"]
+    zoray("train", work / "run.yaml", *keys, f"max_steps={steps // 10}")
+    shutil.copytree(long, short)
+    zoray("resume", long, f"max_steps={steps}")
+
+
 def main() -> None:
     """Train, measure, and write the section."""
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("folder", type=Path)
     parser.add_argument("--steps", type=int, default=100_000)
     parser.add_argument("--repeats", type=int, default=3)
     arguments = parser.parse_args()
     steps = arguments.steps
     tenth = steps // 10
-    with tempfile.TemporaryDirectory() as temporary:
-        work = Path(temporary)
-        long, short = work / "long", work / "short"
-        examples = ({"text": f"the quick brown fox {row} jumps", "label": row % 2} for row in range(16))
-        (work / "rows.jsonl").write_text("".join(json.dumps(example) + "\n" for example in examples))
-        (work / "run.yaml").write_text(dump_yaml(CONFIG))
-        keys = [f"save_steps={max(1, steps // 100)}", f"output_dir={work}", "run_name=long"]
-        zoray("train", work / "run.yaml", *keys, f"max_steps={tenth}")
-        short_disk = disk(long)
-        shutil.copytree(long, short)
-        took = seconds(lambda: zoray("resume", long, f"max_steps={steps}"))
-        long_disk = disk(long)
-        tables = sum(path.stat().st_size for path in (long / "metrics").iterdir())
-        zoray("verify", long)
-        times = [resume_and_join(run, work / "copy") for _ in range(arguments.repeats) for run in (long, short)]
+    work = arguments.folder.resolve() / str(steps)
+    long, short = work / "long", work / "short"
+    if not long.exists():
+        train(long, short, steps)
+    zoray("verify", long)
+    assert RunFolder(long).last("digests")["step"] == steps, f"the run is not finished: delete {work}"
+    if not arguments.repeats:
+        return
+    long_disk, short_disk = disk(long), disk(short)
+    tables = sum(path.stat().st_size for path in (long / "metrics").iterdir())
+    times = [resume_and_join(run, work / "copy") for _ in range(arguments.repeats) for run in (long, short)]
     resumes, joins = (Ratio(list(column[::2]), list(column[1::2])) for column in zip(*times, strict=True))
     sizes = f"after {steps:,} steps / after {tenth:,}"
     growth = long_disk / short_disk
@@ -114,9 +124,10 @@ def main() -> None:
         Row(f"time of a join, {sizes}", str(joins), f"≤ {TARGET}", joins.median <= TARGET),
         Row(f"time of a resume, {sizes}", str(resumes), f"≤ {TARGET}", resumes.median <= TARGET),
         Row(f"the tables after {steps:,} steps", f"{tables / 2**20:,.1f} MiB", "", None),
-        Row("a step, with the start", f"{took / (steps - tenth) * 1e3:.1f} ms", "", None),
     ]
-    write_section("long_run", "A long run, compacted as it goes", "python -m benchmarks.long_run", rows)
+    write_section(
+        "long_run", "A long run, compacted as it goes", "python -m benchmarks.long_run FOLDER", rows, options=False
+    )
 
 
 if __name__ == "__main__":
