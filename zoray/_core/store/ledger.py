@@ -1,14 +1,14 @@
 """A ledger in a bucket: the header and the records of `commits.bin`, each in an object of its own.
 
-The objects are numbered slots, each created only if it is absent. Slots are in folders of `BLOCK`, so two listings find
-the last one. One request reads a block of small slots, from its pack.
+The objects are numbered slots, each created only if it is absent. Slots are in folders of `BLOCK`, so short listings
+find the last one. One request reads a block of small slots, from its pack.
 
 A slot holds a commit or a marker. A writer begins with a marker, which takes the slot that its predecessor would write
 next: that one can never commit again. A cut is a marker too. Each marker says which slots hold the steps that count.
 
 Deleting a slot reopens it. But a replaced writer can only aim at the slot behind its last one, where its successor's
 marker is. So compacting deletes the slots of old commits, and never these *fences*. A writer that has yet to write its
-marker may aim at any slot, and so asks afterward whether it still has the run.
+marker may aim at any slot. The last slot is never deleted, so that marker counts only if no slot is behind it.
 """
 
 from __future__ import annotations
@@ -82,6 +82,7 @@ class BucketLedger(Ledger):
         self._marker = 0
         self._longest = 1
         self._writable = writable or repair
+        self._unanswered: bytes | None = None
         while True:
             self._find_end(repair)
             if repair or not quick:
@@ -95,8 +96,8 @@ class BucketLedger(Ledger):
                 return
             # In this order: whoever takes the run from now on fills the next slot first, or one behind it.
             confirm()
-            if self._mark(self.next_step):
-                confirm()  # a later writer may have dropped what was in that slot
+            # Another writer, even one that has lost the lock, may have filled that slot and deleted it since.
+            if self._mark(self.next_step) and self._slots.listed_end() == self._slots.end:
                 return
 
     @property
@@ -175,7 +176,7 @@ class BucketLedger(Ledger):
         self._spans: list[_Span] = []
         self._next_step = 0
         self.floor = None
-        self._slots.find_end()
+        self._slots.end = self._slots.listed_end()
         for last in reversed(range(self._slots.end)):
             damaged = self._read_end(last)
             if damaged is None:
@@ -261,7 +262,13 @@ class BucketLedger(Ledger):
     def _write(self, content: bytes) -> bool:
         if not self._writable:
             raise LedgerError("the ledger is open for reading only", where=str(self.path))
-        return self._slots.append(content, packed=self._longest <= PACKED_SIZE)
+        if self._unanswered not in (None, content):  # if it has arrived, no fence will be in its slot
+            what = "the bucket has not replied to the last write, which may have arrived"
+            raise LedgerError(what, where=str(self.path), advice="resume once the bucket works")
+        self._unanswered = content
+        is_written = self._slots.append(content, packed=self._longest <= PACKED_SIZE)
+        self._unanswered = None
+        return is_written
 
     def _slot(self, step: int) -> int:
         spans = self._spans
@@ -304,11 +311,16 @@ class _Slots:
     def locate(self, slot: int) -> str:
         return f"{self._objects.address}/{_name(slot)}"
 
-    def find_end(self) -> None:
-        for block in reversed(self._objects.numbers(_SLOTS)):
-            if slots := self._objects.numbers(f"{_SLOTS}/{block:012d}"):
-                self.end = slots[-1] + 1
-                return
+    def listed_end(self) -> int:
+        """Return the slot behind the last one in the bucket."""
+        blocks = self._objects.numbers(_SLOTS)
+        while True:
+            listings = (self._objects.numbers(f"{_SLOTS}/{block:012d}") for block in reversed(blocks))
+            end = next((slots[-1] + 1 for slots in listings if slots), 0)
+            last = blocks[-1:]
+            blocks = self._objects.numbers(_SLOTS)
+            if blocks[-1:] == last:  # otherwise that block may be compacted by now, and end with an old fence
+                return end
 
     def append(self, content: bytes, packed: bool) -> bool:
         """Fill the slot `end`, and return False if another writer has. With `packed`, a full block gets its pack."""
@@ -328,7 +340,7 @@ class _Slots:
         self.end += len(contents)
         if len(contents) == BLOCK and max(map(len, contents)) <= PACKED_SIZE:
             self._objects.put(_pack_name(self.end - BLOCK), b"".join(map(_framed, contents)))
-            slots = {self.end - 1: contents[-1]}  # for `find_end`. No writer of this copy can aim at the others
+            slots = {self.end - 1: contents[-1]}  # for `listed_end`. No writer of this copy can aim at the others
         in_parallel(lambda slot: self._objects.put(_name(slot), _framed(slots[slot])), slots)
 
     def read(self, slots: list[int]) -> list[bytes | None]:
