@@ -255,7 +255,7 @@ class Coordinator:
                 self.ledger = await self._in_store(partial(self.folder.store.open_ledger, writable=True, quick=True))
                 handshake.trainable_file = await self._in_store(self.folder.read_trainable_file, self.ledger)
                 handshake.dtype = self.ledger.header["mathematics"]["dtype"]  # a takeover may be given `auto`
-                self._keeper.claim()
+                self._keeper.claim(self.ledger.next_step)
                 self.fleet.expect(self.ledger.header)
                 self._was_scaled |= await self._in_store(was_scaled, self.folder)
             self._frontend.start_relay()
@@ -265,7 +265,7 @@ class Coordinator:
             await self._in_store(self._record_dtype)
             if self.ledger is None:
                 self.ledger = await self._in_store(create_ledger, self.folder, first, handshake.trainable_file)
-                self._keeper.claim()
+                self._keeper.claim(0)
             else:
                 is_takeover = self.term.is_takeover or bool(self.term.guest)
                 await self._in_store(continue_ledger, self.ledger, self.folder, self.config, first, is_takeover)
@@ -442,7 +442,7 @@ class Coordinator:
 
     def _failure(self, error: OSError | ZorayError) -> Finish:
         step = self.state.step if self.state is not None else 0
-        if isinstance(error, OSError):
+        if not isinstance(error, ZorayError):
             error = storage_error(error, Path(self.folder.address))
             error.advice = f"{error.advice}; then resume"
         if isinstance(error, ResourceError):

@@ -15,6 +15,7 @@ import pytest
 from launch._internal.results import stored
 from launch._internal.results.compact import compact
 from launch._internal.results.copy import copy
+from launch._internal.results.evaluate import evaluation as evaluate
 from launch._internal.results.export import export
 from launch._internal.results.verify import verify
 from launch._internal.serving.served import Served
@@ -110,6 +111,22 @@ def test_a_compacted_run_verifies_exports_and_is_copied(trained, place, tmp_path
     assert [json.loads(line)["step"] for line in capsys.readouterr().out.splitlines()] == [7, 8, 9, 10, 11]
     with pytest.raises(LedgerError):  # as earlier releases read it
         decode_header(folder.store.read(folder.store.ledger_file), "")
+
+
+@pytest.mark.slow
+def test_a_compacted_run_is_evaluated_at_its_last_step_and_its_best(trained, tmp_path):
+    folder = copy_of(trained.folder, str(tmp_path / "a"))
+    best = ["load_best_model_at_end=true", "eval_steps=2"]
+
+    def evaluations():
+        return [evaluate(folder.address, None, "runs", keys) for keys in ([], best)]
+
+    before = evaluations()
+    compact(folder.address, None, True, "runs")
+    shutil.rmtree(folder.snapshots)
+    assert evaluations() == before and [step for step, *_ in before] == [STEPS, BEST]
+    with pytest.raises(RunError, match="out of reach"):
+        evaluate(folder.address, 8, "runs", [])
 
 
 @pytest.mark.slow

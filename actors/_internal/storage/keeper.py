@@ -57,15 +57,16 @@ class Keeper:
         self._due = math.inf
         self._pause = _FIRST_PAUSE
         self._must_sweep = True
+        self._was_cut = False  # since the last round began
 
     @property
     def ready(self) -> int | None:
         """Return the step of the floor that `drop` would set, if one is prepared."""
-        return None if self._floor is None or self._is_busy else self._floor.step
+        return None if self._floor is None or self._is_busy or self._was_cut else self._floor.step
 
-    def claim(self) -> None:
-        """Keep the replicas from pruning the snapshots that the run has."""
-        self._start(self._shelf.claim)
+    def claim(self, end: int) -> None:
+        """Keep the replicas from pruning the snapshots of a run that has `end` commits."""
+        self._start(lambda: self._shelf.claim(end))
 
     def note(self, record: StepRecord, ledger: Ledger) -> None:
         """Take a step that is in the tables, and begin a round if one is due."""
@@ -77,12 +78,14 @@ class Keeper:
             self._pause = _FIRST_PAUSE
         if not self._is_busy and time.monotonic() >= self._due:
             self._due = math.inf
-            self._start(lambda: self._round(ledger, record.step))
+            self._start_round(ledger, record.step)
 
     def rewind(self) -> None:
-        """Forget what was prepared: commits have been cut away."""
-        self._refused = 0
-        self._floor = None  # if a round still prepares one, the ledger will refuse it
+        """Forget what was prepared, and what a round still prepares: commits have been cut away.
+
+        The ledger cannot refuse such a floor. It may pair a snapshot of the old commits with the hash of the new ones.
+        """
+        self._was_cut = True
 
     async def drop(self, ledger: Ledger) -> None:
         """Give the ledger the floor that is `ready`. If that fails and the ledger is as it was, only warn."""
@@ -101,7 +104,7 @@ class Keeper:
         timeout = _COMPACTING_AT_END if self._config.compact else _PRUNING_AT_END
         if await self._ends_within(timeout):
             self._floor = None
-            self._start(lambda: self._round(ledger, ledger.next_step))
+            self._start_round(ledger, ledger.next_step)
             if await self._ends_within(timeout) and self.ready is not None:
                 await self.drop(ledger)
                 self._start(lambda: sweep(ledger))
@@ -118,6 +121,13 @@ class Keeper:
         if self._thread is not None:
             await asyncio.to_thread(self._thread.join, seconds)
         return not self._is_busy
+
+    def _start_round(self, ledger: Ledger, end: int) -> None:
+        if self._was_cut:
+            self._floor = None
+            self._refused = 0
+            self._was_cut = False
+        self._start(lambda: self._round(ledger, end))
 
     def _start(self, work: Callable[[], None]) -> None:
         def run() -> None:
@@ -136,7 +146,7 @@ class Keeper:
                 self._warn(self._warnings.pop(0))
 
     def _round(self, ledger: Ledger, end: int) -> None:
-        self._shelf.claim()
+        self._shelf.claim(end)
         awaited = self._awaited
         stock = self._shelf.look(end)
         self._confirm()

@@ -41,7 +41,8 @@ def compact(
                 stock = shelf.look(ledger.next_step)
                 step = _choose(folder, config, ledger, stock, before)
                 if step == ledger.floor_step:
-                    sweep(ledger)
+                    with folder.store.open_ledger(writable=True, quick=True) as writable:  # makes the floor durable
+                        sweep(writable)
                     plain_console().print(f"{folder.name} is already compacted up to step {step}")
                     return
                 needed = needed_snapshots(ledger, stock, step)

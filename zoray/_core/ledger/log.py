@@ -77,6 +77,10 @@ class Files:
 _OS = Files()
 
 
+class _ReadError(LedgerError, OSError):
+    """A read of an open ledger has failed. Programs catch it as either kind."""
+
+
 class Ledger(AbstractContextManager["Ledger"]):
     """An open ledger, made by `create` or `open`. A context manager that closes the file.
 
@@ -270,12 +274,12 @@ class Ledger(AbstractContextManager["Ledger"]):
 
     def records(self, start: int, stop: int) -> bytes:
         """Return the encoded records of steps `start` to `stop - 1`, unchecked: the receiver checks them."""
-        with self._guard, _disk_errors("the ledger cannot be read", self.path):
+        with self._guard, _disk_errors("the ledger cannot be read", self.path, _ReadError):
             return self._read(*self._span(start, stop))
 
     def hash_before(self, step: int) -> bytes:
         """Return the hash of the last commit before `step`, or that of the header for step 0."""
-        with self._guard, _disk_errors("the ledger cannot be read", self.path):
+        with self._guard, _disk_errors("the ledger cannot be read", self.path, _ReadError):
             if self.floor and step in (0, self.first_step):
                 return self.floor.previous if step else self.genesis
             end, _ = self._span(step, step)
@@ -509,7 +513,7 @@ def _unframed(magic: bytes, data: bytes, where: str) -> Any:
 
 
 @contextmanager
-def _disk_errors(failure: str, path: Path) -> Iterator[None]:
+def _disk_errors(failure: str, path: Path, kind: type[LedgerError] = LedgerError) -> Iterator[None]:
     """Turn an `OSError` of the block into a `LedgerError`."""
     try:
         yield
@@ -519,4 +523,8 @@ def _disk_errors(failure: str, path: Path) -> Iterator[None]:
             advice = f"{FULL_DISK}. Earlier commits are intact, so resume once there is free space"
         elif error.errno == errno.ESTALE:
             advice = "another machine has compacted or replaced the run meanwhile: try again"
-        raise LedgerError(f"{failure}: {error.strerror or error}", where=str(path), advice=advice) from error
+        raised = kind(f"{failure}: {error.strerror or error}", where=str(path), advice=advice)
+        if isinstance(raised, OSError):
+            raised.errno = error.errno
+            raised.strerror = error.strerror
+        raise raised from error

@@ -39,7 +39,7 @@ def prepare_floor(ledger: Ledger, digests: Mapping[int, str], snapshots: str, co
     """Secure some snapshots, and return the floor at the latest of them. Nothing is dropped yet.
 
     Args:
-        digests: Digest (hex) that each snapshot must have, by step.
+        digests: Digest (hex) that each snapshot must have, by step. The floor is void if the ledger was cut since.
         snapshots: Path or URI of the run's snapshots.
         confirm: Function that raises unless this process still has the run.
 
@@ -48,7 +48,7 @@ def prepare_floor(ledger: Ledger, digests: Mapping[int, str], snapshots: str, co
         RunError: The run could not go on from there.
     """
     step = max(digests)
-    head = ledger.hash_before(step)  # first: if the ledger is cut meanwhile, `Ledger.drop` refuses the floor
+    head = ledger.hash_before(step)
     if [commit.applied for commit in ledger.commits(first_kept(step), step)] == [False] * CONTEXT:
         what = f"The {CONTEXT} steps before step {step} have no finite loss, and a resume must compute them again."
         raise RunError(what, where=str(ledger.path), advice="name an earlier snapshot with --before")

@@ -17,8 +17,11 @@ from zoray._core.system import files as stores
 MANIFEST = "snapshot.json"
 MOMENTS = "moments.safetensors"
 
-CLAIM = ".pruned-by-coordinator"
-"""File in a folder of snapshots. A replica that does not find it has a disk of its own, and prunes that itself."""
+_CLAIM = ".pruned-by-coordinator-up-to-"
+"""Start of a file's name, which ends with a step. A replica that finds none has a disk of its own, and prunes that."""
+
+_BEYOND_CLAIM = 8
+"""Snapshots behind a claim's step that a replica leaves. If there are more, the claim's coordinator has gone."""
 
 _WITHOUT_SAVE_STEPS = 2
 """Default number of the newest snapshots that stay, of those that only save replay time."""
@@ -52,11 +55,14 @@ class Shelf:
         self._config = config
         self._complete: set[int] = set()
 
-    def claim(self) -> None:
-        """Tell the replicas that see this folder to leave its pruning to the caller."""
-        if CLAIM not in stores.list_names(self.place):
+    def claim(self, end: int) -> None:
+        """Tell the replicas that see this folder to leave the snapshots up to a step, and a few more, to the caller."""
+        claims = _numbers(self.place, _CLAIM)
+        if end not in claims:
             with stores.new_files(self.place) as staging:
-                (staging / CLAIM).touch()
+                (staging / f"{_CLAIM}{end}").touch()
+        for other in set(claims) - {end}:
+            stores.remove(f"{self.place}/{_CLAIM}{other}")
 
     def look(self, end: int) -> Stock:
         """Return the snapshots up to a step, whose evaluation and digest are in the tables."""
@@ -70,7 +76,9 @@ class Shelf:
         best = best_of(eval_losses(self._folder, end))
         kept = _kept(sorted(usable), saved, best, self._config)
         unneeded = sorted(self._complete.difference(kept))
-        return Stock(usable, kept, unneeded if kept else [], best)
+        if not kept:  # the table of digests may be lost, and come back
+            unneeded = unneeded[: -(kept_by_replica(self._config) or len(unneeded))]
+        return Stock(usable, kept, unneeded, best)
 
     def prune(self, stock: Stock) -> None:
         """Delete the snapshots that are not kept."""
@@ -82,6 +90,17 @@ class Shelf:
 def kept_by_replica(config: RunConfig) -> int | None:
     """Return how many of the newest snapshots stay in a folder that the coordinator does not see. None is all."""
     return config.save_total_limit or (None if config.save_steps else _WITHOUT_SAVE_STEPS)
+
+
+def prune_unclaimed(folder: str, step: int, keep: int) -> None:
+    """As the writer of a step's snapshot, delete all but the `keep` newest of those that no coordinator prunes."""
+    # Later snapshots stay: a straggler may be the last to finish.
+    steps = [other for other in snapshot_steps(folder) if other <= step]
+    if len(steps) > keep and (claims := _numbers(folder, _CLAIM)):
+        steps = [other for other in steps if other > claims[-1]]
+        keep = max(keep, _BEYOND_CLAIM)
+    for old in steps[:-keep]:
+        stores.remove(f"{folder}/step-{old}")
 
 
 def _kept(steps: list[int], saved: Collection[int], best: int | None, config: RunConfig) -> list[int]:
@@ -114,7 +133,11 @@ def is_complete(folder: str, step: int) -> bool:
 
 def snapshot_steps(folder: str) -> list[int]:
     """Return the steps that have a snapshot, complete or not, in ascending order."""
-    names = (name.removeprefix("step-") for name in stores.list_names(folder) if name.startswith("step-"))
+    return _numbers(folder, "step-")
+
+
+def _numbers(folder: str, prefix: str) -> list[int]:
+    names = (name.removeprefix(prefix) for name in stores.list_names(folder) if name.startswith(prefix))
     return sorted(int(name) for name in names if name.isdecimal())
 
 

@@ -29,7 +29,7 @@ from zoray._core.directions import ParamSpec
 from zoray._core.ledger.log import Ledger
 from zoray._core.replica import Replica
 from zoray._core.run.identity import check_base
-from zoray._core.run.retention import CLAIM, MANIFEST, MOMENTS, is_complete, part_name, snapshot_steps
+from zoray._core.run.retention import MANIFEST, MOMENTS, is_complete, part_name, prune_unclaimed, snapshot_steps
 from zoray._core.system import files as stores
 from zoray._core.update.digest import tensor_digest
 from zoray.errors import LedgerError, ResourceError, RunError
@@ -118,11 +118,8 @@ def _finish(folder: str, step: int, parts: int, keep: int | None) -> None:
     """Write the manifest of a snapshot whose parts are all there, and delete old snapshots."""
     with stores.new_files(f"{folder}/step-{step}") as staging:
         (staging / MANIFEST).write_text(json.dumps({"parts": parts}))
-    if keep and CLAIM not in stores.list_names(folder):
-        # Later snapshots stay: a straggler may be the last to finish.
-        steps = [other for other in snapshot_steps(folder) if other <= step]
-        for old in steps[:-keep]:
-            stores.remove(f"{folder}/step-{old}")
+    if keep:
+        prune_unclaimed(folder, step, keep)
 
 
 def write(folder: str, replica: Replica) -> None:

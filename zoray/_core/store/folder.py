@@ -148,7 +148,9 @@ class FolderStore(RunStore):
         # Rows are in the order of their steps. Cutting off the last ones takes no time, and no room on a full disk.
         with path.open("r+b") as file:
             end = _end_of_rows(file, after)
-            file.truncate(end)
+            if end < file.seek(0, os.SEEK_END):
+                file.truncate(end)
+                flush_to_disk(file.fileno())  # a digest that came back would vouch for a snapshot of removed commits
             file.seek(max(0, end - 1))
             if file.read(1) not in (b"", b"\n"):
                 file.write(b"\n")
