@@ -1,16 +1,22 @@
-"""A run that compacts as it goes, on a real Ray: a guest joins it, and it resumes, with the same bits."""
+"""Runs that compact as they go, or fill their disk, on a real Ray: they are joined and resumed with the same bits."""
 
 import shutil
 from contextlib import ExitStack
+from dataclasses import replace
 
 import pytest
 
+from actors._internal.supervision import in_process
+from launch._internal.results.compact import compact
 from launch._internal.results.verify import verify
 from launch._internal.watching.log import log
-from tests.integration.conftest import after, until
+from tests.integration.conftest import LONG, after, until
 from tests.integration.test_adamw import KEYS
 from tests.integration.test_guests import guest, without_own_replica
+from tests.unit.test_full_disk import full
+from zoray._core.run.folder import RunFolder
 from zoray._core.run.retention import snapshot_steps
+from zoray._core.system.files import remove
 
 pytestmark = pytest.mark.slow
 
@@ -54,3 +60,38 @@ def test_it_is_joined_and_resumed_from_its_floor_alone(inputs, launch, pool, tmp
         log(folder.address, True, None, None, "runs", schedule=True)
     schedule, again = capsys.readouterr().out.splitlines()
     assert schedule == again
+
+
+def test_a_run_whose_disk_was_full_is_compacted_and_resumed(inputs, launch, undisturbed):
+    def fill(coordinator):
+        coordinator.ledger._files = replace(coordinator.ledger._files, write=full)
+
+    config = inputs.config(replicas=1, save_steps=8, **LONG)
+    first = launch(config, at=after({10: fill}))
+    assert (first.finish.reason, first.finish.step) == ("storage", 10)
+    compact(first.folder.address, None, True, "runs")
+    ran = launch(config, first.folder)
+    assert (ran.coordinator.ledger.floor_step, ran.snapshots_loaded) == (8, [8])
+    assert (ran.finish, ran.coordinator.ledger.head) == (undisturbed.finish, undisturbed.coordinator.ledger.head)
+
+
+def test_it_is_compacted_and_resumed_in_a_bucket(inputs, pool, undisturbed, s3, monkeypatch):
+    class Stopping(in_process.Coordinator):
+        async def report(self, record):
+            await super().report(record)
+            await until(lambda: not self._keeper._is_busy)
+            if self.ledger.first_step and not self.state.started:
+                self.stop()
+
+    monkeypatch.setattr(in_process, "Coordinator", Stopping)
+    keys = {"save_steps": 8, "save_total_limit": 1, "compact": True, "output_dir": s3.uri("runs"), "run_name": "a"}
+    config = inputs.config(replicas=1, **LONG, **keys)
+    folder = RunFolder.create(config, "")
+    assert in_process.run_here(config, folder, pool).state == "stopped"
+    remove(folder.snapshots_of(config))
+    assert in_process.run_here(config, folder, pool, resume=True).state == "done"
+    with RunFolder(folder.address).store.open_ledger() as ledger:
+        assert (ledger.floor_step, ledger.head) == (24, undisturbed.coordinator.ledger.head)
+    assert len(s3.names("runs/a/ledger/slots")) <= 10
+    assert snapshot_steps(ledger.floor_folder) == snapshot_steps(folder.snapshots_of(config)) == [24]
+    verify(folder.address, "runs")

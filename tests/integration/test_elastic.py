@@ -167,12 +167,12 @@ def test_a_replica_that_hangs_while_it_joins_is_replaced(
 ) -> None:
     reach = ReplicaProcesses.reach
 
-    async def hang(self: Any, stage: Stage, call: Any) -> Any:
+    async def hang(self: Any, stage: Stage, call: Any, **keys: Any) -> Any:
         if stage is Stage.LOADING:
             call.close()
             monkeypatch.setattr("zoray._core.transport.base._STAGE_TIMEOUT", 0.1)
             call = asyncio.Event().wait()
-        return await reach(self, stage, call)
+        return await reach(self, stage, call, **keys)
 
     async def grow(coordinator: Any) -> None:
         monkeypatch.setattr(ReplicaProcesses, "reach", hang)

@@ -126,10 +126,10 @@ def test_progress_says_what_a_run_is_doing(inputs: Inputs, pool: Any, monkeypatc
     reach = ReplicaProcesses.reach
     seen: list[str] = []
 
-    async def noted(self: Any, stage: Stage, call: Any) -> Any:
+    async def noted(self: Any, stage: Stage, call: Any, **keys: Any) -> Any:
         self.stage = stage
         seen.append(coordinator.progress().activity)
-        return await reach(self, stage, call)
+        return await reach(self, stage, call, **keys)
 
     async def follow() -> None:
         monkeypatch.setattr(ReplicaProcesses, "reach", noted)
